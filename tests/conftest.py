@@ -21,6 +21,9 @@ from tests.support.processes import CHECKOUT
 # The installed project also registers this plugin by entry point. pytest loads it once.
 pytest_plugins = ("amends.testing.plugin",)
 
+# pytest shows the values of a failed `assert` only in test modules and in those named here.
+pytest.register_assert_rewrite("tests.coordinator.telemetry.spans", "tests.sdk.langgraph.graphs")
+
 SMALL_PRODUCT = 6
 """A `sampled` test with at most this many cases keeps them all."""
 

@@ -50,9 +50,12 @@ def is_code(path: str) -> bool:
 
 
 ON_VIRTUAL_TIME = (
+    "tests/coordinator/engine/cluster.py",
     "tests/sdk/adk/",
+    "tests/sdk/http/steps.py",
     "tests/sdk/testing/matrix/ticket_office.py",
     "tests/sdk/testing/busy_run.py",
+    "tests/sdk/testing/office.py",
     "tests/sdk/testing/waits.py",
     "tests/support/api/client_driven.py",
     "tests/support/client/rehearsed.py",

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import socket
 from contextlib import asynccontextmanager, suppress
 from types import SimpleNamespace
 
@@ -11,65 +10,19 @@ import grpc
 import pytest
 
 from amends.internal.v1alpha1 import call_stream_service_pb2 as pb
-from amends.participant import ParticipantServer, current_step
+from amends.participant import current_step
 from amends.participant._dispatch.call_stream import OPEN_CALLS
 from amends_coordinator.calls import call_stream
 from amends_coordinator.core.model.states import Outcome
-from shop.inventory.v1.inventory_pb2 import ReserveRequest, ReserveResponse
+from shop.inventory.v1.inventory_pb2 import ReserveResponse
+from tests.coordinator.calls.streams import Handler, participant, sku, streaming
 from tests.support.nginx import nginx
 from tests.support.participant.attempts import Directory, listening
-from tests.support.participant.calls import RESERVE, SERVICE, Inventory
+from tests.support.participant.calls import RESERVE, SERVICE
 from tests.support.participant.transports import calling, count_frames, frames, transport, until_streamed
 from tests.support.waiting import eventually
 
 __all__ = ["frames", "transport"]
-
-
-class Handler:
-    """Echoes the SKU and repeats it `quantity` times. A SKU that starts with "hold" waits for `release`."""
-
-    def __init__(self):
-        self.started, self.cancelled, self.headers, self.release = [], [], [], asyncio.Event()
-
-    async def __call__(self, request, context):
-        self.started.append(request.sku)
-        self.headers.append([(pair.key, pair.value) for pair in context.invocation_metadata()])
-        if request.sku.startswith("hold"):
-            try:
-                await self.release.wait()
-            except asyncio.CancelledError:
-                self.cancelled.append(request.sku)
-                raise
-        return ReserveResponse(reservation_id=request.sku * (request.quantity or 1))
-
-    async def reached(self, name):
-        await eventually(lambda: name in self.started, what=f"{name} reaches the handler")
-
-
-def sku(name, quantity=0):
-    return {"key": name[:20], "request": ReserveRequest(sku=name, quantity=quantity).SerializeToString()}
-
-
-@asynccontextmanager
-async def participant(handler, **options):
-    with socket.socket() as absent:
-        absent.bind(("127.0.0.1", 0))
-        coordinator = f"127.0.0.1:{absent.getsockname()[1]}"
-        server = ParticipantServer("bank", coordinator=coordinator, **{"stop_grace_s": 0, **options})
-        server.add(Inventory(handler))
-        async with server:
-            yield server
-
-
-@asynccontextmanager
-async def streaming(frames, *, limit=1 << 20, **options):
-    handler = Handler()
-    async with (
-        participant(handler, **options) as server,
-        calling(server.address, server.instance_id, payload_limit_bytes=limit) as call,
-    ):
-        await until_streamed(call, frames)
-        yield call, handler, server
 
 
 async def test_concurrent_calls_share_frames_and_finish_in_any_order(frames, monkeypatch):

@@ -12,7 +12,7 @@ from amends_coordinator.calls.channels import CALLS_PER_CHANNEL, PING, READY
 from amends_coordinator.calls.tls import Secrets
 from amends_coordinator.core.model.states import Outcome
 from amends_coordinator.ports.connections import StaticConnection, TlsOptions
-from tests.coordinator.calls.test_call_stream import sku, streaming
+from tests.coordinator.calls.streams import sku, streaming
 from tests.support.participant.attempts import caller_of
 from tests.support.participant.desk import BlockingServer, Directory, calls, listening, request
 from tests.support.participant.transports import frames

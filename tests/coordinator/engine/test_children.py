@@ -5,48 +5,19 @@ from datetime import timedelta
 
 import pytest
 
-from amends import Retry, Saga
 from amends_coordinator.core.commands import CommandRefusedError
 from amends_coordinator.core.model.states import ACTION, IntentState, Resolution, SagaState
 from amends_coordinator.core.tracing import attempt_span_id, trace_of
-from amends_coordinator.ports.engine import StartRequest
 from amends_coordinator.ports.ledger import LedgerUnavailableError, NodeFencedError
 from amends_coordinator.ports.ledger.holds import HoldKey, HoldScope
-from scenario.v1.scenario_pb2 import ScenarioInput, ScenarioOutput
-from tests.coordinator.engine.test_cluster import ACTOR, in_cluster, takes
-from tests.support.engine.rig import REFUSED, stored, succeed
-from tests.support.scenarios.sagas import Do, Undo, steps
+from tests.coordinator.engine.cluster import ACTOR, in_cluster, takes
+from tests.coordinator.engine.sagas import parent, start_parent
+from tests.support.engine.rig import REFUSED, succeed
+from tests.support.scenarios.sagas import steps
 
 pytestmark = [pytest.mark.unit, pytest.mark.virtual_time]
 
 COMMITTED, COMPENSATED = SagaState.COMMITTED, SagaState.COMPENSATED
-
-
-@pytest.fixture
-def cluster():
-    """A placeholder for `in_cluster`."""
-
-
-def parent(*, sleep=None, handler=False):
-    child = Saga("child", input=ScenarioInput, output=ScenarioOutput, timeout=timedelta(days=3))
-    inner = child.step("inner", Do(name="inner"), timeout=timedelta(minutes=1))
-    inner.compensated_by(Undo(name="inner"), by_key=True, retry=Retry(maximum_refusal_count=1))
-    if sleep is not None:
-        child.sleep("pause", sleep)
-    child.output(ScenarioOutput)(effect_id=inner.response.effect_id)
-    if handler:
-        child.on_dead_letter(Do(name="page"))
-    saga = Saga("parent", input=ScenarioInput, output=ScenarioOutput)
-    saga.step("first", Do(name="first")).compensated_by(Undo(name="first"), by_key=True)
-    kid = saga.step("kid", child(saga.input))
-    kid.compensated_by(Undo(effect_id=kid.response.effect_id))
-    saga.output(ScenarioOutput)(effect_id=kid.response.effect_id)
-    return saga
-
-
-async def start(node, saga=None, saga_id="s"):
-    definition = await node.ledger.put_definition(stored(saga or parent()))
-    await node.engine.start(StartRequest(saga_id=saga_id, definition=definition, input=b""))
 
 
 def refuses_undo_of_inner(request):
@@ -70,7 +41,7 @@ def fail(ledger, method, when, *, after=False):
 @in_cluster
 async def test_waiting_parent_is_neither_loaded_nor_written(cluster):
     node = await cluster.add(sweep_interval_s=600, heartbeat_interval_s=600, lease_ttl_s=3_000)
-    await start(node, parent(sleep=timedelta(days=1)))
+    await start_parent(node, parent(sleep=timedelta(days=1)))
     await asyncio.sleep(1)
     version = cluster.store.records["s"].stored.version
     await asyncio.sleep(timedelta(days=0.9).total_seconds())
@@ -84,7 +55,7 @@ async def test_waiting_parent_is_neither_loaded_nor_written(cluster):
 async def test_parents_leave_the_memory_to_their_children(cluster):
     """L2."""
     node = await cluster.add(takes(0.1), max_running_sagas=2, idle_unload_s=10**6)
-    await asyncio.gather(*(start(node, saga_id=f"s{number}") for number in range(20)))
+    await asyncio.gather(*(start_parent(node, saga_id=f"s{number}") for number in range(20)))
     await asyncio.sleep(120)
     assert {each.stored.saga.state for each in cluster.store.records.values()} == {COMMITTED}
 
@@ -92,7 +63,7 @@ async def test_parents_leave_the_memory_to_their_children(cluster):
 @in_cluster
 async def test_child_that_ends_on_another_node_wakes_its_parent(cluster):
     first = await cluster.add()
-    await start(first, parent(sleep=timedelta(minutes=2)))
+    await start_parent(first, parent(sleep=timedelta(minutes=2)))
     await asyncio.sleep(1)
     await cluster.add()
     first.ledger.is_down = True
@@ -106,7 +77,7 @@ async def test_child_starts_once_through_ledger_errors(cluster, after):
     """S9."""
     node, tries = await cluster.add(), iter(range(100))
     fail(node.ledger, "start", lambda new: new.saga.id != "s" and next(tries) < 3, after=after)
-    await start(node)
+    await start_parent(node)
     await asyncio.sleep(120)
     assert (cluster.saga().state, list(cluster.store.records)) == (COMMITTED, ["s", "s~kid"])
     assert len(node.participants.sides("s~kid")) == 1
@@ -117,7 +88,7 @@ async def test_rollback_seals_a_child_whose_start_is_in_doubt(cluster):
     """S4."""
     node = await cluster.add()
     fail(node.ledger, "start", lambda new: new.saga.id != "s" and not new.saga.abort_requested)
-    await start(node)
+    await start_parent(node)
     await asyncio.sleep(5)
     await node.engine.commands.abort("s", ACTOR)
     await asyncio.sleep(5)
@@ -128,8 +99,8 @@ async def test_rollback_seals_a_child_whose_start_is_in_doubt(cluster):
 @in_cluster
 async def test_unrelated_saga_with_the_id_is_left_alone(cluster):
     node = await cluster.add()
-    await start(node, steps("a"), saga_id="s~kid")
-    await start(node)
+    await start_parent(node, steps("a"), saga_id="s~kid")
+    await start_parent(node)
     await asyncio.sleep(10)
     assert (cluster.saga().state, cluster.saga().intent("kid", ACTION).child_id) == (COMMITTED, "s~kid-2")
     assert node.participants.sides("s~kid-2") == ["inner/action#1"]
@@ -139,7 +110,7 @@ async def test_unrelated_saga_with_the_id_is_left_alone(cluster):
 async def test_long_ids_give_distinct_children_within_the_limit(cluster):
     node, ids = await cluster.add(), ["s" * 127 + end for end in "ab"]
     for saga_id in ids:
-        await start(node, saga_id=saga_id)
+        await start_parent(node, saga_id=saga_id)
     await asyncio.sleep(10)
     children = {cluster.saga(saga_id).intent("kid", ACTION).child_id for saga_id in ids}
     assert [(len(each), cluster.saga(each).state) for each in children] == [(128, COMMITTED)] * 2
@@ -149,7 +120,7 @@ async def test_long_ids_give_distinct_children_within_the_limit(cluster):
 async def test_retention_keeps_a_child_until_its_parent_has_the_output(cluster):
     node, outage = await cluster.add(takes(1), retention_s=5), [True]
     fail(node.ledger, "append_command", lambda _: outage)
-    await start(node)
+    await start_parent(node)
     await asyncio.sleep(60)
     assert (cluster.saga("s~kid").state, cluster.store.records["s~kid"].stored.purged) == (COMMITTED, None)
     output = cluster.saga("s~kid").output
@@ -162,7 +133,7 @@ async def test_retention_keeps_a_child_until_its_parent_has_the_output(cluster):
 @in_cluster
 async def test_hold_on_the_parent_keeps_its_child_from_calling(cluster):
     node, key = await cluster.add(takes(1)), HoldKey(HoldScope.DEFINITION, "parent")
-    await start(node)
+    await start_parent(node)
     await asyncio.sleep(0.5)
     await node.engine.commands.place_hold(key, ACTOR)
     await asyncio.sleep(120)
@@ -174,7 +145,7 @@ async def test_hold_on_the_parent_keeps_its_child_from_calling(cluster):
 @in_cluster
 async def test_child_continues_the_trace_of_its_parents_attempt(cluster):
     node = await cluster.add(trace_ratio=1.0)
-    await start(node)
+    await start_parent(node)
     saga = (await node.end("s")).saga
     trace = trace_of(cluster.saga("s~kid"), ratio=1.0)
     assert trace.trace_id == trace_of(saga, ratio=1.0).trace_id
@@ -185,7 +156,7 @@ async def test_child_continues_the_trace_of_its_parents_attempt(cluster):
 async def test_parent_names_the_dead_letter_and_continues_after_the_repair(cluster):
     """S5: the step before the child is undone last."""
     node = await cluster.add(refuses_undo_of_inner)
-    await start(node, parent(sleep=timedelta(days=2)))
+    await start_parent(node, parent(sleep=timedelta(days=2)))
     await asyncio.sleep(1)
     await node.engine.commands.abort("s", ACTOR)
     await asyncio.sleep(600)
@@ -202,7 +173,7 @@ async def test_parent_names_the_dead_letter_and_continues_after_the_repair(clust
 @in_cluster
 async def test_handler_is_called_once_although_its_node_dies_first(cluster):
     first = await cluster.add(refuses_undo_of_inner)
-    await start(first, parent(sleep=timedelta(days=2), handler=True))
+    await start_parent(first, parent(sleep=timedelta(days=2), handler=True))
     await asyncio.sleep(1)
     fail(first.ledger, "start", lambda _: True)
     await first.engine.commands.abort("s~kid", ACTOR)
@@ -219,7 +190,7 @@ async def test_node_that_is_fenced_as_it_starts_a_child_reports_no_driver_failur
     """S7."""
     first = await cluster.add(takes(1))
     await cluster.add()
-    await start(first)
+    await start_parent(first)
 
     async def fenced_meanwhile(_):
         first.ledger.is_down = True
@@ -237,7 +208,7 @@ async def test_node_that_is_fenced_as_it_starts_a_child_reports_no_driver_failur
 async def test_operator_cannot_state_the_outcome_of_a_terminated_sagas_child(cluster, child_state):
     """S4."""
     node = await cluster.add()
-    await start(node, parent(sleep=timedelta(minutes=1)))
+    await start_parent(node, parent(sleep=timedelta(minutes=1)))
     await asyncio.sleep(1)
     await node.engine.commands.terminate("s", ACTOR)
     (letter,) = (each for each in cluster.saga().dead_letters if each.step == "kid")

@@ -2,96 +2,20 @@
 
 import asyncio
 import random
-from contextlib import AsyncExitStack, suppress
-from datetime import timedelta
-from functools import wraps
+from contextlib import suppress
 
 import pytest
 
-from amends.testing import run
 from amends_coordinator.calls.shared_capacity import SharedCapacity, divide
 from amends_coordinator.core.model.states import DeadLetterReason, Outcome, SagaState
 from amends_coordinator.engine.cluster.clock import LedgerClock
-from amends_coordinator.ledger.memory.ledger import MemoryLedger, MemoryStore
-from amends_coordinator.ports.engine import Actor, StartRequest
-from amends_coordinator.ports.ledger import InstanceRow, LedgerUnavailableError, NodeFencedError
-from amends_coordinator.rehearsal import RehearsedClock
-from tests.support.engine.rig import LOST, rig, stored, succeed
-from tests.support.scenarios.sagas import steps
+from amends_coordinator.ledger.memory.ledger import MemoryLedger
+from amends_coordinator.ports.ledger import InstanceRow, NodeFencedError
+from tests.coordinator.engine.cluster import ACTOR, LEASE_S, NetworkedLedger, clock, in_cluster, takes
+from tests.coordinator.engine.sagas import start_two_steps
+from tests.support.engine.rig import LOST, succeed
 
 pytestmark = [pytest.mark.unit, pytest.mark.virtual_time]
-
-LEASE_S = 10
-ACTOR = Actor(actor="operator", claimed_actor="", reason="test")
-
-
-def clock(offset_s=0):
-    return RehearsedClock(asyncio.get_running_loop().time, begin=(1_800_000_000 + offset_s) * 10**6, seed="")
-
-
-class NetworkedLedger(MemoryLedger):
-    """Access fails while `is_down`, and takes `delay_s()` seconds otherwise."""
-
-    is_down = False
-    delay_s = staticmethod(lambda: 0)
-
-    async def _reading(self):
-        await asyncio.sleep(self.delay_s())
-        if self.is_down:
-            raise LedgerUnavailableError("injected")
-
-    async def _writing(self):
-        await self._reading()
-        return await super()._writing()
-
-
-class Cluster(AsyncExitStack):
-    def __init__(self):
-        super().__init__()
-        self.store = MemoryStore(shared=True, clock=clock().now)
-
-    async def add(self, answer=succeed, *, offset_s=0, **settings):
-        settings = {"sweep_interval_s": 1, "heartbeat_interval_s": 2} | settings
-        name, ledger = f"node-{len(self.store.nodes)}", NetworkedLedger(self.store)
-        return await self.enter_async_context(
-            rig(ledger, answer=answer, node=name, clock=LedgerClock(clock(offset_s)), check_leaks=False, **settings)
-        )
-
-    def saga(self, saga_id="s"):
-        return self.store.records[saga_id].stored.saga
-
-    @property
-    def fenced(self):
-        return [name for name, node in self.store.nodes.items() if node.fenced]
-
-
-def in_cluster(test):
-    """Run an async test in virtual time, with a new `Cluster` in place of the `cluster` fixture."""
-
-    async def main(options):
-        async with Cluster() as cluster:
-            await test(**options | {"cluster": cluster})
-
-    return wraps(test)(lambda **options: run(lambda: main(options)))
-
-
-@pytest.fixture
-def cluster():
-    """A placeholder for `in_cluster`."""
-
-
-def takes(seconds):
-    async def answer(request):
-        await asyncio.sleep(seconds)
-        return await succeed(request)
-
-    return answer
-
-
-async def start(node, saga_id="s"):
-    saga = steps("a", "b", attempt_timeout=timedelta(minutes=2), by_key=True, timeout=timedelta(minutes=30))
-    definition = await node.ledger.put_definition(stored(saga))
-    await node.engine.start(StartRequest(saga_id=saga_id, definition=definition, input=b""))
 
 
 @pytest.mark.parametrize("offset_s", [0, 7_200, -7_200])
@@ -99,7 +23,7 @@ async def start(node, saga_id="s"):
 async def test_partitioned_node_is_replaced_after_its_lease(cluster, offset_s):
     """S7, S12, L1: the adopter's wall clock may be off by more than the saga's timeout."""
     first, second = await cluster.add(takes(5)), await cluster.add(offset_s=offset_s)
-    await start(first)
+    await start_two_steps(first)
     first.ledger.is_down = True
     await asyncio.sleep(LEASE_S - 0.1)
     assert (cluster.fenced, second.engine.membership.is_oldest) == ([], False)
@@ -116,7 +40,7 @@ async def test_partitioned_node_is_replaced_after_its_lease(cluster, offset_s):
 @in_cluster
 async def test_takeover_that_an_exiting_driver_notices_is_no_failure(cluster):
     first, second = await cluster.add(takes(100)), await cluster.add()
-    await start(first)
+    await start_two_steps(first)
     await asyncio.sleep(0.5)
 
     async def load_at_exit(saga_id):
@@ -177,7 +101,7 @@ async def test_takeover_needs_only_a_release_a_claim_and_a_write(cluster):
         return lambda *args, **options: order.append(name) or method(*args, **options)
 
     first, second = await cluster.add(takes(60)), await cluster.add()
-    await start(first)
+    await start_two_steps(first)
     first.ledger.is_down, second.ledger.delay_s = True, lambda: 0.4
     for name in ("release_orphans", "reschedule_future", "claim", "append"):
         setattr(second.ledger, name, recorded(name, getattr(second.ledger, name)))
@@ -212,7 +136,7 @@ async def test_each_node_is_judged_by_its_own_lease(cluster):
 async def test_abort_at_another_node_reaches_a_call_in_flight(cluster):
     """S10, S11."""
     owner, other = await cluster.add(takes(100)), await cluster.add()
-    await start(owner)
+    await start_two_steps(owner)
     await asyncio.sleep(0.5)
     owner.participants.answer = succeed
     await other.engine.commands.abort("s", ACTOR)
@@ -225,9 +149,9 @@ async def test_abort_at_another_node_reaches_a_call_in_flight(cluster):
 async def test_drain_leaves_no_unknown_outcome(cluster):
     """S12: the drain outlasts the lease, and one saga is still being inserted when it begins."""
     leaving, staying = await cluster.add(takes(20)), await cluster.add()
-    await start(leaving)
+    await start_two_steps(leaving)
     leaving.ledger.delay_s = lambda: 0.1
-    late = asyncio.create_task(start(leaving, "late"))
+    late = asyncio.create_task(start_two_steps(leaving, "late"))
     await asyncio.sleep(0.15)
     await asyncio.gather(leaving.engine.stop(30), late)
     assert cluster.fenced == []
@@ -247,7 +171,7 @@ async def test_drain_hands_each_saga_over_when_its_own_call_ends(cluster):
 
     leaving, staying = await cluster.add(answer, idle_unload_s=0), await cluster.add()
     for saga_id in ("slow", "quick", "retried"):
-        await start(leaving, saga_id)
+        await start_two_steps(leaving, saga_id)
     await asyncio.sleep(0.001)
     stopping = asyncio.create_task(leaving.engine.stop(70))
     await asyncio.sleep(2)
@@ -266,7 +190,7 @@ async def test_drain_hands_each_saga_over_when_its_own_call_ends(cluster):
 async def test_abort_reaches_a_call_at_a_draining_node(cluster):
     """S10."""
     leaving, staying = await cluster.add(takes(58)), await cluster.add()
-    await start(leaving)
+    await start_two_steps(leaving)
     stopping = asyncio.create_task(leaving.engine.stop(70))
     await asyncio.sleep(2)
     await staying.engine.commands.abort("s", ACTOR)
@@ -287,7 +211,7 @@ async def test_only_the_saga_that_crashes_nodes_is_dead_lettered(cluster):
 
     node = await cluster.add(answer)
     for saga_id in ("a", "b", "y", "z", "m-poison"):
-        await start(node, saga_id)
+        await start_two_steps(node, saga_id)
     for _ in range(6):
         await asyncio.wait_for(crashed.wait(), 60)
         crashed.clear()
@@ -400,7 +324,7 @@ async def test_sagas_that_a_peer_with_a_clock_ahead_releases_are_resumed(cluster
 
     cluster.store.clock = None  # each node keeps its own clock
     ahead = await cluster.add(lost, offset_s=86_400)
-    await start(ahead)
+    await start_two_steps(ahead)
     node = await cluster.add()
     await asyncio.sleep(3)
     await ahead.engine.stop(1)

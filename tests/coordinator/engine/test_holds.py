@@ -10,7 +10,8 @@ from amends_coordinator.core.model.states import Outcome, SagaState
 from amends_coordinator.ports.engine import StartRequest
 from amends_coordinator.ports.ledger.holds import HoldKey, HoldScope
 from amends_coordinator.ports.participants import Full
-from tests.coordinator.engine.test_cluster import ACTOR, clock, in_cluster, start, takes
+from tests.coordinator.engine.cluster import ACTOR, clock, in_cluster, takes
+from tests.coordinator.engine.sagas import start_two_steps
 from tests.support.engine.rig import stored
 from tests.support.scenarios.sagas import steps
 
@@ -21,17 +22,12 @@ DEFINITION = HoldKey(HoldScope.DEFINITION, "scenario-a-b")
 EVERYTHING = HoldKey(HoldScope.EVERYTHING)
 
 
-@pytest.fixture
-def cluster():
-    """A placeholder for `in_cluster`."""
-
-
 @pytest.mark.parametrize("key", [PARTICIPANT, DEFINITION, EVERYTHING])
 @in_cluster
 async def test_hold_pauses_calls_on_every_node_without_cost(cluster, key):
     """L1: the hold lasts three retry budgets, and the saga is neither in memory nor written meanwhile."""
     first, second = await cluster.add(takes(3)), await cluster.add()
-    await start(first)
+    await start_two_steps(first)
     await second.engine.commands.place_hold(key, ACTOR)
     await asyncio.sleep(5)
     held = cluster.saga()
@@ -53,7 +49,7 @@ async def test_hold_leaves_other_calls_alone(cluster):
     node = await cluster.add()
     for key in (PARTICIPANT._replace(target=DEFINITION.target), DEFINITION._replace(target=PARTICIPANT.target)):
         await node.engine.commands.place_hold(key, ACTOR)
-    await start(node)
+    await start_two_steps(node)
     assert (await node.end("s")).saga.state is SagaState.COMMITTED
 
 
@@ -62,7 +58,7 @@ async def test_overlapping_holds_survive_a_crash(cluster):
     first = await cluster.add()
     for key in (PARTICIPANT, EVERYTHING):
         await first.engine.commands.place_hold(key, ACTOR)
-    await start(first)
+    await start_two_steps(first)
     await asyncio.sleep(1)
     first.ledger.is_down = True
     second = await cluster.add()
@@ -102,7 +98,7 @@ async def test_hold_covers_a_stopped_participant(cluster):
     directory.names, directory.away = {service: [], "": []}, {service: ["steps"]}
     for key in (PARTICIPANT._replace(target="misspelt"), PARTICIPANT):
         await node.engine.commands.place_hold(key, ACTOR)
-    await start(node)
+    await start_two_steps(node)
     await asyncio.sleep(2)
     (intent,) = cluster.saga().intents
     assert (intent.last_error, intent.unsent_us) == ("on hold (participant steps): test", 0)
@@ -112,7 +108,7 @@ async def test_hold_covers_a_stopped_participant(cluster):
 async def test_hold_ends_the_wait_for_a_slot(cluster):
     node = await cluster.add()
     node.participants.full = lambda _: Full("room")
-    await start(node)
+    await start_two_steps(node)
     await asyncio.sleep(1)
     await node.engine.commands.place_hold(PARTICIPANT, ACTOR)
     await asyncio.sleep(1)
@@ -128,7 +124,7 @@ async def test_participant_error_that_reads_like_a_hold_is_not_one(cluster):
         return AttemptResult(outcome=Outcome.UNKNOWN, status_code="INTERNAL", message="on hold by the fraud team")
 
     node = await cluster.add(fails)
-    await start(node)
+    await start_two_steps(node)
     await asyncio.sleep(0.5)
     await node.engine.commands.place_hold(PARTICIPANT, ACTOR)
     await asyncio.sleep(10)

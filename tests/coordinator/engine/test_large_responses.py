@@ -14,20 +14,14 @@ from amends_coordinator.core.model.states import IntentState, Outcome, SagaState
 from amends_coordinator.engine.memory import responses
 from amends_coordinator.ports.participants import Line
 from scenario.v1.scenario_pb2 import DoResponse, ScenarioInput
-from tests.coordinator.engine.test_cluster import ACTOR, in_cluster
-from tests.coordinator.engine.test_memory_budget import LARGE, start, states
-from tests.coordinator.engine.test_restore import HOUR
+from tests.coordinator.engine.cluster import ACTOR, in_cluster, states
+from tests.coordinator.engine.sagas import HOUR, LARGE, start_many
 from tests.support.scenarios.sagas import Do, Undo
 
 pytestmark = [pytest.mark.unit, pytest.mark.virtual_time]
 
 LIMIT = 4
 BUDGET = 1 << 30
-
-
-@pytest.fixture
-def cluster():
-    """A placeholder for `in_cluster`."""
 
 
 @pytest.fixture(autouse=True)
@@ -67,9 +61,9 @@ async def test_only_calls_with_large_responses_reserve_memory(cluster, size_byte
     """L1."""
     participant = Participant(size_bytes)
     node = await cluster.add(participant.answer, max_running_bytes=BUDGET)
-    await start(node, one_step(), ["first"])
+    await start_many(node, one_step(), ["first"])
     await node.end("first")
-    await start(node, one_step(), range(20))
+    await start_many(node, one_step(), range(20))
     await asyncio.sleep(10)
     assert (participant.most, states(cluster)) == (most, {SagaState.COMMITTED: 21})
 
@@ -78,9 +72,9 @@ async def node_without_reservations(cluster):
     """Return a node whose reservations are all held by calls that hang, and its participant."""
     participant = Participant(LARGE, hang_s=3_000)
     node = await cluster.add(participant.answer, max_running_bytes=BUDGET)
-    await start(node, one_step(), ["first"])
+    await start_many(node, one_step(), ["first"])
     await node.end("first")
-    await start(node, one_step(), range(LIMIT))
+    await start_many(node, one_step(), range(LIMIT))
     return node, participant
 
 
@@ -88,7 +82,7 @@ async def node_without_reservations(cluster):
 async def test_abort_withdraws_an_action_that_waits_for_memory(cluster):
     """S10."""
     node, participant = await node_without_reservations(cluster)
-    await start(node, one_step(), ["late"])
+    await start_many(node, one_step(), ["late"])
     await node.engine.commands.abort("late", ACTOR)
     await asyncio.sleep(1)
     assert cluster.saga("late").state is SagaState.COMPENSATED
@@ -98,7 +92,7 @@ async def test_abort_withdraws_an_action_that_waits_for_memory(cluster):
 @in_cluster
 async def test_stopping_node_leaves_a_call_that_waits_for_memory_unsent(cluster):
     node, participant = await node_without_reservations(cluster)
-    await start(node, one_step(at_most_once=True), ["late"])
+    await start_many(node, one_step(at_most_once=True), ["late"])
     await asyncio.sleep(1)
     await node.engine._supervisor.stop(1)
     (call,) = cluster.saga("late").intents
@@ -110,7 +104,7 @@ async def test_stopping_node_leaves_a_call_that_waits_for_memory_unsent(cluster)
 async def test_hung_participant_takes_no_reservations_from_another_with_the_same_method(cluster):
     """L2."""
     node, _ = await node_without_reservations(cluster)
-    await start(node, one_step(participant="other"), ["other"])
+    await start_many(node, one_step(participant="other"), ["other"])
     await asyncio.sleep(2)
     assert cluster.saga("other").state is SagaState.COMMITTED
 
@@ -121,7 +115,7 @@ async def test_best_effort_step_waits_for_memory_for_about_one_budget(cluster):
     node, _ = await node_without_reservations(cluster)
     saga, retry = Saga("optional", input=ScenarioInput), Retry(total_timeout=timedelta(seconds=10))
     saga.retriable("a", Do(name="a"), best_effort=True, timeout=HOUR, retry=retry)
-    await start(node, saga, ["optional"])
+    await start_many(node, saga, ["optional"])
     await asyncio.sleep(20)
     assert [intent.state for intent in cluster.saga("optional").intents] == [IntentState.FAILED]
 
@@ -143,7 +137,7 @@ async def test_wait_does_not_keep_a_large_waiting_saga_in_memory(cluster, monkey
     saga = Saga("waiter", input=ScenarioInput)
     saga.wait_for("approval", DoResponse, timeout=HOUR)
     node, loaded = await cluster.add(), []
-    await start(node, saga, ["s"], LARGE)
+    await start_many(node, saga, ["s"], LARGE)
     await asyncio.sleep(1)
     load = node.ledger.load_outline
 

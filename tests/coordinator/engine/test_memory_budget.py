@@ -1,7 +1,6 @@
 """The limit on the total size of the sagas in memory. All tests use virtual time."""
 
 import asyncio
-from collections import Counter
 from contextlib import nullcontext
 
 import pytest
@@ -10,41 +9,23 @@ from amends import Retry, Saga
 from amends_coordinator.core.commands import CommandRefusedError
 from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.states import Outcome, SagaState
-from amends_coordinator.ports.engine import StartRequest
 from amends_coordinator.sizes import saga_bytes
 from scenario.v1.scenario_pb2 import DoResponse, ScenarioInput
-from tests.coordinator.engine.test_cluster import ACTOR, in_cluster, takes
-from tests.coordinator.engine.test_restore import EVERYTHING, HOUR, MINUTE, order
-from tests.support.engine.rig import LOST, stored, succeed
+from tests.coordinator.engine.cluster import ACTOR, in_cluster, states, takes
+from tests.coordinator.engine.sagas import EVERYTHING, HOUR, LARGE, MINUTE, order, start_many
+from tests.support.engine.rig import LOST, succeed
 from tests.support.scenarios.sagas import Do, Undo
 
 pytestmark = [pytest.mark.unit, pytest.mark.virtual_time]
 
 BUDGET = 3 << 19
-LARGE = 100_000
 MANY = 30
 ADMITTED = 6
 """One participant's large sagas are admitted until they fill half of their two thirds of the budget."""
 
 
-@pytest.fixture
-def cluster():
-    """A placeholder for `in_cluster`."""
-
-
-async def start(node, saga, names, size=0):
-    definition = await node.ledger.put_definition(stored(saga))
-    payload = ScenarioInput(note="x" * size).SerializeToString()
-    requests = (StartRequest(saga_id=str(name), definition=definition, input=payload) for name in names)
-    await asyncio.gather(*map(node.engine.start, requests))
-
-
 def loaded_bytes(node):
     return sum(saga_bytes(driver.stored.saga) for driver in node.engine._supervisor._in_memory.values())
-
-
-def states(cluster):
-    return Counter(record.stored.saga.state for record in cluster.store.records.values())
 
 
 @pytest.mark.parametrize("cause", ["start", "signal", "hold", "timeout", "crash"])
@@ -59,7 +40,7 @@ async def test_large_sagas_that_are_all_due_queue_and_small_ones_pass(cluster, c
         first = await cluster.add(takes(3_000 if cause == "crash" else 0))
         if cause == "hold":
             await first.engine.commands.place_hold(EVERYTHING, ACTOR)
-        await start(first, saga, range(MANY), LARGE)
+        await start_many(first, saga, range(MANY), LARGE)
         await asyncio.sleep(50)
         first.running.cancel()
         await first.engine.stop(0)
@@ -73,13 +54,13 @@ async def test_large_sagas_that_are_all_due_queue_and_small_ones_pass(cluster, c
 
     node = await cluster.add(answer, max_running_bytes=BUDGET)
     if cause == "start":
-        await start(node, saga, range(MANY), LARGE)
+        await start_many(node, saga, range(MANY), LARGE)
     await node.engine.commands.release_hold(EVERYTHING, ACTOR)
     for name in range(MANY if cause == "signal" else 0):
         await node.engine.commands.signal(str(name), ACTOR, step="approval", payload=b"")
     await asyncio.sleep(15)
     assert node.running_sagas == ADMITTED
-    await start(node, order(), ["small"])
+    await start_many(node, order(), ["small"])
     await asyncio.sleep(0.01)
     assert cluster.saga("small").state is SagaState.COMMITTED
     await asyncio.sleep(20 * (MANY // ADMITTED + 1))
@@ -90,8 +71,8 @@ async def test_large_sagas_that_are_all_due_queue_and_small_ones_pass(cluster, c
 @in_cluster
 async def test_large_sagas_borrow_only_memory_that_small_ones_do_not_use(cluster):
     node = await cluster.add(takes(20), max_running_bytes=BUDGET)
-    await start(node, order(), [f"small-{number}" for number in range(10)], 52_000)
-    await start(node, order(), range(MANY), LARGE)
+    await start_many(node, order(), [f"small-{number}" for number in range(10)], 52_000)
+    await start_many(node, order(), range(MANY), LARGE)
     await asyncio.sleep(5)
     assert node.running_sagas == 10 + ADMITTED // 2
 
@@ -103,9 +84,9 @@ async def test_signal_counts_only_within_its_timeout_while_the_saga_waits_for_me
     saga = Saga("approval", input=ScenarioInput, timeout=HOUR)
     saga.wait_for("approval", DoResponse, timeout=MINUTE)
     node = await cluster.add(takes(100), max_running_bytes=BUDGET)
-    await start(node, saga, ["waits"], 400_000)
+    await start_many(node, saga, ["waits"], 400_000)
     await asyncio.sleep(1)
-    await start(node, order(), ["hog"], 400_000)
+    await start_many(node, order(), ["hog"], 400_000)
     await asyncio.sleep(delay_s)
     with nullcontext() if state is SagaState.COMMITTED else pytest.raises(CommandRefusedError, match="timed out"):
         await node.engine.commands.signal("waits", ACTOR, step="approval", payload=b"")
@@ -124,9 +105,9 @@ async def test_signal_is_accepted_after_the_timeout_of_a_saga_that_waits_for_mem
         saga.pivot("pivot", Do(name="pivot"))
     saga.wait_for("approval", DoResponse, timeout=MINUTE)
     node = await cluster.add(takes(100), max_running_bytes=BUDGET)
-    await start(node, saga, ["waits"], 400_000)
+    await start_many(node, saga, ["waits"], 400_000)
     await asyncio.sleep(1 if is_timely else 101)
-    await start(node, order(), ["hog"], 400_000)
+    await start_many(node, order(), ["hog"], 400_000)
     arrival_time = node.engine.commands._context.clock.now() if is_timely else None
     await asyncio.sleep(70)
     assert not cluster.saga("waits").dead_letters, "no driver has acted on the timeout"
@@ -138,7 +119,7 @@ async def test_signal_is_accepted_after_the_timeout_of_a_saga_that_waits_for_mem
 @in_cluster
 async def test_small_sagas_are_bounded_by_their_total_size(cluster):
     node = await cluster.add(takes(5), max_running_bytes=BUDGET)
-    await start(node, order(), range(MANY), 50_000)
+    await start_many(node, order(), range(MANY), 50_000)
     await asyncio.sleep(2)
     assert 0 < loaded_bytes(node) <= BUDGET * 2 // 3
     await asyncio.sleep(15)
@@ -154,8 +135,10 @@ async def test_saga_above_the_whole_budget_runs_between_others(cluster):
 
     node = await cluster.add(answer, max_running_bytes=BUDGET // 2)
     second = MINUTE / 60
-    await start(node, order(retry=Retry(initial_delay=second, maximum_delay=second, total_timeout=HOUR)), "abc", LARGE)
-    await start(node, order(), ["huge"], 900_000)
+    await start_many(
+        node, order(retry=Retry(initial_delay=second, maximum_delay=second, total_timeout=HOUR)), "abc", LARGE
+    )
+    await start_many(node, order(), ["huge"], 900_000)
     await asyncio.sleep(10)
     assert states(cluster) == {SagaState.COMMITTED: 1, SagaState.RUNNING: 3}
 
@@ -174,7 +157,7 @@ async def test_sagas_that_grow_are_evicted_at_no_cost(cluster):
         return AttemptResult(outcome=Outcome.SUCCEEDED, status_code="OK", response=response)
 
     node = await cluster.add(answer, max_running_bytes=BUDGET)
-    await start(node, saga, range(12))
+    await start_many(node, saga, range(12))
     await asyncio.sleep(60)
     assert states(cluster) == {SagaState.COMMITTED: 12}
     assert len(node.participants.calls) == 12 * 6
@@ -205,13 +188,13 @@ async def test_slow_participants_leave_memory_to_the_others(cluster, size, count
     node = await cluster.add(only_slow_ones_wait, max_running_bytes=2 * BUDGET)
     waiting = through("fast")
     waiting.wait_for("approval", DoResponse, timeout=HOUR)
-    await start(node, waiting, ["aborted"], min(size, 40_000))
+    await start_many(node, waiting, ["aborted"], min(size, 40_000))
     await asyncio.sleep(1)
     for number, participants in enumerate(hogs):
-        await start(node, through(*participants), (f"{number}-{n}" for n in range(count)), size)
+        await start_many(node, through(*participants), (f"{number}-{n}" for n in range(count)), size)
     await asyncio.sleep(10)
-    await start(node, through("other"), ["small"])
-    await start(node, through("other"), ["large"], 40_000)
+    await start_many(node, through("other"), ["small"])
+    await start_many(node, through("other"), ["large"], 40_000)
     await node.engine.commands.abort("aborted", ACTOR)
     await asyncio.sleep(0.5)
     assert states(cluster)[SagaState.COMMITTED] == 2
@@ -234,7 +217,7 @@ async def test_best_effort_steps_queued_for_memory_fail_only_in_an_outage(cluste
         return LOST if is_hung else await succeed(request)
 
     node = await cluster.add(answer, max_running_bytes=BUDGET)
-    await start(node, saga, range(MANY), LARGE)
+    await start_many(node, saga, range(MANY), LARGE)
     await asyncio.sleep(170)
     assert states(cluster) == {SagaState.COMMITTED: MANY}
     assert {cluster.saga(str(name)).intents[0].bypassed for name in range(MANY)} == {is_hung}
@@ -243,6 +226,6 @@ async def test_best_effort_steps_queued_for_memory_fail_only_in_an_outage(cluste
 @in_cluster
 async def test_default_budget_allows_the_documented_number_of_large_calls(cluster):
     node = await cluster.add(takes(20))
-    await start(node, through("only"), range(20), 1_000_000)
+    await start_many(node, through("only"), range(20), 1_000_000)
     await asyncio.sleep(5)
     assert node.running_sagas == 17

@@ -11,8 +11,8 @@ from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ports.engine import StoppingError
 from amends_coordinator.ports.ledger.holds import HoldKey, HoldScope
 from scenario.v1.scenario_pb2 import ScenarioInput
-from tests.coordinator.engine.test_children import start
-from tests.coordinator.engine.test_cluster import ACTOR, in_cluster, takes
+from tests.coordinator.engine.cluster import ACTOR, in_cluster, takes
+from tests.coordinator.engine.sagas import start_parent
 from tests.support.engine.rig import REFUSED
 from tests.support.scenarios.sagas import Do, Undo
 
@@ -22,11 +22,6 @@ COMMITTED, COMPENSATED = SagaState.COMMITTED, SagaState.COMPENSATED
 MINUTE, HOUR = timedelta(minutes=1), timedelta(hours=1)
 EVERYTHING = HoldKey(HoldScope.EVERYTHING)
 SLOW = {"sweep_interval_s": 30, "heartbeat_interval_s": 600, "lease_ttl_s": 3_000}
-
-
-@pytest.fixture
-def cluster():
-    """A placeholder for `in_cluster`."""
 
 
 def new(name, **options):
@@ -74,7 +69,7 @@ async def wait(time):
 async def test_rollback_reaches_a_child_under_a_hold(cluster, generations, key, cause):
     """S10. A terminated parent aborts its child once an operator retries the call."""
     node = await cluster.add(**SLOW)
-    await start(node, family(generations))
+    await start_parent(node, family(generations))
     await wait(MINUTE)
     await node.engine.commands.place_hold(key, ACTOR)
     await getattr(node.engine.commands, cause)("s", ACTOR)
@@ -92,7 +87,7 @@ async def test_timeout_reaches_a_child_under_a_hold(cluster):
     saga.read_only("first", Do(name="first"))
     saga.step("kid", payment()(saga.input)).compensated_by(Undo(name="kid"))
     await node.engine.commands.place_hold(EVERYTHING, ACTOR)
-    await start(node, saga)
+    await start_parent(node, saga)
     await wait(5 * MINUTE)
     await node.engine.commands.release_hold(EVERYTHING, ACTOR)
     await wait(2 * MINUTE)
@@ -106,7 +101,7 @@ async def test_timeout_reaches_a_child_under_a_hold(cluster):
 async def test_abort_that_could_not_be_sent_does_not_wait_for_the_release(cluster):
     """S10."""
     node = await cluster.add(**SLOW)
-    await start(node, family(1))
+    await start_parent(node, family(1))
     await wait(MINUTE)
     await node.engine.commands.place_hold(EVERYTHING, ACTOR)
     load = node.ledger.load_outline
@@ -125,7 +120,7 @@ async def test_abort_that_could_not_be_sent_does_not_wait_for_the_release(cluste
 async def test_abort_marks_the_descendants_that_a_restore_has_paused(cluster):
     """S10: after the release, a child may run before its parent does."""
     node = await cluster.add(**SLOW)
-    await start(node, family(2))
+    await start_parent(node, family(2))
     await wait(MINUTE)
     await node.engine.commands.place_hold(EVERYTHING, ACTOR, after_restore=True)
     await node.engine.commands.abort("s", ACTOR)
@@ -139,8 +134,8 @@ async def test_abort_marks_the_descendants_that_a_restore_has_paused(cluster):
 @in_cluster
 async def test_hold_on_a_definition_covers_its_running_descendants(cluster, generations, name):
     node, key = await cluster.add(**SLOW), HoldKey(HoldScope.DEFINITION, name)
-    await start(node, family(generations))
-    await start(node, payment(), "alone")
+    await start_parent(node, family(generations))
+    await start_parent(node, payment(), "alone")
     await wait(MINUTE)
     await node.engine.commands.place_hold(key, ACTOR)
     await wait(30 * MINUTE)
@@ -158,7 +153,7 @@ async def test_hold_does_not_delay_the_sleep_that_begins_a_child(cluster, key):
     """The sleep would otherwise begin at the release, and end after the parent's timeout."""
     node = await cluster.add(**SLOW)
     await node.engine.commands.place_hold(key, ACTOR)
-    await start(node, family(1, timeout=20 * MINUTE))
+    await start_parent(node, family(1, timeout=20 * MINUTE))
     await wait(15 * MINUTE)
     assert node.participants.calls == []
     await node.engine.commands.release_hold(key, ACTOR)
@@ -177,7 +172,7 @@ def slow_child(sleep=3 * HOUR):
 async def approve_late(cluster, saga, child_id="s~kid"):
     """Run for 7 h. The child is approved after 3 h, and the sleep after its pivot postpones its own timeout."""
     node = await cluster.add(**SLOW)
-    await start(node, saga)
+    await start_parent(node, saga)
     await wait(3 * HOUR)
     await node.engine.commands.signal(child_id, ACTOR, step="approved", payload=b"")
     await wait(4 * HOUR)
@@ -243,7 +238,7 @@ async def test_nearest_handler_is_called_once(cluster, handlers, called, is_deta
             each.on_dead_letter(Do(name="page"), retry=Retry(maximum_refusal_count=1))
     middle.retriable("kid", child.detached(middle.input) if is_detached else child(middle.input))
     saga.pivot("kid", middle(saga.input))
-    await start(first, saga)
+    await start_parent(first, saga)
     await asyncio.sleep(1)
     first.ledger.is_down = True
     second = await cluster.add(lambda _: asyncio.sleep(0, REFUSED))
@@ -269,7 +264,7 @@ async def test_default_timeout_waits_for_a_child_after_a_restore(cluster, minute
     node, saga = await cluster.add(**SLOW), above(slow_child())
     saga.sleep("afterwards", 30 * MINUTE)
     saga.pivot("ship", Do(name="ship"))
-    await start(node, saga)
+    await start_parent(node, saga)
     await wait(3 * HOUR)
     await node.engine.commands.signal("s~kid", ACTOR, step="approved", payload=b"")
     await wait(minutes * MINUTE - 3 * HOUR)
@@ -286,7 +281,7 @@ async def test_default_timeout_still_ends_a_parent_after_a_restore(cluster):
     node, saga = await cluster.add(**SLOW), family(1)
     saga.sleep("afterwards", 70 * MINUTE)
     saga.wait_for("nobody", ScenarioInput, timeout=90 * MINUTE)
-    await start(node, saga)
+    await start_parent(node, saga)
     await wait(5 * MINUTE)
     await pause(node, 6 * HOUR)
     await wait(120 * MINUTE)

@@ -15,7 +15,7 @@ from amends_coordinator.core.model.states import Direction, IntentState, Outcome
 from amends_coordinator.engine.execution.silence import PROBE_LIMIT
 from amends_coordinator.ports.engine import StartRequest
 from amends_coordinator.ports.ledger.holds import HoldKey, HoldScope
-from tests.coordinator.engine.test_cluster import ACTOR, clock, in_cluster
+from tests.coordinator.engine.cluster import ACTOR, clock, in_cluster
 from tests.support.engine.rig import LOST, NOT_SENT, REFUSED, stored
 
 pytestmark = [pytest.mark.unit, pytest.mark.virtual_time]
@@ -60,11 +60,6 @@ async def undo(job: Job) -> Job:
 @shop.step
 async def find(job: Job) -> Job:
     return job
-
-
-@pytest.fixture
-def cluster():
-    """A placeholder for `in_cluster`."""
 
 
 class World:

@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import time
-from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 import pytest
 from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSet
 
 from amends.v1 import annotations_pb2
-from amends_coordinator.core.model.ids import NodeId
-from amends_coordinator.definitions.catalog import Catalog
 from amends_coordinator.definitions.errors import DescriptorError
 from amends_coordinator.engine.registry.announcements import Announcement
 from amends_coordinator.engine.registry.errors import (
@@ -19,81 +16,14 @@ from amends_coordinator.engine.registry.errors import (
     UndescribedServicesError,
     UnknownParticipantError,
 )
-from amends_coordinator.engine.registry.registry import Registry
-from amends_coordinator.ledger.memory.ledger import MemoryLedger
-from amends_coordinator.ports.ledger import InstanceRow, LedgerUnavailableError, ParticipantRow
-from tests.support.api.samples import SERVICE, ManualClock, other_file, scenario_files
-from tests.support.engine.rig import Telemetry
+from amends_coordinator.ports.ledger import LedgerUnavailableError
+from tests.coordinator.engine.registries import LEASE_US, Bench, announcement
+from tests.support.api.samples import SERVICE, other_file, scenario_files
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
+    pass
 
 pytestmark = pytest.mark.unit
-
-LEASE_US = 30_000_000
-
-
-class CountingLedger(MemoryLedger):
-    """Counts writes, and can be made unavailable."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.written = 0
-        self.out_of_reach = False
-
-    async def put_participant(self, participant: ParticipantRow, instance: InstanceRow | None, audit=None) -> None:
-        """Count, then write."""
-        if self.out_of_reach:
-            raise LedgerUnavailableError("out of reach")
-        self.written += 1
-        await super().put_participant(participant, instance, audit)
-
-
-@dataclass
-class Bench:
-    ledger: CountingLedger
-    clock: ManualClock
-    telemetry: Telemetry
-    registry: Registry
-
-    async def restarted(self) -> Registry:
-        """A registry that knows only what the ledger has."""
-        registry = Registry(ledger=self.ledger, clock=self.clock, telemetry=self.telemetry, lease_us=LEASE_US)
-        await registry.load()
-        return registry
-
-    def addresses(self, participant: str = "") -> list[str]:
-        """Where the service is reached."""
-        return [row.address for row in self.registry.instances(service=SERVICE, participant=participant)]
-
-
-@pytest.fixture
-async def bench() -> AsyncIterator[Bench]:
-    """An empty registry on an open ledger."""
-    ledger, clock, telemetry = CountingLedger(), ManualClock(), Telemetry()
-    await ledger.open(NodeId("n"), plans=Catalog().plan)
-    registry = Registry(ledger=ledger, clock=clock, telemetry=telemetry, lease_us=LEASE_US)
-    yield Bench(ledger, clock, telemetry, registry)
-    await ledger.close()
-
-
-def announcement(
-    participant: str = "shop",
-    instance: str = "i-1",
-    *,
-    files: FileDescriptorSet | None = None,
-    services: tuple[str, ...] = (SERVICE,),
-    address: str = "127.0.0.1:1",
-) -> Announcement:
-    """One instance, with the scenario's files unless others are given."""
-    return Announcement(
-        participant=participant,
-        services=services,
-        descriptors=scenario_files() if files is None else files,
-        instance_id=instance,
-        address=address,
-        capacity=4,
-    )
 
 
 def renewal(participant: str = "shop", instance: str = "i-1") -> Announcement:

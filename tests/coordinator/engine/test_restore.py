@@ -7,48 +7,26 @@ import asyncio
 from datetime import timedelta
 
 import pytest
-from msgspec.structs import replace
 
 from amends import Guarantee, Retry, Saga, is_set
 from amends_coordinator.core.model.answer import AttemptResult
-from amends_coordinator.core.model.client import AddStep, Commit, KeepAlive, Report, Resume, StepRole
-from amends_coordinator.core.model.plan import StoredDefinition
+from amends_coordinator.core.model.client import Commit, KeepAlive, Report, Resume, StepRole
 from amends_coordinator.core.model.states import DeadLetterReason, Outcome, Resolution, SagaState
-from amends_coordinator.definitions.catalog import Catalog
-from amends_coordinator.definitions.client_driven import RequestedSteps, empty_definition, resolve_header
-from amends_coordinator.ports.engine import SagaBusyError, StartRequest
+from amends_coordinator.ports.engine import SagaBusyError
 from amends_coordinator.ports.ledger import LedgerUnavailableError
-from amends_coordinator.ports.ledger.holds import HoldKey, HoldScope
 from scenario.v1.scenario_pb2 import DoResponse, ScenarioInput
-from tests.coordinator.engine.test_cluster import ACTOR, in_cluster, takes
-from tests.support.engine.rig import LOST, stored, succeed
+from tests.coordinator.engine.cluster import ACTOR, in_cluster, takes
+from tests.coordinator.engine.sagas import EVERYTHING, HOUR, MINUTE, open_saga, order, start
+from tests.support.engine.rig import LOST, succeed
 from tests.support.scenarios.sagas import Do, Undo
 
 pytestmark = [pytest.mark.unit, pytest.mark.virtual_time]
 
-EVERYTHING = HoldKey(HoldScope.EVERYTHING)
-MINUTE, HOUR = timedelta(minutes=1), timedelta(hours=1)
 LOST_S = 18 * 3_600
 BACKUP_S = 56
 """The age of the saga at the backup. Less than a lease is left of a one-minute timeout."""
 
 roles = pytest.mark.parametrize("role", [StepRole.CALL, StepRole.EFFECT])
-
-
-@pytest.fixture
-def cluster():
-    """A placeholder for `in_cluster`."""
-
-
-def order(timeout=HOUR, **options):
-    saga = Saga("order", input=ScenarioInput, timeout=timeout)
-    saga.step("a", Do(name="a"), **{"timeout": HOUR} | options).compensated_by(Undo(name="a"), by_key=True)
-    return saga
-
-
-async def start(node, saga):
-    definition = await node.ledger.put_definition(stored(saga))
-    await node.engine.start(StartRequest(saga_id="s", definition=definition, input=b""))
 
 
 async def restore(cluster, node, *, held_s=100, **settings):
@@ -185,24 +163,6 @@ async def restore_open_saga(cluster, role, idle_s=120):
     """Restore a client-driven saga with one step. Return the node that holds it."""
     await open_saga(node := await cluster.add(), role, idle_s=idle_s, timeout=4 * MINUTE)
     return await restore(cluster, node)
-
-
-async def open_saga(node, role=StepRole.CALL, *, idle_s, timeout):
-    definition = order().definition()
-
-    async def store(resolved):
-        content = resolved.SerializeToString(deterministic=True)
-        row = StoredDefinition(name=resolved.name, version=resolved.version, content=content, created_time=1)
-        return await node.ledger.put_definition(row)
-
-    empty = empty_definition("cart")
-    empty.timeout.FromTimedelta(timeout)
-    header = await store(resolve_header(empty))
-    requested = RequestedSteps(StepRole.CALL, definition.steps)
-    (step,) = requested.instantiate(Catalog().compiled(await store(requested.template(definition.descriptors, ()))))
-    request = StartRequest(saga_id="s", definition=header, input=b"")
-    await node.engine.clients.open(request, token="t", idle_timeout_us=idle_s * 1_000_000)
-    await node.engine.clients.submit("s", AddStep(1, replace(step, role=role, effect_timeout_us=120_000_000)))
 
 
 @roles

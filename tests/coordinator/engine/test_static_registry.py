@@ -17,13 +17,12 @@ from amends_coordinator.engine.registry.errors import (
     UndescribedServicesError,
 )
 from amends_coordinator.ports.connections import StaticConnection, TlsOptions
-from tests.coordinator.engine.test_registry import LEASE_US, Bench, announcement, bench
+from tests.coordinator.engine.registries import LEASE_US, Bench, announcement
 from tests.support.api.samples import SERVICE, files_of, other_file, scenario_files
 from typed.v1 import typed_pb2
 
 pytestmark = pytest.mark.unit
 
-__all__ = ["bench"]
 
 CONNECTION = StaticConnection(
     target="dns:///bank.example:443",

@@ -10,8 +10,8 @@ from amends_coordinator.core.model.client import Commit
 from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ports.ledger.holds import HoldKey, HoldScope
 from scenario.v1.scenario_pb2 import DoResponse
-from tests.coordinator.engine.test_cluster import ACTOR, in_cluster
-from tests.coordinator.engine.test_restore import HOUR, open_saga, order, start
+from tests.coordinator.engine.cluster import ACTOR, in_cluster
+from tests.coordinator.engine.sagas import HOUR, open_saga, order, start
 from tests.support.engine.rig import LOST, REFUSED, succeed
 from tests.support.scenarios.sagas import Do
 
@@ -24,11 +24,6 @@ WAIT_S = 6 * HANDOVER_S
 WAIT = timedelta(seconds=WAIT_S)
 
 ways_to_leave = pytest.mark.parametrize("how", ["stop", "crash", "restart", "rolling restart"])
-
-
-@pytest.fixture
-def cluster():
-    """A placeholder for `in_cluster`."""
 
 
 async def hand_over(cluster, node, how):

@@ -22,7 +22,7 @@ from amends_coordinator.ports.ledger.deployments import CODE_MISMATCH
 from amends_coordinator.ports.ledger.filters import SagaFilter
 from amends_coordinator.ports.ledger.holds import HoldKey, HoldScope
 from amends_coordinator.ports.participants import Full
-from tests.coordinator.engine.test_cluster import ACTOR, LEASE_S, in_cluster
+from tests.coordinator.engine.cluster import ACTOR, LEASE_S, in_cluster
 from tests.support.engine.rig import LOST, NOT_SENT, REFUSED, stored
 
 pytestmark = [pytest.mark.unit, pytest.mark.virtual_time]
@@ -52,11 +52,6 @@ async def sell(_: Letter) -> None: ...
 
 @post.step
 async def recall(_: Letter) -> None: ...
-
-
-@pytest.fixture
-def cluster():
-    """A placeholder for `in_cluster`."""
 
 
 class Mailroom:

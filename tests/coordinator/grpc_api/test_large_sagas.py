@@ -24,26 +24,14 @@ from amends_coordinator.grpc_api.servicers import reading, starting
 from amends_coordinator.ledger.sql.ledger import SqlLedger
 from amends_coordinator.ledger.sql.migrations.versions import revision_0015
 from scenario.v1.scenario_pb2 import DoRequest, ScenarioInput, ScenarioOutput, UndoRequest
+from tests.coordinator.grpc_api.large_sagas import NOTE, copies
 from tests.support.api.whole_sagas import saga_with_rows
 from tests.support.scenarios.coordinator import in_process_coordinator
 from tests.support.scenarios.raw import raw_steps
 from tests.support.scenarios.sagas import Do, Undo
 
 LIMIT = 1 << 20
-NOTE = "n" * 100_000
 ANY_SIZE = (("amends-max-response-bytes", str(2**31 - 1)),)
-
-
-def copies(count, *, waits_first=False):
-    """Each step's request and compensation holds the input's note. The saga also waits for a signal."""
-    saga = Saga(f"copies-{count}", input=ScenarioInput)
-    if waits_first:
-        saga.wait_for("go", ScenarioOutput)
-    for number in range(count):
-        saga.step(f"s{number}", Do(name=saga.input.note)).compensated_by(Undo(name=saga.input.note))
-    if not waits_first:
-        saga.wait_for("go", ScenarioOutput)
-    return saga
 
 
 @asynccontextmanager

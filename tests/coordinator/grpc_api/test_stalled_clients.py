@@ -19,7 +19,7 @@ from amends_coordinator.grpc_api.message_budget import LONGEST_READ_S, UNREAD_CO
 from amends_coordinator.grpc_api.servicers import saga_service
 from amends_coordinator.ports.ledger import StoredSaga
 from scenario.v1.scenario_pb2 import ScenarioInput, ScenarioOutput
-from tests.coordinator.grpc_api.test_large_sagas import NOTE, copies
+from tests.coordinator.grpc_api.large_sagas import NOTE, copies
 from tests.support.scenarios.coordinator import in_process_coordinator
 from tests.support.waiting import eventually
 

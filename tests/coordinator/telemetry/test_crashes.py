@@ -12,7 +12,7 @@ import pytest
 from amends import Committed, Compensated, SagaClient
 from amends_coordinator.telemetry.tracing import INTERRUPTED
 from scenario.v1.scenario_pb2 import ScenarioInput
-from tests.coordinator.telemetry.test_traces import assert_whole, attempts_of
+from tests.coordinator.telemetry.spans import assert_whole, attempts_of
 from tests.support.scenarios.sagas import Scene, scene, steps
 from tests.support.telemetry.backends import absent
 from tests.support.telemetry.receiver import Receiver, Span, receiver

@@ -12,11 +12,12 @@ from amends import Committed, Compensated, Retry
 from amends.v1 import operator_service_pb2, operator_service_pb2_grpc, saga_service_pb2
 from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.coordinator.telemetry.scenario import SOON
+from tests.coordinator.telemetry.spans import assert_whole, attempts_of
 from tests.support.api.client_driven import RawClient
 from tests.support.scenarios.coordinator import InProcessCoordinator, in_process_coordinator
 from tests.support.scenarios.raw import RawSteps, Reply, raw_steps
 from tests.support.scenarios.sagas import Do, steps
-from tests.support.telemetry.receiver import Receiver, Span
+from tests.support.telemetry.receiver import Receiver
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -24,7 +25,6 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.telemetry
 
 BOUND = timedelta(seconds=30)
-CLIENT_KIND = 3
 NO = Reply(code=grpc.StatusCode.FAILED_PRECONDITION, text="sold out")
 LOST = Reply(code=grpc.StatusCode.UNAVAILABLE, text="gone")
 ONCE_MORE = Retry(initial_delay=timedelta(milliseconds=10), maximum_delay=timedelta(milliseconds=10))
@@ -49,25 +49,6 @@ async def run_with_parent(coordinator: InProcessCoordinator, traceparent: str) -
     request.input.Pack(ScenarioInput(amount=1))
     await coordinator.sagas.StartSaga(request, metadata=(("traceparent", traceparent),))
     await coordinator.sagas.WaitSaga(saga_service_pb2.WaitSagaRequest(saga_id="s-1"))
-
-
-def assert_whole(spans: list[Span], saga_id: str) -> Span:
-    """Check that all attempts are children within the one saga span, and return that span."""
-    (root,) = [span for span in spans if span.name.startswith("saga ")]
-    attempts = [span for span in spans if span is not root]
-    assert root["amends.saga.id"] == saga_id
-    assert all(span.parent_id == root.span_id and span.kind == CLIENT_KIND for span in attempts)
-    assert all(root.start_ns <= span.start_ns <= span.end_ns <= root.end_ns for span in attempts)
-    assert len({span.span_id for span in spans}) == len(spans)
-    return root
-
-
-def attempts_of(spans: list[Span]) -> list[str]:
-    calls = [span for span in spans if "amends.attempt" in span.attributes]
-    return [
-        f"{span['amends.step']}/{span['amends.direction']}#{span['amends.attempt']} {span['amends.outcome']}"
-        for span in calls
-    ]
 
 
 async def test_committed_saga_has_a_span_per_attempt(sink: Receiver, tmp_path: Path) -> None:

@@ -19,9 +19,10 @@ from amends import AmendsError, StepRejected
 from amends.adk import _internals, _self_check, current_saga, saga_stage, saga_tool
 from amends.adk._records.history import ancestors
 from amends.adk._self_check import check_adk
-from tests.sdk.adk.actions.test_stages import COMMITTED, stage
 from tests.sdk.adk.chat import Job, agent, effects, note, rehearsed, work
-from tests.sdk.adk.repairs.test_routing import asking, router
+from tests.sdk.adk.nesting import router
+from tests.sdk.adk.outcomes import COMMITTED
+from tests.sdk.adk.stages import asking, stage
 
 
 class Calling(BaseAgent):

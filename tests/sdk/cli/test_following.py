@@ -28,9 +28,8 @@ from amends.v1.saga_pb2 import Saga
 from scenario.v1.scenario_pb2 import ScenarioInput
 from shop.orders.v1.orders_pb2 import PlaceOrder
 from tests.sdk.cli.api import SagaApi
-from tests.sdk.cli.test_dev import dev, participant, script
-from tests.sdk.cli.test_watching import changes
-from tests.support.cli.sagas import committed_saga, stuck_saga
+from tests.sdk.cli.dev_process import dev, participant, script
+from tests.support.cli.sagas import changes, committed_saga, stuck_saga
 from tests.support.processes import spawn
 from tests.support.scenarios.sagas import steps
 

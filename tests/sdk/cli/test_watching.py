@@ -9,34 +9,9 @@ from typer.testing import CliRunner
 from amends.cli.app import app
 from amends.cli.commands import watch
 from amends.v1.saga_definition_pb2 import SagaDefinition
-from amends.v1.saga_pb2 import DIRECTION_ACTION, Intent, Saga
+from amends.v1.saga_pb2 import Saga
 from tests.sdk.cli.api import SagaApi, refuse
-from tests.support.cli.sagas import at, committed_saga, stuck_saga
-
-
-def changes(end: Saga) -> list[Saga | None]:
-    first = Saga(saga_id=end.saga_id, definition_name="order", state=Saga.STATE_RUNNING, write_count=1)
-    first.create_time.CopyFrom(at(0))
-    first.update_time.CopyFrom(at(0))
-    first.intents.add(
-        step="reserve",
-        direction=DIRECTION_ACTION,
-        state=Intent.STATE_PENDING,
-        attempt_count=1,
-        create_time=at(0),
-        update_time=at(0),
-    )
-    second = Saga()
-    second.CopyFrom(first)
-    second.write_count = 2
-    second.intents[0].state = Intent.STATE_SUCCEEDED
-    second.intents[0].update_time.CopyFrom(at(1_000))
-    end.write_count = 3
-    end.update_time.CopyFrom(at(1_420))
-    for intent in end.intents:
-        intent.attempt_count = max(1, intent.attempt_count)
-        intent.update_time.CopyFrom(at(1_400))
-    return [first, second, end]
+from tests.support.cli.sagas import at, changes, committed_saga, stuck_saga
 
 
 def test_a_pipe_gets_a_line_for_each_change(api: SagaApi, runner: CliRunner) -> None:

@@ -11,8 +11,8 @@ from amends import Compensated, EmbeddedError, ParticipantServer, Saga, SagaClie
 from amends.keys import key_uuid
 from amends_coordinator import bootstrap
 from amends_coordinator.read_only import serve_read_only
+from tests.sdk.embedded.shared_ledger import separate_coordinator, sql
 from tests.sdk.embedded.shop import BOUND, QUICK, SERVICES, Order, approve, calls, mail
-from tests.sdk.embedded.test_postgresql import separate_coordinator, sql
 from tests.support.pgbouncer import pgbouncer
 from tests.support.waiting import eventually
 

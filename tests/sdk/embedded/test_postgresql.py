@@ -1,7 +1,7 @@
 """Several nodes on one ledger, and the move to a separate coordinator."""
 
 import asyncio
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack
 
 import psycopg
 import pytest
@@ -10,6 +10,7 @@ from opentelemetry.instrumentation.utils import is_instrumentation_enabled
 import amends
 from amends import Committed, Compensated, EmbeddedError, ParticipantServer, SagaClient
 from amends_coordinator import bootstrap
+from tests.sdk.embedded.shared_ledger import separate_coordinator, sql
 from tests.sdk.embedded.shop import BOUND, QUICK, SERVICES, Order, announce, approve, calls, mail, stock
 from tests.support.waiting import eventually
 
@@ -18,25 +19,6 @@ pytestmark = pytest.mark.slow
 
 def embed(url, services=SERVICES, **options):
     return amends.embedded(url, services=services, settings=QUICK, **options)
-
-
-def sql(url, statement):
-    with psycopg.connect(url) as connection:
-        cursor = connection.execute(statement)
-        return cursor.fetchall() if cursor.description else None
-
-
-@asynccontextmanager
-async def separate_coordinator(url):
-    stopping, address = asyncio.Event(), asyncio.get_running_loop().create_future()
-    settings = bootstrap.Settings.load(ledger_url=url, port=0, **QUICK)
-    serving = asyncio.create_task(bootstrap.serve(settings, ready=address.set_result, stopping=stopping))
-    try:
-        await asyncio.wait([serving, address], return_when=asyncio.FIRST_COMPLETED)
-        yield address.result() if address.done() else serving.result()
-    finally:
-        stopping.set()
-        await serving
 
 
 @pytest.mark.parametrize("database", ["url", "postgres_database"])

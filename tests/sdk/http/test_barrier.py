@@ -3,21 +3,16 @@
 from contextlib import nullcontext, suppress
 from functools import partial
 
-import httpx
 import pytest
 
 import amends.django
 from amends import Guarantee, Rejected, Service, barrier, current_step
 from amends.http import send
 from tests.sdk.http.api import after_work, reset
-from tests.sdk.http.test_requests import TLS
-from tests.sdk.http.test_sagas import is_gone
+from tests.sdk.http.steps import is_gone
 from tests.support.barrier.django_rig import django_rig_at
-from tests.support.barrier.fixtures import sqlite_url
 from tests.support.barrier.function_steps import Held, Seat, process
 from tests.support.barrier.stage import Step, rig_at
-
-__all__ = ["sqlite_url"]
 
 
 @pytest.fixture(params=["sqlalchemy", "django"])
@@ -27,12 +22,6 @@ async def blocks(request, sqlite_url):
     async with django_rig_at(sqlite_url) if is_django else rig_at(sqlite_url, plain=True) as rig:
         pair = (amends.django.atomic, amends.django.effect) if is_django else (barrier.transaction, barrier.effect)
         yield [partial(each, rig.sessions) for each in pair]
-
-
-@pytest.fixture
-def client(api):
-    with httpx.Client(base_url=api.url, verify=TLS, trust_env=False) as client:
-        yield client
 
 
 def serve(client, action, block):

@@ -28,25 +28,16 @@ import amends.django
 from amends import Rejected, Service, StepRejected, TryLater, barrier
 from amends._inference.database_writes import DatabaseWrites
 from amends._shared.sql_text import django_statement_text
-from amends.http import HttpOutcomeUnknownError, HttpRejected, _writes, send
+from amends.http import HttpOutcomeUnknownError, HttpRejected, _writes
 from amends.testing import Rehearsal, run
-from tests.sdk.http.test_sagas import Stay
+from tests.sdk.http.steps import INSERT, Stay, count, request
 from tests.support.barrier.django_rig import django_rig_at
-from tests.support.barrier.fixtures import sqlite_url
 from tests.support.barrier.function_steps import Held, Seat, process
 from tests.support.barrier.stage import Step, rig_at
 from tests.support.processes import CHECKOUT
 from tests.support.waiting import eventually
 
-__all__ = ["sqlite_url"]
-
-INSERT = "INSERT INTO notes VALUES (1)"
 REJECTED, UNKNOWN = "FAILED_PRECONDITION", "UNKNOWN"
-
-
-def request(status=402, client_class=httpx.Client, **options):
-    client = client_class(transport=httpx.MockTransport(lambda _: httpx.Response(status)))
-    return send(client, "POST", "http://127.0.0.1", rejected={402: "DECLINED"}, **options)
 
 
 @pytest.fixture
@@ -98,25 +89,11 @@ class SqlAlchemyOrm:
             yield lambda sql=INSERT: connection.execute(text(sql))
 
 
-@pytest.fixture
-def engine(sqlite_url):
-    engine = create_engine(sqlite_url)
-    with engine.begin() as connection:
-        connection.execute(text("CREATE TABLE notes (id int)"))
-    yield engine
-    engine.dispose()
-
-
 @pytest.fixture(params=["sqlalchemy", "django"])
 async def orm(request, sqlite_url, engine):
     is_django = request.param == "django"
     async with django_rig_at(sqlite_url) if is_django else rig_at(sqlite_url, plain=True) as rig:
         yield DjangoOrm(rig) if is_django else SqlAlchemyOrm(rig, engine)
-
-
-def count(engine):
-    with engine.connect() as connection:
-        return connection.execute(text("SELECT count(*) FROM notes")).scalar_one()
 
 
 def serve(action):

@@ -9,12 +9,8 @@ from sqlalchemy.orm import sessionmaker
 from amends import Service, barrier
 from amends.http import send
 from tests.sdk.http.api import after_work, reset
-from tests.sdk.http.test_barrier import client
-from tests.sdk.http.test_sagas import is_gone
-from tests.support.barrier.fixtures import sqlite_url
+from tests.sdk.http.steps import is_gone
 from tests.support.barrier.function_steps import Held, Seat, process
-
-__all__ = ["client", "sqlite_url"]
 
 
 @pytest.fixture

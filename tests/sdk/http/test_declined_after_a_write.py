@@ -8,11 +8,7 @@ from amends import Saga, Service
 from amends.http import send
 from amends.testing import OperatorRequiredError, Rehearsal, run
 from amends.v1.saga_pb2 import DeadLetter
-from tests.sdk.http.test_database_writes import INSERT, count, engine
-from tests.sdk.http.test_sagas import Stay, mocked
-from tests.support.barrier.fixtures import sqlite_url
-
-__all__ = ["engine", "sqlite_url"]
+from tests.sdk.http.steps import INSERT, Stay, count, mocked
 
 
 def declined_after_a_pending_row(engine, *, is_pivot=False, **options):

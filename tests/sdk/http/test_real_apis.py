@@ -14,8 +14,8 @@ from amends.http import HttpRejected, _outcomes, send
 from amends.participant import step_context
 from amends.testing import OperatorRequiredError, Rehearsal, run
 from tests.sdk.http.api import Handler, hang, reply, reset
-from tests.sdk.http.test_requests import KEY, OK, SOLD_OUT, TLS, UNKNOWN, Caller, a_step
-from tests.sdk.http.test_sagas import Stay
+from tests.sdk.http.caller import KEY, OK, SOLD_OUT, TLS, UNKNOWN, Caller, a_step
+from tests.sdk.http.steps import Stay
 
 MINUTE = timedelta(minutes=1)
 TOKEN = json.dumps({"access_token": "new", "token_type": "Bearer", "expires_in": 3_600}).encode()

@@ -2,7 +2,6 @@
 
 import asyncio
 from contextlib import nullcontext, suppress
-from dataclasses import dataclass
 from datetime import timedelta
 
 import grpc
@@ -14,20 +13,12 @@ from amends.http import HttpOutcomeUnknownError, send
 from amends.testing import Rehearsal, run
 from amends.v1.saga_pb2 import DeadLetter
 from tests.sdk.http.api import after_work, forward, reply, reset
-from tests.sdk.http.test_requests import SOLD_OUT, TLS
+from tests.sdk.http.caller import SOLD_OUT, TLS
+from tests.sdk.http.steps import Stay, is_gone, mocked
 
 pytestmark = [pytest.mark.version_matrix, pytest.mark.virtual_time]
 
 ALWAYS = 200
-
-
-@dataclass
-class Stay:
-    id: str = ""
-
-
-def is_gone(response):
-    return response.json()["error"] == "no_such_booking"
 
 
 def rehearse(action, compensation, *, then_fail=False):
@@ -108,17 +99,6 @@ def test_cancellation_that_never_arrives_needs_an_operator(api, status, reason):
 def test_sealed_rejection_settles_an_unknown_attempt(api):
     api.script += [reset, reply(422)]
     assert (rehearse(*book_at(api, sealed={422}))[0], len(api.seen)) == ("SOLD_OUT", 2)
-
-
-def mocked(statuses, seen):
-    """Return a client whose requests get the status of their path. "/slow" takes an hour."""
-
-    async def answer(request):
-        seen.append(request.url.path)
-        await asyncio.sleep(3_600 if request.url.path == "/slow" else 0.01)
-        return httpx.Response(statuses.get(request.url.path, 200))
-
-    return httpx.AsyncClient(transport=httpx.MockTransport(answer), base_url="http://127.0.0.1")
 
 
 async def nothing(*_):

@@ -10,11 +10,8 @@ from amends import ParticipantServer, barrier
 from amends.http import HttpRejected, send
 from points.v1.points_pb2 import GiveBackResponse, SpendRequest, SpendResponse
 from points.v1.points_pb2_grpc import PointsServiceServicer, PointsServiceStub
-from tests.sdk.http.test_database_writes import INSERT, engine, request
-from tests.support.barrier.fixtures import sqlite_url
+from tests.sdk.http.steps import INSERT, request
 from tests.support.barrier.stage import NO_COORDINATOR, Step
-
-__all__ = ["engine", "sqlite_url"]
 
 REFUSED = grpc.StatusCode.FAILED_PRECONDITION
 

@@ -17,8 +17,7 @@ from langgraph.types import Command, RetryPolicy, Send, interrupt
 from pydantic import BaseModel, PlainSerializer
 
 from amends.langgraph import GraphRunError
-from tests.sdk.langgraph.nodes import State, asks, buy, buys
-from tests.sdk.langgraph.test_threads import YES
+from tests.sdk.langgraph.nodes import YES, State, asks, asks_twice, buy, buys
 from tests.support.waiting import pause
 
 pytestmark = pytest.mark.slow
@@ -47,11 +46,6 @@ class Discount(Quote):
 
 def questions(run):
     return [each.value for each in run.interrupts]
-
-
-def asks_twice(state):
-    interrupt("first")
-    interrupt("second")
 
 
 @pytest.mark.parametrize("nested", [False, True])

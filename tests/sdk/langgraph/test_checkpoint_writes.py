@@ -13,9 +13,8 @@ from langgraph.types import Command, Overwrite, RetryPolicy, interrupt
 
 from amends.langgraph._resumes import lease
 from amends.langgraph._tasks.run_state import PASSED_NOTE
-from tests.sdk.langgraph.nodes import asks, buys
-from tests.sdk.langgraph.test_state import Loose, chain
-from tests.sdk.langgraph.test_threads import YES
+from tests.sdk.langgraph.graphs import Loose, chain
+from tests.sdk.langgraph.nodes import YES, asks, buys
 from tests.support.waiting import pause
 
 pytestmark = pytest.mark.slow

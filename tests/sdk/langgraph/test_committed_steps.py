@@ -17,9 +17,7 @@ from amends import Rejected, StepRejected
 from amends.langgraph import GraphRunError, current_saga
 from amends.langgraph._resumes import lease
 from amends.langgraph._saga import GraphSaga
-from tests.sdk.langgraph.nodes import State, asks, buy, buys, fails
-from tests.sdk.langgraph.test_graphs import RETRY, order
-from tests.sdk.langgraph.test_threads import NO, YES
+from tests.sdk.langgraph.nodes import NO, RETRY, YES, State, asks, buy, buys, fails, order
 from tests.support.client.orders import Item, take
 
 pytestmark = pytest.mark.slow

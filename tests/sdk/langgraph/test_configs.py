@@ -12,9 +12,8 @@ from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.types import interrupt
 
 from amends.langgraph import current_sync_saga
-from tests.sdk.langgraph.nodes import asks, buy, buys
-from tests.sdk.langgraph.test_threads import YES
-from tests.sdk.langgraph.test_unfinished_tasks import assert_rolled_back_before_the_cup, swallows
+from tests.sdk.langgraph.graphs import assert_rolled_back_before_the_cup
+from tests.sdk.langgraph.nodes import YES, asks, buy, buys, swallows
 from tests.support.client.orders import Item, take
 
 pytestmark = pytest.mark.slow

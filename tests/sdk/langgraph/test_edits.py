@@ -11,10 +11,8 @@ from langgraph.types import Command, Send
 from pydantic import BaseModel
 
 from amends.langgraph import GraphRunError
-from tests.sdk.langgraph.nodes import State, asks, buy, buys
-from tests.sdk.langgraph.test_answers import asks_twice
-from tests.sdk.langgraph.test_state import chain
-from tests.sdk.langgraph.test_threads import YES
+from tests.sdk.langgraph.graphs import chain
+from tests.sdk.langgraph.nodes import YES, State, asks, asks_twice, buy, buys
 
 pytestmark = pytest.mark.slow
 

@@ -8,7 +8,6 @@ from unittest.mock import patch
 import grpc
 import pytest
 from langchain_core.language_models import GenericFakeChatModel
-from langchain_core.messages import AIMessage
 from langchain_core.runnables import RunnableLambda
 from langchain_core.tools import tool
 from langgraph.cache.memory import InMemoryCache
@@ -16,17 +15,15 @@ from langgraph.errors import GraphRecursionError
 from langgraph.func import entrypoint, task
 from langgraph.graph import START, StateGraph
 from langgraph.prebuilt import ToolNode, create_react_agent
-from langgraph.types import CachePolicy, Command, RetryPolicy, Send, interrupt
+from langgraph.types import CachePolicy, Command, Send, interrupt
 
 from amends import CoordinatorUnavailableError, Retry, StepNameInUseError, StepRejected
 from amends._client.driven_saga import DrivenSaga
 from amends.langgraph import GraphRunError, current_saga, current_sync_saga
-from tests.sdk.langgraph.nodes import State, asks, buy, buys, fails
+from tests.sdk.langgraph.nodes import RETRY, State, asks, buy, buys, fails, model, order
 from tests.support.client.orders import Item, drop, take
 
 pytestmark = pytest.mark.slow
-
-RETRY = {"retry_policy": RetryPolicy(initial_interval=0, jitter=False)}
 
 
 async def test_end_of_the_graph_commits_with_its_last_steps(shop):
@@ -181,22 +178,9 @@ async def test_subgraph_hands_over_to_its_parent(shop):
 
 
 @tool
-async def order(name: str, item: str) -> str:
-    """Order an item."""
-    if item == "ask" and not interrupt("approve?"):
-        return "declined"
-    return (await buy(name, item)).key
-
-
-@tool
 def order_sync(name: str, item: str) -> str:
     """Order an item from a thread."""
     return current_sync_saga().call(name, take, Item(item)).key
-
-
-def model(tool_name, **items):
-    calls = [{"name": tool_name, "args": {"name": name, "item": item}, "id": name} for name, item in items.items()]
-    return lambda _: {"messages": [AIMessage("", tool_calls=calls)]}
 
 
 @pytest.mark.parametrize("tool_name", ["order", "order_sync"])

@@ -16,6 +16,7 @@ from langgraph.types import Command, RetryPolicy, interrupt
 from amends import CoordinatorUnavailableError
 from amends.langgraph import GraphRunError
 from amends.langgraph._saga import GraphSaga
+from tests.sdk.langgraph.graphs import crash
 from tests.sdk.langgraph.nodes import State, asks, buy, buys, fails
 from tests.support.client.orders import Item, take
 from tests.support.waiting import pause
@@ -246,13 +247,6 @@ async def test_start_repeated_after_a_crash_continues_a_subgraph(shop, inside, c
 
     await crash(shop.start(graph := shop.chain(node)), began)
     assert ((await shop.start(graph)).status, shop.log) == ("committed", ["tea"])
-
-
-async def crash(run, event):
-    crashed = asyncio.create_task(run)
-    await event.wait()
-    crashed.cancel()
-    await asyncio.wait([crashed])
 
 
 @pytest.mark.parametrize("failure", ["outage", "crash"])

@@ -15,8 +15,7 @@ from amends.langgraph import GraphRunError
 from amends.langgraph._resumes import lease
 from amends.langgraph._resumes.invocation import Invocation
 from amends.langgraph._saga import GraphSaga
-from tests.sdk.langgraph.nodes import State, asks, buy, buys
-from tests.sdk.langgraph.test_threads import YES
+from tests.sdk.langgraph.nodes import YES, State, asks, buy, buys
 
 pytestmark = pytest.mark.slow
 

@@ -3,7 +3,7 @@
 import asyncio
 from dataclasses import dataclass
 from decimal import Decimal
-from typing import Annotated, Any, TypedDict
+from typing import Annotated
 
 import pytest
 from google.protobuf.wrappers_pb2 import StringValue
@@ -21,8 +21,8 @@ from langgraph.types import interrupt
 from pydantic import BaseModel, ValidationError
 
 from amends.langgraph._thread.checkpoints import Thread
-from tests.sdk.langgraph.nodes import asks, buy, buys
-from tests.sdk.langgraph.test_threads import YES
+from tests.sdk.langgraph.graphs import Loose, chain
+from tests.sdk.langgraph.nodes import YES, asks, buy, buys
 from tests.support.client.orders import Item, take
 from tests.support.waiting import pause
 
@@ -42,10 +42,6 @@ class Request(BaseModel):
     action: Order | Refund
 
 
-class Loose(TypedDict):
-    value: Any
-
-
 class Model(BaseModel):
     count: int
     remaining_steps: RemainingSteps = 25
@@ -55,11 +51,6 @@ class Model(BaseModel):
 class Fields:
     count: int
     remaining_steps: RemainingSteps = 25
-
-
-def chain(schema, *nodes, saver=None):
-    named = [(f"n{number}", node) for number, node in enumerate(nodes)]
-    return StateGraph(schema).add_sequence(named).add_edge(START, "n0").compile(saver)
 
 
 async def test_nodes_and_subgraphs_get_the_store(shop):

@@ -17,13 +17,11 @@ from amends.langgraph._resumes import lease
 from amends.langgraph._resumes.invocation import Invocation
 from amends.langgraph._saga import GraphSaga
 from amends.langgraph._thread.checkpoints import Thread
-from tests.sdk.langgraph.nodes import asks, buy, buys
+from tests.sdk.langgraph.nodes import NO, YES, asks, buy, buys
 from tests.support.client.orders import Item, take
 from tests.support.waiting import pause
 
 pytestmark = pytest.mark.slow
-
-YES, NO = Command(resume=True), Command(resume=False)
 
 
 @pytest.fixture

@@ -15,24 +15,12 @@ from langgraph.types import Command, interrupt
 
 from amends import StepRejected
 from amends.langgraph import GraphRunError, current_sync_saga
-from tests.sdk.langgraph.nodes import State, asks, buy, buys, fails
-from tests.sdk.langgraph.test_graphs import RETRY, model
-from tests.sdk.langgraph.test_pauses import crash
-from tests.sdk.langgraph.test_threads import YES
+from tests.sdk.langgraph.graphs import assert_rolled_back_before_the_cup, crash
+from tests.sdk.langgraph.nodes import RETRY, YES, State, asks, buy, buys, fails, model, swallows
 from tests.support.client.orders import Item, take
 from tests.support.waiting import pause
 
 pytestmark = pytest.mark.slow
-
-
-def swallows(state=None):
-    with suppress(Exception):
-        interrupt("approve?")
-
-
-def assert_rolled_back_before_the_cup(shop, run, reason):
-    assert (run.status, shop.log) == ("compensated", ["tea", "undo tea"])
-    assert reason in str(run.error)
 
 
 @pytest.mark.parametrize("where", ["node", "step", "sync_step", "question", "subgraph", "task", "tool", "handler"])

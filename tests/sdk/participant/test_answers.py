@@ -5,92 +5,26 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
-from collections.abc import AsyncGenerator, Mapping
-from contextlib import asynccontextmanager
-from dataclasses import dataclass
 from datetime import timedelta
 from typing import cast
 
 import grpc
 import pytest
-from google.rpc import error_details_pb2, status_pb2  # type: ignore[import-untyped] # ships stubs but no py.typed
+from google.rpc import error_details_pb2  # type: ignore[import-untyped] # ships stubs but no py.typed
 from opentelemetry import trace
 
-from amends import ParticipantServer, Rejected, TryLater, current_step
+from amends import Rejected, TryLater, current_step
 from shop.inventory.v1.inventory_pb2 import ReleaseResponse, ReserveRequest, ReserveResponse
-from shop.inventory.v1.inventory_pb2_grpc import InventoryServiceServicer
+from tests.sdk.participant.plain_client import Answer, answer_of, reserve, serving
 from tests.support.participant.calls import (
-    NO_COORDINATOR,
     RESERVE,
     SERVICE,
-    Behaviour,
-    Inventory,
     ReserveContext,
     as_step,
     reserve_at_once,
 )
 
 SECRET = "4111-1111-1111-1111"
-
-
-@dataclass(frozen=True, slots=True)
-class Answer:
-    code: grpc.StatusCode
-    text: str
-    trailers: Mapping[str, str | bytes]
-    response: bytes = b""
-
-    def details(self) -> status_pb2.Status:
-        """The status in the trailers."""
-        sent = self.trailers["grpc-status-details-bin"]
-        assert isinstance(sent, bytes)
-        return status_pb2.Status.FromString(sent)
-
-
-@asynccontextmanager
-async def serving(behaviour: Behaviour, *, capacity: int = 0) -> AsyncGenerator[grpc.aio.Channel]:
-    async with serving_servicer(Inventory(behaviour), capacity=capacity) as channel:
-        yield channel
-
-
-@asynccontextmanager
-async def serving_servicer(
-    servicer: InventoryServiceServicer, *, capacity: int = 0, threads: int = 16
-) -> AsyncGenerator[grpc.aio.Channel]:
-    server = ParticipantServer(
-        "inventory", coordinator=NO_COORDINATOR, capacity=capacity, stop_grace_s=0, threads=threads
-    )
-    server.add(servicer)
-    async with server, grpc.aio.insecure_channel(f"127.0.0.1:{server.port}") as channel:
-        await channel.channel_ready()  # keeps connection time out of short deadlines
-        yield channel
-
-
-async def reserve(
-    channel: grpc.aio.Channel,
-    metadata: tuple[tuple[str, str], ...],
-    *,
-    timeout_s: float | None = 10,
-    sku: str = "sku-1",
-) -> Answer:
-    """Calls with bytes, as the coordinator does."""
-    method: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(f"/{RESERVE}")
-    call = method(ReserveRequest(sku=sku).SerializeToString(), metadata=metadata, timeout=timeout_s)
-    try:
-        response = await call
-    except grpc.aio.AioRpcError as error:
-        return Answer(error.code(), error.details() or "", dict(_pairs(error.trailing_metadata())))
-    return Answer(grpc.StatusCode.OK, "", dict(_pairs(await call.trailing_metadata())), response)
-
-
-async def answer_of(behaviour: Behaviour, metadata: tuple[tuple[str, str], ...] | None = None) -> Answer:
-    """Call a handler once and return its reply."""
-    async with serving(behaviour) as channel:
-        return await reserve(channel, as_step() if metadata is None else metadata)
-
-
-def _pairs(metadata: grpc.aio.Metadata | None) -> list[tuple[str, str | bytes]]:
-    return [(key, value) for key, value in metadata or ()]
 
 
 async def test_success_has_no_amends_trailers() -> None:

@@ -15,8 +15,7 @@ from grpc_reflection.v1alpha.reflection_pb2_grpc import ServerReflectionServicer
 
 from amends import NotInStep, ParticipantServer, Rejected, StepContext, current_step
 from shop.inventory.v1.inventory_pb2 import ReserveRequest, ReserveResponse
-from tests.sdk.participant.test_answers import reserve
-from tests.sdk.participant.test_serving import health_of
+from tests.sdk.participant.plain_client import health_of, reserve
 from tests.support.participant.calls import (
     NO_COORDINATOR,
     RESERVE,

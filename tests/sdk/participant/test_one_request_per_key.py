@@ -14,7 +14,7 @@ from amends.participant import context
 from amends.participant._dispatch.concurrency import KeyInUseError, KeyMemory, wait_in_thread, wait_on_loop
 from amends.participant.context import StepContext
 from shop.inventory.v1.inventory_pb2 import ReserveRequest, ReserveResponse
-from tests.sdk.participant.test_answers import reserve, serving
+from tests.sdk.participant.plain_client import reserve, serving
 from tests.support.participant.calls import RESERVE, ReserveContext, as_step
 
 ABORTED, OK = grpc.StatusCode.ABORTED, grpc.StatusCode.OK

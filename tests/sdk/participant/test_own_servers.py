@@ -29,20 +29,16 @@ from amends import (
 )
 from shop.inventory.v1.inventory_pb2 import ReserveRequest, ReserveResponse
 from shop.inventory.v1.inventory_pb2_grpc import InventoryServiceServicer, add_InventoryServiceServicer_to_server
-from tests.sdk.participant.test_answers import Answer, answer_of, reserve
-from tests.sdk.participant.test_registration import CONFLICT
-from tests.sdk.participant.test_sync_handlers import (
-    ENDS,
-    GRPCS_WAYS,
+from tests.sdk.participant.handlers import ENDS, GRPCS_WAYS, End, RecordingGuard, fail, refuse
+from tests.sdk.participant.plain_client import (
     LONG_S,
     OK,
     TRACEPARENT,
-    End,
-    RecordingGuard,
+    Answer,
+    answer_of,
     answer_of_plain,
-    fail,
     given_up,
-    refuse,
+    reserve,
 )
 from tests.support.participant.calls import (
     NO_COORDINATOR,
@@ -53,7 +49,7 @@ from tests.support.participant.calls import (
     SyncInventory,
     as_step,
 )
-from tests.support.participant.registry import Registry, serving_registry
+from tests.support.participant.registry import CONFLICT, Registry, serving_registry
 
 ABORTED = grpc.StatusCode.ABORTED
 

@@ -12,15 +12,9 @@ import pytest
 
 from amends import DescriptorConflictError, ParticipantServer
 from tests.support.participant.calls import SERVICE, Inventory
-from tests.support.participant.registry import Registry, serving_registry
+from tests.support.participant.registry import CONFLICT, Registry, serving_registry
 from tests.support.scenarios.frames import RawResponse, raw_response_server
 from tests.support.waiting import eventually
-
-CONFLICT = (
-    grpc.StatusCode.FAILED_PRECONDITION,
-    "shop.inventory.v1.ReserveRequest differs; rename the package of yours",
-    "DESCRIPTOR_CONFLICT",
-)
 
 
 def inventory(registry_port: int, *, capacity: int = 0, advertise: str | None = None) -> ParticipantServer:

@@ -18,6 +18,7 @@ from amends import CannotListenError, InvalidParticipantError, NotStartedError, 
 from amends_coordinator.calls.channels import PING
 from shop.inventory.v1.inventory_pb2 import ReleaseRequest, ReleaseResponse, ReserveRequest, ReserveResponse
 from shop.inventory.v1.inventory_pb2_grpc import InventoryServiceStub
+from tests.sdk.participant.plain_client import health_of
 from tests.support.participant.calls import (
     NO_COORDINATOR,
     SERVICE,
@@ -28,14 +29,6 @@ from tests.support.participant.calls import (
 )
 from tests.support.participant.registry import Registry, serving_registry
 from tests.support.processes import CHECKOUT, spawn_async
-
-
-async def health_of(channel: grpc.aio.Channel, service: str) -> str:
-    """Return a service's health status."""
-    check: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary("/grpc.health.v1.Health/Check")
-    answer = await check(health_pb2.HealthCheckRequest(service=service).SerializeToString(), timeout=10)
-    status = health_pb2.HealthCheckResponse.FromString(answer).status
-    return str(health_pb2.HealthCheckResponse.ServingStatus.Name(status))
 
 
 async def test_health_is_served_for_the_process_and_each_service() -> None:

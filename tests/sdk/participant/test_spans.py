@@ -20,7 +20,7 @@ from amends.participant._dispatch import tracing
 from amends.participant.callers import RequireCaller
 from amends_coordinator.calls.channels import PING
 from shop.inventory.v1.inventory_pb2 import ReserveRequest, ReserveResponse
-from tests.sdk.participant.test_answers import answer_of, reserve, serving_servicer
+from tests.sdk.participant.plain_client import answer_of, reserve, serving_servicer
 from tests.support.participant.calls import (
     NO_COORDINATOR,
     RESERVE,

@@ -5,93 +5,47 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Callable
-from datetime import timedelta
-from typing import NoReturn, TypeAlias, cast
+from typing import NoReturn, cast
 
 import grpc
 import pytest
 from google.protobuf.message import Message
-from opentelemetry import trace
 
-from amends import ParticipantServer, Rejected, TryLater, current_step
+from amends import ParticipantServer, Rejected, current_step
 from amends.participant._guards import Answer as Committed
 from amends.participant._guards import Decided, Verdict
 from amends.participant._wire import Refusal
-from shop.inventory.v1.inventory_pb2 import ReleaseResponse, ReserveRequest, ReserveResponse
+from shop.inventory.v1.inventory_pb2 import ReserveRequest, ReserveResponse
 from shop.inventory.v1.inventory_pb2_grpc import InventoryServiceStub
-from tests.sdk.participant.test_answers import Answer, answer_of, reserve, serving_servicer
+from tests.sdk.participant.handlers import (
+    ENDS,
+    GRPCS_WAYS,
+    End,
+    RecordingGuard,
+    fail,
+    later,
+    refuse,
+)
+from tests.sdk.participant.plain_client import (
+    ABORTED,
+    LONG_S,
+    OK,
+    TRACEPARENT,
+    Answer,
+    answer_of,
+    answer_of_plain,
+    given_up,
+    reserve,
+    serving_servicer,
+)
 from tests.support.participant.calls import (
     NO_COORDINATOR,
     Inventory,
-    PlainBehaviour,
     ReserveContext,
     SyncInventory,
     as_step,
 )
 from tests.support.waiting import eventually
-
-OK, ABORTED = grpc.StatusCode.OK, grpc.StatusCode.ABORTED
-TRACEPARENT = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
-LONG_S = 10
-
-
-class LibraryExit(BaseException):
-    """A library's control-flow exception."""
-
-
-def refuse() -> NoReturn:
-    raise Rejected("sold out", reason="SOLD_OUT", code=grpc.StatusCode.OUT_OF_RANGE)
-
-
-def later() -> NoReturn:
-    raise TryLater("stocktaking", timedelta(seconds=3))
-
-
-def fail() -> NoReturn:
-    raise ValueError("a secret")
-
-
-def get_out() -> NoReturn:
-    raise LibraryExit("a secret")
-
-
-def swallow() -> ReserveResponse:
-    """Wraps its rejection in `except Exception`."""
-    try:
-        refuse()
-    except Exception:  # noqa: BLE001 - the planted mistake
-        return ReserveResponse(reservation_id="made up")
-
-
-def abort_saga() -> ReserveResponse:
-    current_step().abort_saga("too late anyway")
-    return ReserveResponse(reservation_id=current_step().saga_id)
-
-
-def trace_of() -> ReserveResponse:
-    """Returns the current trace id."""
-    return ReserveResponse(reservation_id=f"{trace.get_current_span().get_span_context().trace_id:032x}")
-
-
-def nothing() -> ReserveResponse:
-    """Forgets to return."""
-    return cast("ReserveResponse", None)
-
-
-def something_else() -> ReserveResponse:
-    """Returns another message."""
-    return cast("ReserveResponse", ReleaseResponse())
-
-
-End: TypeAlias = Callable[[], ReserveResponse]
-
-ENDS: list[End] = [refuse, later, fail, get_out, swallow, abort_saga, trace_of, nothing, something_else]
-
-
-async def answer_of_plain(behaviour: PlainBehaviour) -> Answer:
-    """Call a sync handler once and return its reply."""
-    async with serving_servicer(SyncInventory(behaviour)) as channel:
-        return await reserve(channel, as_step(traceparent=TRACEPARENT))
 
 
 @pytest.mark.parametrize("end", ENDS, ids=lambda end: end.__name__)
@@ -149,27 +103,6 @@ async def test_invalid_trailers_raise_when_set() -> None:
         return ReserveResponse()
 
     assert await answer_of_plain(behaviour) == Answer(OK, "", {}, b"")
-
-
-def aborts(request: ReserveRequest, context: grpc.ServicerContext) -> ReserveResponse:
-    context.abort(ABORTED, "once more")
-
-
-def swallows(request: ReserveRequest, context: grpc.ServicerContext) -> ReserveResponse:
-    """Catches its own abort."""
-    try:
-        context.abort(ABORTED, "once more")
-    except Exception:  # noqa: BLE001 - the planted mistake
-        return ReserveResponse()
-
-
-def sets(request: ReserveRequest, context: grpc.ServicerContext) -> ReserveResponse:
-    context.set_code(ABORTED)
-    context.set_details("once more")
-    return ReserveResponse()
-
-
-GRPCS_WAYS: list[PlainBehaviour] = [aborts, swallows, sets]
 
 
 async def test_context_abort_and_set_code_pass_through_thread() -> None:
@@ -259,12 +192,6 @@ async def test_cancelled_call_holds_slot_and_key_until_thread_ends() -> None:
     assert (again.code, active) == (OK, [False, True])
 
 
-async def given_up(call: asyncio.Task[Answer]) -> None:
-    call.cancel()
-    with pytest.raises(asyncio.CancelledError):
-        await call
-
-
 async def _until_it_is_taken(channel: grpc.aio.Channel) -> Answer:
     """Retry the call until the participant has capacity."""
     async with asyncio.timeout(LONG_S):
@@ -298,22 +225,6 @@ async def test_call_without_a_free_thread_is_turned_away() -> None:
         assert (await reserve(channel, as_step("order-3"), sku="next")).code is OK
         assert (never_begun.trailers["amends-executed"], never_begun.trailers["amends-full"]) == ("no", "threads")
     assert ran == ["first", "next"]
-
-
-class RecordingGuard:
-    """Records the threads that call it."""
-
-    def __init__(self, verdict: Verdict | None) -> None:
-        self.verdict = verdict
-        self.asked: list[tuple[str, int]] = []
-
-    def returned(self, response: Message, *, abort_reason: bytes | None) -> Verdict:
-        self.asked.append(("returned", threading.get_ident()))
-        return Committed(response=ReserveResponse(reservation_id="stored").SerializeToString(), abort_reason=b"why")
-
-    def raised(self, fault: BaseException) -> Verdict | None:
-        self.asked.append((type(fault).__name__, threading.get_ident()))
-        return None
 
 
 async def test_guard_runs_in_handler_thread() -> None:

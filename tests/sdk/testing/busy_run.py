@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import aiosqlite
 
 from amends import TryLater, current_step
-from amends.testing import NoFault, Rehearsal
+from amends.testing import NoFault, Rehearsal, run
 from scenario.v1.scenario_pb2 import DoRequest, DoResponse, ScenarioInput
 from tests.sdk.testing.stage import Steps, side_by_side
 
@@ -59,3 +59,8 @@ async def busy() -> str:
         made_up = await rehearsal.client.run(SAGA, ScenarioInput())
         rehearsal.note(f"{made_up} {[end.SerializeToString(deterministic=True) for end in ends]}")
         return rehearsal.timeline()
+
+
+def timeline(seed: int) -> str:
+    """Run parallel sync handlers with jitter, generated IDs, a coordinator crash and duplicate calls."""
+    return run(busy, seed=seed)

@@ -10,23 +10,17 @@ from pathlib import Path
 
 import pytest
 
+from tests.sdk.testing.busy_run import timeline
+
 pytestmark = [pytest.mark.slow, pytest.mark.unit]
 
 CHECKOUT = Path(__file__).resolve().parents[3]
 
 RUN = """\
 import sys
-from tests.sdk.testing.test_determinism import timeline
+from tests.sdk.testing.busy_run import timeline
 print(timeline(int(sys.argv[1])))
 """
-
-
-def timeline(seed: int) -> str:
-    """Run parallel sync handlers with jitter, generated IDs, a coordinator crash and duplicate calls."""
-    from amends.testing import run
-    from tests.sdk.testing.busy_run import busy
-
-    return run(busy, seed=seed)
 
 
 def in_a_process(seed: int, *, hash_seed: int) -> str:

@@ -1,78 +1,29 @@
 """A correct handler passes on virtual time, whatever it awaits."""
 
 import asyncio
-import inspect
 import subprocess
 import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, nullcontext
-from dataclasses import dataclass
 from datetime import timedelta
 
 import psycopg
 import pytest
 
-from amends import Committed, Saga, Service, current_step
+from amends import Committed
 from amends.testing import FaultMatrix, NoFault, Rehearsal, StuckError, run
 from amends.testing._runtime.stacks import WATCHDOG
+from tests.sdk.testing.office import Order, office_of, sell
 from tests.sdk.testing.waits import IN_LOOP, REAL, background
 
 pytestmark = [pytest.mark.unit, pytest.mark.virtual_time]
 
 
-@dataclass
-class Order:
-    seats: int = 1
-
-
 class Duplicates(NoFault):
     async def call(self, site, send):
         return (await asyncio.gather(send(), send()))[0]
-
-
-def office_of(wait, holds, **options):
-    """Return a service whose handlers run `wait`, and a saga that calls it."""
-    office = Service("tickets.Office")
-    if inspect.iscoroutinefunction(wait):
-
-        @office.step
-        async def reserve(order: Order) -> None:
-            await wait()
-            holds.setdefault(current_step().key, order.seats)
-
-    else:
-
-        @office.step
-        def reserve(order: Order) -> None:
-            wait()
-            holds.setdefault(current_step().key, order.seats)
-
-    @reserve.compensate
-    async def release(order: Order, _: None) -> None:
-        holds[current_step().action_key] = 0
-
-    sale = Saga("sale", input=Order, timeout=timedelta(minutes=5))
-    sale.step("reserve", reserve(sale.input), **options)
-    return office, sale
-
-
-def sell(dependency, *, sagas=1, fault=None):
-    """Run sagas at once, and return the virtual seconds that they took. None may need a second attempt."""
-
-    async def main():
-        async with dependency() as wait:
-            office, sale = office_of(wait, {})
-            async with Rehearsal({"office": [office]}, fault=fault) as rehearsal:
-                ends = await asyncio.gather(*(rehearsal.run(sale, Order()) for _ in range(sagas)))
-                took_s = asyncio.get_running_loop().time()
-                await asyncio.sleep(30)
-        assert all(isinstance(end, Committed) for end in ends), rehearsal.timeline()
-        assert "#2" not in rehearsal.timeline(), rehearsal.timeline()
-        return took_s
-
-    return run(main)
 
 
 WAITS = [
@@ -266,7 +217,7 @@ def test_loop_that_never_awaits_is_reported(monkeypatch):
 DEADLOCKS = """
 import asyncio, contextlib, threading
 from amends.testing import StuckError
-from tests.sdk.testing.test_waits import sell
+from tests.sdk.testing.office import sell
 
 async def in_the_default_executor():
     await asyncio.to_thread(threading.Event().wait)

@@ -2,9 +2,6 @@
 
 import asyncio
 import sys
-from contextlib import nullcontext
-from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 
 import grpc
@@ -14,23 +11,11 @@ from grpc_health.v1 import health
 import amends
 from amends import Committed, DeadLetterNotice, ParticipantServer, Saga, Service
 from amends.participant import InvalidParticipantError, StepInterceptor
-from amends.testing import FaultMatrix, Rehearsal, run
+from amends.testing import Rehearsal, run
 from amends.testing.runner import main
+from tests.sdk.testing.visits import Visit, desk, greet, other, visit
 
 pytestmark = pytest.mark.virtual_time
-
-desk, other = Service("warnings.Desk", barrier=False), Service("warnings.Other", barrier=False)
-
-
-@dataclass
-class Visit:
-    is_urgent: bool = False
-    time: datetime = datetime(2030, 1, 1, tzinfo=UTC)
-
-
-@desk.step
-async def greet(visit: Visit) -> None:
-    del visit
 
 
 @other.step
@@ -41,13 +26,6 @@ async def call(visit: Visit) -> None:
 @other.step
 async def page(notice: DeadLetterNotice) -> None:
     del notice
-
-
-def visit(add=lambda _: None, **options):
-    saga = Saga("visit", input=Visit, **options)
-    saga.retriable("greet", greet(saga.input))
-    add(saga)
-    return saga
 
 
 def warnings_of(caplog, participants, saga=None, **options):
@@ -169,27 +147,11 @@ def test_the_client_in_another_thread_is_a_warning():
     assert "in another thread" in warning
 
 
-class World:
-    def participants(self):
-        return {"a": [desk]}
-
-    def check(self, end):
-        assert isinstance(end, Committed)
-
-    def check_all(self, ends):
-        assert len(ends) == 2
-
-
-SLEEPER = visit(lambda saga: saga.sleep("rest", until=saga.input.time), timeout=timedelta(minutes=2))
-ALONE = FaultMatrix(SLEEPER, input=Visit(), world=lambda: nullcontext(World()))
-TOGETHER = FaultMatrix.concurrent(SLEEPER, inputs=[Visit(), Visit()], world=lambda: nullcontext(World()))
-
-
 @pytest.mark.parametrize(
     ("matrix", "cases"),
     [("ALONE", ["visit/no-fault", "visit/greet/action/reply-lost"]), ("TOGETHER", ["visit/no-fault"])],
 )
 def test_a_matrix_reports_a_skipped_sleep_once(capsys, matrix, cases):
-    assert main([f"{__name__}:{matrix}", *(f"--case={case}" for case in cases)]) == 0
+    assert main([f"tests.sdk.testing.visits:{matrix}", *(f"--case={case}" for case in cases)]) == 0
     (line,) = (line for line in capsys.readouterr().out.splitlines() if "did not sleep" in line)
     assert line.startswith("warning: step 'rest' of saga 'visit' did not sleep, because its time is before")

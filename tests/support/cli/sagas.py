@@ -177,3 +177,28 @@ def long_saga(gap_ms: int = 7 * 3_600_000) -> Saga:
         next_attempt_time=at(gap_ms + 4_000),
     )
     return saga
+
+
+def changes(end: Saga) -> list[Saga | None]:
+    first = Saga(saga_id=end.saga_id, definition_name="order", state=Saga.STATE_RUNNING, write_count=1)
+    first.create_time.CopyFrom(at(0))
+    first.update_time.CopyFrom(at(0))
+    first.intents.add(
+        step="reserve",
+        direction=DIRECTION_ACTION,
+        state=Intent.STATE_PENDING,
+        attempt_count=1,
+        create_time=at(0),
+        update_time=at(0),
+    )
+    second = Saga()
+    second.CopyFrom(first)
+    second.write_count = 2
+    second.intents[0].state = Intent.STATE_SUCCEEDED
+    second.intents[0].update_time.CopyFrom(at(1_000))
+    end.write_count = 3
+    end.update_time.CopyFrom(at(1_420))
+    for intent in end.intents:
+        intent.attempt_count = max(1, intent.attempt_count)
+        intent.update_time.CopyFrom(at(1_400))
+    return [first, second, end]

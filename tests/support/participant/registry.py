@@ -94,3 +94,10 @@ def _details(code: grpc.StatusCode, message: str, reason: str) -> bytes:
     packed.Pack(error_details_pb2.ErrorInfo(domain="amends", reason=reason))
     number: int = code.value[0]
     return bytes(status_pb2.Status(code=number, message=message, details=[packed]).SerializeToString())
+
+
+CONFLICT = (
+    grpc.StatusCode.FAILED_PRECONDITION,
+    "shop.inventory.v1.ReserveRequest differs; rename the package of yours",
+    "DESCRIPTOR_CONFLICT",
+)

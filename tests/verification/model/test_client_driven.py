@@ -4,29 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from amends_coordinator.core import client_driven, guards
 from amends_coordinator.core.model.states import FailurePolicy
+from tests.verification.model.client_rules import CLIENT_RULES
 from tests.verification.model.explore.client_driven import ClientScenario, explore_client
 
 pytestmark = pytest.mark.model
 
-CLIENT_RULES = (
-    (guards, "is_current_driver", True, "S9"),
-    (guards, "accepts_steps", True, "S10"),
-    (guards, "has_outcome", True, "S3"),
-    (guards, "client_handles_rejection", False, "S12"),
-    (guards, "client_awaits_call", False, "S12"),
-    (guards, "report_is_usable", None, "S11"),
-    (guards, "is_retried_announcement", False, "S12"),
-    (guards, "may_repeat_effect", True, "S2"),
-    (guards, "failure_is_current", True, "S4"),
-    (guards, "is_only_attempt", True, "S4"),
-    (guards, "idle_since_handover", 0, "S12"),
-    (guards, "idle_since_handover", 10**15, "L1"),
-    (client_driven, "_open_late_report", None, "S3"),
-    (client_driven, "adopt_session", None, "S12"),
-    (client_driven, "effect_deadline", 1, "S5"),
-)
 RESUMED = {
     "may_repeat_effect": ClientScenario("E", 1),
     "failure_is_current": ClientScenario("E", 2, request_ids=True),

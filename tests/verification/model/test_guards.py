@@ -36,14 +36,13 @@ from amends_coordinator.core.model.plan import StepPlan
 from amends_coordinator.core.model.saga import Intent, Saga
 from amends_coordinator.core.model.states import FailurePolicy, Guarantee, IntentState, Outcome, SagaState
 from amends_coordinator.core.transitions import IntentMove
+from tests.verification.model.client_rules import CLIENT_RULES, RESTORE_RULES
 from tests.verification.model.explore.deliveries import DeliveryScenario, explore_deliveries
 from tests.verification.model.explore.explorer import Explorer, explore
 from tests.verification.model.explore.parent_scenarios import ABORTED, FAULTY
 from tests.verification.model.explore.parents import explore_parent
 from tests.verification.model.explore.queueing import wake_time
 from tests.verification.model.explore.shapes import Scenario
-from tests.verification.model.test_client_driven import CLIENT_RULES
-from tests.verification.model.test_restored_clients import RESTORE_RULES
 
 pytestmark = pytest.mark.model
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from amends_coordinator.core import guards, restore
+from tests.verification.model.client_rules import RESTORE_RULES
 from tests.verification.model.explore.restored_clients import RestoredScenario, explore_restored
 
 pytestmark = pytest.mark.model
@@ -15,13 +15,6 @@ def test_no_interleaving_breaks_a_promise():
     findings = explore_restored(SCENARIO)
     assert not findings.broken, findings.broken[0]
     assert findings.states > 50
-
-
-RESTORE_RULES = (
-    (guards, "awaits_client", "S12"),
-    (restore, "report_missing_client", "L1"),
-    (restore, "stop_awaiting_client", "L1"),
-)
 
 
 @pytest.mark.parametrize(("module", "name", "promise"), RESTORE_RULES)

@@ -6,20 +6,13 @@ import pytest
 from msgspec import structs
 
 from amends_coordinator.core.model.states import SagaState
-from amends_coordinator.ports.ledger.holds import Hold, HoldKey, HoldScope
+from amends_coordinator.ports.ledger.holds import HoldScope
+from tests.coordinator.ledger.conformance.holds import HOLD, KEY, RESTORE, audit
 from tests.support.ledger.commands import cause, entry, parked, put
 from tests.support.ledger.rigs import opened
 from tests.support.ledger.sagas import NODE, after, new, saga
 
 pytestmark = pytest.mark.conformance
-
-KEY = HoldKey(HoldScope.PARTICIPANT, "payments")
-HOLD = Hold(key=KEY, reason="maintenance", actor="operator", claimed_actor="", created_time=after(1))
-RESTORE = replace(HOLD, key=HoldKey(HoldScope.EVERYTHING), created_time=after(5_000), after_restore=True)
-
-
-def audit(number):
-    return replace(entry("", number), saga_id=None)
 
 
 async def test_only_changes_are_audited(ledger):

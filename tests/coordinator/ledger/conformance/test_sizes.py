@@ -12,7 +12,7 @@ from amends_coordinator.ledger import claims
 from amends_coordinator.ledger.sql.write import decision_queue, tasks
 from amends_coordinator.ports.ledger import ClaimQuota
 from amends_coordinator.sizes import saga_bytes
-from tests.coordinator.ledger.conformance.test_holds import RESTORE, audit
+from tests.coordinator.ledger.conformance.holds import RESTORE, audit
 from tests.support.ledger.sagas import after, intent, new, saga
 
 pytestmark = pytest.mark.conformance

@@ -11,10 +11,11 @@ from google.genai import types
 
 from amends import DriverReplacedError
 from amends.adk import SagaSequence, saga_stage
-from tests.sdk.adk.actions.test_stages import COMMITTED, stage
 from tests.sdk.adk.apps import Custom
 from tests.sdk.adk.chat import Job, agent, effects, never, rehearsed, work
+from tests.sdk.adk.outcomes import COMMITTED
 from tests.sdk.adk.processes import Process, answer, questions_in, stored_session
+from tests.sdk.adk.stages import stage
 
 
 class Filter(BaseAgent):

@@ -1,7 +1,5 @@
 """Stages act on what this run's planner wrote, and the agents after the outcome send each message once."""
 
-from dataclasses import dataclass
-
 import pytest
 from google.adk.agents import LoopAgent, ParallelAgent
 from google.adk.models.llm_response import LlmResponse
@@ -9,57 +7,18 @@ from google.adk.tools import AgentTool
 from google.adk.workflow import Workflow
 from google.genai import types
 from google.protobuf.empty_pb2 import Empty
-from pydantic import BaseModel
 
-from amends import DefinitionError, Rejected, StepRejected
+from amends import DefinitionError, StepRejected
 from amends.adk import saga_stage
 from tests.sdk.adk.chat import Job, Model, agent, effects, hooks, jobs, record, rehearsed, work
-
-COMMITTED, UNPROVEN = ("committed", ""), ("unproven", "")
-
-
-class Plan(BaseModel):
-    name: str
-    size: int = 1
-
-
-@dataclass
-class Letter:
-    text: str
-
-
-@jobs.step
-async def post(letter: Letter) -> Job:
-    if letter.text == "undeliverable":
-        raise Rejected("no such address")
-    record(f"post {letter.text}")
-    return Job("posted")
+from tests.sdk.adk.models import silent_after
+from tests.sdk.adk.outcomes import COMMITTED
+from tests.sdk.adk.stages import Plan, letter, planner, post, stage
 
 
 @jobs.step
 async def ring(request: Empty) -> None:
     record("ring")
-
-
-def planner(*texts, **options):
-    return agent("planner", says=texts, output_key="plan", **options)
-
-
-def stage(name):
-    return saga_stage(work, request=lambda state: Job(name))
-
-
-def letter(name, *calls, text="", **options):
-    return [
-        agent(name, *calls, says=[text or name] * 2, output_key="draft", **options),
-        saga_stage(post, input_key="draft"),
-    ]
-
-
-def silent_after(turns):
-    """Return a model callback that answers with nothing once the model has had its turns."""
-    left = iter(range(turns))
-    return lambda **_: LlmResponse(content=types.Content(role="model", parts=[])) if next(left, None) is None else None
 
 
 @pytest.mark.parametrize("output_schema", [None, Plan])

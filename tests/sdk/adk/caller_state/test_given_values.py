@@ -5,7 +5,7 @@ import io
 from itertools import count
 
 import pytest
-from google.adk.agents import BaseAgent, LlmAgent, LoopAgent, ParallelAgent, SequentialAgent
+from google.adk.agents import BaseAgent, LoopAgent, ParallelAgent, SequentialAgent
 from google.adk.events import Event, EventActions
 from google.adk.plugins.base_plugin import BasePlugin
 from google.adk.workflow import JoinNode, Workflow, node
@@ -13,37 +13,14 @@ from google.genai import types
 
 from amends.adk import saga_stage
 from amends.adk._records.keys import GIVEN
-from tests.sdk.adk.actions.test_stages import COMMITTED, UNPROVEN
-from tests.sdk.adk.chat import Job, Model, agent, effects, hooks, rehearsed, work
-from tests.sdk.adk.payloads.test_step_inputs import Sets
+from tests.sdk.adk.chat import Job, agent, effects, hooks, rehearsed, work
+from tests.sdk.adk.custom_agents import Sets
+from tests.sdk.adk.outcomes import COMMITTED, UNPROVEN
+from tests.sdk.adk.parents import calling, charge, custom, finish, order, placing, step
 from tests.sdk.adk.processes import stored_session
 
 pytestmark = pytest.mark.slow
 BOTH = ["reserve x", "charge", "ship x", "reserve y", "charge", "ship y"]
-
-
-def step(name, read=lambda state: state["item"], suffix=""):
-    return saga_stage(work, name=name + suffix, request=lambda state: Job(f"{name} {read(state)}"))
-
-
-def charge(suffix=""):
-    return saga_stage(work, name="charge" + suffix, request=lambda state: Job("charge"), require_confirmation=True)
-
-
-def order(chat, read=lambda state: state["item"], **options):
-    return chat.sequence(step("reserve", read), charge(), step("ship", read), **options)
-
-
-async def finish(chat, root, **options):
-    """Start the app, resume it after a crash, and approve each question once."""
-    outcome, answered = await chat.start(root, True, **options), 0
-    for _ in range(8):
-        if chat.process.dead:
-            outcome = await chat.resume()
-        elif answered < len(chat.questions):
-            outcome = await chat.answer(answered)
-            answered += 1
-    return outcome
 
 
 def driving(sequence, items, first=lambda ctx: None):
@@ -230,26 +207,6 @@ async def test_session_does_not_store_an_assigned_or_temporary_value(chat):
     sequence = chat.sequence(step("ship", lambda state: len(state["temp:item"])))
     await finish(chat, looping(sequence, [], "temp:item", items=["hush"]))
     assert (effects, "hush" in stored_session(chat._store).model_dump_json()) == (["ship 4"], False)
-
-
-def custom(code, *children):
-    """Return an app whose custom agent runs the agents, and stores the texts and changes, that `code` yields."""
-
-    class Custom(BaseAgent):
-        async def _run_async_impl(self, ctx):
-            for each in code(ctx.session.state):
-                if not isinstance(each, BaseAgent):
-                    fields = {"state": each} if isinstance(each, dict) else {"content": types.ModelContent(each)}
-                    yield Event(author=self.name, invocation_id=ctx.invocation_id, **fields)
-                    continue
-                is_paused = False
-                async for event in each.run_async(ctx):
-                    yield event
-                    is_paused |= ctx.should_pause_invocation(event)
-                if is_paused:
-                    return
-
-    return SequentialAgent(name="shop", sub_agents=[Custom(name="buyer", sub_agents=list(children))])
 
 
 def at(test, number=1):
@@ -445,20 +402,6 @@ async def test_plugin_can_replace_the_metadata_of_events(chat, how, is_node):
     outcome = await finish(chat, Workflow(name="shop", edges=[("START", root)]) if is_node else root)
     assert (outcome, effects) == (COMMITTED, ["charge"] * 2)
     assert how == "content only" or all(each.custom_metadata["trace"] for each in chat.events)
-
-
-def calling(sequence, calls, **options):
-    async def place(items: list[str], tool_context):
-        for item in items:
-            tool_context.state["item"] = item
-            await tool_context.run_node(sequence, **options)
-        return {"status": tool_context.state["saga_status"]}
-
-    return LlmAgent(name="clerk", model=Model(calls=calls), tools=[place])
-
-
-def placing(*items):
-    return ("place", {"items": list(items)})
 
 
 @pytest.mark.parametrize("calls", [[placing("x"), placing("y")], [placing("x", "y")]], ids=["two calls", "one call"])

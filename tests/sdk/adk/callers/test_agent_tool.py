@@ -12,10 +12,11 @@ from google.adk.workflow import RetryConfig, Workflow, node
 
 from amends import AmendsError, SagaCompensated
 from amends.adk import saga_stage
-from tests.sdk.adk.actions.test_stages import COMMITTED, Letter, Plan, letter, planner, post, stage
 from tests.sdk.adk.chat import Job, agent, effects, hooks, never, rehearsed, work
-from tests.sdk.adk.payloads.test_output_schema_plans import PARCEL, Parcel, deliver
+from tests.sdk.adk.outcomes import COMMITTED
+from tests.sdk.adk.payload_steps import PARCEL, Parcel, deliver
 from tests.sdk.adk.processes import stored_session
+from tests.sdk.adk.stages import Letter, Plan, letter, planner, post, stage
 
 ORDER = ("Pipeline", {"request": "go"})
 

@@ -11,8 +11,8 @@ from pydantic import BaseModel
 
 from amends import AmendsError
 from amends.adk import saga_stage
-from tests.sdk.adk.actions.test_stages import COMMITTED
 from tests.sdk.adk.chat import Job, Model, agent, effects, rehearsed, work
+from tests.sdk.adk.outcomes import COMMITTED
 
 RETRY = RetryConfig(exceptions=[ConnectionError])
 

@@ -12,8 +12,8 @@ from google.genai import types
 
 from amends import AmendsError
 from amends.adk import saga_stage
-from tests.sdk.adk.caller_state.test_given_values import calling, charge, custom, finish, order, placing, step
 from tests.sdk.adk.chat import Job, Model, agent, effects, hooks, rehearsed, work
+from tests.sdk.adk.parents import calling, charge, custom, finish, order, placing, step
 
 pytestmark = pytest.mark.slow
 

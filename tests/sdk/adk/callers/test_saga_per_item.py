@@ -7,8 +7,8 @@ import pytest
 
 from amends import AmendsError
 from amends.adk import saga_stage
-from tests.sdk.adk.caller_state.test_given_values import charge, custom, finish, step
 from tests.sdk.adk.chat import Job, agent, effects, rehearsed, work
+from tests.sdk.adk.parents import charge, custom, finish, step
 
 pytestmark = pytest.mark.slow
 ITEMS = ["x", "y", "z"]

@@ -5,28 +5,13 @@ from uuid import uuid4
 
 import pytest
 from google.adk.tools import AgentTool
-from pydantic import BaseModel, Field, SecretStr, field_validator
+from pydantic import BaseModel, Field, SecretStr
 
 from amends.adk import saga_stage
-from tests.sdk.adk.actions.test_stages import COMMITTED, planner
-from tests.sdk.adk.chat import agent, effects, jobs, record, rehearsed, work
-from tests.sdk.adk.payloads.test_step_inputs import editing, pause
-
-
-class Bill(BaseModel):
-    price: int
-    tip: int | None = 10
-    coupon: str | None = None
-
-    @field_validator("price")
-    @classmethod
-    def to_cents(cls, price):
-        return price * 100
-
-
-@jobs.step
-async def settle_bill(request: Bill) -> None:
-    record((request.price, request.tip))
+from tests.sdk.adk.chat import agent, effects, rehearsed, work
+from tests.sdk.adk.outcomes import COMMITTED
+from tests.sdk.adk.payload_steps import CARD, PARCEL, Bill, Card, Parcel, bill_card, billing, deliver, settle_bill
+from tests.sdk.adk.stages import editing, pause, planner
 
 
 @pytest.mark.parametrize(("nulls", "tip"), [({}, 10), ({"tip": None}, None), ({"coupon": None}, 10)])
@@ -39,11 +24,6 @@ async def test_plan_with_a_null_is_validated_once(chat, nulls, tip, pauses):
     assert (await chat.answer(0) if pauses else outcome, effects) == (COMMITTED, [(500, tip)])
 
 
-class Card(BaseModel):
-    number: SecretStr
-    holder: str = "a"
-
-
 class Wallet(BaseModel):
     cards: list[Card]
 
@@ -52,17 +32,7 @@ class GeneratedCard(BaseModel):
     number: SecretStr = Field(default_factory=lambda: SecretStr(uuid4().hex))
 
 
-CARD = '{"number": "4242"}'
 WALLET = '{"cards": [{"number": "4242"}, {"number": "1111", "holder": "b"}]}'
-
-
-@jobs.step
-async def bill_card(request: Card) -> None:
-    record(request.number.get_secret_value())
-
-
-def billing(read):
-    return saga_stage(bill_card, request=lambda state: Card(number=read(state)["number"]), read_only=True)
 
 
 @pytest.mark.parametrize("how", ["pivot", "request", "edited", "list"])
@@ -104,22 +74,11 @@ async def test_mask_that_cannot_be_restored_rolls_back(chat, how):
     assert "only the mask" in reason
 
 
-class Parcel(BaseModel):
-    name: str
-    note: str = Field("none", exclude=True)
-
-
 class Parcels(BaseModel):
     parcels: list[Parcel]
 
 
-PARCEL = '{"name": "a", "note": "door 7"}'
 PARCELS = f'{{"parcels": [{PARCEL}, {{"name": "b"}}]}}'
-
-
-@jobs.step
-async def deliver(request: Parcel) -> None:
-    record(request.note)
 
 
 def delivering(chat, reader, read, *agents):

@@ -19,14 +19,12 @@ from pydantic import AfterValidator, BaseModel, Field, PlainSerializer, field_se
 
 from amends.adk import saga_stage, saga_tool
 from amends.adk._payloads.values import to_json
-from tests.sdk.adk.actions.test_stages import COMMITTED, Plan, planner, silent_after, stage
 from tests.sdk.adk.chat import Job, agent, effects, jobs, record, rehearsed, work
-
-
-@dataclass
-class Hold:
-    status: str = "held"
-    token: str = field(default="", repr=False)
+from tests.sdk.adk.custom_agents import Sets
+from tests.sdk.adk.models import silent_after
+from tests.sdk.adk.outcomes import COMMITTED
+from tests.sdk.adk.payload_steps import Hold, capture, hold
+from tests.sdk.adk.stages import Plan, editing, pause, planner, stage
 
 
 @dataclass
@@ -38,16 +36,6 @@ class Transfer:
 @dataclass
 class SignedTransfer(Transfer):
     signature: str = field(default="", repr=False)
-
-
-@jobs.step
-async def hold(job: Job) -> Hold:
-    return Hold(token=f"token-{job.name}")
-
-
-@jobs.step
-async def capture(request: Hold) -> None:
-    record(f"{request.status} {request.token}")
 
 
 @jobs.step
@@ -69,16 +57,6 @@ class Holds(BaseToolset):
         return [saga_tool(hold, output_key=self.key, read_only=True)]
 
 
-class Sets(BaseAgent):
-    """Changes the state in place, without a state delta."""
-
-    values: dict
-
-    async def _run_async_impl(self, ctx):
-        ctx.session.state.update(self.values)
-        yield Event(author=self.name, invocation_id=ctx.invocation_id)
-
-
 def holding(key, how="stage"):
     if how in ("toolset", "delegate"):
         holder = agent(f"holder_{key}", ("hold", {"name": key}), tool=Holds(key))
@@ -89,14 +67,6 @@ def holding(key, how="stage"):
 
 def capturing(key):
     return saga_stage(capture, input_key=key, read_only=True)
-
-
-def editing(change):
-    return agent("editor", after_agent_callback=lambda callback_context: change(callback_context.state))
-
-
-def pause():
-    return agent("asking", ("approve", {}))
 
 
 @pytest.mark.parametrize("how", ["stage", "toolset", "delegate", "after_commit"])

@@ -6,9 +6,9 @@ from google.adk.workflow import Workflow
 
 from amends import AmendsError
 from amends.adk import saga_stage
-from tests.sdk.adk.actions.test_stages import COMMITTED, Letter, post, stage
 from tests.sdk.adk.chat import Job, agent, effects, rehearsed, work
-from tests.sdk.adk.repairs.test_routing import asking
+from tests.sdk.adk.outcomes import COMMITTED
+from tests.sdk.adk.stages import Letter, asking, post, stage
 
 
 def build(layout, *, asks):

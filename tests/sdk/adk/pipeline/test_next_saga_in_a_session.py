@@ -7,9 +7,10 @@ from google.adk.tools import AgentTool
 from google.adk.workflow import Workflow
 
 from amends.adk import current_saga, saga_stage
-from tests.sdk.adk.actions.test_stages import COMMITTED
 from tests.sdk.adk.chat import Job, agent, effects, rehearsed, work
-from tests.sdk.adk.repairs.test_routing import asking, router, transfer
+from tests.sdk.adk.nesting import router, transfer
+from tests.sdk.adk.outcomes import COMMITTED
+from tests.sdk.adk.stages import asking
 
 
 def store(key: str, value: str, tool_context):

@@ -10,29 +10,22 @@ from google.adk.events import Event, EventActions
 from google.adk.models.base_llm import BaseLlm
 from google.adk.models.llm_response import LlmResponse
 from google.adk.plugins.base_plugin import BasePlugin
-from google.adk.runners import InMemoryRunner
 from google.adk.tools import AgentTool
 from google.adk.workflow import RetryConfig, Workflow, node
 from google.genai import types
 
 from amends import CoordinatorUnavailableError, DefinitionError, SagaCompensated, StepRejected
 from amends.adk import NotInSagaError, current_saga, saga_tool
-from tests.sdk.adk.apps import Custom, end_invocation
+from tests.sdk.adk.apps import end_invocation
 from tests.sdk.adk.chat import Job, agent, echo, effects, rehearsed, work
+from tests.sdk.adk.models import refuses
+from tests.sdk.adk.nesting import DELEGATE, PLACES, in_workflow
 
 
 class Worker(BaseAgent):
     async def _run_async_impl(self, ctx):
         await current_saga().call("custom", work, Job("custom"))
         yield Event(author=self.name, invocation_id=ctx.invocation_id, actions=EventActions())
-
-
-def refuses(**_):
-    return LlmResponse(error_code="SAFETY")
-
-
-def in_workflow(sequence):
-    return Workflow(name="flow", edges=[("START", sequence)])
 
 
 @rehearsed
@@ -190,9 +183,6 @@ async def test_misuse_is_refused(chat):
     assert effects == []
 
 
-DELEGATE = ("helper", {"request": "go"})
-
-
 @pytest.mark.parametrize("include_plugins", [True, False])
 @pytest.mark.parametrize(
     ("calls", "options", "reason"),
@@ -263,24 +253,6 @@ async def test_ending_the_invocation_rolls_back_but_skipping_an_agent_does_not(c
     )
     outcome = await chat.start(chat.sequence(agent("first", "b"), Ending(name="ending"), agent("last", "never")))
     assert (outcome, effects) == (("compensated", "ending ended the invocation"), ["a", "b", "undo b"])
-
-
-def in_own_runner(chat, helper):
-    async def run_helper(request: str):
-        await InMemoryRunner(chat.sequence(helper, name="inner")).run_debug(request, quiet=True)
-
-    run_helper.__name__ = helper.name
-    return agent("boss", DELEGATE, tool=run_helper)
-
-
-PLACES = {
-    "agent_tool": lambda chat, helper: agent("boss", DELEGATE, tool=AgentTool(helper)),
-    "no_plugins": lambda chat, helper: agent("boss", DELEGATE, tool=AgentTool(helper, include_plugins=False)),
-    "own_runner": in_own_runner,
-    "single_turn": lambda chat, helper: agent("boss", DELEGATE, sub_agents=[helper.clone({"mode": "single_turn"})]),
-    "outside_sub_agents": lambda chat, helper: Custom(name="boss", held=[helper]),
-    "loop": lambda chat, helper: LoopAgent(name="boss", sub_agents=[helper], max_iterations=2),
-}
 
 
 @pytest.mark.slow

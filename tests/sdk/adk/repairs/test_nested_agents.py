@@ -3,27 +3,18 @@
 from uuid import uuid4
 
 import pytest
-from google.adk.agents import LlmAgent, LoopAgent
+from google.adk.agents import LlmAgent
 from google.adk.models.llm_response import LlmResponse
 from google.genai import types
 from pydantic import BaseModel, Field
 
 from amends.adk import saga_stage
-from tests.sdk.adk.actions.test_stages import COMMITTED, Plan, planner
-from tests.sdk.adk.apps import Custom
 from tests.sdk.adk.chat import Job, Model, agent, effects, rehearsed, work
-from tests.sdk.adk.payloads.test_output_schema_plans import CARD, PARCEL, Card, Parcel, billing, deliver
-from tests.sdk.adk.payloads.test_step_inputs import pause
-from tests.sdk.adk.pipeline.test_rollbacks import PLACES, in_workflow
-from tests.sdk.adk.restarts.test_changed_choices import Coded
-
-NESTINGS = {
-    **PLACES,
-    "direct": lambda chat, helper: helper,
-    "loop_in_tool": lambda chat, helper: PLACES["agent_tool"](
-        chat, LoopAgent(name="helper", sub_agents=[helper.clone({"name": "looped"})], max_iterations=2)
-    ),
-}
+from tests.sdk.adk.custom_agents import Coded
+from tests.sdk.adk.nesting import NESTINGS, holding, in_workflow
+from tests.sdk.adk.outcomes import COMMITTED
+from tests.sdk.adk.payload_steps import CARD, PARCEL, Card, Parcel, billing, deliver
+from tests.sdk.adk.stages import Plan, pause, planner
 
 
 @pytest.mark.slow
@@ -43,10 +34,6 @@ async def test_partial_response_from_a_callback_rolls_back(chat, place, callback
         assert reason.endswith("ended before it was complete")
     else:
         assert (status, reason, effects) == ("committed", "", ["a"])
-
-
-def holding(*agents):
-    return Custom(name="helper", held=list(agents))
 
 
 def delivering():

@@ -5,23 +5,11 @@ from google.adk.agents import LlmAgent, ParallelAgent, SequentialAgent
 from google.adk.events import RequestInput
 from google.adk.workflow import Workflow
 
-from amends.adk import saga_stage
-from tests.sdk.adk.actions.test_stages import COMMITTED, stage
 from tests.sdk.adk.apps import Custom
-from tests.sdk.adk.chat import Job, Model, agent, effects, rehearsed, work
-
-
-def transfer(name):
-    return "transfer_to_agent", {"agent_name": name}
-
-
-def router(*agents, name="router"):
-    """Return an agent that transfers to its last sub-agent."""
-    return LlmAgent(name=name, model=Model(calls=[transfer(agents[-1].name)]), sub_agents=list(agents))
-
-
-def asking(job, **options):
-    return saga_stage(work, request=lambda state: Job(job), require_confirmation=True, **options)
+from tests.sdk.adk.chat import Model, agent, effects, rehearsed
+from tests.sdk.adk.nesting import router, transfer
+from tests.sdk.adk.outcomes import COMMITTED
+from tests.sdk.adk.stages import asking, stage
 
 
 @pytest.mark.parametrize("parent", [None, SequentialAgent, ParallelAgent])

@@ -10,13 +10,13 @@ from google.genai import types
 
 from amends.adk._records.history import tool_calls
 from amends.adk._repairs.unfinished_calls import unfinished_call
-from tests.sdk.adk.actions.test_stages import COMMITTED
 from tests.sdk.adk.apps import end_invocation
 from tests.sdk.adk.chat import agent, effects, rehearsed
-from tests.sdk.adk.pipeline.test_rollbacks import DELEGATE, in_workflow, refuses
+from tests.sdk.adk.models import refuses
+from tests.sdk.adk.nesting import DELEGATE, NESTINGS, as_node, holding, in_workflow
+from tests.sdk.adk.outcomes import COMMITTED
 from tests.sdk.adk.processes import answer
-from tests.sdk.adk.repairs.test_nested_agents import NESTINGS, holding
-from tests.sdk.adk.restarts.test_changed_choices import buying
+from tests.sdk.adk.stages import buying
 
 pytestmark = pytest.mark.slow
 
@@ -33,14 +33,6 @@ class Impatient(BaseAgent):
                 yield event
                 if (seen := seen + bool(event.content)) == self.patience:
                     break
-
-
-def as_node(chat, helper, **options):
-    async def run_helper(request: str, tool_context):
-        await tool_context.run_node(helper, request, **options)
-
-    run_helper.__name__ = helper.name
-    return agent("boss", DELEGATE, tool=run_helper)
 
 
 @pytest.mark.parametrize("place", ["direct", "agent_tool", "no_plugins", "own_runner", "outside_sub_agents", "node"])

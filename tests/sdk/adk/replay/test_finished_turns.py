@@ -7,13 +7,12 @@ from google.adk.workflow import RetryConfig, Workflow
 
 from amends.adk import saga_tool
 from amends.adk._records.history import text_of
-from tests.sdk.adk.actions.test_stages import COMMITTED
 from tests.sdk.adk.apps import pending
 from tests.sdk.adk.chat import agent, effects, rehearsed, work
-from tests.sdk.adk.pipeline.test_rollbacks import in_workflow
-from tests.sdk.adk.repairs.test_unfinished_calls import as_node
-from tests.sdk.adk.replay.test_past_state import in_turn
-from tests.sdk.adk.restarts.test_changed_choices import FORMS, Coded, buying
+from tests.sdk.adk.custom_agents import FORMS, Coded, in_turn
+from tests.sdk.adk.nesting import as_node, in_workflow
+from tests.sdk.adk.outcomes import COMMITTED
+from tests.sdk.adk.stages import buying
 
 pytestmark = pytest.mark.slow
 REFUSED = "ADK started tea again after it had finished: make it a sub-agent of the sequence or of a SequentialAgent"

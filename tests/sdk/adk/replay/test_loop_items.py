@@ -1,53 +1,17 @@
 """Each item of a custom agent's loop has its effects once, or the outcome says that it did not."""
 
 import pytest
-from google.adk.agents import BaseAgent, LlmAgent, LoopAgent, ParallelAgent, SequentialAgent
-from google.adk.events import Event, EventActions
+from google.adk.agents import LlmAgent, LoopAgent, ParallelAgent, SequentialAgent
 from google.adk.tools import FunctionTool
 
 from amends.adk import saga_stage, saga_tool
-from tests.sdk.adk.actions.test_stages import COMMITTED, UNPROVEN
 from tests.sdk.adk.chat import Job, agent, effects, hooks, rehearsed, work
-from tests.sdk.adk.replay.test_turn_matching import Worker
-from tests.sdk.adk.restarts.test_changed_choices import FORMS, Coded, buy
-from tests.sdk.adk.restarts.test_reruns import Reader, is_refused, may_crash
+from tests.sdk.adk.custom_agents import FORMS, Coded, buy
+from tests.sdk.adk.loops import filling, finish, looping, stage, worker
+from tests.sdk.adk.models import Reader
+from tests.sdk.adk.outcomes import COMMITTED, UNPROVEN, is_refused, is_rolled_back
 
 pytestmark = pytest.mark.slow
-
-
-def looping(child, current, *, gives="item", midway=False, orders=("abc",), forwards=lambda event: True, extra=dict):
-    """Return an agent that runs `child` for each item. It writes the item, its position or nothing to the state."""
-    done, starts = set(), list(orders)
-
-    class Loop(BaseAgent):
-        async def _run_async_impl(self, ctx):
-            items = starts.pop(0) if len(starts) > 1 else starts[0]
-            for position, item in enumerate([each for each in items if not (midway and each in done)]):
-                current.append(item)
-                if gives:
-                    actions = EventActions(state_delta={gives: item if gives == "item" else position, **extra()})
-                    yield Event(author=self.name, invocation_id=ctx.invocation_id, actions=actions)
-                async for event in child.run_async(ctx):
-                    if forwards(event):
-                        yield event
-                    if event.long_running_tool_ids:
-                        return
-                done.add(item)
-                await may_crash(item)
-
-    return Loop(name="buyer", sub_agents=[child])
-
-
-async def finish(chat, root, crash="", resumable=True):
-    """Start the app, and resume it after a crash or a question."""
-    hooks[f"crash {crash}"] = chat.kill
-    outcome = await chat.start(root, resumable)
-    for _ in range(6):
-        if chat.process.dead:
-            outcome = await chat.resume()
-        elif chat.events[-1].long_running_tool_ids or outcome[0] == "running":
-            outcome = await chat.answer(-1)
-    return outcome
 
 
 @pytest.mark.parametrize("kind", ["sequential", "loop", "parallel", "parallel with code"])
@@ -63,29 +27,6 @@ async def test_each_agent_of_a_group_runs_for_each_item(chat, kind, crash, resum
     child = group(name="group", sub_agents=stages, **{"max_iterations": 1} if kind == "loop" else {})
     outcome = await finish(chat, chat.sequence(looping(child, []), resume=resume), crash)
     assert (outcome, sorted(effects)) == (COMMITTED, ["ax", "ay", "bx", "by", "cx", "cy"])
-
-
-def stage(current, **options):
-    return saga_stage(work, request=lambda state: Job(state.get("item") or current[-1]), **options)
-
-
-def worker(current, way):
-    """Return an agent that gets its item from a variable."""
-    if way == "stage":
-        return stage(current)
-
-    def instruct(callback_context, llm_request):
-        llm_request.append_instructions([f"Buy {current[-1]}."])
-
-    function = {"instruction": lambda context: f"Buy {current[-1]}."}
-    options = function if way == "function" else {"before_model_callback": instruct}
-    return LlmAgent(name="worker", model=Reader(), tools=[saga_tool(work)], **options)
-
-
-def is_rolled_back(outcome):
-    undone = sorted(each.removeprefix("undo ") for each in effects if each.startswith("undo "))
-    is_clean = undone == sorted(each for each in effects if not each.startswith("undo "))
-    return outcome[0] == "compensated" and is_clean and "yield an agent_state" in outcome[1]
 
 
 @pytest.mark.parametrize("gives", ["item", ""])
@@ -109,16 +50,6 @@ async def test_message_that_may_differ_only_by_a_time_is_not_sent_again(chat):
     outcome = await finish(chat, chat.sequence(agent("only"), after_commit=[mailer]), "at 10:00")
     assert (outcome, effects) == (COMMITTED, ["at 10:00"])
     assert "only digits differ" in chat.state["saga_after_error"]
-
-
-def filling(value):
-    """Return an agent whose model writes equal arguments in each turn, and whose callback replaces them."""
-    model = Worker(calls=[], current=["the item"])
-
-    def fill(tool, args, tool_context):
-        args["name"] = value(tool_context.state)
-
-    return LlmAgent(name="worker", model=model, tools=[saga_tool(work)], before_tool_callback=fill)
 
 
 @pytest.mark.parametrize(("resumable", "crash"), [(False, ""), (True, ""), (True, "a")])

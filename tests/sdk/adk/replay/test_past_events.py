@@ -9,14 +9,13 @@ from google.adk.agents import BaseAgent, LlmAgent, SequentialAgent
 from google.adk.events import Event, EventActions
 
 from amends.adk import saga_stage, saga_tool
-from tests.sdk.adk.actions.test_stages import COMMITTED, UNPROVEN
 from tests.sdk.adk.chat import Job, agent, effects, hooks, never, rehearsed, work
-from tests.sdk.adk.payloads.test_step_inputs import pause
+from tests.sdk.adk.custom_agents import FORMS, Coded, in_turn
+from tests.sdk.adk.loops import finish
+from tests.sdk.adk.models import Reader
+from tests.sdk.adk.outcomes import COMMITTED, UNPROVEN
 from tests.sdk.adk.processes import stored_session
-from tests.sdk.adk.replay.test_loop_items import finish
-from tests.sdk.adk.replay.test_past_state import in_turn, writer
-from tests.sdk.adk.restarts.test_changed_choices import FORMS, Coded
-from tests.sdk.adk.restarts.test_reruns import Reader
+from tests.sdk.adk.stages import pause, writer
 
 pytestmark = pytest.mark.slow
 

@@ -9,29 +9,16 @@ from google.adk.tools import FunctionTool
 from google.genai import types
 
 from amends.adk import saga_stage, saga_tool
-from tests.sdk.adk.actions.test_stages import COMMITTED, UNPROVEN
 from tests.sdk.adk.apps import login
 from tests.sdk.adk.chat import Job, agent, effects, hooks, rehearsed, sign, work
-from tests.sdk.adk.payloads.test_output_schema_plans import Bill, settle_bill
-from tests.sdk.adk.payloads.test_step_inputs import capture, hold, pause
-from tests.sdk.adk.replay.test_loop_items import finish, is_rolled_back, worker
-from tests.sdk.adk.restarts.test_changed_choices import AFTER_A_SKIP, FORMS, Coded, buying
-from tests.sdk.adk.restarts.test_reruns import Reader, may_crash
-from tests.sdk.adk.restarts.test_turn_comparisons import Scripted
+from tests.sdk.adk.custom_agents import AFTER_A_SKIP, FORMS, Coded, in_turn
+from tests.sdk.adk.loops import finish, may_crash, worker
+from tests.sdk.adk.models import Reader
+from tests.sdk.adk.outcomes import COMMITTED, UNPROVEN, is_rolled_back
+from tests.sdk.adk.payload_steps import Bill, capture, hold, settle_bill
+from tests.sdk.adk.stages import buying, pause, writer
 
 pytestmark = pytest.mark.slow
-
-
-def writer(name, text, **options):
-    return LlmAgent(name=name, model=Scripted(script=lambda: [types.Part(text=text())]), output_key="plan", **options)
-
-
-def in_turn(*children, name="buyer"):
-    async def code(state):
-        for each in children:
-            yield each
-
-    return Coded(name=name, code=code, sub_agents=list(children))
 
 
 @pytest.mark.parametrize(("resume", "shows_item"), [(True, True), ("rerun", True), (True, False)])

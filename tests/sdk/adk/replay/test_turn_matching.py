@@ -10,26 +10,15 @@ from google.adk.events import Event, EventActions
 from google.genai import types
 
 from amends.adk import current_saga, saga_stage, saga_tool
-from tests.sdk.adk.actions.test_stages import COMMITTED, UNPROVEN
-from tests.sdk.adk.chat import Job, Model, agent, effects, hooks, rehearsed, work
-from tests.sdk.adk.restarts.test_changed_choices import AFTER_A_SKIP, FORMS, Coded
+from tests.sdk.adk.chat import Job, agent, effects, hooks, rehearsed, work
+from tests.sdk.adk.custom_agents import AFTER_A_SKIP, FORMS, Coded
+from tests.sdk.adk.models import Worker
+from tests.sdk.adk.outcomes import COMMITTED, UNPROVEN
 
 pytestmark = pytest.mark.slow
 
 WAYS = ["text", "state", "temp", "direct", "instruction"]
 PROMPTS = ["function", "agent callback", "model callback", "edited message"]
-
-
-class Worker(Model):
-    """Buys the current item once in each turn."""
-
-    current: Any
-
-    async def generate_content_async(self, llm_request, stream=False):
-        has_result = any(part.function_response for part in llm_request.contents[-1].parts)
-        self.calls = [] if has_result else [("work", {"name": self.current[-1]})]
-        async for response in super().generate_content_async(llm_request):
-            yield response
 
 
 class ForEach(BaseAgent):

@@ -9,12 +9,12 @@ from google.adk.events import EventActions
 from google.adk.plugins.base_plugin import BasePlugin
 
 from amends.adk import saga_stage, saga_tool
-from tests.sdk.adk.actions.test_stages import COMMITTED, UNPROVEN
 from tests.sdk.adk.chat import Job, agent, effects, hooks, jobs, rehearsed, work
-from tests.sdk.adk.payloads.test_step_inputs import pause
-from tests.sdk.adk.replay.test_loop_items import filling, finish, is_rolled_back, looping, stage, worker
-from tests.sdk.adk.restarts.test_changed_choices import AFTER_A_SKIP, FORMS, Coded, Counting, buy, buying, changes
-from tests.sdk.adk.restarts.test_reruns import Reader, is_refused, may_crash
+from tests.sdk.adk.custom_agents import AFTER_A_SKIP, FORMS, Coded, Counting, buy, changes
+from tests.sdk.adk.loops import filling, finish, looping, may_crash, stage, worker
+from tests.sdk.adk.models import Reader
+from tests.sdk.adk.outcomes import COMMITTED, UNPROVEN, is_refused, is_rolled_back
+from tests.sdk.adk.stages import buying, pause
 
 pytestmark = pytest.mark.slow
 

@@ -2,63 +2,23 @@
 
 import asyncio
 from contextlib import aclosing, suppress
-from typing import Any
 
 import pytest
 from google.adk.agents import BaseAgent, ParallelAgent, SequentialAgent
-from google.adk.agents.base_agent import BaseAgentState
 from google.adk.events import Event, EventActions
-from google.genai import types
 
-from amends.adk import current_saga, saga_stage
-from tests.sdk.adk.actions.test_stages import COMMITTED, UNPROVEN
-from tests.sdk.adk.chat import Job, agent, effects, hooks, rehearsed, work
-from tests.sdk.adk.payloads.test_step_inputs import pause
+from amends.adk import current_saga
+from tests.sdk.adk.chat import agent, effects, hooks, rehearsed
+from tests.sdk.adk.custom_agents import AFTER_A_SKIP, FORMS, Coded, Counting, buy, changes
+from tests.sdk.adk.outcomes import COMMITTED, UNPROVEN, is_undone
+from tests.sdk.adk.stages import buying, pause
 
 pytestmark = pytest.mark.slow
-
-FORMS = [True, "rerun"]
-AFTER_A_SKIP = {True: UNPROVEN, "rerun": COMMITTED}
-"""The outcome once a request has been taken for a finished turn's, by the value of `resume`."""
-
-
-def is_undone(status):
-    undone = [each.removeprefix("undo ") for each in effects if each.startswith("undo ")]
-    return status == "compensated" and "tea" in undone and 2 * len(undone) == len(effects)
 
 
 def warned(caplog):
     """Return the text of the warnings about skipped steps."""
     return " ".join(each.partition("did not request again: ")[2].partition(";")[0] for each in caplog.messages).strip()
-
-
-class Coded(BaseAgent):
-    """Runs `code`, which yields a dict to change the state, actions or content to send, or an agent or its name."""
-
-    code: Any
-
-    async def _run_async_impl(self, ctx):
-        async for each in self.code(ctx.session.state):
-            if isinstance(each, str | BaseAgent):
-                async for event in (self.find_agent(each) if isinstance(each, str) else each).run_async(ctx):
-                    yield event
-            elif isinstance(each, types.Content):
-                yield Event(author=self.name, invocation_id=ctx.invocation_id, branch=ctx.branch, content=each)
-            else:
-                actions = EventActions(state_delta=each) if isinstance(each, dict) else each
-                yield Event(author=self.name, invocation_id=ctx.invocation_id, branch=ctx.branch, actions=actions)
-
-
-async def buy(name):
-    await current_saga().call(name, work, Job(name))
-
-
-def buying(name):
-    return saga_stage(work, request=lambda state: Job(name), name=name)
-
-
-def changes(key):
-    return lambda event: key in event.actions.state_delta
 
 
 @pytest.mark.slow
@@ -289,23 +249,6 @@ async def test_agent_that_continues_where_it_stopped_keeps_its_steps(chat, how, 
     await chat.start(root, True, kill=changes("a" if stop in ("checkpoint", "between") else "never"))
     expected = UNPROVEN if stop in ("checkpoint", "between") else COMMITTED  # A second choice looks the same.
     assert (await (chat.answer(0) if "pause" in stop else chat.resume()), effects) == (expected, ["a", "b", "c"])
-
-
-class Progress(BaseAgentState):
-    done: int = 0
-
-
-class Counting(BaseAgent):
-    """Reads its progress from the session's state or its `agent_state`, and overwrites it after each step."""
-
-    in_session: bool
-
-    async def _run_async_impl(self, ctx):
-        done = ctx.session.state.get("done", 0) if self.in_session else self._load_agent_state(ctx, Progress)
-        for number in range(getattr(done, "done", done or 0), 3):
-            await buy("abc"[number])
-            actions = EventActions(**{"state_delta" if self.in_session else "agent_state": {"done": number + 1}})
-            yield Event(author=self.name, invocation_id=ctx.invocation_id, branch=ctx.branch, actions=actions)
 
 
 @pytest.mark.parametrize("in_session", [True, False])

@@ -6,12 +6,12 @@ from google.adk.events import Event, EventActions
 from google.adk.tools import AgentTool
 
 from amends.adk import current_saga, saga_stage, saga_tool
-from tests.sdk.adk.actions.test_stages import COMMITTED, UNPROVEN
 from tests.sdk.adk.chat import Job, agent, effects, hooks, rehearsed, work
-from tests.sdk.adk.payloads.test_step_inputs import pause
-from tests.sdk.adk.replay.test_loop_items import finish
-from tests.sdk.adk.restarts.test_changed_choices import Coded
-from tests.sdk.adk.restarts.test_reruns import Reader, is_refused, may_crash
+from tests.sdk.adk.custom_agents import Coded
+from tests.sdk.adk.loops import finish, may_crash
+from tests.sdk.adk.models import Reader
+from tests.sdk.adk.outcomes import COMMITTED, UNPROVEN, is_refused
+from tests.sdk.adk.stages import pause
 
 pytestmark = pytest.mark.slow
 

@@ -1,109 +1,27 @@
 """A turn that may be finished runs again. The saga commits each item once, or rolls back and says what to write."""
 
-import asyncio
-from dataclasses import dataclass, field
-from typing import Any
-from uuid import uuid4
-
 import pytest
-from google.adk.agents import BaseAgent, LlmAgent, SequentialAgent
+from google.adk.agents import BaseAgent, LlmAgent
 from google.adk.events import Event, EventActions
-from google.adk.models.base_llm import BaseLlm
-from google.adk.models.llm_response import LlmResponse
-from google.adk.plugins.base_plugin import BasePlugin
 from google.adk.tools import AgentTool
-from google.genai import types
 
 from amends.adk import current_saga, saga_stage, saga_tool
-from tests.sdk.adk.actions.test_stages import COMMITTED, UNPROVEN
-from tests.sdk.adk.chat import Job, agent, effects, hooks, jobs, rehearsed, work
-from tests.sdk.adk.payloads.test_step_inputs import pause
-from tests.sdk.adk.restarts.test_changed_choices import Coded, buy, buying, changes, is_undone
+from tests.sdk.adk.chat import agent, effects, hooks, jobs, rehearsed, work
+from tests.sdk.adk.custom_agents import Coded, buy, changes
+from tests.sdk.adk.loops import hiding, may_crash
+from tests.sdk.adk.models import Reader
+from tests.sdk.adk.outcomes import COMMITTED, UNPROVEN, is_refused, is_undone
+from tests.sdk.adk.payload_steps import Order
+from tests.sdk.adk.stages import buying, pause
 
 pytestmark = pytest.mark.slow
 
 PLACES = ["tool result", "tool step", "plugin", "callback step", "strict callback", "nested prompt", "nested step"]
 
 
-@dataclass
-class Order:
-    name: str
-    reference: str = field(default_factory=lambda: uuid4().hex)
-
-
 @jobs.step
 async def place(order: Order) -> None:
     effects.append(order.name)
-
-
-class Reader(BaseLlm):
-    """Calls `first` if there is one, and then buys the item from its result, the instruction or `chooses`."""
-
-    model: str = "reader"
-    first: str = ""
-    chooses: Any = None
-
-    async def generate_content_async(self, llm_request, stream=False):
-        last = llm_request.contents[-1].parts[0].function_response
-        item = llm_request.config.system_instruction.partition("Buy ")[2][:1] if not last else last.response.get("item")
-        if self.first and not last:
-            part = types.Part.from_function_call(name=self.first, args={})
-        elif item := item or (self.chooses and not last and self.chooses()):
-            part = types.Part.from_function_call(name="work", args={"name": item})
-        else:
-            part = types.Part(text="Done.")
-        yield LlmResponse(content=types.ModelContent([part]))
-
-
-def hiding(chat, where, current):
-    """Return a worker that gets its item from a variable, in the place that `where` names."""
-
-    def reader(name="worker", tools=(), chooses=None, **options):
-        model = Reader(first=tools[0].__name__ if tools else "", chooses=chooses)
-        return LlmAgent(name=name, model=model, tools=[*tools, saga_tool(work, repeatable=True)], **options)
-
-    def get_item():
-        return {"item": current[-1]}
-
-    async def buy_item(callback_context=None):
-        await buy(current[-1])
-
-    async def buy_current():
-        await buy_item()
-
-    async def code(state):
-        await buy_item()
-        yield {"bought": True}
-
-    def instruct(callback_context, llm_request):
-        assert "work" in llm_request.tools_dict  # It needs the real request.
-        llm_request.append_instructions([f"Buy {current[-1]}."])
-
-    class Instructing(BasePlugin):
-        async def before_model_callback(self, *, callback_context, llm_request):
-            if callback_context.agent_name == "worker":
-                instruct(callback_context, llm_request)
-
-    chat.plugins += [Instructing("item")] * (where == "plugin")
-    return {
-        "tool result": lambda: reader(tools=[get_item]),
-        "tool step": lambda: reader(tools=[buy_current]),
-        "plugin": reader,
-        "callback step": lambda: reader(before_agent_callback=buy_item),
-        "strict callback": lambda: reader(before_model_callback=instruct),
-        "nested prompt": lambda: SequentialAgent(
-            name="worker", sub_agents=[reader("inner", instruction=lambda context: f"Buy {current[-1]}.")]
-        ),
-        "nested step": lambda: SequentialAgent(name="worker", sub_agents=[Coded(name="inner", code=code)]),
-        "stage": lambda: saga_stage(work, request=lambda state: Job(current[-1]), name="worker"),
-        "model": lambda: reader(chooses=lambda: current[-1]),
-    }[where]()
-
-
-async def may_crash(item):
-    if kill := hooks.pop(f"crash {item}", None):
-        kill()
-        await asyncio.Event().wait()
 
 
 async def run_loop(chat, where, stops, *, midway, keeps=False, beside=(), saves=False):
@@ -137,12 +55,6 @@ async def run_loop(chat, where, stops, *, midway, keeps=False, beside=(), saves=
         assert outcome[0] == "running"
         outcome = await (chat.answer(0) if stop == "pause" else chat.resume())
     return outcome
-
-
-def is_refused(outcome):
-    undone = sorted(each.removeprefix("undo ") for each in effects if each.startswith("undo "))
-    is_clean = undone == sorted(each for each in effects if not each.startswith("undo "))
-    return outcome[0] == "compensated" and is_clean and 'resume="rerun"' in outcome[1] and "agent_state" in outcome[1]
 
 
 @pytest.mark.parametrize("where", PLACES)

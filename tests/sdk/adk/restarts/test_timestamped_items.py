@@ -12,10 +12,10 @@ from google.adk.tools import LongRunningFunctionTool
 from google.genai import types
 
 from amends.adk import saga_stage, saga_tool
-from tests.sdk.adk.actions.test_stages import UNPROVEN
 from tests.sdk.adk.apps import login, wait
 from tests.sdk.adk.chat import Job, effects, rehearsed, work
-from tests.sdk.adk.replay.test_loop_items import finish, is_rolled_back
+from tests.sdk.adk.loops import finish
+from tests.sdk.adk.outcomes import UNPROVEN, is_rolled_back
 
 pytestmark = pytest.mark.slow
 KINDS = ["stage", "tool", "login", "wait"]

@@ -2,21 +2,20 @@
 
 from dataclasses import dataclass
 from itertools import count
-from typing import Any
 
 import pytest
 from google.adk.agents import LlmAgent, SequentialAgent
-from google.adk.models.base_llm import BaseLlm
-from google.adk.models.llm_response import LlmResponse
 from google.adk.plugins.base_plugin import BasePlugin
 from google.genai import types
 
 from amends.adk import saga_stage, saga_tool
-from tests.sdk.adk.actions.test_stages import COMMITTED, UNPROVEN
 from tests.sdk.adk.chat import Job, agent, effects, jobs, rehearsed, work
-from tests.sdk.adk.replay.test_loop_items import filling, finish, is_rolled_back, looping, stage, worker
-from tests.sdk.adk.restarts.test_changed_choices import FORMS, buying
-from tests.sdk.adk.restarts.test_reruns import Order, hiding
+from tests.sdk.adk.custom_agents import FORMS
+from tests.sdk.adk.loops import filling, finish, hiding, looping, stage, worker
+from tests.sdk.adk.models import Scripted
+from tests.sdk.adk.outcomes import COMMITTED, UNPROVEN, is_rolled_back
+from tests.sdk.adk.payload_steps import Order
+from tests.sdk.adk.stages import buying
 
 pytestmark = pytest.mark.slow
 
@@ -29,17 +28,6 @@ class Basket:
 @jobs.step
 async def check_out(basket: Basket) -> None:
     effects.append(basket.orders[0].name)
-
-
-class Scripted(BaseLlm):
-    """Yields one response for each part that `script` returns."""
-
-    model: str = "scripted"
-    script: Any
-
-    async def generate_content_async(self, llm_request, stream=False):
-        for part in self.script():
-            yield LlmResponse(content=types.ModelContent([part]))
 
 
 def drafting(request, **options):

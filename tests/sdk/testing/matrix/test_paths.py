@@ -21,18 +21,8 @@ from amends import (
 )
 from amends.testing import FaultMatrix, Scenario
 from amends.testing.runner import main
+from tests.sdk.testing.matrix.sales import TIMEOUT, sale, sales
 from tests.support.faults.box_office import BoxOffice, Order, Ticket, book, look, office, queue
-
-TIMEOUT = timedelta(seconds=70)
-
-sale = Saga("sale", input=Order, timeout=TIMEOUT)
-sale.step("seat", book(Ticket(sale.input.seat)))
-sale.step("wrap", book(Ticket("wrap")), when=sale.input.wants_wrapping)
-sale.pivot("pay", book(Ticket(sale.input.card)))
-
-
-def sales(*scenarios, **options):
-    return FaultMatrix(sale, input=Order(), world=office(**options), scenarios=scenarios)
 
 
 def declined(**options):

@@ -67,7 +67,7 @@ def test_none(fault_case):
 
 SKIPS_A_STEP = """
 import pytest
-from tests.sdk.testing.matrix.test_paths import sales
+from tests.sdk.testing.matrix.sales import sales
 
 
 @pytest.mark.fault_matrix(sales())
@@ -124,7 +124,7 @@ def test_summary_has_unfired_faults_and_calls_that_no_case_runs(tmp_path: Path) 
 
 SKIPS_A_SLEEP = """
 import pytest
-from tests.sdk.testing.test_warnings import ALONE
+from tests.sdk.testing.visits import ALONE
 
 
 @pytest.mark.fault_matrix(ALONE)
@@ -191,7 +191,7 @@ from contextlib import nullcontext
 import pytest
 from amends import Committed
 from amends.testing import FaultMatrix
-from tests.sdk.testing.test_waits import Order, office_of
+from tests.sdk.testing.office import Order, office_of
 
 holds = {}
 office, sale = office_of(int, holds)

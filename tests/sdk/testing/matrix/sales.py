@@ -1,0 +1,19 @@
+"""The fault matrix of a ticket sale."""
+
+from datetime import timedelta
+
+from amends import Saga
+from amends.testing import FaultMatrix
+from tests.support.faults.box_office import Order, Ticket, book, office
+
+TIMEOUT = timedelta(seconds=70)
+
+
+sale = Saga("sale", input=Order, timeout=TIMEOUT)
+sale.step("seat", book(Ticket(sale.input.seat)))
+sale.step("wrap", book(Ticket("wrap")), when=sale.input.wants_wrapping)
+sale.pivot("pay", book(Ticket(sale.input.card)))
+
+
+def sales(*scenarios, **options):
+    return FaultMatrix(sale, input=Order(), world=office(**options), scenarios=scenarios)
