@@ -23,15 +23,15 @@ from sqlalchemy.orm import sessionmaker
 
 from amends import ParticipantServer
 from benchmarks.scratch import scratch
-from tests.support.barrier.stage import (
+from tests.support.barrier.participant import (
     NO_COORDINATOR,
     SERVICE,
     AsyncBarred,
     AsyncContext,
     Handlers,
     Step,
+    database_at,
     make_tables,
-    rig_at,
     write_effect,
 )
 from tests.support.postgres import NOT_TESTED, PostgresServer, find_package
@@ -55,10 +55,10 @@ async def measure(url: str, *, calls: int) -> tuple[list[float], list[float]]:
     make_tables(engine)
     engine.dispose()
     async with AsyncExitStack() as stack:
-        rig = await stack.enter_async_context(rig_at(url, plain=False))
-        assert not isinstance(rig.sessions, sessionmaker)
+        opened = await stack.enter_async_context(database_at(url, plain=False))
+        assert not isinstance(opened.sessions, sessionmaker)
         channels: list[grpc.aio.Channel] = []
-        for servicer in (WithoutBarrier(Handlers(), rig.sessions), AsyncBarred(Handlers(), rig.sessions)):
+        for servicer in (WithoutBarrier(Handlers(), opened.sessions), AsyncBarred(Handlers(), opened.sessions)):
             server = ParticipantServer("barred", coordinator=NO_COORDINATOR, stop_grace_s=0)
             server.add(servicer)
             await stack.enter_async_context(server)

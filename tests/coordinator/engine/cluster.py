@@ -11,7 +11,7 @@ from amends_coordinator.ledger.memory.ledger import MemoryLedger, MemoryStore
 from amends_coordinator.ports.engine import Actor
 from amends_coordinator.ports.ledger import LedgerUnavailableError
 from amends_coordinator.rehearsal import RehearsedClock
-from tests.support.engine.rig import rig, succeed
+from tests.support.engine.running import running_engine, succeed
 
 LEASE_S = 10
 ACTOR = Actor(actor="operator", claimed_actor="", reason="test")
@@ -46,7 +46,9 @@ class Cluster(AsyncExitStack):
         settings = {"sweep_interval_s": 1, "heartbeat_interval_s": 2} | settings
         name, ledger = f"node-{len(self.store.nodes)}", NetworkedLedger(self.store)
         return await self.enter_async_context(
-            rig(ledger, answer=answer, node=name, clock=LedgerClock(clock(offset_s)), check_leaks=False, **settings)
+            running_engine(
+                ledger, answer=answer, node=name, clock=LedgerClock(clock(offset_s)), check_leaks=False, **settings
+            )
         )
 
     def saga(self, saga_id="s"):

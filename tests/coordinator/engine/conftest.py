@@ -9,7 +9,7 @@ from amends_coordinator.definitions.catalog import Catalog
 from amends_coordinator.engine.registry.registry import Registry
 from tests.coordinator.engine.registries import LEASE_US, Bench, CountingLedger
 from tests.support.api.samples import ManualClock
-from tests.support.engine.rig import Telemetry
+from tests.support.engine.running import Telemetry
 
 
 @pytest.fixture

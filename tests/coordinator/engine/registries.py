@@ -9,7 +9,7 @@ from amends_coordinator.engine.registry.registry import Registry
 from amends_coordinator.ledger.memory.ledger import MemoryLedger
 from amends_coordinator.ports.ledger import InstanceRow, LedgerUnavailableError, ParticipantRow
 from tests.support.api.samples import SERVICE, ManualClock, scenario_files
-from tests.support.engine.rig import Telemetry
+from tests.support.engine.running import Telemetry
 
 LEASE_US = 30_000_000
 

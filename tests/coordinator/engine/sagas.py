@@ -13,7 +13,7 @@ from amends_coordinator.definitions.client_driven import RequestedSteps, empty_d
 from amends_coordinator.ports.engine import StartRequest
 from amends_coordinator.ports.ledger.holds import HoldKey, HoldScope
 from scenario.v1.scenario_pb2 import ScenarioInput, ScenarioOutput
-from tests.support.engine.rig import stored
+from tests.support.engine.running import stored
 from tests.support.scenarios.sagas import Do, Undo, steps
 
 EVERYTHING = HoldKey(HoldScope.EVERYTHING)

@@ -12,7 +12,7 @@ from amends_coordinator.ports.ledger import LedgerUnavailableError, NodeFencedEr
 from amends_coordinator.ports.ledger.holds import HoldKey, HoldScope
 from tests.coordinator.engine.cluster import ACTOR, in_cluster, takes
 from tests.coordinator.engine.sagas import parent, start_parent
-from tests.support.engine.rig import REFUSED, succeed
+from tests.support.engine.running import REFUSED, succeed
 from tests.support.scenarios.sagas import steps
 
 pytestmark = [pytest.mark.unit, pytest.mark.virtual_time]

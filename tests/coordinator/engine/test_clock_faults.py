@@ -13,7 +13,7 @@ from amends_coordinator.ledger.memory.ledger import MemoryLedger
 from amends_coordinator.ports.engine import StartRequest
 from amends_coordinator.system import SystemClock
 from scenario.v1.scenario_pb2 import ScenarioInput
-from tests.support.engine.rig import LOST, REFUSED, rig, stored, succeed
+from tests.support.engine.running import LOST, REFUSED, running_engine, stored, succeed
 from tests.support.scenarios.sagas import Do, steps
 from tests.support.waiting import eventually, pause
 
@@ -30,11 +30,11 @@ class SteppedClock(SystemClock):
         return super().now() + self.offset_s * 1_000_000
 
 
-async def run_saga(stage):
+async def run_saga(node):
     saga = steps("a", "b", attempt_timeout=60 * SECOND, retry=ONE_SECOND_BUDGET, undo_retry=ONE_SECOND_BUDGET)
-    definition = await stage.ledger.put_definition(stored(saga))
-    await stage.engine.start(StartRequest(saga_id="s", definition=definition, input=b""))
-    return (await stage.end("s")).saga
+    definition = await node.ledger.put_definition(stored(saga))
+    await node.engine.start(StartRequest(saga_id="s", definition=definition, input=b""))
+    return (await node.end("s")).saga
 
 
 @pytest.mark.parametrize("pause_s", [2, 120], ids=["within_timeout", "past_timeout"])
@@ -51,8 +51,8 @@ async def test_pause_during_a_call_is_not_charged(pause_s, paused_key, state):
             return LOST
         return REFUSED if request.step == "b" and state is SagaState.COMPENSATED else await succeed(request)
 
-    async with rig(MemoryLedger(), answer=answer, clock=clock) as stage:
-        saga = await run_saga(stage)
+    async with running_engine(MemoryLedger(), answer=answer, clock=clock) as node:
+        saga = await run_saga(node)
     assert (saga.state, saga.dead_letters) == (state, ())
 
 
@@ -68,8 +68,8 @@ async def test_slow_insert_is_not_charged():
     async def answer(request):
         return LOST if request.attempt == 1 else await succeed(request)
 
-    async with rig(SlowInsert(), answer=answer, clock=clock) as stage:
-        assert (await run_saga(stage)).state is SagaState.COMMITTED
+    async with running_engine(SlowInsert(), answer=answer, clock=clock) as node:
+        assert (await run_saga(node)).state is SagaState.COMMITTED
 
 
 async def test_slow_participant_is_not_a_pause():
@@ -80,8 +80,8 @@ async def test_slow_participant_is_not_a_pause():
         await eventually(lambda: time.monotonic() > end_s, what="the budget has passed")
         return LOST
 
-    async with rig(MemoryLedger(), answer=answer) as stage:
-        assert (await run_saga(stage)).failure.reason == "OUTCOME_UNKNOWN"
+    async with running_engine(MemoryLedger(), answer=answer) as node:
+        assert (await run_saga(node)).failure.reason == "OUTCOME_UNKNOWN"
 
 
 async def test_forward_step_purges_nothing_early():
@@ -92,8 +92,8 @@ async def test_forward_step_purges_nothing_early():
             purged.append(await super().purge(**arguments))
             return purged[-1]
 
-    async with rig(Recording(), clock=clock, retention_s=5) as stage:
-        await run_saga(stage)
+    async with running_engine(Recording(), clock=clock, retention_s=5) as node:
+        await run_saga(node)
         clock.offset_s += 365 * 86_400
         purged.clear()
         await eventually(lambda: bool(purged), what="a retention pass")
@@ -104,10 +104,10 @@ async def test_restart_with_an_earlier_clock_resumes_at_once():
     """L1: every stored time lies a day in the future."""
     ledger, ahead = MemoryLedger(), SteppedClock()
     ahead.offset_s = 86_400
-    async with rig(ledger, answer=lambda _: asyncio.Event().wait(), clock=ahead) as stage:
-        await stage.start("s")
-    async with rig(MemoryLedger(ledger.store), node="node-2") as stage:
-        assert (await stage.end("s")).saga.state is SagaState.COMMITTED
+    async with running_engine(ledger, answer=lambda _: asyncio.Event().wait(), clock=ahead) as node:
+        await node.start("s")
+    async with running_engine(MemoryLedger(ledger.store), node="node-2") as node:
+        assert (await node.end("s")).saga.state is SagaState.COMMITTED
 
 
 RETRY_IN_3_S = Retry(initial_delay=3 * SECOND, maximum_delay=3 * SECOND)
@@ -132,18 +132,18 @@ async def test_retry_that_was_scheduled_a_day_ahead_runs_after_a_restart(tmp_pat
         clock.offset_s = DAY_S
         return LOST
 
-    async def intents(stage):
-        return (await stage.ledger.load("s")).saga.intents
+    async def intents(node):
+        return (await node.ledger.load("s")).saga.intents
 
-    async with rig(open_ledger(url), answer=answer, clock=clock) as stage:
-        definition = await stage.ledger.put_definition(stored(saga))
-        await stage.engine.start(StartRequest(saga_id="s", definition=definition, input=b""))
-        while not (await intents(stage))[0].waiting:
+    async with running_engine(open_ledger(url), answer=answer, clock=clock) as node:
+        definition = await node.ledger.put_definition(stored(saga))
+        await node.engine.start(StartRequest(saga_id="s", definition=definition, input=b""))
+        while not (await intents(node))[0].waiting:
             await pause()
         if corrected == "before the stop":
             clock.offset_s = 0
         release.set()
-        while (await intents(stage))[1].in_flight:
+        while (await intents(node))[1].in_flight:
             await pause()
-    async with rig(open_ledger(url), node="node-2") as stage:
-        assert (await stage.end("s")).saga.state is SagaState.COMMITTED
+    async with running_engine(open_ledger(url), node="node-2") as node:
+        assert (await node.end("s")).saga.state is SagaState.COMMITTED

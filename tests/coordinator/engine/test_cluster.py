@@ -13,7 +13,7 @@ from amends_coordinator.ledger.memory.ledger import MemoryLedger
 from amends_coordinator.ports.ledger import InstanceRow, NodeFencedError
 from tests.coordinator.engine.cluster import ACTOR, LEASE_S, NetworkedLedger, clock, in_cluster, takes
 from tests.coordinator.engine.sagas import start_two_steps
-from tests.support.engine.rig import LOST, succeed
+from tests.support.engine.running import LOST, succeed
 
 pytestmark = [pytest.mark.unit, pytest.mark.virtual_time]
 

@@ -19,7 +19,7 @@ from amends_coordinator.ledger.memory.ledger import MemoryLedger
 from amends_coordinator.ports.engine import Actor, SagaBusyError, StartRequest
 from amends_coordinator.ports.ledger import StoredSaga, SupersededError
 from scenario.v1.scenario_pb2 import FindResponse, ScenarioInput, ScenarioOutput
-from tests.support.engine.rig import LOST, Rig, rig, stored
+from tests.support.engine.running import LOST, RunningEngine, running_engine, stored
 from tests.support.scenarios.sagas import DoFindable, Find, Undo
 from tests.support.waiting import pause
 
@@ -91,63 +91,63 @@ FOUND = AttemptResult(
 )
 
 
-async def parked(stage: Rig) -> DeadLetterId:
-    kept = await stage.ledger.put_definition(stored(parking_saga()))
-    await stage.engine.start(StartRequest(saga_id=SAGA, definition=kept, input=b""))
+async def parked(node: RunningEngine) -> DeadLetterId:
+    kept = await node.ledger.put_definition(stored(parking_saga()))
+    await node.engine.start(StartRequest(saga_id=SAGA, definition=kept, input=b""))
     async with asyncio.timeout(BOUND_S):
-        while not (found := await loaded(stage)).saga.attention_required:
+        while not (found := await loaded(node)).saga.attention_required:
             await pause()
     (letter,) = found.saga.dead_letters
     return letter.id
 
 
-async def loaded(stage: Rig) -> StoredSaga:
-    found = await stage.ledger.load(SAGA)
+async def loaded(node: RunningEngine) -> StoredSaga:
+    found = await node.ledger.load(SAGA)
     assert found is not None
     return found
 
 
 async def test_command_is_decided_again_after_a_conflict() -> None:
     ledger, participant = ContestedLedger(), Lookups()
-    async with rig(ledger, answer=participant.answer) as stage:
-        letter = await parked(stage)
+    async with running_engine(ledger, answer=participant.answer) as node:
+        letter = await parked(node)
         ledger.contests = 3
-        await stage.engine.commands.terminate(SAGA, ADA)
+        await node.engine.commands.terminate(SAGA, ADA)
         assert ledger.asked == 4
         (entry,) = (await ledger.list_audit_entries(SAGA, limit=9, before=None)).entries
         assert (entry.verb, entry.claimed_actor, entry.reason) == ("TerminateSaga", "ada", ADA.reason)
-        assert (await loaded(stage)).saga.dead_letters[0].id == letter
+        assert (await loaded(node)).saga.dead_letters[0].id == letter
 
 
 async def test_endless_conflicts_raise_saga_busy() -> None:
     """L2."""
     ledger, participant = ContestedLedger(), Lookups()
-    async with rig(ledger, answer=participant.answer) as stage:
-        letter = await parked(stage)
+    async with running_engine(ledger, answer=participant.answer) as node:
+        letter = await parked(node)
         ledger.contests = MAX_CONFLICTS
         with pytest.raises(SagaBusyError, match="try again"):
-            await stage.engine.commands.retry(letter, ADA, forced=False)
+            await node.engine.commands.retry(letter, ADA, forced=False)
         assert (await ledger.list_audit_entries(SAGA, limit=9, before=None)).entries == ()
 
 
 async def test_closing_a_dead_letter_is_not_reported_as_opening() -> None:
     received: list[str] = []
     participant = Lookups()
-    async with rig(MemoryLedger(), answer=participant.answer, plant=received.append) as stage:
-        letter = await parked(stage)
+    async with running_engine(MemoryLedger(), answer=participant.answer, plant=received.append) as node:
+        letter = await parked(node)
         participant.lookup = FOUND
         with pytest.raises(CommandRefusedError) as caught:
-            await stage.engine.commands.resolve(letter, ADA, resolution=Resolution.DID_NOT_HAPPEN, response=None)
+            await node.engine.commands.resolve(letter, ADA, resolution=Resolution.DID_NOT_HAPPEN, response=None)
         assert caught.value.refusal is Refusal.ACTION_HAPPENED
-        end = await stage.end("s")
+        end = await node.end("s")
         assert end.saga.state is SagaState.COMMITTED
         assert end.saga.intents[0].state is IntentState.SUCCEEDED
         assert received.count("dead_letter_opened") == 1
 
 
 async def test_unknown_saga_or_dead_letter_writes_nothing() -> None:
-    async with rig(MemoryLedger()) as stage:
-        verbs = stage.engine.commands
+    async with running_engine(MemoryLedger()) as node:
+        verbs = node.engine.commands
         assert await verbs.abort(SAGA, ADA) is None
         assert await verbs.run_now(SAGA, ADA) is None
         assert await verbs.terminate(SAGA, ADA) is None

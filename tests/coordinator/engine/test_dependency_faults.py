@@ -19,7 +19,7 @@ from amends_coordinator.ports.engine import StartRequest
 from amends_coordinator.ports.ledger import LedgerUnavailableError, NodeFencedError
 from amends_coordinator.system import SystemClock
 from tests.coordinator.engine.ledgers import Every, FaultyLedger, Once, Plan, SlowLedger
-from tests.support.engine.rig import LOST, NODE, NOT_SENT, REFUSED, Rig, rig, stored, succeed
+from tests.support.engine.running import LOST, NODE, NOT_SENT, REFUSED, RunningEngine, running_engine, stored, succeed
 from tests.support.scenarios.sagas import steps
 from tests.support.waiting import eventually, pause
 
@@ -39,9 +39,9 @@ class PlantedError(Exception):
     """An injected failure."""
 
 
-async def run_many(stage: Rig, count: int, *names: str) -> list[StoredSaga]:
-    await asyncio.gather(*(stage.start(f"s-{n}", *names) for n in range(count)))
-    return list(await asyncio.gather(*(stage.end(f"s-{n}") for n in range(count))))
+async def run_many(node: RunningEngine, count: int, *names: str) -> list[StoredSaga]:
+    await asyncio.gather(*(node.start(f"s-{n}", *names) for n in range(count)))
+    return list(await asyncio.gather(*(node.end(f"s-{n}") for n in range(count))))
 
 
 async def refuse_b(request: CallRequest) -> AttemptResult:
@@ -58,12 +58,12 @@ async def test_driver_restarts_after_a_telemetry_error(name: str, number: int) -
         if which == name and next(turns) == number:
             raise PlantedError
 
-    async with rig(MemoryLedger(), plant=plant) as stage:
-        assert (await stage.start("s")).started
-        assert (await stage.end("s")).saga.state is COMMITTED
+    async with running_engine(MemoryLedger(), plant=plant) as node:
+        assert (await node.start("s")).started
+        assert (await node.end("s")).saga.state is COMMITTED
         reached = number <= {"saga_moved": 1, "intent_moved": 3}[name]
-        assert len(stage.telemetry.failures) == reached
-        assert stage.running_sagas == 0
+        assert len(node.telemetry.failures) == reached
+        assert node.running_sagas == 0
 
 
 async def test_telemetry_error_on_an_unsent_call_does_not_hang_the_saga() -> None:
@@ -76,10 +76,10 @@ async def test_telemetry_error_on_an_unsent_call_does_not_hang_the_saga() -> Non
     async def answer(request: CallRequest) -> AttemptResult:
         return NOT_SENT if request.attempt < 2 else await succeed(request)
 
-    async with rig(MemoryLedger(), answer=answer, plant=plant) as stage:
-        await stage.start("s")
-        assert (await stage.end("s")).saga.state is COMMITTED
-        assert len(stage.telemetry.failures) == 2
+    async with running_engine(MemoryLedger(), answer=answer, plant=plant) as node:
+        await node.start("s")
+        assert (await node.end("s")).saga.state is COMMITTED
+        assert len(node.telemetry.failures) == 2
 
 
 async def test_saga_runs_despite_a_telemetry_error_at_start() -> None:
@@ -89,10 +89,10 @@ async def test_saga_runs_despite_a_telemetry_error_at_start() -> None:
         if which == "saga_started":
             raise PlantedError
 
-    async with rig(MemoryLedger(), plant=plant) as stage:
+    async with running_engine(MemoryLedger(), plant=plant) as node:
         with pytest.raises(PlantedError):
-            await stage.start("s")
-        assert (await stage.end("s")).saga.state is COMMITTED
+            await node.start("s")
+        assert (await node.end("s")).saga.state is COMMITTED
 
 
 async def test_exception_in_the_participants_port_is_retried_as_unknown() -> None:
@@ -105,46 +105,46 @@ async def test_exception_in_the_participants_port_is_retried_as_unknown() -> Non
             raise PlantedError
         return await succeed(request)
 
-    async with rig(MemoryLedger(), answer=answer) as stage:
-        assert (await stage.start("s")).started
-        stored = await stage.end("s")
+    async with running_engine(MemoryLedger(), answer=answer) as node:
+        assert (await node.start("s")).started
+        stored = await node.end("s")
         assert stored.saga.state is COMMITTED
-        assert stage.participants.sides("s") == ["a/action#1", "a/action#2", "b/action#1", "b/action#2"]
+        assert node.participants.sides("s") == ["a/action#1", "a/action#2", "b/action#1", "b/action#2"]
         assert [attempt.outcome for attempt in stored.saga.intents[0].attempts] == [Outcome.UNKNOWN, Outcome.SUCCEEDED]
-        assert len(stage.telemetry.failures) == 2
+        assert len(node.telemetry.failures) == 2
 
 
 @pytest.mark.parametrize("number", [2, 3])
 async def test_lost_write_acknowledgements_apply_each_decision_once(number: int) -> None:
     """S11."""
     plan = Plan(after=Every("append", number))
-    async with rig(FaultyLedger(plan)) as stage:
-        ends = await run_many(stage, 3)
+    async with running_engine(FaultyLedger(plan)) as node:
+        ends = await run_many(node, 3)
         assert {stored.saga.state for stored in ends} == {COMMITTED}
         for stored in ends:
-            assert stage.participants.sides(stored.saga.id) == ["a/action#1", "b/action#1"]
+            assert node.participants.sides(stored.saga.id) == ["a/action#1", "b/action#1"]
             versions = [write.seen_version for write in plan.appended if write.saga.id == stored.saga.id]
             assert sorted(set(versions)) == [1, 2], "two decisions, however often they were sent"
             assert stored.version == 3
-        assert not stage.telemetry.failures
+        assert not node.telemetry.failures
 
 
 async def test_lost_write_acknowledgements_during_rollback() -> None:
     """S4."""
-    async with rig(FaultyLedger(Plan(after=Every("append", 2))), answer=refuse_b) as stage:
-        assert (await stage.start("s")).started
-        assert (await stage.end("s")).saga.state is COMPENSATED
-        assert stage.participants.sides("s") == ["a/action#1", "b/action#1", "a/compensation#1"]
+    async with running_engine(FaultyLedger(Plan(after=Every("append", 2))), answer=refuse_b) as node:
+        assert (await node.start("s")).started
+        assert (await node.end("s")).saga.state is COMPENSATED
+        assert node.participants.sides("s") == ["a/action#1", "b/action#1", "a/compensation#1"]
 
 
 async def test_sweeper_survives_lost_acknowledgements() -> None:
     """L1."""
     ledger = FaultyLedger(Plan(after=Every("claim", 2), before=Every("heartbeat", 2)))
-    async with rig(ledger, max_running_sagas=2) as stage:
-        ends = await run_many(stage, MANY)
+    async with running_engine(ledger, max_running_sagas=2) as node:
+        ends = await run_many(node, MANY)
         assert {stored.saga.state for stored in ends} == {COMMITTED}
-        assert stage.telemetry.outages > 0
-        assert {len(stage.participants.sides(f"s-{n}")) for n in range(MANY)} == {2}
+        assert node.telemetry.outages > 0
+        assert {len(node.participants.sides(f"s-{n}")) for n in range(MANY)} == {2}
 
 
 async def test_ledger_outage_suspends_calls_and_keeps_answers() -> None:
@@ -158,16 +158,16 @@ async def test_ledger_outage_suspends_calls_and_keeps_answers() -> None:
         return await succeed(request)
 
     plan = Plan(before=lambda name: away.is_set() and name in ("append", "claim", "heartbeat", "start"))
-    async with rig(FaultyLedger(plan), answer=answer) as stage:
-        assert (await stage.start("s")).started
+    async with running_engine(FaultyLedger(plan), answer=answer) as node:
+        assert (await node.start("s")).started
         await reached.wait()
         with pytest.raises(LedgerUnavailableError):
-            await stage.start("other")
-        assert stage.participants.sides("s") == ["a/action#1"]
+            await node.start("other")
+        assert node.participants.sides("s") == ["a/action#1"]
         away.clear()
-        stored = await stage.end("s")
+        stored = await node.end("s")
         assert stored.saga.state is COMMITTED
-        assert stage.participants.sides("s") == ["a/action#1", "b/action#1"]
+        assert node.participants.sides("s") == ["a/action#1", "b/action#1"]
 
 
 async def test_ledger_outage_is_not_charged_to_the_budget() -> None:
@@ -181,13 +181,13 @@ async def test_ledger_outage_is_not_charged_to_the_budget() -> None:
     async def answer(request: CallRequest) -> AttemptResult:
         return LOST if (request.step, request.attempt) == ("b", 1) else await succeed(request)
 
-    async with rig(FaultyLedger(Plan(after=Once("append"))), answer=answer) as stage:
+    async with running_engine(FaultyLedger(Plan(after=Once("append"))), answer=answer) as node:
         request = StartRequest(saga_id=SagaId("s"), definition=stored(steps("a", "b", retry=retry)), input=b"")
-        await stage.ledger.put_definition(request.definition)
-        await stage.engine.start(request)
-        found = await stage.end("s")
+        await node.ledger.put_definition(request.definition)
+        await node.engine.start(request)
+        found = await node.end("s")
         assert found.saga.state is COMMITTED
-        assert stage.participants.sides("s") == ["a/action#1", "b/action#1", "b/action#2"]
+        assert node.participants.sides("s") == ["a/action#1", "b/action#1", "b/action#2"]
         first, second = found.saga.intents[1].attempts
         assert first.start_time < second.start_time
 
@@ -195,11 +195,11 @@ async def test_ledger_outage_is_not_charged_to_the_budget() -> None:
 async def test_start_with_a_lost_acknowledgement_runs_once() -> None:
     """S9, S11."""
     plan = Plan(after=Every("start", 1))
-    async with rig(FaultyLedger(plan), max_running_sagas=1) as stage:
+    async with running_engine(FaultyLedger(plan), max_running_sagas=1) as node:
         with pytest.raises(LedgerUnavailableError):
-            await stage.start("s")
+            await node.start("s")
         plan.after = lambda _: False
-        again = await stage.start("s")
+        again = await node.start("s")
         assert not again.started
         assert again.stored.saga.id == "s"
 
@@ -213,11 +213,11 @@ async def test_attempt_timeout_starts_after_a_slow_write() -> None:
         left_us.append(request.deadline_time - clock.now())
         return await refuse_b(request)
 
-    async with rig(SlowLedger(), answer=answer) as stage:
+    async with running_engine(SlowLedger(), answer=answer) as node:
         request = StartRequest(saga_id=SagaId("s"), definition=short_timeouts(), input=b"")
-        await stage.ledger.put_definition(request.definition)
-        await stage.engine.start(request)
-        assert (await stage.end("s")).saga.state is COMPENSATED
+        await node.ledger.put_definition(request.definition)
+        await node.engine.start(request)
+        assert (await node.end("s")).saga.state is COMPENSATED
     assert len(left_us) == 3
     assert all(left > 5_000 for left in left_us), left_us
 
@@ -232,14 +232,14 @@ async def test_refused_write_blocks_only_its_saga() -> None:
     def refuses(write: Write) -> bool:
         return write.saga.id == "s-7"
 
-    async with rig(FaultyLedger(Plan(refuses=refuses))) as stage:
-        await asyncio.gather(*(stage.start(f"s-{n}") for n in range(MANY)))
-        ends = await asyncio.gather(*(stage.end(f"s-{n}") for n in range(MANY) if n != 7))
+    async with running_engine(FaultyLedger(Plan(refuses=refuses))) as node:
+        await asyncio.gather(*(node.start(f"s-{n}") for n in range(MANY)))
+        ends = await asyncio.gather(*(node.end(f"s-{n}") for n in range(MANY) if n != 7))
         assert {stored.saga.state for stored in ends} == {COMMITTED}
-        bad = await stage.engine.wait(SagaId("s-7"), timeout_s=0)
+        bad = await node.engine.wait(SagaId("s-7"), timeout_s=0)
         assert bad is not None
         assert bad.saga.state is SagaState.RUNNING
-        assert 0 < len(stage.telemetry.failures) < 20
+        assert 0 < len(node.telemetry.failures) < 20
 
 
 async def test_event_is_decided_again_after_a_version_conflict() -> None:
@@ -250,10 +250,10 @@ async def test_event_is_decided_again_after_a_version_conflict() -> None:
         record.stored = replace(record.stored, version=record.stored.version + 1)
         return await succeed(request)
 
-    async with rig(ledger, answer=answer) as stage:
-        assert (await stage.start("s")).started
-        assert (await stage.end("s")).saga.state is COMMITTED
-        assert stage.participants.sides("s") == ["a/action#1", "b/action#1"]
+    async with running_engine(ledger, answer=answer) as node:
+        assert (await node.start("s")).started
+        assert (await node.end("s")).saga.state is COMMITTED
+        assert node.participants.sides("s") == ["a/action#1", "b/action#1"]
 
 
 async def test_driver_exits_when_another_node_owns_the_saga() -> None:
@@ -269,12 +269,12 @@ async def test_driver_exits_when_another_node_owns_the_saga() -> None:
             called.set()
         return await succeed(request)
 
-    async with rig(ledger, answer=answer) as stage:
-        assert (await stage.start("s", "a", "b", "c")).started
+    async with running_engine(ledger, answer=answer) as node:
+        assert (await node.start("s", "a", "b", "c")).started
         await called.wait()
-        await eventually(lambda: stage.running_sagas == 0, what="the driver is exiting")
-        assert stage.participants.sides("s") == ["a/action#1", "b/action#1"]
-        assert not stage.telemetry.failures
+        await eventually(lambda: node.running_sagas == 0, what="the driver is exiting")
+        assert node.participants.sides("s") == ["a/action#1", "b/action#1"]
+        assert not node.telemetry.failures
 
 
 async def test_fenced_node_cancels_its_calls_and_stops() -> None:
@@ -286,11 +286,11 @@ async def test_fenced_node_cancels_its_calls_and_stops() -> None:
             ledger.store.fence(NODE)
         return await succeed(request)
 
-    async with rig(ledger, answer=answer) as stage:
-        assert (await stage.start("s", "a", "b", "c")).started
+    async with running_engine(ledger, answer=answer) as node:
+        assert (await node.start("s", "a", "b", "c")).started
         with pytest.raises(NodeFencedError):
-            await stage.running
-        assert stage.participants.sides("s") == ["a/action#1", "b/action#1"]
+            await node.running
+        assert node.participants.sides("s") == ["a/action#1", "b/action#1"]
 
 
 async def test_fencing_is_not_reported_as_a_driver_failure(monkeypatch) -> None:
@@ -306,11 +306,11 @@ async def test_fencing_is_not_reported_as_a_driver_failure(monkeypatch) -> None:
         await call(driver, active)
 
     monkeypatch.setattr(Driver, "_call", call_with_fenced_tasks)
-    async with rig(MemoryLedger(), answer=lambda _: asyncio.Future()) as stage:
-        await stage.start("s", "a")
+    async with running_engine(MemoryLedger(), answer=lambda _: asyncio.Future()) as node:
+        await node.start("s", "a")
         with pytest.raises(NodeFencedError):
-            await stage.running
-        assert stage.telemetry.failures == []
+            await node.running
+        assert node.telemetry.failures == []
 
 
 async def test_stop_answers_waiters_without_the_ledger() -> None:
@@ -321,13 +321,15 @@ async def test_stop_answers_waiters_without_the_ledger() -> None:
         called.set()
         return await asyncio.Future[AttemptResult]()
 
-    async with rig(FaultyLedger(Plan(before=lambda name: name == "load" and away.is_set())), answer=answer) as stage:
-        await stage.start("s")
-        waiting = asyncio.create_task(stage.engine.wait(SagaId("s"), timeout_s=60))
+    async with running_engine(
+        FaultyLedger(Plan(before=lambda name: name == "load" and away.is_set())), answer=answer
+    ) as node:
+        await node.start("s")
+        waiting = asyncio.create_task(node.engine.wait(SagaId("s"), timeout_s=60))
         await asyncio.sleep(0)  # it waits now; the call may have been made before
         await called.wait()
         away.set()
-        await stage.engine.stop(0)
+        await node.engine.stop(0)
         stored = await asyncio.wait_for(waiting, 10)
         assert stored is not None
         assert stored.saga.state is SagaState.RUNNING
@@ -345,10 +347,10 @@ async def test_garbage_collection_loses_no_task() -> None:
         await pause()
         return LOST if (request.step, request.attempt) == ("a", 1) else await refuse_b(request)
 
-    async with rig(MemoryLedger(), answer=answer) as stage:
+    async with running_engine(MemoryLedger(), answer=answer) as node:
         collecting = asyncio.create_task(collect())
-        ends = await run_many(stage, 100)
+        ends = await run_many(node, 100)
         over.set()
         await collecting
         assert {stored.saga.state for stored in ends} == {COMPENSATED}
-        assert not stage.telemetry.failures
+        assert not node.telemetry.failures

@@ -15,7 +15,7 @@ from amends_coordinator.ledger.memory.ledger import MemoryLedger
 from amends_coordinator.ports.engine import StartRequest
 from amends_coordinator.ports.ledger import UNLIMITED_QUOTA
 from scenario.v1.scenario_pb2 import ScenarioInput, ScenarioOutput
-from tests.support.engine.rig import NOT_SENT, Rig, rig, stored, succeed
+from tests.support.engine.running import NOT_SENT, RunningEngine, running_engine, stored, succeed
 from tests.support.scenarios.sagas import Do
 from tests.support.waiting import eventually, pause
 
@@ -39,14 +39,14 @@ def late_saga() -> Saga[ScenarioInput, ScenarioOutput]:
     return saga
 
 
-async def start_late(stage: Rig) -> None:
-    kept = await stage.ledger.put_definition(stored(late_saga()))
-    assert (await stage.engine.start(StartRequest(saga_id=SagaId("s"), definition=kept, input=b""))).started
+async def start_late(node: RunningEngine) -> None:
+    kept = await node.ledger.put_definition(stored(late_saga()))
+    assert (await node.engine.start(StartRequest(saga_id=SagaId("s"), definition=kept, input=b""))).started
 
 
-async def wait_for_dead_letters(stage: Rig) -> list[DeadLetterReason]:
+async def wait_for_dead_letters(node: RunningEngine) -> list[DeadLetterReason]:
     async with asyncio.timeout(BOUND_S):
-        while not (found := await stage.ledger.load(SagaId("s"))) or not found.saga.dead_letters:
+        while not (found := await node.ledger.load(SagaId("s"))) or not found.saga.dead_letters:
             await pause()
     return [letter.reason for letter in found.saga.dead_letters]
 
@@ -59,11 +59,11 @@ async def test_timeout_is_reported_during_a_call() -> None:
         await released.wait()
         return await succeed(request)
 
-    async with rig(MemoryLedger(), answer=answer) as stage:
-        await start_late(stage)
-        assert await wait_for_dead_letters(stage) == [DeadLetterReason.TIMED_OUT]
+    async with running_engine(MemoryLedger(), answer=answer) as node:
+        await start_late(node)
+        assert await wait_for_dead_letters(node) == [DeadLetterReason.TIMED_OUT]
         released.set()
-        assert (await stage.end("s")).saga.state is SagaState.COMMITTED
+        assert (await node.end("s")).saga.state is SagaState.COMMITTED
 
 
 class SlowLedger(MemoryLedger):
@@ -94,13 +94,13 @@ async def test_decisions_of_one_saga_never_overlap() -> None:
         return await succeed(request)
 
     ledger = SlowLedger()
-    async with rig(ledger, answer=answer) as stage:
-        await start_late(stage)
+    async with running_engine(ledger, answer=answer) as node:
+        await start_late(node)
         await eventually(lambda: ledger.under_way == 1, what="the timeout is being written")
         released.set()
         await answered.wait()
         ledger.gate.set()
-        end = await stage.end("s")
+        end = await node.end("s")
         assert end.saga.state is SagaState.COMMITTED
         assert [letter.reason for letter in end.saga.dead_letters] == [DeadLetterReason.TIMED_OUT]
         assert ledger.most == 1
@@ -112,10 +112,10 @@ async def test_stop_reaches_a_driver_that_has_not_run_yet() -> None:
     async def answer(_: CallRequest) -> AttemptResult:
         return NOT_SENT
 
-    async with rig(MemoryLedger(), answer=answer) as stage:
-        assert (await stage.start("s")).started
+    async with running_engine(MemoryLedger(), answer=answer) as node:
+        assert (await node.start("s")).started
         async with asyncio.timeout(BOUND_S):
-            await stage.engine.stop(BOUND_S * 10)
+            await node.engine.stop(BOUND_S * 10)
 
 
 class ClaimHookLedger(MemoryLedger):
@@ -144,14 +144,14 @@ async def test_early_reload_request_is_handled_after_adoption() -> None:
         return await succeed(request)
 
     ledger = ClaimHookLedger()
-    async with rig(ledger, answer=answer, max_running_sagas=1) as stage:
+    async with running_engine(ledger, answer=answer, max_running_sagas=1) as node:
         loop = asyncio.get_running_loop()
-        ledger.claimed = lambda saga_id: loop.call_soon(stage.engine.request_reload, saga_id)
-        await stage.start("first")
-        await stage.start("s")  # waits in the ledger for room
+        ledger.claimed = lambda saga_id: loop.call_soon(node.engine.request_reload, saga_id)
+        await node.start("first")
+        await node.start("s")  # waits in the ledger for room
         released.set()
-        assert (await stage.end("s")).saga.state is SagaState.COMMITTED
-        assert stage.participants.sides("s") == ["a/action#1", "b/action#1"]
+        assert (await node.end("s")).saga.state is SagaState.COMMITTED
+        assert node.participants.sides("s") == ["a/action#1", "b/action#1"]
 
 
 class DelayedClaimLedger(MemoryLedger):
@@ -183,12 +183,12 @@ async def test_saga_claimed_during_stop_gets_no_driver() -> None:
         return await succeed(request)
 
     ledger = DelayedClaimLedger()
-    async with rig(ledger, answer=answer, max_running_sagas=1) as stage:
-        await stage.start("first")
-        await stage.start("s")  # waits in the ledger for room
+    async with running_engine(ledger, answer=answer, max_running_sagas=1) as node:
+        await node.start("first")
+        await node.start("s")  # waits in the ledger for room
         ledger.hesitates = True
         released.set()
         await ledger.has_claimed.wait()
-        await stage.engine.stop(BOUND_S)
+        await node.engine.stop(BOUND_S)
         ledger.may_answer.set()
-    assert stage.participants.sides("s") == []
+    assert node.participants.sides("s") == []

@@ -16,7 +16,7 @@ from amends_coordinator.ports.engine import Actor, StartRequest
 from amends_coordinator.ports.ledger import Write
 from scenario.v1.scenario_pb2 import ScenarioInput, ScenarioOutput
 from tests.coordinator.engine.ledgers import FaultyLedger, Plan
-from tests.support.engine.rig import rig, stored, succeed
+from tests.support.engine.running import running_engine, stored, succeed
 from tests.support.scenarios.sagas import QUICK, Do, ScenarioSaga, Undo
 from tests.support.waiting import eventually, pause
 
@@ -45,10 +45,10 @@ async def test_repeated_failures_open_one_dead_letter(monkeypatch: pytest.Monkey
         if which == "intent_moved" and received.count("intent_moved") <= 2 * drivers.FAILURES_BEFORE_DEAD_LETTER:
             raise PlantedError
 
-    async with rig(MemoryLedger(), plant=plant) as stage:
-        await stage.start("s", "a", "b")
+    async with running_engine(MemoryLedger(), plant=plant) as node:
+        await node.start("s", "a", "b")
         await asyncio.wait_for(opened.wait(), 30)
-        found = await stage.end("s")
+        found = await node.end("s")
         assert found.saga.state is SagaState.COMMITTED
         (letter,) = found.saga.dead_letters
         assert letter.reason is DeadLetterReason.DRIVER_FAILED
@@ -70,16 +70,16 @@ async def test_retry_restarts_the_driver_and_resets_its_failures(monkeypatch: py
         if which == "intent_moved" and not mended.is_set():
             raise PlantedError
 
-    async with rig(MemoryLedger(), plant=plant) as stage:
-        await stage.start("s", "a", "b")
-        failures = stage.telemetry.failures
+    async with running_engine(MemoryLedger(), plant=plant) as node:
+        await node.start("s", "a", "b")
+        failures = node.telemetry.failures
         await eventually(lambda: len(failures) > drivers.FAILURES_BEFORE_DEAD_LETTER, what="the failure is reported")
         mended.set()
-        found = await stage.ledger.load(SagaId("s"))
+        found = await node.ledger.load(SagaId("s"))
         assert found is not None
         (letter,) = found.saga.dead_letters
-        await stage.engine.commands.retry(letter.id, Actor(actor="a", claimed_actor="", reason="mended"), forced=False)
-        ended = await stage.end("s")
+        await node.engine.commands.retry(letter.id, Actor(actor="a", claimed_actor="", reason="mended"), forced=False)
+        ended = await node.end("s")
         assert ended.saga.state is SagaState.COMMITTED
         assert [each.closed_time is None for each in ended.saga.dead_letters] == [False]
 
@@ -96,12 +96,12 @@ async def test_refused_write_opens_a_dead_letter(monkeypatch: pytest.MonkeyPatch
         if which == "dead_letter_opened":
             received.set()
 
-    async with rig(FaultyLedger(Plan(refuses=guilty)), plant=plant) as stage:
-        await stage.start("s", "a", "b")
-        await stage.start("t", "a", "b")
-        assert (await stage.end("t")).saga.state is SagaState.COMMITTED
+    async with running_engine(FaultyLedger(Plan(refuses=guilty)), plant=plant) as node:
+        await node.start("s", "a", "b")
+        await node.start("t", "a", "b")
+        assert (await node.end("t")).saga.state is SagaState.COMMITTED
         await asyncio.wait_for(received.wait(), 30)
-        found = await stage.ledger.load(SagaId("s"))
+        found = await node.ledger.load(SagaId("s"))
         assert found is not None
         (letter,) = found.saga.dead_letters
         assert (letter.reason, found.saga.state) == (DeadLetterReason.DRIVER_FAILED, SagaState.RUNNING)
@@ -139,9 +139,9 @@ async def test_calls_end_before_the_driver_restarts(monkeypatch: pytest.MonkeyPa
             planted.set()
             raise PlantedError
 
-    async with rig(MemoryLedger(), answer=answer, plant=plant) as stage:
-        kept = await stage.ledger.put_definition(parallel_saga())
-        await stage.engine.start(StartRequest(saga_id=SagaId("s"), definition=kept, input=b""))
-        assert (await stage.end("s")).saga.state is SagaState.COMMITTED
+    async with running_engine(MemoryLedger(), answer=answer, plant=plant) as node:
+        kept = await node.ledger.put_definition(parallel_saga())
+        await node.engine.start(StartRequest(saga_id=SagaId("s"), definition=kept, input=b""))
+        assert (await node.end("s")).saga.state is SagaState.COMMITTED
     assert planted.is_set()
     assert happened == ["quick#1", "slow#1 stopped", "slow#2"]

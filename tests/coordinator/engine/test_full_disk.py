@@ -14,7 +14,7 @@ from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ledger.sql.ledger import SqlLedger
 from amends_coordinator.ports.ledger import LedgerUnavailableError
 from scenario.v1.scenario_pb2 import DoResponse
-from tests.support.engine.rig import rig, succeed
+from tests.support.engine.running import running_engine, succeed
 from tests.support.ledger.databases import dialect, make_file
 
 if TYPE_CHECKING:
@@ -62,16 +62,16 @@ async def test_full_disk_suspends_sagas_without_calls_or_rollbacks(tmp_path: Pat
         return await succeed(request)
 
     ledger = SqlLedger(dialect(make_file(tmp_path), factory=Disk), retry_timeout_s=0.1)
-    async with rig(ledger, answer=answer) as stage:
-        await stage.start("s")
+    async with running_engine(ledger, answer=answer) as node:
+        await node.start("s")
         await answered.wait()
         Disk.pages = 1
         full.set()
         with pytest.raises(LedgerUnavailableError, match="the disk is full"):
-            await stage.start("new", payload=LARGE)
-        assert stage.participants.sides("s") == ["a/action#1"]
-        assert stage.participants.sides("new") == []
+            await node.start("new", payload=LARGE)
+        assert node.participants.sides("s") == ["a/action#1"]
+        assert node.participants.sides("new") == []
         Disk.pages = 1_000_000
-        assert (await stage.end("s")).saga.state is SagaState.COMMITTED
-        assert stage.participants.sides("s") == ["a/action#1", "b/action#1"]
+        assert (await node.end("s")).saga.state is SagaState.COMMITTED
+        assert node.participants.sides("s") == ["a/action#1", "b/action#1"]
         assert await ledger.load(SagaId("new")) is None

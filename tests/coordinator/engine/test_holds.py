@@ -12,7 +12,7 @@ from amends_coordinator.ports.ledger.holds import HoldKey, HoldScope
 from amends_coordinator.ports.participants import Full
 from tests.coordinator.engine.cluster import ACTOR, clock, in_cluster, takes
 from tests.coordinator.engine.sagas import start_two_steps
-from tests.support.engine.rig import stored
+from tests.support.engine.running import stored
 from tests.support.scenarios.sagas import steps
 
 pytestmark = [pytest.mark.unit, pytest.mark.virtual_time]

@@ -12,7 +12,7 @@ from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.engine.execution.lease import Lease
 from amends_coordinator.ledger.memory.ledger import MemoryLedger
 from amends_coordinator.ports.ledger import LedgerUnavailableError, Write
-from tests.support.engine.rig import rig
+from tests.support.engine.running import running_engine
 from tests.support.waiting import eventually, pause
 
 pytestmark = pytest.mark.unit
@@ -82,12 +82,12 @@ async def test_call_waits_for_a_heartbeat_after_the_lease_expires() -> None:
     """S7, L1."""
     ttl_s = 0.2
     ledger = StallingLedger(lease_ttl_s=ttl_s)
-    async with rig(ledger, lease_ttl_s=ttl_s, heartbeat_interval_s=0.02) as stage:
-        await stage.start("s", "a", "b")
+    async with running_engine(ledger, lease_ttl_s=ttl_s, heartbeat_interval_s=0.02) as node:
+        await node.start("s", "a", "b")
         await asyncio.wait_for(ledger.written.wait(), 30)
-        outages = stage.telemetry.outages
-        await eventually(lambda: stage.telemetry.outages > outages + 3, what="heartbeats were tried after the write")
-        assert stage.participants.sides("s") == ["a/action#1"]
+        outages = node.telemetry.outages
+        await eventually(lambda: node.telemetry.outages > outages + 3, what="heartbeats were tried after the write")
+        assert node.participants.sides("s") == ["a/action#1"]
         ledger.awake.set()
-        assert (await stage.end("s")).saga.state is SagaState.COMMITTED
-        assert stage.participants.sides("s") == ["a/action#1", "b/action#1"]
+        assert (await node.end("s")).saga.state is SagaState.COMMITTED
+        assert node.participants.sides("s") == ["a/action#1", "b/action#1"]

@@ -15,7 +15,7 @@ from amends_coordinator.ledger.memory.ledger import MemoryLedger
 from amends_coordinator.ports.engine import StoppingError
 from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.coordinator.engine.ledgers import FaultyLedger, Plan
-from tests.support.engine.rig import LOST, REFUSED, Rig, rig, succeed
+from tests.support.engine.running import LOST, REFUSED, RunningEngine, running_engine, succeed
 from tests.support.waiting import eventually, pause
 
 if TYPE_CHECKING:
@@ -31,19 +31,19 @@ MANY = 50
 async def test_backlog_runs_in_order_within_the_limit() -> None:
     """L1, L2."""
     most = 0
-    stages: list[Rig] = []
+    stages: list[RunningEngine] = []
 
     async def answer(request: CallRequest) -> AttemptResult:
         nonlocal most
         most = max(most, stages[0].running_sagas)
         return await succeed(request)
 
-    async with rig(MemoryLedger(), answer=answer, max_running_sagas=ROOM) as stage:
-        stages.append(stage)
-        await asyncio.gather(*(stage.start(f"s-{n}") for n in range(MANY)))
+    async with running_engine(MemoryLedger(), answer=answer, max_running_sagas=ROOM) as node:
+        stages.append(node)
+        await asyncio.gather(*(node.start(f"s-{n}") for n in range(MANY)))
         for number in range(MANY):
-            assert (await stage.end(f"s-{number}")).saga.state is SagaState.COMMITTED
-        first = [call.saga_id for call in stage.participants.calls if call.step == "a"]
+            assert (await node.end(f"s-{number}")).saga.state is SagaState.COMMITTED
+        first = [call.saga_id for call in node.participants.calls if call.step == "a"]
     assert len(first) == len(set(first)) == MANY
     assert most <= ROOM
     places = [abs(place - int(saga_id.removeprefix("s-"))) for place, saga_id in enumerate(first)]
@@ -58,25 +58,25 @@ async def test_new_sagas_do_not_starve_the_backlog() -> None:
         await gate.wait()
         return await succeed(request)
 
-    async with rig(MemoryLedger(), answer=answer, max_running_sagas=1, sweep_interval_s=0.5) as stage:
-        await stage.start("s-0")
-        await stage.start("s-1")
+    async with running_engine(MemoryLedger(), answer=answer, max_running_sagas=1, sweep_interval_s=0.5) as node:
+        await node.start("s-0")
+        await node.start("s-1")
         gate.set()
-        await stage.end("s-0")
+        await node.end("s-0")
         for number in range(2, 6):
-            await stage.start(f"s-{number}")
-        ends = [await stage.end(f"s-{number}") for number in range(6)]
-        order = [call.saga_id for call in stage.participants.calls if call.step == "a"]
+            await node.start(f"s-{number}")
+        ends = [await node.end(f"s-{number}") for number in range(6)]
+        order = [call.saga_id for call in node.participants.calls if call.step == "a"]
     assert order == [f"s-{number}" for number in range(6)]
     assert all(stored.saga.state is SagaState.COMMITTED for stored in ends)
 
 
 async def test_freed_memory_triggers_an_early_sweep() -> None:
-    async with rig(MemoryLedger(), max_running_sagas=1, sweep_interval_s=5.0) as stage:
+    async with running_engine(MemoryLedger(), max_running_sagas=1, sweep_interval_s=5.0) as node:
         async with asyncio.timeout(5):
-            await asyncio.gather(*(stage.start(f"s-{n}") for n in range(10)))
+            await asyncio.gather(*(node.start(f"s-{n}") for n in range(10)))
             for number in range(10):
-                await stage.end(f"s-{number}")
+                await node.end(f"s-{number}")
 
 
 async def test_wait_survives_unloading_the_saga() -> None:
@@ -88,14 +88,14 @@ async def test_wait_survives_unloading_the_saga() -> None:
         assert gone.is_set()
         return await succeed(request)
 
-    async with rig(MemoryLedger(), answer=answer, idle_unload_s=0.001) as stage:
-        await stage.start("s")
-        waiting = [asyncio.create_task(stage.end("s")) for _ in range(3)]
-        await eventually(lambda: stage.running_sagas == 0, what="it leaves memory")
+    async with running_engine(MemoryLedger(), answer=answer, idle_unload_s=0.001) as node:
+        await node.start("s")
+        waiting = [asyncio.create_task(node.end("s")) for _ in range(3)]
+        await eventually(lambda: node.running_sagas == 0, what="it leaves memory")
         gone.set()
         for stored in await asyncio.gather(*waiting):
             assert stored.saga.state is SagaState.COMMITTED
-        assert stage.participants.sides("s")[:4] == [f"a/action#{n}" for n in (1, 2, 3, 4)]
+        assert node.participants.sides("s")[:4] == [f"a/action#{n}" for n in (1, 2, 3, 4)]
 
 
 async def test_wait_ends_on_timeout_cancellation_and_stop() -> None:
@@ -104,23 +104,23 @@ async def test_wait_ends_on_timeout_cancellation_and_stop() -> None:
         await asyncio.Event().wait()
         return await succeed(request)
 
-    async with rig(MemoryLedger(), answer=answer) as stage:
-        await stage.start("s")
-        now = await stage.engine.wait(SagaId("s"), timeout_s=0.01)
+    async with running_engine(MemoryLedger(), answer=answer) as node:
+        await node.start("s")
+        now = await node.engine.wait(SagaId("s"), timeout_s=0.01)
         assert now is not None
         assert now.saga.state is SagaState.RUNNING
-        assert await stage.engine.wait(SagaId("nobody"), timeout_s=10) is None
-        gone = asyncio.create_task(stage.engine.wait(SagaId("s"), timeout_s=10))
-        stays = asyncio.create_task(stage.engine.wait(SagaId("s"), timeout_s=10))
+        assert await node.engine.wait(SagaId("nobody"), timeout_s=10) is None
+        gone = asyncio.create_task(node.engine.wait(SagaId("s"), timeout_s=10))
+        stays = asyncio.create_task(node.engine.wait(SagaId("s"), timeout_s=10))
         await pause()
         gone.cancel()
         await pause()
-        await stage.engine.stop(0.01)
+        await node.engine.stop(0.01)
         received = await stays
         assert received is not None
         assert received.saga.state is SagaState.RUNNING
         with pytest.raises(StoppingError):
-            await stage.start("late")
+            await node.start("late")
 
 
 async def test_next_node_finishes_the_sagas_of_a_stopped_node() -> None:
@@ -132,16 +132,16 @@ async def test_next_node_finishes_the_sagas_of_a_stopped_node() -> None:
             await asyncio.Event().wait()
         return await succeed(request)
 
-    async with rig(first, answer=hang) as stage:
-        await asyncio.gather(*(stage.start(f"s-{n}") for n in range(20)))
-        await eventually(lambda: len(stage.participants.calls) == 40, what="all are in step b")
-    called = list(stage.participants.calls)
-    async with rig(MemoryLedger(first.store), node=NodeId("node-2")) as later:
+    async with running_engine(first, answer=hang) as node:
+        await asyncio.gather(*(node.start(f"s-{n}") for n in range(20)))
+        await eventually(lambda: len(node.participants.calls) == 40, what="all are in step b")
+    called = list(node.participants.calls)
+    async with running_engine(MemoryLedger(first.store), node=NodeId("node-2")) as later:
         for number in range(20):
             stored = await later.end(f"s-{number}")
             assert stored.saga.state is SagaState.COMMITTED
             assert later.participants.sides(f"s-{number}") == ["b/action#2"]
-    assert stage.participants.calls == called
+    assert node.participants.calls == called
 
 
 def saga_tasks() -> list[str]:
@@ -155,14 +155,14 @@ async def test_ended_sagas_leak_no_drivers_or_tasks() -> None:
         number = int(request.saga_id.removeprefix("s-"))
         return REFUSED if (request.step, number % 2) == ("b", 1) else await succeed(request)
 
-    async with rig(MemoryLedger(), answer=answer) as stage:
-        await asyncio.gather(*(stage.start(f"s-{n}") for n in range(100)))
-        impatient = [asyncio.create_task(stage.engine.wait(SagaId(f"s-{n}"), timeout_s=60)) for n in range(100)]
+    async with running_engine(MemoryLedger(), answer=answer) as node:
+        await asyncio.gather(*(node.start(f"s-{n}") for n in range(100)))
+        impatient = [asyncio.create_task(node.engine.wait(SagaId(f"s-{n}"), timeout_s=60)) for n in range(100)]
         for task in impatient[::2]:
             task.cancel()
         await asyncio.gather(*impatient, return_exceptions=True)
         for number in range(100):
-            await stage.end(f"s-{number}")
+            await node.end(f"s-{number}")
         impatient.clear()
         await eventually(lambda: not saga_tasks(), what="tasks have ended")
         gc.collect()
@@ -179,9 +179,9 @@ async def test_only_small_ended_sagas_are_cached(size: int, asked: int) -> None:
         return False
 
     note = ScenarioInput(note="x" * size).SerializeToString()
-    async with rig(FaultyLedger(Plan(before=count))) as stage:
-        await stage.start("s", payload=note)
-        await stage.end("s")
+    async with running_engine(FaultyLedger(Plan(before=count))) as node:
+        await node.start("s", payload=note)
+        await node.end("s")
         loads = 0
-        await stage.end("s")
+        await node.end("s")
         assert loads == asked

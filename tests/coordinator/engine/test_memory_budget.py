@@ -13,7 +13,7 @@ from amends_coordinator.sizes import saga_bytes
 from scenario.v1.scenario_pb2 import DoResponse, ScenarioInput
 from tests.coordinator.engine.cluster import ACTOR, in_cluster, states, takes
 from tests.coordinator.engine.sagas import EVERYTHING, HOUR, LARGE, MINUTE, order, start_many
-from tests.support.engine.rig import LOST, succeed
+from tests.support.engine.running import LOST, succeed
 from tests.support.scenarios.sagas import Do, Undo
 
 pytestmark = [pytest.mark.unit, pytest.mark.virtual_time]

@@ -13,7 +13,7 @@ from amends_coordinator.ports.ledger.holds import HoldKey, HoldScope
 from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.coordinator.engine.cluster import ACTOR, in_cluster, takes
 from tests.coordinator.engine.sagas import start_parent
-from tests.support.engine.rig import REFUSED
+from tests.support.engine.running import REFUSED
 from tests.support.scenarios.sagas import Do, Undo
 
 pytestmark = [pytest.mark.unit, pytest.mark.virtual_time]

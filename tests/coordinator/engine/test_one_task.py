@@ -14,7 +14,7 @@ from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ledger.memory.ledger import MemoryLedger
 from amends_coordinator.ports.engine import Actor, StartRequest
 from scenario.v1.scenario_pb2 import ScenarioInput, ScenarioOutput
-from tests.support.engine.rig import rig, stored, succeed
+from tests.support.engine.running import running_engine, stored, succeed
 from tests.support.scenarios.sagas import Do, Undo
 from tests.support.waiting import eventually
 
@@ -60,9 +60,9 @@ async def test_successful_saga_uses_one_task() -> None:
         seen.append(tasks_of_the_saga())
         return await succeed(request)
 
-    async with rig(MemoryLedger(), answer=answer) as stage:
-        await stage.start("s", "a", "b")
-        await stage.end("s")
+    async with running_engine(MemoryLedger(), answer=answer) as node:
+        await node.start("s", "a", "b")
+        await node.end("s")
     assert len(seen) == 2
     assert seen[0] == seen[1]
     assert len(seen[0]) == 1
@@ -71,44 +71,44 @@ async def test_successful_saga_uses_one_task() -> None:
 async def test_task_continues_after_its_call_is_cancelled() -> None:
     """S5, S10."""
     hanging = Hanging()
-    async with rig(MemoryLedger(), answer=hanging.answer, abort_grace_s=0.0) as stage:
-        await stage.start("s", "a", "b")
+    async with running_engine(MemoryLedger(), answer=hanging.answer, abort_grace_s=0.0) as node:
+        await node.start("s", "a", "b")
         await hanging.called.wait()
-        await stage.engine.commands.abort(SAGA, ADA)
-        end = await stage.end("s")
+        await node.engine.commands.abort(SAGA, ADA)
+        end = await node.end("s")
         assert end.saga.state is SagaState.COMPENSATION_FAILED, "b's answer never came, and its undo needs it"
-        assert stage.participants.sides("s") == ["a/action#1", "b/action#1", "a/compensation#1"]
+        assert node.participants.sides("s") == ["a/action#1", "b/action#1", "a/compensation#1"]
         assert hanging.cut.is_set()
         await eventually(lambda: not tasks_of_the_saga(), what="the driver has exited")
-        assert stage.telemetry.failures == []
+        assert node.telemetry.failures == []
 
 
 async def test_losing_ownership_cancels_the_call() -> None:
     """S7."""
     hanging, ledger = Hanging(), MemoryLedger()
-    async with rig(ledger, answer=hanging.answer) as stage:
-        await stage.start("s", "a", "b")
+    async with running_engine(ledger, answer=hanging.answer) as node:
+        await node.start("s", "a", "b")
         await hanging.called.wait()
         record = ledger.store.records[SAGA]
         record.stored = replace(record.stored, owner=NodeId("another"), version=record.stored.version + 1)
-        stage.engine.request_reload(SAGA)
+        node.engine.request_reload(SAGA)
         await asyncio.wait_for(hanging.cut.wait(), 10)
         await eventually(lambda: not tasks_of_the_saga(), what="the driver has exited")
-        assert stage.running_sagas == 0
-        assert stage.telemetry.failures == []
+        assert node.running_sagas == 0
+        assert node.telemetry.failures == []
 
 
 @pytest.mark.parametrize("turns", range(4))
 async def test_stop_wins_over_a_simultaneous_call_cancellation(turns: int) -> None:
     """S7."""
     hanging = Hanging()
-    async with rig(MemoryLedger(), answer=hanging.answer, abort_grace_s=0.0) as stage:
-        await stage.start("s", "a", "b")
+    async with running_engine(MemoryLedger(), answer=hanging.answer, abort_grace_s=0.0) as node:
+        await node.start("s", "a", "b")
         await hanging.called.wait()
-        aborting = asyncio.create_task(stage.engine.commands.abort(SAGA, ADA))
+        aborting = asyncio.create_task(node.engine.commands.abort(SAGA, ADA))
         for _ in range(turns):
             await asyncio.sleep(0)
-        await stage.engine.stop(0.0)
+        await node.engine.stop(0.0)
         assert tasks_of_the_saga() == set()
         await aborting
 
@@ -130,15 +130,15 @@ class DelayedStartLedger(MemoryLedger):
 async def test_start_survives_client_cancellation() -> None:
     """S11, L1."""
     ledger = DelayedStartLedger()
-    async with rig(ledger) as stage:
-        asking = asyncio.create_task(stage.start("s", "a"))
+    async with running_engine(ledger) as node:
+        asking = asyncio.create_task(node.start("s", "a"))
         await ledger.written.wait()
         asking.cancel()
         with pytest.raises(asyncio.CancelledError):
             await asking
         ledger.gate.set()
-        assert (await stage.end("s")).saga.state is SagaState.COMMITTED
-        assert stage.telemetry.started == ["s"]
+        assert (await node.end("s")).saga.state is SagaState.COMMITTED
+        assert node.telemetry.started == ["s"]
 
 
 def parallel_saga() -> StoredDefinition:
@@ -161,9 +161,9 @@ async def test_stop_during_the_last_answer_raises_no_error(turns: int) -> None:
             await answered.wait()
         return await succeed(request)
 
-    async with rig(MemoryLedger(), answer=answer) as stage:
-        kept = await stage.ledger.put_definition(parallel_saga())
-        await stage.engine.start(StartRequest(saga_id=SAGA, definition=kept, input=b""))
+    async with running_engine(MemoryLedger(), answer=answer) as node:
+        kept = await node.ledger.put_definition(parallel_saga())
+        await node.engine.start(StartRequest(saga_id=SAGA, definition=kept, input=b""))
         await called.wait()
         await eventually(lambda: len(tasks_of_the_saga()) == 2, what="a is done, and its task waits for b's")
         answered.set()
@@ -174,4 +174,4 @@ async def test_stop_during_the_last_answer_raises_no_error(turns: int) -> None:
             task.cancel()
         await asyncio.gather(*driving, return_exceptions=True)
         assert tasks_of_the_saga() == set()
-        assert stage.telemetry.failures == []
+        assert node.telemetry.failures == []

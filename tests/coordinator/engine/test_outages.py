@@ -16,7 +16,7 @@ from amends_coordinator.engine.execution.silence import PROBE_LIMIT
 from amends_coordinator.ports.engine import StartRequest
 from amends_coordinator.ports.ledger.holds import HoldKey, HoldScope
 from tests.coordinator.engine.cluster import ACTOR, clock, in_cluster
-from tests.support.engine.rig import LOST, NOT_SENT, REFUSED, stored
+from tests.support.engine.running import LOST, NOT_SENT, REFUSED, stored
 
 pytestmark = [pytest.mark.unit, pytest.mark.virtual_time]
 

@@ -12,7 +12,7 @@ from amends_coordinator.core.model.states import Direction
 from amends_coordinator.engine.execution.requests import choose_participant
 from definitions_test.v1.lodging_pb2 import Trip
 from tests.support.definitions.samples import TRIP, compiled, intent, saga
-from tests.support.engine.rig import Directory
+from tests.support.engine.running import Directory
 
 if TYPE_CHECKING:
     from amends_coordinator.core.model.saga import Intent

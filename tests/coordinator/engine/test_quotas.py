@@ -25,7 +25,7 @@ from amends_coordinator.ports.engine import Actor, StartRequest
 from amends_coordinator.ports.ledger.waiting import from_column, to_column
 from amends_coordinator.system import SystemClock
 from scenario.v1.scenario_pb2 import ScenarioInput, ScenarioOutput
-from tests.support.engine.rig import LOST, NOT_SENT, Rig, rig, stored, succeed
+from tests.support.engine.running import LOST, NOT_SENT, RunningEngine, running_engine, stored, succeed
 from tests.support.scenarios.sagas import QUICK, Do, ScenarioSaga, Undo
 from tests.support.waiting import eventually
 
@@ -55,15 +55,15 @@ def through(*participants: str, side_by_side: bool) -> StoredDefinition:
     return stored(built)
 
 
-async def start(stage: Rig, saga_id: str, *participants: str, side_by_side: bool = False) -> None:
-    definition = await stage.ledger.put_definition(through(*participants, side_by_side=side_by_side))
-    await stage.engine.start(StartRequest(saga_id=SagaId(saga_id), definition=definition, input=b""))
+async def start(node: RunningEngine, saga_id: str, *participants: str, side_by_side: bool = False) -> None:
+    definition = await node.ledger.put_definition(through(*participants, side_by_side=side_by_side))
+    await node.engine.start(StartRequest(saga_id=SagaId(saga_id), definition=definition, input=b""))
 
 
-async def all_commit(stage: Rig, *prefixes: str) -> None:
+async def all_commit(node: RunningEngine, *prefixes: str) -> None:
     for prefix in prefixes:
         for number in range(MANY):
-            ended = await stage.end(f"{prefix}-{number}")
+            ended = await node.end(f"{prefix}-{number}")
             assert ended.saga.state is SagaState.COMMITTED
             outcomes = [[each.outcome for each in intent.attempts] for intent in ended.saga.intents]
             assert all(each.count(Outcome.SUCCEEDED) == 1 for each in outcomes)
@@ -91,76 +91,76 @@ class Gate:
 async def test_hung_participant_uses_only_its_quota() -> None:
     """L2."""
     gate = Gate()
-    async with rig(MemoryLedger(), answer=gate.answer, max_running_sagas=ROOM) as stage:
+    async with running_engine(MemoryLedger(), answer=gate.answer, max_running_sagas=ROOM) as node:
         for number in range(MANY):
-            await start(stage, f"slow-{number}", "slow")
-        assert gate.inside <= SHARE < stage.running_sagas == SHARE + HEAD
+            await start(node, f"slow-{number}", "slow")
+        assert gate.inside <= SHARE < node.running_sagas == SHARE + HEAD
         for number in range(MANY):
-            await start(stage, f"quick-{number}", "quick")
-            assert (await stage.end(f"quick-{number}")).saga.state is SagaState.COMMITTED
-        assert stage.running_sagas == SHARE + HEAD
+            await start(node, f"quick-{number}", "quick")
+            assert (await node.end(f"quick-{number}")).saga.state is SagaState.COMMITTED
+        assert node.running_sagas == SHARE + HEAD
         gate.open.set()
-        await all_commit(stage, "slow")
+        await all_commit(node, "slow")
         assert gate.most <= SHARE
 
 
 async def test_saga_at_a_full_quota_unloads_without_spending_its_budget() -> None:
     """L2, S12."""
     gate = Gate()
-    async with rig(MemoryLedger(), answer=gate.answer, max_running_sagas=ROOM) as stage:
+    async with running_engine(MemoryLedger(), answer=gate.answer, max_running_sagas=ROOM) as node:
         for number in range(MANY):
-            await start(stage, f"slow-{number}", "quick", "slow")
+            await start(node, f"slow-{number}", "quick", "slow")
         quick = [f"slow-{number}" for number in range(MANY)]
         await eventually(
             lambda: (
-                sum(call.step == "quick" for call in stage.participants.calls) == len(quick)
-                and stage.running_sagas <= SHARE + HEAD
+                sum(call.step == "quick" for call in node.participants.calls) == len(quick)
+                and node.running_sagas <= SHARE + HEAD
             ),
             what="sagas beyond the quota are unloaded",
         )
         assert gate.inside in (SHARE - 1, SHARE)
-        await start(stage, "late", "quick")
-        assert (await stage.end("late")).saga.state is SagaState.COMMITTED
+        await start(node, "late", "quick")
+        assert (await node.end("late")).saga.state is SagaState.COMMITTED
         gate.open.set()
-        await all_commit(stage, "slow")
+        await all_commit(node, "slow")
         assert gate.most <= SHARE
-        assert sum(call.step == "slow" for call in stage.participants.calls) == MANY
+        assert sum(call.step == "slow" for call in node.participants.calls) == MANY
 
 
 async def test_saga_with_all_quotas_full_is_not_reloaded_in_a_loop() -> None:
     """L1, L2."""
     gate, ledger = Gate("slow", "stuck"), MemoryLedger()
-    async with rig(ledger, answer=gate.answer, max_running_sagas=ROOM) as stage:
+    async with running_engine(ledger, answer=gate.answer, max_running_sagas=ROOM) as node:
         for number in range(MANY):
-            await start(stage, f"slow-{number}", "slow", "stuck", side_by_side=True)
+            await start(node, f"slow-{number}", "slow", "stuck", side_by_side=True)
         for number in range(MANY):
-            await start(stage, f"quick-{number}", "quick")
-            assert (await stage.end(f"quick-{number}")).saga.state is SagaState.COMMITTED
-        passed_time = stage.engine.last_pass_time
-        await eventually(lambda: stage.engine.last_pass_time != passed_time, what="the sweeper has looked again")
+            await start(node, f"quick-{number}", "quick")
+            assert (await node.end(f"quick-{number}")).saga.state is SagaState.COMMITTED
+        passed_time = node.engine.last_pass_time
+        await eventually(lambda: node.engine.last_pass_time != passed_time, what="the sweeper has looked again")
         begun = [saga_id for saga_id, record in ledger.store.records.items() if record.stored.saga.begun]
         assert sum(saga_id.startswith("slow") for saga_id in begun) == SHARE + HEAD
         gate.open.set()
-        await all_commit(stage, "slow")
+        await all_commit(node, "slow")
 
 
 async def test_recovery_respects_quotas() -> None:
     """L1, L2."""
     gate, ledger = Gate(), MemoryLedger()
-    async with rig(ledger, answer=gate.answer, max_running_sagas=10 * MANY) as stage:
+    async with running_engine(ledger, answer=gate.answer, max_running_sagas=10 * MANY) as node:
         for number in range(MANY):
-            await start(stage, f"slow-{number}", "slow")
+            await start(node, f"slow-{number}", "slow")
     again = Gate()
     next_ledger = MemoryLedger(ledger.store)
-    async with rig(next_ledger, answer=again.answer, node=NodeId("node-2"), max_running_sagas=ROOM) as stage:
+    async with running_engine(next_ledger, answer=again.answer, node=NodeId("node-2"), max_running_sagas=ROOM) as node:
         await eventually(lambda: again.inside == SHARE, what="as many are driven as there is room for")
         for number in range(SHARE):
-            await start(stage, f"quick-{number}", "quick")
-            assert (await stage.end(f"quick-{number}")).saga.state is SagaState.COMMITTED
-        assert (again.inside, stage.running_sagas) == (SHARE, SHARE + HEAD)
+            await start(node, f"quick-{number}", "quick")
+            assert (await node.end(f"quick-{number}")).saga.state is SagaState.COMMITTED
+        assert (again.inside, node.running_sagas) == (SHARE, SHARE + HEAD)
         again.open.set()
         for number in range(MANY):
-            assert (await stage.end(f"slow-{number}")).saga.state is SagaState.COMMITTED
+            assert (await node.end(f"slow-{number}")).saga.state is SagaState.COMMITTED
     assert again.most == SHARE
 
 
@@ -170,25 +170,27 @@ async def test_saga_in_backoff_yields_its_place() -> None:
     async def answer(_: CallRequest) -> AttemptResult:
         return replace(TRY_LATER, retry_delay_us=1_000_000)
 
-    async with rig(MemoryLedger(), answer=answer, max_running_sagas=ROOM) as stage:
+    async with running_engine(MemoryLedger(), answer=answer, max_running_sagas=ROOM) as node:
         for number in range(ROOM):
-            await start(stage, f"s-{number}", "flaky")
-        calls = stage.participants.calls
+            await start(node, f"s-{number}", "flaky")
+        calls = node.participants.calls
         await eventually(lambda: len({call.saga_id for call in calls}) == ROOM, what="each saga has had an attempt")
 
 
 async def test_abort_bypasses_a_full_quota() -> None:
     """L1."""
     gate = Gate()
-    async with rig(MemoryLedger(), answer=gate.answer, max_running_sagas=ROOM, sweep_interval_s=60.0) as stage:
+    async with running_engine(
+        MemoryLedger(), answer=gate.answer, max_running_sagas=ROOM, sweep_interval_s=60.0
+    ) as node:
         for number in range(2 * SHARE):
-            await start(stage, f"slow-{number}", "slow")
+            await start(node, f"slow-{number}", "slow")
         person = Actor(actor="unauthenticated:test", claimed_actor="ada", reason="a test")
         last = f"slow-{2 * SHARE - 1}"
         async with asyncio.timeout(10):
-            await stage.engine.commands.abort(SagaId(last), person)
-            assert (await stage.end(last)).saga.state is SagaState.COMPENSATED
-        assert not stage.participants.sides(last)
+            await node.engine.commands.abort(SagaId(last), person)
+            assert (await node.end(last)).saga.state is SagaState.COMPENSATED
+        assert not node.participants.sides(last)
         gate.open.set()
 
 
@@ -205,14 +207,14 @@ async def test_unreachable_participant_gets_only_probes(monkeypatch: pytest.Monk
         lost += 1
         return NOT_SENT
 
-    async with rig(MemoryLedger(), answer=answer, max_running_sagas=ROOM) as stage:
-        stage.engine._context.directory.names["down"] = []  # a participant, not a service that someone serves
+    async with running_engine(MemoryLedger(), answer=answer, max_running_sagas=ROOM) as node:
+        node.engine._context.directory.names["down"] = []  # a participant, not a service that someone serves
         for number in range(MANY):
-            await start(stage, f"s-{number}", "down")
-        await eventually(lambda: lost > 5 * SHARE and stage.running_sagas <= 2 + 2 * HEAD + 2, what="only a few try")
+            await start(node, f"s-{number}", "down")
+        await eventually(lambda: lost > 5 * SHARE and node.running_sagas <= 2 + 2 * HEAD + 2, what="only a few try")
         answers.set()
         for number in range(MANY):
-            assert (await stage.end(f"s-{number}")).saga.state is SagaState.COMMITTED
+            assert (await node.end(f"s-{number}")).saga.state is SagaState.COMMITTED
 
 
 def new_quotas(max_running_sagas: int) -> Quotas:
@@ -324,16 +326,16 @@ def test_line_is_found_again_from_its_queue(reach: Reach, is_large: bool, until_
 async def test_several_hung_participants_leave_room_for_the_others(slow: tuple[str, ...]) -> None:
     """L2."""
     gate = Gate(*slow)
-    async with rig(MemoryLedger(), answer=gate.answer, max_running_sagas=ROOM) as stage:
+    async with running_engine(MemoryLedger(), answer=gate.answer, max_running_sagas=ROOM) as node:
         for name in slow:
             for number in range(ROOM):
-                await start(stage, f"{name}-{number}", name)
-        assert stage.running_sagas < ROOM
+                await start(node, f"{name}-{number}", name)
+        assert node.running_sagas < ROOM
         for number in range(ROOM):
-            await start(stage, f"quick-{number}", "quick")
+            await start(node, f"quick-{number}", "quick")
         for number in range(ROOM):
-            assert (await stage.end(f"quick-{number}")).saga.state is SagaState.COMMITTED
+            assert (await node.end(f"quick-{number}")).saga.state is SagaState.COMMITTED
         gate.open.set()
         for name in slow:
             for number in range(ROOM):
-                assert (await stage.end(f"{name}-{number}")).saga.state is SagaState.COMMITTED
+                assert (await node.end(f"{name}-{number}")).saga.state is SagaState.COMMITTED

@@ -9,7 +9,7 @@ from amends import Retry
 from amends_coordinator.core.model.states import Resolution, SagaState
 from amends_coordinator.ledger.memory.ledger import MemoryLedger
 from amends_coordinator.ports.engine import Actor, StartRequest
-from tests.support.engine.rig import REFUSED, rig, stored, succeed
+from tests.support.engine.running import REFUSED, running_engine, stored, succeed
 from tests.support.scenarios.sagas import Do, steps
 from tests.support.waiting import eventually
 
@@ -46,49 +46,49 @@ class LaggingLedger(MemoryLedger):
         return await super().append(write)
 
 
-async def start(stage, saga):
-    definition = await stage.ledger.put_definition(stored(saga))
-    await stage.engine.start(StartRequest(saga_id="s", definition=definition, input=b""))
+async def start(node, saga):
+    definition = await node.ledger.put_definition(stored(saga))
+    await node.engine.start(StartRequest(saga_id="s", definition=definition, input=b""))
 
 
 async def only_a_succeeds(request):
     return await succeed(request) if request.key == "s/a/action" else REFUSED
 
 
-async def assert_reads_see(stage, command):
-    letters = (await stage.ledger.load("s")).saga.dead_letters
-    written = await COMMANDS[command](stage.engine.commands, letters and letters[0].id)
-    assert (await stage.engine.wait("s", timeout_s=0)).version >= written.version
-    async with aclosing(stage.engine.watch("s", known_version=0)) as changes:
+async def assert_reads_see(node, command):
+    letters = (await node.ledger.load("s")).saga.dead_letters
+    written = await COMMANDS[command](node.engine.commands, letters and letters[0].id)
+    assert (await node.engine.wait("s", timeout_s=0)).version >= written.version
+    async with aclosing(node.engine.watch("s", known_version=0)) as changes:
         assert (await anext(changes)).version >= written.version
 
 
 @pytest.mark.parametrize("command", ["abort", "run_now", "terminate"])
 async def test_command_on_a_running_saga(command):
-    async with rig(LaggingLedger(), answer=lambda _: asyncio.Event().wait()) as stage:
-        await stage.start("s")
-        stage.ledger.lagging = True
-        await assert_reads_see(stage, command)
+    async with running_engine(LaggingLedger(), answer=lambda _: asyncio.Event().wait()) as node:
+        await node.start("s")
+        node.ledger.lagging = True
+        await assert_reads_see(node, command)
 
 
 @pytest.mark.parametrize("command", ["retry", "resolve", "run_now", "terminate"])
 async def test_command_right_after_run_now(command):
-    async with rig(LaggingLedger(), answer=only_a_succeeds) as stage:
-        await start(stage, steps("a", "b", undo_retry=ONCE))
-        assert (await stage.end("s")).saga.state is SagaState.COMPENSATION_FAILED
-        stage.ledger.lagging = True
-        await stage.engine.commands.run_now("s", ACTOR)
-        await eventually(lambda: stage.ledger.blocked, what="a driver holds the failed saga")
-        await assert_reads_see(stage, command)
+    async with running_engine(LaggingLedger(), answer=only_a_succeeds) as node:
+        await start(node, steps("a", "b", undo_retry=ONCE))
+        assert (await node.end("s")).saga.state is SagaState.COMPENSATION_FAILED
+        node.ledger.lagging = True
+        await node.engine.commands.run_now("s", ACTOR)
+        await eventually(lambda: node.ledger.blocked, what="a driver holds the failed saga")
+        await assert_reads_see(node, command)
 
 
 @pytest.mark.parametrize("command", ["retry", "resolve"])
 async def test_command_on_an_ended_saga(command):
     saga = steps("b")
     saga.on_compensated("notify", Do(name="notify"), retry=ONCE)
-    async with rig(LaggingLedger(), answer=only_a_succeeds, max_running_sagas=1) as stage:
-        await start(stage, saga)
-        await eventually(lambda: stage.running_sagas == 0, what="the last step is parked")
-        stage.participants.answer = lambda _: asyncio.Event().wait()
-        await stage.start("takes-the-only-slot")
-        await assert_reads_see(stage, command)
+    async with running_engine(LaggingLedger(), answer=only_a_succeeds, max_running_sagas=1) as node:
+        await start(node, saga)
+        await eventually(lambda: node.running_sagas == 0, what="the last step is parked")
+        node.participants.answer = lambda _: asyncio.Event().wait()
+        await node.start("takes-the-only-slot")
+        await assert_reads_see(node, command)

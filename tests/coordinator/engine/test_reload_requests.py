@@ -11,7 +11,7 @@ from amends_coordinator.core.model.ids import SagaId
 from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ledger.memory.ledger import MemoryLedger
 from amends_coordinator.ports.engine import Actor
-from tests.support.engine.rig import rig, succeed
+from tests.support.engine.running import running_engine, succeed
 
 if TYPE_CHECKING:
     from amends_coordinator.core.model.answer import AttemptResult
@@ -40,17 +40,17 @@ async def test_exiting_driver_ignores_a_reload_request() -> None:
         try:
             await asyncio.Event().wait()
         finally:
-            assert await stage.engine.commands.abort(SagaId("s"), SOMEBODY) is not None
+            assert await node.engine.commands.abort(SagaId("s"), SOMEBODY) is not None
         raise AssertionError("it is only ever cancelled")
 
-    async with rig(MemoryLedger(), answer=answer, abort_grace_s=0.0) as stage:
-        await stage.start("s", "a", "b")
+    async with running_engine(MemoryLedger(), answer=answer, abort_grace_s=0.0) as node:
+        await node.start("s", "a", "b")
         await begun.wait()
-        await stage.engine.stop(0.0)
+        await node.engine.stop(0.0)
         for _ in range(TURNS):
             await asyncio.sleep(0)
-        assert stage.participants.sides("s") == ["a/action#1", "b/action#1"]
-        stored = await stage.ledger.load(SagaId("s"))
+        assert node.participants.sides("s") == ["a/action#1", "b/action#1"]
+        stored = await node.ledger.load(SagaId("s"))
         assert stored is not None
         assert stored.saga.abort_requested
 
@@ -95,15 +95,15 @@ async def test_abort_during_the_insert_reaches_the_driver(*, again: bool) -> Non
         return await succeed(request)
 
     ledger = DelayedStartLedger()
-    async with rig(ledger, answer=answer, abort_grace_s=0.0) as stage:
-        starting = asyncio.create_task(stage.start("s", "a"))
+    async with running_engine(ledger, answer=answer, abort_grace_s=0.0) as node:
+        starting = asyncio.create_task(node.start("s", "a"))
         await ledger.written.wait()
-        assert not again or not (await stage.start("s", "a")).started
-        assert await stage.engine.commands.abort(SagaId("s"), SOMEBODY) is not None
+        assert not again or not (await node.start("s", "a")).started
+        assert await node.engine.commands.abort(SagaId("s"), SOMEBODY) is not None
         ledger.gate.set()
         assert (await starting).started
         async with asyncio.timeout(BOUND_S / 2):
-            await stage.end("s")
+            await node.end("s")
 
 
 async def test_abort_reaches_the_driver_after_the_client_disconnects() -> None:
@@ -117,15 +117,15 @@ async def test_abort_reaches_the_driver_after_the_client_disconnects() -> None:
         return await succeed(request)
 
     ledger = DelayedAbortLedger()
-    async with rig(ledger, answer=answer, abort_grace_s=0.0) as stage:
-        await stage.start("s", "a")
+    async with running_engine(ledger, answer=answer, abort_grace_s=0.0) as node:
+        await node.start("s", "a")
         await begun.wait()
-        asking = asyncio.create_task(stage.engine.commands.abort(SagaId("s"), SOMEBODY))
+        asking = asyncio.create_task(node.engine.commands.abort(SagaId("s"), SOMEBODY))
         await ledger.written.wait()
         asking.cancel()
         await asyncio.gather(asking, return_exceptions=True)
         ledger.gate.set()
         async with asyncio.timeout(BOUND_S):
-            end = await stage.end("s")
+            end = await node.end("s")
         assert end.saga.state is SagaState.COMPENSATION_FAILED, "its answer never came, and the undo needs it"
-        assert stage.participants.sides("s") == ["a/action#1"]
+        assert node.participants.sides("s") == ["a/action#1"]

@@ -17,7 +17,7 @@ from amends_coordinator.ports.ledger import LedgerUnavailableError
 from scenario.v1.scenario_pb2 import DoResponse, ScenarioInput
 from tests.coordinator.engine.cluster import ACTOR, in_cluster, takes
 from tests.coordinator.engine.sagas import EVERYTHING, HOUR, MINUTE, open_saga, order, start
-from tests.support.engine.rig import LOST, succeed
+from tests.support.engine.running import LOST, succeed
 from tests.support.scenarios.sagas import Do, Undo
 
 pytestmark = [pytest.mark.unit, pytest.mark.virtual_time]

@@ -13,7 +13,7 @@ from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.engine.cluster.retention import PURGE_BATCH_SIZE
 from amends_coordinator.ledger.memory.ledger import MemoryLedger
 from amends_coordinator.ports.ledger import LedgerUnavailableError
-from tests.support.engine.rig import rig
+from tests.support.engine.running import running_engine
 from tests.support.ledger.sagas import DEFINITION, new, saga
 from tests.support.waiting import eventually
 
@@ -45,22 +45,22 @@ class PurgingLedger(MemoryLedger):
 async def test_purge_is_batched_and_reported_in_total() -> None:
     """L2."""
     ledger = PurgingLedger()
-    async with rig(ledger, retention_s=SOON_S) as stage:
+    async with running_engine(ledger, retention_s=SOON_S) as node:
         for number in range(MANY):
-            await stage.start(f"s-{number}", "a")
+            await node.start(f"s-{number}", "a")
         for number in range(MANY):
-            await stage.end(f"s-{number}")
-        await eventually(lambda: sum(ledger.emptied) == MANY == sum(stage.telemetry.purged), what="all are purged")
+            await node.end(f"s-{number}")
+        await eventually(lambda: sum(ledger.emptied) == MANY == sum(node.telemetry.purged), what="all are purged")
         assert max(ledger.emptied) <= PURGE_BATCH_SIZE
-        assert all(stage.telemetry.purged)
+        assert all(node.telemetry.purged)
 
 
 async def test_purge_evicts_cached_sagas() -> None:
     """S11."""
-    async with rig(PurgingLedger(), retention_s=SOON_S) as stage:
-        await stage.start("s", "a", payload=b"\x0a\x01x")
-        await eventually(lambda: bool(stage.telemetry.purged), what="it is purged")
-        end = await stage.end("s")
+    async with running_engine(PurgingLedger(), retention_s=SOON_S) as node:
+        await node.start("s", "a", payload=b"\x0a\x01x")
+        await eventually(lambda: bool(node.telemetry.purged), what="it is purged")
+        end = await node.end("s")
         assert (end.saga.state, end.saga.input, end.saga.intents) == (SagaState.COMMITTED, b"", ())
         assert end.purged is not None
 
@@ -68,20 +68,20 @@ async def test_purge_evicts_cached_sagas() -> None:
 async def test_purge_is_retried_after_errors() -> None:
     """L1, L2: only the sweeper reports outages."""
     ledger = PurgingLedger(ValueError("planted"), LedgerUnavailableError("planted"))
-    async with rig(ledger, retention_s=SOON_S) as stage:
-        await stage.start("s")
-        assert (await stage.end("s")).saga.state is SagaState.COMMITTED
-        await eventually(lambda: bool(stage.telemetry.purged), what="it is purged")
-        assert [str(error) for error in stage.telemetry.failures] == ["planted"]
-        assert stage.telemetry.outages == 0
+    async with running_engine(ledger, retention_s=SOON_S) as node:
+        await node.start("s")
+        assert (await node.end("s")).saga.state is SagaState.COMMITTED
+        await eventually(lambda: bool(node.telemetry.purged), what="it is purged")
+        assert [str(error) for error in node.telemetry.failures] == ["planted"]
+        assert node.telemetry.outages == 0
 
 
 async def test_zero_retention_never_purges() -> None:
     """S11."""
     ledger = PurgingLedger(AssertionError("nobody was to look"))
-    async with rig(ledger, retention_s=0) as stage:
-        await stage.start("s")
-        await stage.end("s")
+    async with running_engine(ledger, retention_s=0) as node:
+        await node.start("s")
+        await node.end("s")
     assert ledger.faults
     record = ledger.store.records[SagaId("s")]
     assert (record.stored.purged, len(record.stored.saga.intents)) == (None, 2)
@@ -102,21 +102,21 @@ class DeletingLedger(MemoryLedger):
 async def test_large_family_is_deleted_in_batches_with_its_root_last() -> None:
     """S9, L2."""
     ledger = DeletingLedger()
-    async with rig(ledger, retention_s=SOON_S, delete_after_s=2 * SOON_S) as stage:
+    async with running_engine(ledger, retention_s=SOON_S, delete_after_s=2 * SOON_S) as node:
         ended = {"state": SagaState.COMMITTED, "due_time": None, "ended_time": 1, "updated_time": 1}
         await ledger.put_definition(DEFINITION)
         for number in range(MANY):
             await ledger.start(new(replace(saga(f"s~{number}"), links=Links(parent=Parent(saga_id="s")), **ended)))
         await ledger.start(new(replace(saga("s"), **ended)))
-        await eventually(lambda: stage.telemetry.deleted == [MANY + 1], what="all are deleted")
+        await eventually(lambda: node.telemetry.deleted == [MANY + 1], what="all are deleted")
     assert [len(batch) for batch in ledger.batches] == [100, 100, 100, 51]
     assert (ledger.batches[-1][-1], ledger.store.records) == ("s", {})
 
 
 async def test_deleted_saga_is_not_served_from_a_cache() -> None:
     """S9, S11."""
-    async with rig(MemoryLedger(), retention_s=SOON_S, delete_after_s=4 * SOON_S) as stage:
+    async with running_engine(MemoryLedger(), retention_s=SOON_S, delete_after_s=4 * SOON_S) as node:
         for count in (1, 2):
-            await stage.start("s", "a")
-            await eventually(lambda count=count: sum(stage.telemetry.deleted) == count, what="it is deleted")
-            assert await stage.engine.wait(SagaId("s"), timeout_s=0) is None
+            await node.start("s", "a")
+            await eventually(lambda count=count: sum(node.telemetry.deleted) == count, what="it is deleted")
+            assert await node.engine.wait(SagaId("s"), timeout_s=0) is None

@@ -18,7 +18,7 @@ from amends_coordinator.engine.registry.routing import VersionRouter
 from amends_coordinator.ledger.memory.ledger import MemoryLedger
 from amends_coordinator.ports.participants import CallRequest, capable_instances
 from tests.support.api.samples import ManualClock
-from tests.support.engine.rig import Telemetry
+from tests.support.engine.running import Telemetry
 from tests.support.engine.versions import SERVICE, version
 
 pytestmark = pytest.mark.unit

@@ -11,7 +11,7 @@ from amends_coordinator.core.model.ids import SagaId
 from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ledger.memory.ledger import MemoryLedger
 from amends_coordinator.ports.engine import Actor
-from tests.support.engine.rig import rig, succeed
+from tests.support.engine.running import running_engine, succeed
 
 if TYPE_CHECKING:
     from amends_coordinator.core.model.answer import AttemptResult
@@ -53,34 +53,34 @@ async def never(request: CallRequest) -> AttemptResult:
 
 
 async def test_saga_that_ends_in_its_first_decision_is_reported() -> None:
-    async with rig(MemoryLedger(), payload_limit_bytes=0) as stage:
-        await stage.start("s", "a")
-        assert (await stage.end("s")).saga.state is SagaState.COMPENSATED
-        assert stage.telemetry.started == ["s"]
-        assert stage.telemetry.moved == [SagaState.COMPENSATED]
+    async with running_engine(MemoryLedger(), payload_limit_bytes=0) as node:
+        await node.start("s", "a")
+        assert (await node.end("s")).saga.state is SagaState.COMPENSATED
+        assert node.telemetry.started == ["s"]
+        assert node.telemetry.moved == [SagaState.COMPENSATED]
 
 
 async def test_driver_does_not_report_a_conflicting_command_again() -> None:
     ledger = Gated("append")
-    async with rig(ledger) as stage:
-        await stage.start("s", "a")
+    async with running_engine(ledger) as node:
+        await node.start("s", "a")
         await ledger.reached.wait()
-        await stage.engine.commands.terminate(SAGA, ADA)
+        await node.engine.commands.terminate(SAGA, ADA)
         ledger.gate.set()
-        ended = await stage.end("s")
-        await stage.engine.stop(1.0)
-        assert stage.telemetry.moved == [ended.saga.state]
+        ended = await node.end("s")
+        await node.engine.stop(1.0)
+        assert node.telemetry.moved == [ended.saga.state]
 
 
 async def test_command_is_reported_after_the_client_disconnects() -> None:
     ledger = Gated("append_command")
-    async with rig(ledger, answer=never) as stage:
-        await stage.start("s", "a")
-        asking = asyncio.create_task(stage.engine.commands.terminate(SAGA, ADA))
+    async with running_engine(ledger, answer=never) as node:
+        await node.start("s", "a")
+        asking = asyncio.create_task(node.engine.commands.terminate(SAGA, ADA))
         await ledger.reached.wait()
         asking.cancel()
         with pytest.raises(asyncio.CancelledError):
             await asking
         ledger.gate.set()
-        ended = await stage.end("s")
-        assert stage.telemetry.moved == [ended.saga.state]
+        ended = await node.end("s")
+        assert node.telemetry.moved == [ended.saga.state]

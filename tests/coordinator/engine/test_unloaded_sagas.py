@@ -12,7 +12,7 @@ from amends_coordinator.ports.ledger.holds import HoldKey, HoldScope
 from scenario.v1.scenario_pb2 import DoResponse
 from tests.coordinator.engine.cluster import ACTOR, in_cluster
 from tests.coordinator.engine.sagas import HOUR, open_saga, order, start
-from tests.support.engine.rig import LOST, REFUSED, succeed
+from tests.support.engine.running import LOST, REFUSED, succeed
 from tests.support.scenarios.sagas import Do
 
 pytestmark = [pytest.mark.unit, pytest.mark.virtual_time]

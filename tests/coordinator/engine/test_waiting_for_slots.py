@@ -23,7 +23,7 @@ from amends_coordinator.ports.ledger.filters import SagaFilter
 from amends_coordinator.ports.ledger.holds import HoldKey, HoldScope
 from amends_coordinator.ports.participants import Full
 from tests.coordinator.engine.cluster import ACTOR, LEASE_S, in_cluster
-from tests.support.engine.rig import LOST, NOT_SENT, REFUSED, stored
+from tests.support.engine.running import LOST, NOT_SENT, REFUSED, stored
 
 pytestmark = [pytest.mark.unit, pytest.mark.virtual_time]
 

@@ -27,8 +27,8 @@ from amends_coordinator.ports.engine import (
 )
 from amends_coordinator.ports.ledger import LedgerUnavailableError, StoredSaga, UnreadableSagaError
 from scenario.v1.scenario_pb2 import ScenarioInput, ScenarioOutput
-from tests.support.engine.rig import REFUSED, Rig, rig, stored, succeed
-from tests.support.ledger.rigs import lose_definition_of
+from tests.support.engine.running import REFUSED, RunningEngine, running_engine, stored, succeed
+from tests.support.ledger.storage import lose_definition_of
 from tests.support.scenarios.sagas import Do, Undo
 from tests.support.waiting import eventually, pause
 
@@ -80,9 +80,9 @@ class CountingLedger(MemoryLedger):
 class Watch:
     """Collects a watch stream in a background task."""
 
-    def __init__(self, stage: Rig, saga_id: SagaId = SAGA, *, known: int = 0) -> None:
+    def __init__(self, node: RunningEngine, saga_id: SagaId = SAGA, *, known: int = 0) -> None:
         self.received: list[StoredSaga] = []
-        self._stage, self._saga_id, self._known = stage, saga_id, known
+        self._stage, self._saga_id, self._known = node, saga_id, known
         self.task = asyncio.create_task(self._run())
 
     async def _run(self) -> None:
@@ -124,10 +124,10 @@ class Gates:
             self.open.setdefault(side, asyncio.Event()).set()
 
 
-async def elsewhere(stage: Rig, ledger: CountingLedger, *saga_ids: SagaId) -> None:
+async def elsewhere(node: RunningEngine, ledger: CountingLedger, *saga_ids: SagaId) -> None:
     """Create sagas at version 2 that another node owns."""
-    await stage.start("seed")
-    await stage.end("seed")
+    await node.start("seed")
+    await node.end("seed")
     seed = ledger.store.records[SagaId("seed")]
     saga = replace(seed.stored.saga, state=SagaState.RUNNING, ended_time=None, due_time=Instant(1))
     for saga_id in saga_ids:
@@ -137,9 +137,9 @@ async def elsewhere(stage: Rig, ledger: CountingLedger, *saga_ids: SagaId) -> No
 
 async def test_local_saga_is_streamed_without_ledger_reads() -> None:
     ledger, gates = CountingLedger(), Gates()
-    async with rig(ledger, answer=gates.answer) as stage:
-        await stage.start("s")
-        watch = Watch(stage)
+    async with running_engine(ledger, answer=gates.answer) as node:
+        await node.start("s")
+        watch = Watch(node)
         await eventually(lambda: watch.versions == [1], what="the snapshot")
         assert watch.received[0].saga.intents[0].state is IntentState.PENDING
         gates.let("a/action")
@@ -157,16 +157,16 @@ async def test_local_saga_is_streamed_without_ledger_reads() -> None:
 
 async def test_known_version_is_not_sent_again() -> None:
     gates = Gates()
-    async with rig(CountingLedger(), answer=gates.answer) as stage:
-        await stage.start("s")
-        known, older = Watch(stage, known=1), Watch(stage, known=7)
+    async with running_engine(CountingLedger(), answer=gates.answer) as node:
+        await node.start("s")
+        known, older = Watch(node, known=1), Watch(node, known=7)
         await eventually(lambda: older.versions == [1], what="a different version is sent")
         gates.let("a/action", "b/action")
         for watch in (known, older):
             await watch.over()
         assert known.received
         assert min(known.versions) > 1
-        again = Watch(stage, known=known.versions[-1])
+        again = Watch(node, known=known.versions[-1])
         await again.over()
         assert again.received == []
 
@@ -181,16 +181,16 @@ async def test_stream_stays_open_while_calls_are_parked() -> None:
     gates = Gates()
     gates.refused |= {"b/action", "a/compensation", "told/action"}
     gates.let("a/action", "b/action", "a/compensation", "told/action")
-    async with rig(CountingLedger(), answer=gates.answer) as stage:
-        kept = await stage.ledger.put_definition(stored(saga))
-        await stage.engine.start(StartRequest(saga_id=SAGA, definition=kept, input=b""))
-        watch = Watch(stage)
+    async with running_engine(CountingLedger(), answer=gates.answer) as node:
+        kept = await node.ledger.put_definition(stored(saga))
+        await node.engine.start(StartRequest(saga_id=SAGA, definition=kept, input=b""))
+        watch = Watch(node)
         for parked in ("s/a/compensation", "s/told/action"):
             await eventually(lambda: _is_open(watch, parked), what=f"{parked} is parked")  # noqa: B023 - asked at once
             (letter,) = (each for each in watch.received[-1].saga.dead_letters if each.closed_time is None)
             await pause()
             assert not watch.task.done()
-            await stage.engine.commands.resolve(letter.id, ADA, resolution=Resolution.HAPPENED, response=b"")
+            await node.engine.commands.resolve(letter.id, ADA, resolution=Resolution.HAPPENED, response=b"")
         await watch.over()
         assert watch.received[-1].saga.state is SagaState.COMPENSATED
         assert SagaState.COMPENSATION_FAILED in watch.states
@@ -207,11 +207,11 @@ def _is_open(watch: Watch, letter: str) -> bool:
 
 async def test_all_subscribers_share_one_poll() -> None:
     ledger = CountingLedger()
-    async with rig(ledger) as stage:
+    async with running_engine(ledger) as node:
         ids = [SagaId(f"s-{number}") for number in range(5)]
-        await elsewhere(stage, ledger, *ids)
-        watches = [Watch(stage, ids[number % 5]) for number in range(50)]
-        waits = [asyncio.create_task(stage.engine.wait(saga_id, timeout_s=BOUND_S)) for saga_id in ids]
+        await elsewhere(node, ledger, *ids)
+        watches = [Watch(node, ids[number % 5]) for number in range(50)]
+        waits = [asyncio.create_task(node.engine.wait(saga_id, timeout_s=BOUND_S)) for saga_id in ids]
         await eventually(lambda: all(watch.received for watch in watches), what="all have a snapshot")
         await _passed(ledger, 1)
         ledger.asked.clear()
@@ -241,9 +241,9 @@ async def _passed(ledger: CountingLedger, questions: int) -> None:
 
 async def test_timed_out_wait_returns_the_latest_version() -> None:
     ledger = CountingLedger()
-    async with rig(ledger) as stage:
-        await elsewhere(stage, ledger, SAGA)
-        wait = asyncio.create_task(stage.engine.wait(SAGA, timeout_s=1.5))
+    async with running_engine(ledger) as node:
+        await elsewhere(node, ledger, SAGA)
+        wait = asyncio.create_task(node.engine.wait(SAGA, timeout_s=1.5))
         await _passed(ledger, 1)
         ledger.change(SAGA, state=SagaState.COMPENSATING)
         received = await asyncio.wait_for(wait, BOUND_S)
@@ -253,10 +253,10 @@ async def test_timed_out_wait_returns_the_latest_version() -> None:
 
 async def test_polls_are_batched_round_robin() -> None:
     ledger = CountingLedger()
-    async with rig(ledger, max_watchers=2 * POLL_BATCH_SIZE) as stage:
+    async with running_engine(ledger, max_watchers=2 * POLL_BATCH_SIZE) as node:
         ids = [SagaId(f"s-{number}") for number in range(POLL_BATCH_SIZE + 100)]
-        await elsewhere(stage, ledger, *ids)
-        watches = [Watch(stage, saga_id) for saga_id in ids]
+        await elsewhere(node, ledger, *ids)
+        watches = [Watch(node, saga_id) for saga_id in ids]
         await eventually(lambda: all(watch.received for watch in watches), what="all have a snapshot")
         await _passed(ledger, 2)
         assert {saga_id for asked in ledger.ids[-2:] for saga_id in asked} == set(ids)
@@ -267,12 +267,12 @@ async def test_polls_are_batched_round_robin() -> None:
 
 async def test_slow_reader_gets_only_the_latest_version() -> None:
     gates = Gates()
-    async with rig(CountingLedger(), answer=gates.answer) as stage:
-        await stage.start("s", "a", "b", "c")
-        async with aclosing(stage.engine.watch(SAGA, known_version=0)) as changes:
+    async with running_engine(CountingLedger(), answer=gates.answer) as node:
+        await node.start("s", "a", "b", "c")
+        async with aclosing(node.engine.watch(SAGA, known_version=0)) as changes:
             assert (await anext(changes)).version == 1
             gates.let("a/action", "b/action", "c/action")
-            await stage.end("s")
+            await node.end("s")
             newest = await anext(changes)
             assert (newest.version, newest.saga.state) == (4, SagaState.COMMITTED)
             with pytest.raises(StopAsyncIteration):
@@ -281,9 +281,9 @@ async def test_slow_reader_gets_only_the_latest_version() -> None:
 
 async def test_stream_survives_a_ledger_outage() -> None:
     ledger = CountingLedger()
-    async with rig(ledger) as stage:
-        await elsewhere(stage, ledger, SAGA)
-        watch = Watch(stage)
+    async with running_engine(ledger) as node:
+        await elsewhere(node, ledger, SAGA)
+        watch = Watch(node)
         await eventually(lambda: len(watch.received) == 1, what="the snapshot")
         ledger.away = True
         await _passed(ledger, 2)
@@ -306,9 +306,9 @@ async def test_stream_survives_unloading_the_saga() -> None:
         return await succeed(request)
 
     ledger = CountingLedger()
-    async with rig(ledger, answer=answer, idle_unload_s=0.001) as stage:
-        await stage.start("s")
-        watch = Watch(stage)
+    async with running_engine(ledger, answer=answer, idle_unload_s=0.001) as node:
+        await node.start("s")
+        watch = Watch(node)
         await watch.over()
         assert watch.versions == sorted(set(watch.versions))
         assert watch.received[-1].saga.state is SagaState.COMMITTED
@@ -320,10 +320,10 @@ async def test_stream_survives_unloading_the_saga() -> None:
 async def test_unreadable_saga_fails_only_its_subscribers() -> None:
     """L2."""
     ledger = CountingLedger()
-    async with rig(ledger) as stage:
-        await elsewhere(stage, ledger, SAGA, SagaId("other"))
-        watch, other = Watch(stage), Watch(stage, SagaId("other"))
-        wait = asyncio.create_task(stage.engine.wait(SAGA, timeout_s=BOUND_S))
+    async with running_engine(ledger) as node:
+        await elsewhere(node, ledger, SAGA, SagaId("other"))
+        watch, other = Watch(node), Watch(node, SagaId("other"))
+        wait = asyncio.create_task(node.engine.wait(SAGA, timeout_s=BOUND_S))
         await eventually(lambda: bool(watch.received and other.received), what="the snapshot")
         lose_definition_of(ledger.store, SAGA)
         ledger.change(SAGA)
@@ -336,22 +336,22 @@ async def test_unreadable_saga_fails_only_its_subscribers() -> None:
 
 async def test_watch_rejects_unknown_sagas_excess_watchers_and_a_stopping_node() -> None:
     gates = Gates()
-    async with rig(CountingLedger(), answer=gates.answer, max_watchers=1) as stage:
+    async with running_engine(CountingLedger(), answer=gates.answer, max_watchers=1) as node:
         with pytest.raises(UnknownSagaError):
-            await anext(stage.engine.watch(SagaId("nobody"), known_version=0))
-        await stage.start("s")
-        first = Watch(stage)
+            await anext(node.engine.watch(SagaId("nobody"), known_version=0))
+        await node.start("s")
+        first = Watch(node)
         await eventually(lambda: bool(first.received), what="the snapshot")
         with pytest.raises(TooManyWatchersError, match="limit of 1 watch"):
-            await anext(stage.engine.watch(SAGA, known_version=0))
+            await anext(node.engine.watch(SAGA, known_version=0))
         await first.ended()
-        second = Watch(stage)
+        second = Watch(node)
         await eventually(lambda: bool(second.received), what="the room is free again")
-        await stage.engine.stop(0.0)
+        await node.engine.stop(0.0)
         with pytest.raises(StoppingError):
             await asyncio.wait_for(second.task, BOUND_S)
         with pytest.raises(StoppingError):
-            await anext(stage.engine.watch(SAGA, known_version=0))
+            await anext(node.engine.watch(SAGA, known_version=0))
 
 
 @pytest.mark.parametrize("known", [0, 2])
@@ -368,10 +368,10 @@ async def test_write_during_the_snapshot_is_delivered_once(known: int) -> None:
 
     ledger = Slow()
     gate.set()
-    async with rig(ledger, sweep_interval_s=5.0) as stage:
-        await elsewhere(stage, ledger, SAGA)
+    async with running_engine(ledger, sweep_interval_s=5.0) as node:
+        await elsewhere(node, ledger, SAGA)
         gate.clear()
-        watch = Watch(stage, known=known)
+        watch = Watch(node, known=known)
         await asked.wait()
         ledger.change(SAGA, state=SagaState.COMMITTED, due_time=None)
         gate.set()

@@ -32,7 +32,7 @@ from amends_coordinator.system import SystemClock, SystemIds
 from scenario.v1 import scenario_pb2
 from tests.coordinator.grpc_api.fake_runner import FakeRunner
 from tests.support.api.samples import SERVICE, ManualClock, errand, scenario_files
-from tests.support.engine.rig import Participants, Telemetry
+from tests.support.engine.running import Participants, Telemetry
 from tests.support.ports import CLOSED_ADDRESS
 
 if TYPE_CHECKING:

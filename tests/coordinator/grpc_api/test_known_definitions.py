@@ -11,15 +11,15 @@ import pytest
 from amends_coordinator.definitions.catalog import Catalog
 from amends_coordinator.grpc_api.known_definitions import KnownDefinitions
 from amends_coordinator.ports.ledger import NodeFencedError
-from tests.support.ledger.rigs import MemoryRig, opened
 from tests.support.ledger.sagas import DEFINITION
+from tests.support.ledger.storage import MemoryStorage, opened
 from tests.support.waiting import pause
 
 pytestmark = pytest.mark.unit
 
 
 async def test_slow_read_does_not_cache_a_stale_default(monkeypatch):
-    ledger = await opened(MemoryRig())
+    ledger = await opened(MemoryStorage())
     newer = await ledger.put_definition(replace(DEFINITION, version="2"))
     cache = KnownDefinitions(ledger=ledger, catalog=Catalog(ledger_name="test"))
     read, fetched, resume = ledger.get_definition, asyncio.Event(), asyncio.Event()
@@ -40,7 +40,7 @@ async def test_slow_read_does_not_cache_a_stale_default(monkeypatch):
 
 
 async def test_registration_that_fails_after_its_client_left_logs_nothing(monkeypatch):
-    ledger, reports = await opened(MemoryRig()), []
+    ledger, reports = await opened(MemoryStorage()), []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: reports.append(context))
 
     async def fail_late(*_, **__):

@@ -14,7 +14,7 @@ from amends_coordinator.engine.registry.registry import Registry
 from amends_coordinator.grpc_api.reflection.known_types import KnownTypes
 from amends_coordinator.ledger.memory.ledger import MemoryLedger
 from tests.support.api.samples import NOW, ManualClock, stored_errand
-from tests.support.engine.rig import Telemetry
+from tests.support.engine.running import Telemetry
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator

@@ -28,7 +28,7 @@ from amends_coordinator.grpc_api.server import (
 from amends_coordinator.ports.ledger import LedgerUnavailableError
 from tests.coordinator.grpc_api.conftest import start_request
 from tests.support.api.refusals import refused
-from tests.support.engine.rig import Telemetry
+from tests.support.engine.running import Telemetry
 from tests.support.waiting import eventually
 
 if TYPE_CHECKING:

@@ -22,7 +22,7 @@ from amends_coordinator.ports.ledger import LedgerUnavailableError
 from scenario.v1 import scenario_pb2
 from tests.coordinator.grpc_api.conftest import PAYLOAD_LIMIT_BYTES, start_request
 from tests.support.api.refusals import refused
-from tests.support.engine.rig import Telemetry
+from tests.support.engine.running import Telemetry
 from tests.support.waiting import eventually, pause
 
 if TYPE_CHECKING:

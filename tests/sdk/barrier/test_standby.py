@@ -14,9 +14,9 @@ from sqlalchemy.orm import sessionmaker
 import amends.django
 from amends import Rejected, outbox
 from tests.support.barrier import effects, points_calls
-from tests.support.barrier.django_rig import DjangoEffects, django_rig_at
+from tests.support.barrier.django_participant import DjangoEffects, django_database_at
 from tests.support.barrier.go_points import built, points_process
-from tests.support.barrier.stage import Step, make_tables, rig_at, staged
+from tests.support.barrier.participant import Step, database_at, make_tables, running_participant
 from tests.support.django_app import django_database
 from tests.support.postgres import NOT_TESTED, find_package, replicated_servers
 from tests.support.waiting import pause
@@ -76,30 +76,38 @@ def reject(_session):
 )
 async def test_transaction_and_lookup(servers, database, plain):
     url = effects.with_driver(database)
-    async with django_rig_at(url) if plain == "django" else rig_at(url, plain=plain) as rig, staged(rig) as stage:
-        make_tables(rig.outside)
+    async with (
+        django_database_at(url) if plain == "django" else database_at(url, plain=plain) as opened,
+        running_participant(opened) as participant,
+    ):
+        make_tables(opened.outside)
         done, absent, refused = Step(saga_id="done"), Step(saga_id="absent"), Step(saga_id="refused")
         replay, retriable = Step(saga_id="done", headers=REPLAY), Step(saga_id="done", kind="retriable")
         async with cancelled_waits(servers):
-            for call, step in [(stage.do, done), (stage.do, done), (stage.do, replay), (stage.find, retriable)]:
+            for call, step in [
+                (participant.do, done),
+                (participant.do, done),
+                (participant.do, replay),
+                (participant.find, retriable),
+            ]:
                 assert_unknown(await call(step))
-            for call in (stage.find, stage.undo, stage.undo):
+            for call in (participant.find, participant.undo, participant.undo):
                 assert_unknown(await call(done))
-            for call in (stage.find, stage.find, stage.do):
+            for call in (participant.find, participant.find, participant.do):
                 assert_unknown(await call(absent))
-            stage.handlers.do = reject
-            for call in (stage.do, stage.do, stage.find):
+            participant.handlers.do = reject
+            for call in (participant.do, participant.do, participant.find):
                 assert_unknown(await call(refused))
-        assert (await stage.do(done)).effect_id == "1"
-        assert (await stage.do(refused)).sealed
+        assert (await participant.do(done)).effect_id == "1"
+        assert (await participant.do(refused)).sealed
 
 
-@pytest.mark.parametrize("kind", [effects.Rig, DjangoEffects])
+@pytest.mark.parametrize("kind", [effects.PaymentsParticipant, DjangoEffects])
 async def test_effect(servers, database, kind):
-    rig = kind(url=database, threaded=False)
-    async with rig_at(effects.with_driver(database), plain=True) as other:
+    payments = kind(url=database, threaded=False)
+    async with database_at(effects.with_driver(database), plain=True) as other:
         make_tables(other.outside)
-    async with rig.serving() as caller:
+    async with payments.serving() as caller:
         for calls in [(caller.act, caller.act), (caller.act, caller.look_up, caller.undo), (caller.undo,)]:
             async with cancelled_waits(servers):
                 for call in calls:

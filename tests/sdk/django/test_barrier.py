@@ -22,8 +22,16 @@ from amends import ParticipantServer, Rejected
 from amends.django import BarrierUseError
 from amends.participant._dispatch import django_connections
 from amends.participant._dispatch.concurrency import HandlerThreads
-from tests.support.barrier.django_rig import DjangoBarred, DjangoSession, django_rig_at
-from tests.support.barrier.stage import NO_COORDINATOR, Handlers, Step, called, rig_at, staged, write_effect
+from tests.support.barrier.django_participant import DjangoBarred, DjangoSession, django_database_at
+from tests.support.barrier.participant import (
+    NO_COORDINATOR,
+    Handlers,
+    Step,
+    called,
+    database_at,
+    running_participant,
+    write_effect,
+)
 from tests.support.django_app import django_database, in_thread
 from tests.support.waiting import eventually
 from timeline.v1 import timeline_pb2 as pb
@@ -40,9 +48,9 @@ def url(request):
 
 
 @pytest.fixture
-async def rig(url):
-    async with django_rig_at(url) as rig:
-        yield rig
+async def database(url):
+    async with django_database_at(url) as database:
+        yield database
 
 
 def sql(alias, statement):
@@ -50,20 +58,20 @@ def sql(alias, statement):
         cursor.execute(statement)
 
 
-async def call_with(rig, do, *, calls=1):
+async def call_with(database, do, *, calls=1):
     """Serve `do(alias)` as the whole action, and return the last reply."""
 
     async def on_the_loop(self, request, context):
-        return await do(rig.sessions)
+        return await do(database.sessions)
 
     def in_a_thread(self, request, context):
-        return do(rig.sessions)
+        return do(database.sessions)
 
     servicer = type("Own", (DjangoBarred,), {"Do": on_the_loop if inspect.iscoroutinefunction(do) else in_a_thread})
     server = ParticipantServer("barred", coordinator=NO_COORDINATOR, stop_grace_s=0, threads=1)
-    server.add(servicer(Handlers(), rig.sessions))
+    server.add(servicer(Handlers(), database.sessions))
     async with server, grpc.aio.insecure_channel(f"127.0.0.1:{server.port}") as channel:
-        return [await called(rig, channel).do(STEP) for _ in range(calls)][-1]
+        return [await called(database, channel).do(STEP) for _ in range(calls)][-1]
 
 
 def write(alias):
@@ -87,18 +95,18 @@ MISTAKES = {
 
 
 @pytest.mark.parametrize(("mistake", "reason"), MISTAKES.values(), ids=MISTAKES)
-async def test_broken_transaction_is_never_reported_as_done(stage, caplog, mistake, reason):
+async def test_broken_transaction_is_never_reported_as_done(participant, caplog, mistake, reason):
     """S2, S4: Django would roll most of these back in silence."""
-    stage.handlers.do = lambda session: (write_effect(session), mistake(session.alias))[0]
-    assert (await stage.do(STEP)).code is UNKNOWN
+    participant.handlers.do = lambda session: (write_effect(session), mistake(session.alias))[0]
+    assert (await participant.do(STEP)).code is UNKNOWN
     assert reason in caplog.text
-    assert (stage.rig.effects(), stage.rig.rows()) == ([], {})
-    stage.handlers.do = write_effect
-    assert (await stage.do(STEP)).code is OK
-    assert stage.rig.effects() == ["s-1"]
+    assert (participant.database.effects(), participant.database.rows()) == ([], {})
+    participant.handlers.do = write_effect
+    assert (await participant.do(STEP)).code is OK
+    assert participant.database.effects() == ["s-1"]
 
 
-async def test_rejection_after_a_caught_integrity_error_is_recorded(stage):
+async def test_rejection_after_a_caught_integrity_error_is_recorded(participant):
     """S4."""
 
     def body(session):
@@ -106,27 +114,27 @@ async def test_rejection_after_a_caught_integrity_error_is_recorded(stage):
         caught_integrity_error(session.alias)
         raise Rejected("taken")
 
-    stage.handlers.do = body
-    assert (await stage.do(STEP)).sealed
-    assert (stage.rig.effects(), stage.rig.rows()) == ([], {"s-1/do/action": "rejected"})
+    participant.handlers.do = body
+    assert (await participant.do(STEP)).sealed
+    assert (participant.database.effects(), participant.database.rows()) == ([], {"s-1/do/action": "rejected"})
 
 
 @pytest.mark.parametrize("error", [ValueError("no mail server"), Rejected("too late")], ids=["error", "rejection"])
-async def test_failing_on_commit_hook_does_not_hide_the_commit(stage, caplog, error):
+async def test_failing_on_commit_hook_does_not_hide_the_commit(participant, caplog, error):
     """S4."""
     seen = []
 
     def hook():
-        seen.append(stage.rig.rows())
+        seen.append(participant.database.rows())
         raise error
 
-    stage.handlers.do = lambda session: (transaction.on_commit(hook, session.alias), write_effect(session))[1]
-    assert [(await stage.do(STEP)).code for _ in range(2)] == [OK, OK]
-    assert (seen, stage.rig.effects()) == ([{"s-1/do/action": "done"}], ["s-1"])
+    participant.handlers.do = lambda session: (transaction.on_commit(hook, session.alias), write_effect(session))[1]
+    assert [(await participant.do(STEP)).code for _ in range(2)] == [OK, OK]
+    assert (seen, participant.database.effects()) == ([{"s-1/do/action": "done"}], ["s-1"])
     assert "an on_commit hook failed" in caplog.text
 
 
-async def test_deferred_constraint_fails_the_call(stage):
+async def test_deferred_constraint_fails_the_call(participant):
     """S4: Django's foreign keys are checked at the commit."""
     hooks = []
 
@@ -137,15 +145,15 @@ async def test_deferred_constraint_fails_the_call(stage):
         transaction.on_commit(lambda: hooks.append(1), session.alias)
         return response
 
-    stage.handlers.do = body
-    assert (await stage.do(STEP)).code is UNKNOWN
-    assert (stage.rig.effects(), stage.rig.rows()) == ([], {})
-    stage.handlers.do = write_effect
-    assert ((await stage.do(STEP)).code, hooks) == (OK, [])
+    participant.handlers.do = body
+    assert (await participant.do(STEP)).code is UNKNOWN
+    assert (participant.database.effects(), participant.database.rows()) == ([], {})
+    participant.handlers.do = write_effect
+    assert ((await participant.do(STEP)).code, hooks) == (OK, [])
 
 
 @pytest.mark.parametrize("call", ["do", "undo", "find"])
-async def test_lost_commit_is_unknown(stage, call, monkeypatch):
+async def test_lost_commit_is_unknown(participant, call, monkeypatch):
     """S4: neither a rejection nor a tombstone is reported before it is stored."""
 
     def refuse(session):
@@ -154,10 +162,10 @@ async def test_lost_commit_is_unknown(stage, call, monkeypatch):
     def lose(self):
         raise OperationalError("the connection broke")
 
-    stage.handlers.do = refuse
-    monkeypatch.setattr(type(connections[stage.rig.sessions]), "_commit", lose)
-    answer = await getattr(stage, call)(STEP)
-    assert (answer.code, answer.sealed, stage.rig.rows()) == (UNKNOWN, False, {})
+    participant.handlers.do = refuse
+    monkeypatch.setattr(type(connections[participant.database.sessions]), "_commit", lose)
+    answer = await getattr(participant, call)(STEP)
+    assert (answer.code, answer.sealed, participant.database.rows()) == (UNKNOWN, False, {})
 
 
 def nested(alias):
@@ -224,10 +232,10 @@ REFUSED = [
 @pytest.mark.parametrize(("handler", "reason"), REFUSED, ids=[handler.__name__ for handler, _ in REFUSED])
 async def test_misuse_is_refused_with_a_reason(sqlite_url, caplog, handler, reason):
     """S2."""
-    async with django_rig_at(sqlite_url) as rig:
-        assert (await call_with(rig, handler)).code is UNKNOWN
+    async with django_database_at(sqlite_url) as database:
+        assert (await call_with(database, handler)).code is UNKNOWN
         assert reason in caplog.text
-        assert (rig.effects(), rig.rows()) == ([], {})
+        assert (database.effects(), database.rows()) == ([], {})
 
 
 @amends.django.atomic
@@ -243,9 +251,9 @@ def with_async_orm(alias):
 @pytest.mark.parametrize("handler", [decorated, with_async_orm])
 async def test_decorator_uses_the_routed_database(sqlite_url, handler):
     """S2: ATOMIC_REQUESTS applies only to views."""
-    async with django_rig_at(sqlite_url, ATOMIC_REQUESTS=True) as rig:
-        assert (await call_with(rig, handler, calls=2)).effect_id == "1"
-        assert rig.effects() == ["s-1"]
+    async with django_database_at(sqlite_url, ATOMIC_REQUESTS=True) as database:
+        assert (await call_with(database, handler, calls=2)).effect_id == "1"
+        assert database.effects() == ["s-1"]
 
 
 @pytest.mark.parametrize(
@@ -261,7 +269,10 @@ async def test_write_to_another_database_is_refused(sqlite_url, tmp_path, statem
     """S4: it would outlast a rollback."""
     with closing(sqlite3.connect(tmp_path / "other")) as outside:
         outside.execute("CREATE TABLE log (n)")
-        async with django_rig_at(sqlite_url) as rig, django_database(f"sqlite:///{tmp_path / 'other'}") as other:
+        async with (
+            django_database_at(sqlite_url) as database,
+            django_database(f"sqlite:///{tmp_path / 'other'}") as other,
+        ):
 
             def handler(alias):
                 with amends.django.atomic(alias, unguarded=[other] * unguarded):
@@ -269,28 +280,34 @@ async def test_write_to_another_database_is_refused(sqlite_url, tmp_path, statem
                     transaction.on_commit(partial(sql, other, "INSERT INTO log VALUES (2)"), alias)
                     return write(alias)
 
-            assert (await call_with(rig, handler)).code is code
+            assert (await call_with(database, handler)).code is code
         assert [n for (n,) in outside.execute("SELECT n FROM log")] == [1] * unguarded + [2] * (code is OK)
 
 
 @pytest.mark.parametrize("mode", [None, "IMMEDIATE"])
 async def test_locked_sqlite_database_runs_nothing(sqlite_url, mode):
     options = {"timeout": 0.01, "transaction_mode": mode}
-    async with django_rig_at(sqlite_url, OPTIONS=options) as rig, staged(rig) as stage:
-        with closing(sqlite3.connect(rig.outside.url.database, isolation_level=None)) as other:
+    async with (
+        django_database_at(sqlite_url, OPTIONS=options) as database,
+        running_participant(database) as participant,
+    ):
+        with closing(sqlite3.connect(database.outside.url.database, isolation_level=None)) as other:
             other.execute("BEGIN IMMEDIATE")
-            assert "another writer holds the database" in (await stage.do(STEP)).text
+            assert "another writer holds the database" in (await participant.do(STEP)).text
             other.execute("ROLLBACK")
             other.execute("BEGIN")
             other.execute("SELECT * FROM effect").fetchall()
-            assert (await stage.do(STEP)).code is UNKNOWN  # The reader blocks the commit.
-        assert ((await stage.do(STEP)).code, rig.effects()) == (OK, ["s-1"])
+            assert (await participant.do(STEP)).code is UNKNOWN  # The reader blocks the commit.
+        assert ((await participant.do(STEP)).code, database.effects()) == (OK, ["s-1"])
 
 
 async def test_unreachable_database_is_not_executed(tmp_path):
     """L1."""
-    async with django_rig_at(f"sqlite:///{tmp_path}/missing/file") as rig, staged(rig) as stage:
-        assert (await stage.do(STEP)).trailers["amends-executed"] == "no"
+    async with (
+        django_database_at(f"sqlite:///{tmp_path}/missing/file") as database,
+        running_participant(database) as participant,
+    ):
+        assert (await participant.do(STEP)).trailers["amends-executed"] == "no"
 
 
 @pytest.mark.parametrize(
@@ -302,9 +319,12 @@ async def test_unreachable_database_is_not_executed(tmp_path):
     ],
 )
 async def test_unusable_database_is_explained(tmp_path, caplog, monkeypatch, options, vendor, reason):
-    async with django_rig_at(f"sqlite:///{tmp_path}/empty", **options) as rig, staged(rig) as stage:
-        monkeypatch.setattr(type(connections[rig.sessions]), "vendor", vendor)
-        assert (await stage.do(STEP)).code is UNKNOWN
+    async with (
+        django_database_at(f"sqlite:///{tmp_path}/empty", **options) as database,
+        running_participant(database) as participant,
+    ):
+        monkeypatch.setattr(type(connections[database.sessions]), "vendor", vendor)
+        assert (await participant.do(STEP)).code is UNKNOWN
     assert reason in caplog.text
 
 
@@ -313,18 +333,18 @@ async def test_sqlalchemy_and_django_read_each_others_rows(url, use_tz):
     """S2: both store UTC, whatever Django's time zone."""
     old, kept = (Step(saga_id=f"s-{age}", step_time=datetime.now(UTC) - timedelta(minutes=age)) for age in (130, 110))
     async with (
-        django_rig_at(url, TIME_ZONE="Asia/Kathmandu" if use_tz else None) as ours,
-        rig_at(url, plain=True) as theirs,
+        django_database_at(url, TIME_ZONE="Asia/Kathmandu" if use_tz else None) as ours,
+        database_at(url, plain=True) as theirs,
     ):
         with override_settings(USE_TZ=use_tz):
-            async with staged(ours) as django, staged(theirs) as sqlalchemy:
+            async with running_participant(ours) as django, running_participant(theirs) as sqlalchemy:
                 assert (await django.do(kept)).response == (await sqlalchemy.do(kept)).response
                 assert (await sqlalchemy.do(old)).response == (await django.find(old)).response
                 assert await ours.purge(older_than=timedelta(hours=2)) == 1
                 assert await theirs.purge(older_than=timedelta(hours=2)) == 0
-                for stage in (django, sqlalchemy):
-                    assert "too old to know" in (await stage.do(old)).text
-                    assert (await stage.undo(kept)).code is OK
+                for participant in (django, sqlalchemy):
+                    assert "too old to know" in (await participant.do(old)).text
+                    assert (await participant.undo(kept)).code is OK
         assert len(ours.effects()) == 3
 
 
@@ -353,27 +373,27 @@ async def test_handlers_recover_from_a_dropped_connection(empty_postgres, where,
 
     def query(alias):
         if len(codes) == 1:
-            rig.close_all_connections()
+            database.close_all_connections()
         codes.append(UNKNOWN)
         select(alias)
         codes[-1] = OK
         return pb.DoResponse()
 
     def open_connections():
-        with rig.outside.begin() as connection:
+        with database.outside.begin() as connection:
             others = (
                 "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND application_name = 'x'"
             )
             return connection.scalar(text(others))
 
-    async with django_rig_at(empty_postgres, CONN_MAX_AGE=max_age, OPTIONS={"application_name": "x"}) as rig:
+    async with django_database_at(empty_postgres, CONN_MAX_AGE=max_age, OPTIONS={"application_name": "x"}) as database:
         with ThreadPoolExecutor(1) as pool:
             elsewhere = {"thread_sensitive": False, "executor": pool} if where == "other thread" else {}
 
             async def on_the_loop(alias):
                 return await sync_to_async(query, **elsewhere)(alias)
 
-            await call_with(rig, query if where == "thread" else on_the_loop, calls=3)
+            await call_with(database, query if where == "thread" else on_the_loop, calls=3)
             pool.submit(connections.close_all)
         assert codes == [OK, OK if max_age == 0 and not elsewhere else UNKNOWN, OK]
         await eventually(lambda: open_connections() == 0, what="all connections are closed")
@@ -381,14 +401,14 @@ async def test_handlers_recover_from_a_dropped_connection(empty_postgres, where,
 
 async def test_a_finished_handler_keeps_another_ones_cursor_open(sqlite_url):
     """The async ORM's iterators keep a cursor between awaits, in a thread that all async handlers share."""
-    async with django_rig_at(sqlite_url, CONN_MAX_AGE=0) as rig:
+    async with django_database_at(sqlite_url, CONN_MAX_AGE=0) as database:
 
         async def iterate(alias):
             cursor = await sync_to_async(lambda: connections[alias].cursor().execute("SELECT 1"))()
-            assert (await call_with(rig, select_on_the_loop)).code is OK
+            assert (await call_with(database, select_on_the_loop)).code is OK
             return pb.DoResponse(effect_id=str(await sync_to_async(cursor.fetchall)()))
 
-        assert (await call_with(rig, iterate)).effect_id == "[(1,)]"
+        assert (await call_with(database, iterate)).effect_id == "[(1,)]"
 
 
 async def test_a_leaked_transaction_does_not_reach_the_next_call(sqlite_url):
@@ -401,9 +421,9 @@ async def test_a_leaked_transaction_does_not_reach_the_next_call(sqlite_url):
         write(alias)
         raise ValueError
 
-    async with django_rig_at(sqlite_url) as rig:
-        await call_with(rig, leak, calls=2)
-        assert (found, rig.effects()) == ([False, False], [])
+    async with django_database_at(sqlite_url) as database:
+        await call_with(database, leak, calls=2)
+        assert (found, database.effects()) == ([False, False], [])
 
 
 async def test_handler_that_outlives_its_server_closes_its_connection(tmp_path):

@@ -10,18 +10,18 @@ from amends import Guarantee, Rejected, Service, barrier, current_step
 from amends.http import send
 from tests.sdk.http.api import after_work, reset
 from tests.sdk.http.steps import is_gone
-from tests.support.barrier.django_rig import django_rig_at
+from tests.support.barrier.django_participant import django_database_at
 from tests.support.barrier.function_steps import Held, Seat, process
-from tests.support.barrier.stage import Step, rig_at
+from tests.support.barrier.participant import Step, database_at
 
 
 @pytest.fixture(params=["sqlalchemy", "django"])
 async def blocks(request, sqlite_url):
     """The transaction and the effect of one ORM."""
     is_django = request.param == "django"
-    async with django_rig_at(sqlite_url) if is_django else rig_at(sqlite_url, plain=True) as rig:
+    async with django_database_at(sqlite_url) if is_django else database_at(sqlite_url, plain=True) as database:
         pair = (amends.django.atomic, amends.django.effect) if is_django else (barrier.transaction, barrier.effect)
-        yield [partial(each, rig.sessions) for each in pair]
+        yield [partial(each, database.sessions) for each in pair]
 
 
 def serve(client, action, block):

@@ -31,9 +31,9 @@ from amends._shared.sql_text import django_statement_text
 from amends.http import HttpOutcomeUnknownError, HttpRejected, _writes
 from amends.testing import Rehearsal, run
 from tests.sdk.http.steps import INSERT, Stay, count, request
-from tests.support.barrier.django_rig import django_rig_at
+from tests.support.barrier.django_participant import django_database_at
 from tests.support.barrier.function_steps import Held, Seat, process
-from tests.support.barrier.stage import Step, rig_at
+from tests.support.barrier.participant import Step, database_at
 from tests.support.processes import CHECKOUT
 from tests.support.waiting import eventually
 
@@ -60,8 +60,8 @@ def is_waiting(monkeypatch):
 
 
 class DjangoOrm:
-    def __init__(self, rig):
-        self.alias = rig.sessions
+    def __init__(self, database):
+        self.alias = database.sessions
         self.effect, self.guarded = partial(amends.django.effect, self.alias), partial(amends.django.atomic, self.alias)
 
     def execute(self, sql=INSERT):
@@ -75,9 +75,12 @@ class DjangoOrm:
 
 
 class SqlAlchemyOrm:
-    def __init__(self, rig, engine):
+    def __init__(self, database, engine):
         self.engine = engine
-        self.effect, self.guarded = partial(barrier.effect, rig.sessions), partial(barrier.transaction, rig.sessions)
+        self.effect, self.guarded = (
+            partial(barrier.effect, database.sessions),
+            partial(barrier.transaction, database.sessions),
+        )
 
     def execute(self, sql=INSERT):
         with self.transaction() as execute:
@@ -92,8 +95,8 @@ class SqlAlchemyOrm:
 @pytest.fixture(params=["sqlalchemy", "django"])
 async def orm(request, sqlite_url, engine):
     is_django = request.param == "django"
-    async with django_rig_at(sqlite_url) if is_django else rig_at(sqlite_url, plain=True) as rig:
-        yield DjangoOrm(rig) if is_django else SqlAlchemyOrm(rig, engine)
+    async with django_database_at(sqlite_url) if is_django else database_at(sqlite_url, plain=True) as database:
+        yield DjangoOrm(database) if is_django else SqlAlchemyOrm(database, engine)
 
 
 def serve(action):
@@ -591,11 +594,11 @@ async def test_seal_does_not_cover_what_another_process_may_have_written(orm, qu
 
 async def test_request_in_an_earlier_commit_hook_follows_the_write(sqlite_url, engine):
     def action():
-        with transaction.atomic(rig.sessions):
-            transaction.on_commit(request, using=rig.sessions)
-            DjangoOrm(rig).execute()
+        with transaction.atomic(database.sessions):
+            transaction.on_commit(request, using=database.sessions)
+            DjangoOrm(database).execute()
 
-    async with django_rig_at(sqlite_url) as rig, serve(action) as call:
+    async with django_database_at(sqlite_url) as database, serve(action) as call:
         assert "had written to a database" in await call("action")
 
 

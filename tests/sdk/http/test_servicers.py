@@ -11,7 +11,7 @@ from amends.http import HttpRejected, send
 from points.v1.points_pb2 import GiveBackResponse, SpendRequest, SpendResponse
 from points.v1.points_pb2_grpc import PointsServiceServicer, PointsServiceStub
 from tests.sdk.http.steps import INSERT, request
-from tests.support.barrier.stage import NO_COORDINATOR, Step
+from tests.support.barrier.participant import NO_COORDINATOR, Step
 
 REFUSED = grpc.StatusCode.FAILED_PRECONDITION
 

@@ -1,6 +1,4 @@
-"""Every test of this folder that asks for a rig runs on each database; with each kind of session on both by
-`make conformance`.
-"""
+"""Runs each test that uses `database` on both backends. `make conformance` crosses them with both session kinds."""
 
 from __future__ import annotations
 
@@ -10,7 +8,7 @@ from pathlib import Path
 import pytest
 import pytest_asyncio
 
-from tests.sdk.outbox.rigs import KINDS, Rig, rig_for
+from tests.sdk.outbox.databases import KINDS, OutboxDatabase, database_for
 from tests.support.postgres import PostgresServer
 
 
@@ -21,7 +19,7 @@ def shared_database(postgres: PostgresServer) -> str:
 
 
 @pytest_asyncio.fixture(params=KINDS)
-async def rig(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Rig]:
+async def database(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[OutboxDatabase]:
     """A participant's database with an empty outbox."""
-    async with rig_for(request, tmp_path) as rig:
-        yield rig
+    async with database_for(request, tmp_path) as database:
+        yield database

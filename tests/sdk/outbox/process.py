@@ -17,7 +17,7 @@ from sqlalchemy import create_engine
 from sqlalchemy.orm import sessionmaker
 
 from amends.outbox import Event, Relay, RelayOptions
-from tests.sdk.outbox.rigs import payload_text
+from tests.sdk.outbox.databases import payload_text
 
 OPTIONS = RelayOptions(lease=timedelta(milliseconds=200), publish_timeout=timedelta(milliseconds=150))
 

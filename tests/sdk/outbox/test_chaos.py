@@ -12,7 +12,7 @@ from sqlalchemy import update
 
 from amends.outbox import Event, MemoryPublisher, PublishError, PublisherUnavailableError, Relay
 from amends.outbox.tables import RELAY
-from tests.sdk.outbox.rigs import QUICK, Rig, texts
+from tests.sdk.outbox.databases import QUICK, OutboxDatabase, texts
 from tests.support.waiting import eventually, pause
 
 pytestmark = pytest.mark.conformance
@@ -51,8 +51,8 @@ class UnreliablePublisher(MemoryPublisher):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("rig", ["sqlite-async", "postgresql-sync"], indirect=True)
-async def test_order_and_delivery_survive_random_faults(rig: Rig) -> None:
+@pytest.mark.parametrize("database", ["sqlite-async", "postgresql-sync"], indirect=True)
+async def test_order_and_delivery_survive_random_faults(database: OutboxDatabase) -> None:
     """O2, O3: every event arrives, and first deliveries are ordered per key."""
     seed = random.randrange(2**32)
     rng = random.Random(seed)
@@ -60,21 +60,21 @@ async def test_order_and_delivery_survive_random_faults(rig: Rig) -> None:
 
     async def write(key: str) -> None:
         for number in range(EVENTS_PER_KEY):
-            await asyncio.to_thread(rig.publish_here, key, f"{key}{number}")
+            await asyncio.to_thread(database.publish_here, key, f"{key}{number}")
 
     async def disturb() -> None:
         while True:
             for _ in range(rng.randrange(30)):
                 await pause()
-            await rig.alter(update(RELAY).values(expire_s=1.0, holder="nobody"))
+            await database.alter(update(RELAY).values(expire_s=1.0, holder="nobody"))
 
-    async with Relay(rig.sessions, publisher, OPTIONS), Relay(rig.sessions, publisher, OPTIONS):
+    async with Relay(database.sessions, publisher, OPTIONS), Relay(database.sessions, publisher, OPTIONS):
         disturbing = asyncio.create_task(disturb())
         await asyncio.gather(*map(write, KEYS))
         total = len(KEYS) * EVENTS_PER_KEY
         await eventually(lambda: len(publisher.events) == total, what=f"all arrive (seed {seed})", bound_s=90)
         disturbing.cancel()
         await asyncio.wait([disturbing])
-        await rig.until(lambda: rig.written() == [], what=f"all are deleted (seed {seed})")
+        await database.until(lambda: database.written() == [], what=f"all are deleted (seed {seed})")
     for key in KEYS:
         assert texts(publisher.events, key) == [f"{key}{number}" for number in range(EVENTS_PER_KEY)], f"seed {seed}"

@@ -19,21 +19,24 @@ from sqlalchemy.orm import Session
 from amends import ParticipantServer, Rejected, barrier, current_step
 from amends.outbox import MemoryPublisher, OutboxUseError, Relay, publish
 from amends.outbox.tables import OUTBOX
-from tests.sdk.outbox.rigs import QUICK, Rig, texts
-from tests.support.barrier import stage as barred
+from tests.sdk.outbox.databases import QUICK, OutboxDatabase, texts
+from tests.support.barrier import participant as barred
 from timeline.v1 import timeline_pb2 as pb
 
 pytestmark = pytest.mark.conformance
 
 
 @pytest_asyncio.fixture
-async def stage(rig: Rig) -> AsyncIterator[barred.Stage]:
+async def participant(database: OutboxDatabase) -> AsyncIterator[barred.BarrierParticipant]:
     """A running barrier participant with scriptable handlers."""
-    barred.make_tables(rig.sync_engine)
-    plain = rig.sessions is rig.sync_sessions
-    async with barred.rig_at(rig.url, plain=plain) as behind, barred.staged(behind) as stage:
-        yield stage
-    await rig.alter(*(delete(table) for table in (*barrier.TABLES.sorted_tables, barred.EFFECTS)))
+    barred.make_tables(database.sync_engine)
+    plain = database.sessions is database.sync_sessions
+    async with (
+        barred.database_at(database.url, plain=plain) as behind,
+        barred.running_participant(behind) as participant,
+    ):
+        yield participant
+    await database.alter(*(delete(table) for table in (*barrier.TABLES.sorted_tables, barred.EFFECTS)))
 
 
 def placed(session: Session) -> Message:
@@ -43,29 +46,33 @@ def placed(session: Session) -> Message:
     return response
 
 
-async def test_a_handler_publishes_with_its_work(rig: Rig, stage: barred.Stage) -> None:
+async def test_a_handler_publishes_with_its_work(
+    database: OutboxDatabase, participant: barred.BarrierParticipant
+) -> None:
     """O1: the work, response and event commit together."""
-    stage.handlers.do = placed
+    participant.handlers.do = placed
     publisher = MemoryPublisher()
-    async with Relay(rig.sessions, publisher, QUICK):
-        answer = await stage.do(barred.Step(saga_id="order-1"))
+    async with Relay(database.sessions, publisher, QUICK):
+        answer = await participant.do(barred.Step(saga_id="order-1"))
         (event,) = await publisher.received(1)
     assert answer.code is grpc.StatusCode.OK
     assert (event.saga_id, event.step, event.key, texts([event])) == ("order-1", "do", "order-1", ["placed"])
-    assert stage.rig.effects() == ["order-1"]
+    assert participant.database.effects() == ["order-1"]
 
 
-async def test_a_repeated_call_publishes_nothing_more(rig: Rig, stage: barred.Stage) -> None:
+async def test_a_repeated_call_publishes_nothing_more(
+    database: OutboxDatabase, participant: barred.BarrierParticipant
+) -> None:
     """O1: a replayed response publishes no second event."""
-    stage.handlers.do = placed
+    participant.handlers.do = placed
     for _ in range(3):
-        await stage.do(barred.Step(saga_id="order-1"))
-    assert rig.written() == [("order-1", "placed")]
+        await participant.do(barred.Step(saga_id="order-1"))
+    assert database.written() == [("order-1", "placed")]
 
 
 @pytest.mark.parametrize("fault", [Rejected, LookupError])
 async def test_a_handler_that_fails_published_nothing(
-    rig: Rig, stage: barred.Stage, fault: type[BaseException]
+    database: OutboxDatabase, participant: barred.BarrierParticipant, fault: type[BaseException]
 ) -> None:
     """O1: neither a refusal nor an error leaves an event behind."""
 
@@ -73,13 +80,15 @@ async def test_a_handler_that_fails_published_nothing(
         placed(session)
         raise fault("card declined")
 
-    stage.handlers.do = fail
-    answer = await stage.do(barred.Step(saga_id="order-1"))
+    participant.handlers.do = fail
+    answer = await participant.do(barred.Step(saga_id="order-1"))
     assert answer.code is not grpc.StatusCode.OK
-    assert rig.written() == []
+    assert database.written() == []
 
 
-async def test_handler_savepoint_rollback_discards_events(rig: Rig, stage: barred.Stage) -> None:
+async def test_handler_savepoint_rollback_discards_events(
+    database: OutboxDatabase, participant: barred.BarrierParticipant
+) -> None:
     """O1: the call succeeds without the rolled-back event."""
 
     def try_twice(session: Session) -> Message:
@@ -89,25 +98,25 @@ async def test_handler_savepoint_rollback_discards_events(rig: Rig, stage: barre
         publish("orders", "a", StringValue(value="stays"))
         return placed(session)
 
-    stage.handlers.do = try_twice
-    assert (await stage.do(barred.Step(saga_id="order-1"))).code is grpc.StatusCode.OK
-    assert rig.written() == [("a", "stays"), ("order-1", "placed")]
+    participant.handlers.do = try_twice
+    assert (await participant.do(barred.Step(saga_id="order-1"))).code is grpc.StatusCode.OK
+    assert database.written() == [("a", "stays"), ("order-1", "placed")]
 
 
-async def test_a_compensation_publishes_too(rig: Rig, stage: barred.Stage) -> None:
+async def test_a_compensation_publishes_too(database: OutboxDatabase, participant: barred.BarrierParticipant) -> None:
     """O1, O3: the event of a compensation follows that of its action; a null compensation publishes nothing."""
 
     def cancelled(session: Session) -> Message:
         publish("orders", current_step().saga_id, StringValue(value="cancelled"))
         return barred.take_effect_out(session)
 
-    stage.handlers.do, stage.handlers.undo = placed, cancelled
+    participant.handlers.do, participant.handlers.undo = placed, cancelled
     step = barred.Step(saga_id="order-1")
-    await stage.undo(barred.Step(saga_id="order-0"))
-    await stage.do(step)
-    await stage.undo(step)
-    await stage.undo(step)
-    assert rig.written() == [("order-1", "placed"), ("order-1", "cancelled")]
+    await participant.undo(barred.Step(saga_id="order-0"))
+    await participant.do(step)
+    await participant.undo(step)
+    await participant.undo(step)
+    assert database.written() == [("order-1", "placed"), ("order-1", "cancelled")]
 
 
 class PublishingEffect(barred.AsyncBarred):
@@ -131,42 +140,42 @@ class PublishingEffect(barred.AsyncBarred):
             return pb.DoResponse(effect_id="1")
 
 
-@pytest.mark.parametrize("rig", ["sqlite-async", "postgresql-async"], indirect=True)
+@pytest.mark.parametrize("database", ["sqlite-async", "postgresql-async"], indirect=True)
 @pytest.mark.parametrize("recorded_by", ["action", "lookup"])
-async def test_an_effect_publishes_once_it_is_done(rig: Rig, recorded_by: str) -> None:
+async def test_an_effect_publishes_once_it_is_done(database: OutboxDatabase, recorded_by: str) -> None:
     """O1: an effect's event commits once, with its response."""
-    barred.make_tables(rig.sync_engine)
+    barred.make_tables(database.sync_engine)
     server = ParticipantServer("barred", coordinator=barred.NO_COORDINATOR, stop_grace_s=0)
-    server.add(PublishingEffect(rig.async_sessions))
+    server.add(PublishingEffect(database.async_sessions))
     step = barred.Step(saga_id="order-1")
     async with (
-        barred.rig_at(rig.url, plain=True) as behind,
+        barred.database_at(database.url, plain=True) as behind,
         server,
         grpc.aio.insecure_channel(f"127.0.0.1:{server.port}") as channel,
     ):
-        stage = barred.called(behind, channel)
-        assert (await stage.do(step)).code is grpc.StatusCode.UNKNOWN
-        assert rig.written() == []
+        participant = barred.called(behind, channel)
+        assert (await participant.do(step)).code is grpc.StatusCode.UNKNOWN
+        assert database.written() == []
         if recorded_by == "lookup":
-            assert (await stage.find(step)).effect_id == "1"
+            assert (await participant.find(step)).effect_id == "1"
         for _ in range(2):
-            assert (await stage.do(step)).effect_id == "1"
-        assert (await stage.find(step)).effect_id == "1"
-    assert rig.written() == [("order-1/do/action", "authorized")]
-    await rig.alter(*(delete(table) for table in barrier.TABLES.sorted_tables))
+            assert (await participant.do(step)).effect_id == "1"
+        assert (await participant.find(step)).effect_id == "1"
+    assert database.written() == [("order-1/do/action", "authorized")]
+    await database.alter(*(delete(table) for table in barrier.TABLES.sorted_tables))
 
 
-async def test_an_event_carries_the_trace(rig: Rig) -> None:
+async def test_an_event_carries_the_trace(database: OutboxDatabase) -> None:
     """An event continues the trace in which it was published."""
     span = SpanContext(
         0x0AF7651916CD43DD8448EB211C80319C, 0xB7AD6B7169203331, is_remote=False, trace_flags=TraceFlags(1)
     )
     token = telemetry_context.attach(set_span_in_context(NonRecordingSpan(span)))
     try:
-        await rig.publish("a", "traced")
+        await database.publish("a", "traced")
     finally:
         telemetry_context.detach(token)
-    with rig.sync_sessions() as session:
+    with database.sync_sessions() as session:
         headers = session.execute(select(OUTBOX.c.headers)).scalar_one()
     assert headers == {"traceparent": "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"}
 

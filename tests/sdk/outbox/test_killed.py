@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from amends.outbox import Relay
+from tests.sdk.outbox.databases import OutboxDatabase
 from tests.sdk.outbox.process import OPTIONS, Journal
-from tests.sdk.outbox.rigs import Rig
 from tests.support.processes import spawn_async
 
 pytestmark = [pytest.mark.slow, pytest.mark.conformance]
@@ -27,17 +27,17 @@ async def killed(url: str, journal: Path, limit: int) -> None:
 
 
 @pytest.mark.crash
-@pytest.mark.parametrize("rig", ["sqlite-async", "postgresql-sync"], indirect=True)
-async def test_kill_before_delete_causes_redelivery(rig: Rig, tmp_path: Path) -> None:
+@pytest.mark.parametrize("database", ["sqlite-async", "postgresql-sync"], indirect=True)
+async def test_kill_before_delete_causes_redelivery(database: OutboxDatabase, tmp_path: Path) -> None:
     """O2, O3: redeliveries keep their ids, and first deliveries stay in order."""
     journal = tmp_path / "journal"
     for turn in range(4):
         for key in KEYS:
-            await rig.publish(key, f"{key}{turn}", f"{key}{turn}+")
-    await killed(rig.url, journal, 5)
+            await database.publish(key, f"{key}{turn}", f"{key}{turn}+")
+    await killed(database.url, journal, 5)
     before = journal.read_text().splitlines()
-    async with Relay(rig.sessions, Journal(journal, 0), OPTIONS):
-        await rig.until(lambda: rig.written() == [], what="the next relay delivers the rest")
+    async with Relay(database.sessions, Journal(journal, 0), OPTIONS):
+        await database.until(lambda: database.written() == [], what="the next relay delivers the rest")
     after = [line.split() for line in journal.read_text().splitlines()]
     assert before[-1].split() in after[5:], "the last event before the death was not delivered again"
     first_times: dict[str, tuple[str, str]] = {}

@@ -15,40 +15,40 @@ from sqlalchemy.orm import Session
 
 from amends.outbox import MemoryPublisher, OutboxUseError, Relay, writing
 from amends.outbox.tables import OUTBOX
-from tests.sdk.outbox.rigs import QUICK, Rig, publish_text
+from tests.sdk.outbox.databases import QUICK, OutboxDatabase, publish_text
 from tests.support.waiting import eventually, eventually_blocking
 
 pytestmark = pytest.mark.conformance
 
 
-async def test_an_event_is_written_with_its_transaction(rig: Rig) -> None:
+async def test_an_event_is_written_with_its_transaction(database: OutboxDatabase) -> None:
     """O1: once the transaction is committed its events are in the outbox, complete and in order."""
-    event_id = await rig.run(
+    event_id = await database.run(
         lambda session: [publish_text(session, "a", "first"), publish_text(session, "a", "second")][0]
     )
-    with rig.sync_sessions() as session:
+    with database.sync_sessions() as session:
         row = session.execute(select(OUTBOX).order_by(OUTBOX.c.id)).first()
     assert row is not None
     assert (row.event_id, row.topic, row.key, row.type_name) == (event_id, "orders", "a", "google.protobuf.StringValue")
     assert (row.content_type, row.saga_id, row.step) == ("application/protobuf", None, None)
     assert (row.headers, row.attempt_count, row.last_error) == ({}, 0, None)
     assert timedelta(0) <= datetime.now(UTC) - row.create_time.replace(tzinfo=UTC) < timedelta(minutes=1)
-    assert rig.written() == [("a", "first"), ("a", "second")]
+    assert database.written() == [("a", "first"), ("a", "second")]
 
 
-async def test_rollback_discards_events(rig: Rig) -> None:
+async def test_rollback_discards_events(database: OutboxDatabase) -> None:
 
     def fail(session: Session | AsyncSession) -> None:
         publish_text(session, "a", "never")
         raise LookupError
 
     with pytest.raises(LookupError):
-        await rig.run(fail)
-    await rig.publish("a", "later")
-    assert rig.written() == [("a", "later")]
+        await database.run(fail)
+    await database.publish("a", "later")
+    assert database.written() == [("a", "later")]
 
 
-async def test_savepoint_rollback_discards_only_its_events(rig: Rig) -> None:
+async def test_savepoint_rollback_discards_only_its_events(database: OutboxDatabase) -> None:
 
     def work(session: Session) -> None:
         publish_text(session, "a", "before")
@@ -61,12 +61,12 @@ async def test_savepoint_rollback_discards_only_its_events(rig: Rig) -> None:
         undone.rollback()
         publish_text(session, "a", "after")
 
-    async with rig.async_sessions.begin() as session:
+    async with database.async_sessions.begin() as session:
         await session.run_sync(work)
-    assert rig.written() == [("a", "before"), ("a", "kept"), ("a", "after")]
+    assert database.written() == [("a", "before"), ("a", "kept"), ("a", "after")]
 
 
-async def test_commit_with_an_open_savepoint_never_drops_events(rig: Rig) -> None:
+async def test_commit_with_an_open_savepoint_never_drops_events(database: OutboxDatabase) -> None:
 
     def leave_open(session: Session | AsyncSession) -> None:
         publish_text(session, "a", "never")
@@ -74,24 +74,24 @@ async def test_commit_with_an_open_savepoint_never_drops_events(rig: Rig) -> Non
         plain.begin_nested()
 
     with pytest.raises(OutboxUseError, match="a savepoint is still open"):
-        await rig.run(leave_open)
-    assert rig.written() == []
-    with rig.sync_sessions() as session:
+        await database.run(leave_open)
+    assert database.written() == []
+    with database.sync_sessions() as session:
         session.begin_nested()
         publish_text(session, "a", "from the innermost outwards")
         session.commit()
-    with rig.sync_sessions.begin() as session:
+    with database.sync_sessions.begin() as session:
         for number in range(3):
             with session.begin_nested():
                 publish_text(session, "a", f"savepoint {number}")
-    assert [said for _, said in rig.written()] == [
+    assert [said for _, said in database.written()] == [
         "from the innermost outwards",
         *(f"savepoint {number}" for number in range(3)),
     ]
 
 
-async def test_reused_session_carries_no_events_over(rig: Rig) -> None:
-    async with rig.async_sessions() as session:
+async def test_reused_session_carries_no_events_over(database: OutboxDatabase) -> None:
+    async with database.async_sessions() as session:
         publish_text(session, "a", "first")
         await session.commit()
         publish_text(session, "a", "dropped with its transaction")
@@ -103,12 +103,12 @@ async def test_reused_session_carries_no_events_over(rig: Rig) -> None:
         publish_text(session, "a", "undone")
         await session.rollback()
         await session.commit()
-    assert rig.written() == [("a", "first"), ("a", "second")]
+    assert database.written() == [("a", "first"), ("a", "second")]
 
 
-async def test_retried_commit_writes_events_once(rig: Rig) -> None:
+async def test_retried_commit_writes_events_once(database: OutboxDatabase) -> None:
     """O1: events are written once, also where a first commit was refused by another listener."""
-    with rig.sync_sessions() as session:
+    with database.sync_sessions() as session:
         publish_text(session, "a", "once")
         refusals = [ValueError("not yet")]
 
@@ -120,42 +120,45 @@ async def test_retried_commit_writes_events_once(rig: Rig) -> None:
         with pytest.raises(ValueError, match="not yet"):
             session.commit()
         session.commit()
-    assert rig.written() == [("a", "once")]
+    assert database.written() == [("a", "once")]
 
 
-async def test_missing_tables_give_a_clear_error(rig: Rig, caplog: pytest.LogCaptureFixture) -> None:
-    await rig.alter(text("ALTER TABLE amends_outbox RENAME TO elsewhere"))
+async def test_missing_tables_give_a_clear_error(database: OutboxDatabase, caplog: pytest.LogCaptureFixture) -> None:
+    await database.alter(text("ALTER TABLE amends_outbox RENAME TO elsewhere"))
     try:
         with pytest.raises(OutboxUseError, match=re.escape("outbox.TABLES.create_all(engine)")):
-            await rig.publish("a", "never")
-        async with Relay(rig.sessions, MemoryPublisher(), QUICK):
+            await database.publish("a", "never")
+        async with Relay(database.sessions, MemoryPublisher(), QUICK):
             await eventually(lambda: "Table amends_outbox" in caplog.text, what="the relay says so")
     finally:
-        await rig.alter(text("ALTER TABLE elsewhere RENAME TO amends_outbox"))
-    assert rig.written() == []
+        await database.alter(text("ALTER TABLE elsewhere RENAME TO amends_outbox"))
+    assert database.written() == []
 
 
-async def test_numbers_of_one_key_grow_in_the_order_of_commits(rig: Rig) -> None:
+async def test_numbers_of_one_key_grow_in_the_order_of_commits(database: OutboxDatabase) -> None:
     """O3: an event gets its number only after all earlier events of its key have committed."""
-    with rig.sync_sessions() as slow, rig.sync_sessions() as quick:
+    with database.sync_sessions() as slow, database.sync_sessions() as quick:
         publish_text(slow, "a", "published first, committed second")
         publish_text(quick, "a", "published second, committed first")
         quick.commit()
         slow.commit()
-    assert rig.written() == [("a", "published second, committed first"), ("a", "published first, committed second")]
+    assert database.written() == [
+        ("a", "published second, committed first"),
+        ("a", "published first, committed second"),
+    ]
 
 
-async def test_concurrent_writers_do_not_deadlock(rig: Rig) -> None:
+async def test_concurrent_writers_do_not_deadlock(database: OutboxDatabase) -> None:
 
     def write(number: int) -> None:
         keys = ["a", "b", "c"] if number % 2 else ["c", "b", "a"]
         for turn in range(5):
-            with rig.sync_sessions.begin() as session:
+            with database.sync_sessions.begin() as session:
                 for key in keys:
                     publish_text(session, key, f"{number}.{turn}")
 
     await asyncio.gather(*(asyncio.to_thread(write, number) for number in range(4)))
-    written = rig.written()
+    written = database.written()
     assert sorted(written) == sorted((key, f"{n}.{turn}") for key in "abc" for n in range(4) for turn in range(5))
     for number in range(4):
         mine = [said for key, said in written if key == "a" and said.startswith(f"{number}.")]
@@ -164,31 +167,31 @@ async def test_concurrent_writers_do_not_deadlock(rig: Rig) -> None:
 
 def test_a_key_that_is_being_committed_holds_back_its_next_writer(postgres_database: str) -> None:
     """O3: on PostgreSQL a number that is given but not committed is never overtaken by one of the same key."""
-    rig = Rig(postgres_database.replace("postgresql:", "postgresql+psycopg:"), threaded=True)
+    database = OutboxDatabase(postgres_database.replace("postgresql:", "postgresql+psycopg:"), threaded=True)
     committed: list[str] = []
-    with rig.sync_sessions() as first:
+    with database.sync_sessions() as first:
         writing.write(first, [_row("a", "first")])  # the first half of a commit
 
         def follow() -> None:
-            with rig.sync_sessions.begin() as second:
+            with database.sync_sessions.begin() as second:
                 publish_text(second, "a", "second")
             committed.append("second")
 
-        with rig.sync_sessions.begin() as other:
+        with database.sync_sessions.begin() as other:
             publish_text(other, "b", "another key")
         thread = threading.Thread(target=follow)
         thread.start()
-        eventually_blocking(lambda: _waiting(rig) == 1, what="the second writer waits for the first")
+        eventually_blocking(lambda: _waiting(database) == 1, what="the second writer waits for the first")
         first.commit()
         thread.join(10)
     assert committed == ["second"]
-    assert [key for key, _ in rig.written() if key == "a"] == ["a", "a"]
-    assert [said for key, said in rig.written() if key == "a"] == ["first", "second"]
-    rig.sync_engine.dispose()
+    assert [key for key, _ in database.written() if key == "a"] == ["a", "a"]
+    assert [said for key, said in database.written() if key == "a"] == ["first", "second"]
+    database.sync_engine.dispose()
 
 
-def _waiting(rig: Rig) -> int:
-    with rig.sync_engine.connect() as connection:
+def _waiting(database: OutboxDatabase) -> int:
+    with database.sync_engine.connect() as connection:
         return int(connection.execute(text("SELECT count(*) FROM pg_locks WHERE NOT granted")).scalar_one())
 
 

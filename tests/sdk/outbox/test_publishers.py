@@ -16,7 +16,7 @@ import pytest_asyncio
 from amends.outbox import Event, PublishError, PublisherUnavailableError, Relay
 from amends.outbox.nats import NatsPublisher
 from tests.sdk.outbox.brokers import Broker, MemoryBroker, NatsBroker
-from tests.sdk.outbox.rigs import QUICK, Rig, payload_text
+from tests.sdk.outbox.databases import QUICK, OutboxDatabase, payload_text
 from tests.support.nats import NOT_TESTED, NatsServer, find_server
 from tests.support.ports import CLOSED_ADDRESS
 
@@ -150,18 +150,18 @@ async def test_unreachable_nats_raises_unavailable() -> None:
 @pytest.mark.slow
 async def test_delivery_survives_a_nats_crash(nats_broker: NatsBroker, tmp_path: Path) -> None:
     """O2, O3: the server is killed while events are on their way; each key arrives whole, in order, each event once."""
-    rig = Rig(f"sqlite:///{tmp_path / 'participant.db'}", threaded=False)
+    database = OutboxDatabase(f"sqlite:///{tmp_path / 'participant.db'}", threaded=False)
     for turn in range(20):
         for key in ("a", "b", "c"):
-            await rig.publish(key, f"{key}{turn}", topic=f"orders.{key}")
-    async with Relay(rig.sessions, nats_broker.publisher, replace(QUICK, batch_size=10)):
-        await rig.until(lambda: 0 < len(rig.written()) < 60, what="some are delivered")
+            await database.publish(key, f"{key}{turn}", topic=f"orders.{key}")
+    async with Relay(database.sessions, nats_broker.publisher, replace(QUICK, batch_size=10)):
+        await database.until(lambda: 0 < len(database.written()) < 60, what="some are delivered")
         await nats_broker.stop()
         for key in ("a", "b", "c"):
-            await rig.publish(key, f"{key}20", topic=f"orders.{key}")
+            await database.publish(key, f"{key}20", topic=f"orders.{key}")
         await nats_broker.restart()
-        await rig.until(lambda: rig.written() == [], what="all are delivered", bound_s=20)
+        await database.until(lambda: database.written() == [], what="all are delivered", bound_s=20)
     arrived = [(topic, payload_text(payload)) for topic, payload in await nats_broker.arrived()]
     for key in ("a", "b", "c"):
         assert [said for topic, said in arrived if topic == f"orders.{key}"] == [f"{key}{turn}" for turn in range(21)]
-    await rig.close()
+    await database.close()

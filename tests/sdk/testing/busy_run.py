@@ -11,13 +11,13 @@ import aiosqlite
 from amends import TryLater, current_step
 from amends.testing import NoFault, Rehearsal, run
 from scenario.v1.scenario_pb2 import DoRequest, DoResponse, ScenarioInput
-from tests.sdk.testing.stage import Steps, side_by_side
+from tests.sdk.testing.recorded_steps import Steps, side_by_side
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
     from amends.testing import Answer, CallSite
-    from tests.sdk.testing.stage import Context
+    from tests.sdk.testing.recorded_steps import Context
 
 SAGA = side_by_side("a", "b", "c", "d")
 

@@ -31,7 +31,7 @@ from amends.testing import (
 )
 from amends_coordinator.core.model.ids import NodeId
 from scenario.v1.scenario_pb2 import DoRequest, DoResponse, ScenarioInput
-from tests.sdk.testing.stage import At, Steps, side_by_side
+from tests.sdk.testing.recorded_steps import At, Steps, side_by_side
 from tests.support.scenarios.sagas import ScenarioSaga, steps
 
 if TYPE_CHECKING:
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from google.protobuf.message import Message
 
     from amends.testing import WriteSite
-    from tests.sdk.testing.stage import Context
+    from tests.sdk.testing.recorded_steps import Context
 
 pytestmark = [pytest.mark.unit, pytest.mark.virtual_time]
 

@@ -19,12 +19,12 @@ from amends.participant._dispatch.services import read_servicer
 from amends.participant._dispatch.step_calls import StepCalls
 from amends.testing._runtime.participants import Participant
 from scenario.v1.scenario_pb2 import DoRequest, DoResponse
-from tests.sdk.testing.stage import Steps
+from tests.sdk.testing.recorded_steps import Steps
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator
 
-    from tests.sdk.testing.stage import Context
+    from tests.sdk.testing.recorded_steps import Context
 
     BytesMethod: TypeAlias = grpc.aio.UnaryUnaryMultiCallable[bytes, bytes]
 

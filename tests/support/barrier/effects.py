@@ -215,7 +215,7 @@ class Caller:
 
 
 @dataclass(slots=True)
-class Rig:
+class PaymentsParticipant:
     """A database, a provider and a fresh saga id. `threaded` selects sync handlers."""
 
     url: str

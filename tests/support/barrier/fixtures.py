@@ -9,12 +9,18 @@ import pytest
 import pytest_asyncio
 from sqlalchemy import text
 
-from tests.support.barrier.stage import Rig, Stage, make_tables, rig_at, staged
+from tests.support.barrier.participant import (
+    BarrierDatabase,
+    BarrierParticipant,
+    database_at,
+    make_tables,
+    running_participant,
+)
 from tests.support.combinations import combinations
 from tests.support.engines import outside_engine, sqlite_file
 from tests.support.postgres import PostgresServer
 
-RIGS = combinations(
+DATABASES = combinations(
     ("sqlite-async", "sqlite-plain", "sqlite-django", "postgresql-async", "postgresql-plain", "postgresql-django"),
     short=("sqlite-plain", "postgresql-async"),
 )
@@ -43,23 +49,23 @@ def sqlite_url(tmp_path: Path) -> str:
     return sqlite_file(tmp_path / "barred.sqlite3", make_tables)
 
 
-@pytest_asyncio.fixture(params=RIGS)
-async def rig(request: pytest.FixtureRequest) -> AsyncIterator[Rig]:
+@pytest_asyncio.fixture(params=DATABASES)
+async def database(request: pytest.FixtureRequest) -> AsyncIterator[BarrierDatabase]:
     """A database with its tables, empty, and one kind of session or Django."""
     name: str = request.param
     url: str = request.getfixturevalue("empty_postgres" if name.startswith("postgresql") else "sqlite_url")
     if name.endswith("django"):
-        from tests.support.barrier.django_rig import django_rig_at
+        from tests.support.barrier.django_participant import django_database_at
 
-        opened = django_rig_at(url)
+        opened = django_database_at(url)
     else:
-        opened = rig_at(url, plain=name.endswith("plain"))
-    async with opened as rig:
-        yield rig
+        opened = database_at(url, plain=name.endswith("plain"))
+    async with opened as database:
+        yield database
 
 
 @pytest_asyncio.fixture
-async def stage(rig: Rig) -> AsyncIterator[Stage]:
+async def participant(database: BarrierDatabase) -> AsyncIterator[BarrierParticipant]:
     """A running participant on that database. Each database and each session kind meets both transports."""
-    async with staged(rig, streamed=rig.plain != rig.on_postgres) as stage:
-        yield stage
+    async with running_participant(database, streamed=database.plain != database.on_postgres) as participant:
+        yield participant

@@ -15,8 +15,8 @@ from amends.v1.saga_service_pb2 import ListSagaDefinitionsRequest, ListSagasRequ
 from amends_coordinator.ledger.factory import upgrade
 from amends_coordinator.ports.ledger import LedgerLockedError, LedgerSchemaError
 from scenario.v1.scenario_pb2 import ScenarioInput
-from tests.support.ledger.rigs import assert_round_trip
 from tests.support.ledger.servers import ask, open_server
+from tests.support.ledger.storage import assert_round_trip
 from tests.support.release import migrate, python_path
 from tests.support.scenarios.processes import coordinator, participant
 from tests.support.scenarios.sagas import Scene, steps

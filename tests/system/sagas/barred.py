@@ -12,7 +12,7 @@ from sqlalchemy.orm import sessionmaker
 from amends import ParticipantServer, current_step
 from amends.v1 import registry_service_pb2, saga_pb2
 from tests.support.api.samples import files_of
-from tests.support.barrier.stage import EFFECTS, NO_COORDINATOR, AsyncBarred, Handlers, PlainBarred
+from tests.support.barrier.participant import EFFECTS, NO_COORDINATOR, AsyncBarred, Handlers, PlainBarred
 from tests.support.scenarios.coordinator import in_process_coordinator
 from tests.support.scenarios.journal import Journal
 from tests.support.timelines.network import between
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from google.protobuf.message import Message
     from sqlalchemy.orm import Session
 
-    from tests.support.barrier.stage import Body, Rig
+    from tests.support.barrier.participant import BarrierDatabase, Body
     from tests.support.scenarios.coordinator import InProcessCoordinator
     from tests.support.timelines.network import Network
     from tests.support.timelines.sagas import Timeline
@@ -53,13 +53,13 @@ class Scene:
 
     Attributes:
         network: The proxy in front of both participants, "barrier" and "elsewhere".
-        rig: The participants' database.
+        database: The participants' database.
         ran: The handler bodies that ran, in order, as "step/direction".
     """
 
     coordinator: InProcessCoordinator
     network: Network
-    rig: Rig
+    database: BarrierDatabase
     ran: list[str]
 
     async def wait_at_rest(self, saga: Timeline) -> saga_pb2.Saga:
@@ -71,14 +71,14 @@ class Scene:
 
 
 @asynccontextmanager
-async def barred(rig: Rig, data: Path) -> AsyncGenerator[Scene]:
+async def barred(database: BarrierDatabase, data: Path) -> AsyncGenerator[Scene]:
     ran: list[str] = []
     handlers = Handlers(do=_recorded(ran, _insert_row), undo=_recorded(ran, _delete_row))
     server = ParticipantServer("both", coordinator=NO_COORDINATOR, stop_grace_s=0)
-    if isinstance(rig.sessions, sessionmaker):
-        server.add(PlainElsewhere(handlers, rig.sessions))
+    if isinstance(database.sessions, sessionmaker):
+        server.add(PlainElsewhere(handlers, database.sessions))
     else:
-        server.add(AsyncElsewhere(handlers, rig.sessions))
+        server.add(AsyncElsewhere(handlers, database.sessions))
     async with (
         server,
         between(Journal(data / "journal.jsonl"), server.address) as network,
@@ -93,7 +93,7 @@ async def barred(rig: Rig, data: Path) -> AsyncGenerator[Scene]:
                     descriptors=files_of(pb.DESCRIPTOR),
                 )
             )
-        yield Scene(coordinator=coordinator, network=network, rig=rig, ran=ran)
+        yield Scene(coordinator=coordinator, network=network, database=database, ran=ran)
 
 
 def _recorded(ran: list[str], body: Body) -> Body:

@@ -6,7 +6,7 @@ from functools import partial
 
 import pytest
 
-from tests.support.barrier.fixtures import barred_postgres, empty_postgres, rig, sqlite_url
+from tests.support.barrier.fixtures import barred_postgres, database, empty_postgres, sqlite_url
 from tests.support.participant.transports import force_transport
 from tests.support.scenarios.logs import no_traceback
 from tests.support.scenarios.shared import borrow_on, on_each_database, on_sqlite, shared_coordinators
@@ -15,12 +15,12 @@ from tests.support.timelines.stage import shared_stage
 
 __all__ = [
     "barred_postgres",
+    "database",
     "empty_postgres",
     "ledger_url",
     "no_traceback",
     "on_each_database",
     "on_sqlite",
-    "rig",
     "shared_coordinators",
     "sqlite_url",
 ]

@@ -18,7 +18,7 @@ from amends_coordinator.engine.execution.quota_keys import pending_keys
 from amends_coordinator.ledger.sql.encode import write_rows
 from amends_coordinator.ports.ledger import Write
 from tests.support.core.sagas import SECOND, at, child, retry, saga_of, saga_with, step, undone_by_child
-from tests.support.engine.rig import Directory
+from tests.support.engine.running import Directory
 from tests.support.work import counting_lines
 from tests.verification.model.answers import NOT_SENT, OK, REFUSED, UNKNOWN
 from tests.verification.model.explore.child import COMMITTED, LINK, PAST, RUNNING, Child, result_of

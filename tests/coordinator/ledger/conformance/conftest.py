@@ -9,7 +9,7 @@ import pytest
 import pytest_asyncio
 
 from amends_coordinator.ports.ledger import Ledger
-from tests.support.ledger.rigs import MemoryRig, PostgresRig, Rig, SqliteRig, opened
+from tests.support.ledger.storage import LedgerStorage, MemoryStorage, PostgresStorage, SqliteStorage, opened
 
 ADAPTERS = ("memory", "sqlite", "postgresql")
 
@@ -26,18 +26,18 @@ def forbid_pipelines(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture(params=ADAPTERS)
-def rig(request: pytest.FixtureRequest) -> Rig:
+def storage(request: pytest.FixtureRequest) -> LedgerStorage:
     match request.param:
         case "memory":
-            return MemoryRig()
+            return MemoryStorage()
         case "sqlite":
-            return SqliteRig(request.getfixturevalue("tmp_path"))
+            return SqliteStorage(request.getfixturevalue("tmp_path"))
         case _:
-            return PostgresRig(request.getfixturevalue("postgres_ledger"))
+            return PostgresStorage(request.getfixturevalue("postgres_ledger"))
 
 
 @pytest_asyncio.fixture
-async def ledger(rig: Rig) -> AsyncIterator[Ledger]:
-    ledger = await opened(rig)
+async def ledger(storage: LedgerStorage) -> AsyncIterator[Ledger]:
+    ledger = await opened(storage)
     yield ledger
     await ledger.close()

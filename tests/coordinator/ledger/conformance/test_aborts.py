@@ -12,8 +12,8 @@ from amends_coordinator.core.model.saga import Saga
 from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ports.ledger import Ledger, SupersededError, UnreadableSagaError
 from tests.support.ledger.commands import cause, entry, put, write
-from tests.support.ledger.rigs import Rig, opened
 from tests.support.ledger.sagas import advanced, after, new, saga, stored
+from tests.support.ledger.storage import LedgerStorage, opened
 
 pytestmark = pytest.mark.conformance
 
@@ -97,10 +97,10 @@ async def test_v4_abort_races_with_pivot_intent(ledger: Ledger) -> None:
         assert found.saga.point_of_no_return_passed is not answer.accepted
 
 
-async def test_unreadable_saga_can_be_aborted(rig: Rig) -> None:
-    ledger = await opened(rig)
+async def test_unreadable_saga_can_be_aborted(storage: LedgerStorage) -> None:
+    ledger = await opened(storage)
     await ledger.start(new(RUNNING))
-    rig.make_unreadable("order-1")
+    storage.make_unreadable("order-1")
     with pytest.raises(UnreadableSagaError):
         await ledger.request_abort(SAGA, failure=cause(), audit=entry("order-1"))
     assert len((await ledger.list_audit_entries(SAGA, limit=5, before=None)).entries) == 1

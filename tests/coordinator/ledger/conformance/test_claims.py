@@ -10,8 +10,8 @@ from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ports.ledger import ClaimQuota, Ledger
 from amends_coordinator.ports.ledger.waiting import from_column
 from tests.support.ledger.commands import cause, entry
-from tests.support.ledger.rigs import Rig, opened
 from tests.support.ledger.sagas import NODE, advanced, after, new, saga, write
+from tests.support.ledger.storage import LedgerStorage, opened
 
 pytestmark = [pytest.mark.conformance, pytest.mark.version_matrix]
 
@@ -29,12 +29,12 @@ async def test_claim_prioritises_rollbacks(ledger: Ledger) -> None:
     assert [found.saga.id for found in claimed] == ["order-2", "order-3", "order-0"]
 
 
-async def test_claim_prioritises_released_sagas(rig: Rig) -> None:
+async def test_claim_prioritises_released_sagas(storage: LedgerStorage) -> None:
     """L1: after a crash, interrupted sagas precede new ones."""
-    ledger = await opened(rig)
+    ledger = await opened(storage)
     await ledger.start(new(saga("order-1", time=after(50), due_time=after(70))))
-    await rig.crash(ledger)
-    again = await opened(rig, NodeId("node-2"))
+    await storage.crash(ledger)
+    again = await opened(storage, NodeId("node-2"))
     await again.start(new(saga("order-2", due_time=after(1)), owner=None))
     (first,) = await again.claim(now=after(100), limit=1, held=frozenset())
     assert first.saga.id == "order-1"

@@ -16,8 +16,8 @@ from amends_coordinator.ports.ledger import (
 )
 from amends_coordinator.ports.ledger.cluster import SlotClaim
 from amends_coordinator.ports.ledger.waiting import ISOLATED, SUSPECTED, from_column
-from tests.support.ledger.rigs import MemoryRig, PostgresRig, opened
 from tests.support.ledger.sagas import NODE, advanced, after, intent, new, saga, write
+from tests.support.ledger.storage import MemoryStorage, PostgresStorage, opened
 
 pytestmark = pytest.mark.conformance
 
@@ -25,14 +25,14 @@ PEER = "node-2"
 
 
 @pytest.fixture(params=["memory", "postgresql"])
-def rig(request):
+def storage(request):
     is_memory = request.param == "memory"
-    return MemoryRig(shared=True) if is_memory else PostgresRig(request.getfixturevalue("postgres_ledger"))
+    return MemoryStorage(shared=True) if is_memory else PostgresStorage(request.getfixturevalue("postgres_ledger"))
 
 
 @pytest.fixture
-async def peer(rig, ledger):
-    peer = await opened(rig, PEER)
+async def peer(storage, ledger):
+    peer = await opened(storage, PEER)
     yield peer
     await peer.close()
 
@@ -69,9 +69,9 @@ async def test_one_of_two_nodes_survives_mutual_fencing(ledger, peer):
     assert len((await peer.cluster()).members) == 1
 
 
-async def test_simultaneous_nodes_start_and_claim_each_saga_once(rig):
+async def test_simultaneous_nodes_start_and_claim_each_saga_once(storage):
     """S9."""
-    nodes = await asyncio.gather(*(opened(rig, name) for name in "xyz"))
+    nodes = await asyncio.gather(*(opened(storage, name) for name in "xyz"))
     for name in "abcdef":
         starts = (node.start(replace(new(saga(name), owner=None), start_token=str(id(node)))) for node in nodes)
         assert sum(each.started for each in await asyncio.gather(*starts)) == 1
@@ -94,24 +94,24 @@ async def test_take_over_leaves_a_saga_with_a_call_in_flight(ledger, peer):
     assert await peer.due_versions(after(10**10)) == {"idle": 2}
 
 
-async def test_ended_saga_of_a_stopped_node_is_claimed_when_it_becomes_due(rig, ledger):
+async def test_ended_saga_of_a_stopped_node_is_claimed_when_it_becomes_due(storage, ledger):
     """L1: retrying a parked `on_compensated` step leaves such a row."""
-    await (await opened(rig, "gone")).close()
+    await (await opened(storage, "gone")).close()
     await ledger.start(new(replace(saga("a"), state=SagaState.COMPENSATED), owner="gone"))
     assert [each.owner for each in await claim(ledger)] == [NODE]
 
 
-async def test_repeated_crashes_isolate_a_saga_and_then_dead_letter_it(rig, ledger):
+async def test_repeated_crashes_isolate_a_saga_and_then_dead_letter_it(storage, ledger):
     """L2."""
     for name in ("bystander", "poison"):
         await ledger.start(new(saga(name), owner=None))
     for number, queue in enumerate([None, None, None, SUSPECTED, ISOLATED, ISOLATED]):
-        node = await opened(rig, f"crashing-{number}")
+        node = await opened(storage, f"crashing-{number}")
         if queue:
             assert len(await claim(node, room=ClaimQuota(each=9, left={queue: 0}))) == 1
         assert [each.waits_for for each in await claim(node)] == [None, queue]
         await node.clear_crashes(["bystander"])
-        rig.fence(f"crashing-{number}")
+        storage.fence(f"crashing-{number}")
         await node.close()
         await ledger.release_orphans()
     assert [each.saga.id for each in await claim(ledger)] == ["bystander"]
@@ -138,20 +138,20 @@ async def test_slots_and_registrations_are_visible_to_peers(ledger, peer):
     assert not (await peer.registry_changes({"p": after(1)})).changed
 
 
-async def test_progress_restarts_the_crash_count(rig, ledger):
+async def test_progress_restarts_the_crash_count(storage, ledger):
     """S12: the node may crash before it calls `clear_crashes`."""
     await ledger.start(new(saga("a"), owner=None))
     for number in (1, 2):
-        node = await opened(rig, f"crashing-{number}")
+        node = await opened(storage, f"crashing-{number}")
         (found,) = await claim(node)
         await node.append(write(replace(found.saga, progress_time=after(number)), found.version))
-        rig.fence(f"crashing-{number}")
+        storage.fence(f"crashing-{number}")
         await node.close()
         await ledger.release_orphans()
     assert (await ledger.load("a")).crash_count == 1
 
 
-@pytest.mark.parametrize("rig", ["postgresql"], indirect=True)
+@pytest.mark.parametrize("storage", ["postgresql"], indirect=True)
 async def test_heartbeat_overtakes_a_backlog_of_tasks(ledger):
     done = []
     tasks = [asyncio.create_task(ledger.put_slots({})) for _ in range(5)]

@@ -15,8 +15,8 @@ from amends_coordinator.core.model.states import IntentState
 from amends_coordinator.ledger.sql.read import dead_letters
 from amends_coordinator.ports.ledger import Ledger, NodeFencedError, SupersededError, Write, WriteRefusedError
 from tests.support.ledger.commands import entry, parked, put, retried, write
-from tests.support.ledger.rigs import Rig, opened
 from tests.support.ledger.sagas import NODE, advanced, after, full, new, saga, stored
+from tests.support.ledger.storage import LedgerStorage, opened
 
 pytestmark = pytest.mark.conformance
 
@@ -43,8 +43,8 @@ async def test_command_stores_several_intents_and_dead_letters(ledger: Ledger) -
         assert await ledger.load(SAGA) == stored(value, version + 1)
 
 
-async def test_command_ignores_and_keeps_owner(rig: Rig) -> None:
-    ledger = await opened(rig)
+async def test_command_ignores_and_keeps_owner(storage: LedgerStorage) -> None:
+    ledger = await opened(storage)
     value = await put(ledger, parked("order-1"))
     released = saga("order-2")
     await ledger.start(new(released, owner=None))
@@ -112,14 +112,14 @@ async def test_command_makes_saga_due(ledger: Ledger) -> None:
     assert claimed.saga.id == SAGA
 
 
-async def test_fenced_node_cannot_write_commands(rig: Rig) -> None:
+async def test_fenced_node_cannot_write_commands(storage: LedgerStorage) -> None:
     """S7: fencing applies to operator commands."""
-    ledger = await opened(rig)
+    ledger = await opened(storage)
     value = await put(ledger, parked("order-1"))
-    rig.fence(NODE)
+    storage.fence(NODE)
     with pytest.raises(NodeFencedError):
         await ledger.append_command(write(retried(value, time=after(9)), 2), entry("order-1"))
-    await rig.crash(ledger)
+    await storage.crash(ledger)
 
 
 async def test_unstorable_text_is_cleaned(ledger: Ledger) -> None:
@@ -165,27 +165,27 @@ async def test_audit_log_is_paginated(ledger: Ledger) -> None:
     assert [each.id for each in one.entries] == ["audit-22", "audit-21"]
 
 
-async def test_a_compensated_saga_with_steps_left_is_claimed(rig: Rig) -> None:
+async def test_a_compensated_saga_with_steps_left_is_claimed(storage: LedgerStorage) -> None:
     """L1: `on_compensated` steps run after the saga has ended."""
-    ledger = await opened(rig)
+    ledger = await opened(storage)
     ended = replace(parked("order-1"), dead_letters=(), due_time=after(20), ended_time=after(3))
     ended = replace(ended, state=type(ended.state).COMPENSATED)
     await put(ledger, ended)
     await put(ledger, replace(ended, id=SagaId("order-2"), due_time=None))
     assert [found.saga.id for found in await ledger.claim(now=after(20), limit=5, held=NOBODY)] == ["order-1"]
-    await rig.crash(ledger)
-    again = await opened(rig, NodeId("node-2"))
+    await storage.crash(ledger)
+    again = await opened(storage, NodeId("node-2"))
     claimed = await again.claim(now=after(30), limit=5, held=NOBODY)
     assert [(found.saga.id, found.owner) for found in claimed] == [("order-1", "node-2")]
     assert await again.load(SagaId("order-2")) == stored(replace(ended, id=SagaId("order-2"), due_time=None), 2)
     await again.close()
 
 
-async def test_incarnations_are_listed(rig: Rig) -> None:
-    ledger = await opened(rig)
+async def test_incarnations_are_listed(storage: LedgerStorage) -> None:
+    ledger = await opened(storage)
     await ledger.heartbeat(after(4))
-    await rig.crash(ledger)
-    again = await opened(rig, NodeId("node-2"))
+    await storage.crash(ledger)
+    again = await opened(storage, NodeId("node-2"))
     rows = await again.list_nodes()
     assert [(row.node_id, row.heartbeat_time, row.fenced) for row in rows] == [
         ("node-2", None, False),
@@ -194,7 +194,7 @@ async def test_incarnations_are_listed(rig: Rig) -> None:
     assert rows[0].started_time >= rows[1].started_time
     assert list(again.crashed_nodes) == ([] if again.shared else ["node-1"])
     await again.close()
-    third = await opened(rig, NodeId("node-3"))
+    third = await opened(storage, NodeId("node-3"))
     assert not third.crashed_nodes
     await third.close()
 

@@ -15,8 +15,8 @@ from amends_coordinator.core.model.ids import DeadLetterId, DefinitionVersion, S
 from amends_coordinator.core.model.states import DeadLetterReason
 from amends_coordinator.ports.ledger import LetterFilter, UnreadableDefinitionError, UnreadableSagaError
 from amends_coordinator.ports.ledger.filters import SagaFilter, Span
-from tests.support.ledger.rigs import PostgresRig, Rig, SqliteRig, opened
 from tests.support.ledger.sagas import DEFINITION, after, new, saga
+from tests.support.ledger.storage import LedgerStorage, PostgresStorage, SqliteStorage, opened
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -34,31 +34,35 @@ FILTERS = {
 
 
 @pytest.fixture(params=["sqlite", "postgresql"])
-def rig(request: pytest.FixtureRequest, tmp_path: Path) -> Rig:
-    return SqliteRig(tmp_path) if request.param == "sqlite" else PostgresRig(request.getfixturevalue("postgres_ledger"))
+def storage(request: pytest.FixtureRequest, tmp_path: Path) -> LedgerStorage:
+    return (
+        SqliteStorage(tmp_path)
+        if request.param == "sqlite"
+        else PostgresStorage(request.getfixturevalue("postgres_ledger"))
+    )
 
 
-def damage(rig: Rig, table: LiteralString, column: LiteralString) -> None:
+def damage(storage: LedgerStorage, table: LiteralString, column: LiteralString) -> None:
     """Corrupt the timestamps of three sagas, with values that sort differently."""
     key: LiteralString = "id" if table == "saga" else "saga_id"
-    if isinstance(rig, SqliteRig):
-        with closing(sqlite3.connect(rig.path, timeout=10)) as file, file:
+    if isinstance(storage, SqliteStorage):
+        with closing(sqlite3.connect(storage.path, timeout=10)) as file, file:
             for saga_id, value in (("bad", "2026-02-30 10:00:00.000000"), ("worse", 7), ("worst", b"\xff")):
                 assert file.execute(f"UPDATE {table} SET {column} = ? WHERE {key} = ?", (value, saga_id)).rowcount
-    elif isinstance(rig, PostgresRig):
-        with psycopg.connect(rig.url) as connection:
+    elif isinstance(storage, PostgresStorage):
+        with psycopg.connect(storage.url) as connection:
             for saga_id, value in (("bad", "-infinity"), ("worse", "infinity"), ("worst", "0044-03-15 BC")):
                 statement: LiteralString = f"UPDATE {table} SET {column} = %s WHERE {key} = %s"
                 assert connection.execute(statement, (value, saga_id)).rowcount
 
 
 @pytest.mark.parametrize("table", ["saga", "saga_label"])
-async def test_corrupt_saga_time_hides_no_other_saga(rig: Rig, table: LiteralString) -> None:
+async def test_corrupt_saga_time_hides_no_other_saga(storage: LedgerStorage, table: LiteralString) -> None:
     """L2: the pages contain every valid saga."""
-    ledger = await opened(rig)
+    ledger = await opened(storage)
     for saga_id in SAGAS:
         await ledger.start(new(replace(saga(saga_id), labels={"team": "shop"})))
-    damage(rig, table, "created_time")
+    damage(storage, table, "created_time")
 
     for name, wanted in FILTERS.items():
         found: list[str] = []
@@ -73,16 +77,16 @@ async def test_corrupt_saga_time_hides_no_other_saga(rig: Rig, table: LiteralStr
 
 
 @pytest.mark.parametrize("number", [0, 1])
-async def test_corrupt_definition_time_allows_new_versions(rig: Rig, number: int) -> None:
+async def test_corrupt_definition_time_allows_new_versions(storage: LedgerStorage, number: int) -> None:
     """L2: only the corrupt version is unreadable."""
-    ledger = await opened(rig)
-    if isinstance(rig, SqliteRig):
-        with closing(sqlite3.connect(rig.path, timeout=10)) as file, file:
+    ledger = await opened(storage)
+    if isinstance(storage, SqliteStorage):
+        with closing(sqlite3.connect(storage.path, timeout=10)) as file, file:
             file.execute(
                 "UPDATE saga_definition SET created_time = ?", (("2999-02-30 10:00:00.000000", b"\xff")[number],)
             )
-    elif isinstance(rig, PostgresRig):
-        with psycopg.connect(rig.url) as connection:
+    elif isinstance(storage, PostgresStorage):
+        with psycopg.connect(storage.url) as connection:
             connection.execute("UPDATE saga_definition SET created_time = %s", (("infinity", "-infinity")[number],))
     stored = [
         await ledger.put_definition(dataclasses.replace(DEFINITION, version=DefinitionVersion(each)))
@@ -97,13 +101,13 @@ async def test_corrupt_definition_time_allows_new_versions(rig: Rig, number: int
 
 
 @pytest.mark.parametrize("column", ["opened_time", "closed_time"])
-async def test_corrupt_dead_letter_time_hides_no_other(rig: Rig, column: LiteralString) -> None:
+async def test_corrupt_dead_letter_time_hides_no_other(storage: LedgerStorage, column: LiteralString) -> None:
     """L2: lists and counts omit it, and loading it raises."""
-    ledger = await opened(rig)
+    ledger = await opened(storage)
     for saga_id in SAGAS:
         await ledger.start(new(saga(saga_id)))
         await ledger.put_dead_letter(SagaId(saga_id), reason=DeadLetterReason.TERMINATED, last_error="", now=after(1))
-    damage(rig, "dead_letter", column)
+    damage(storage, "dead_letter", column)
 
     wanted = LetterFilter(closed_too=True)
     first = await ledger.list_dead_letters(wanted, limit=1, after=None)

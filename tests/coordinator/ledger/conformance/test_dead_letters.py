@@ -10,8 +10,8 @@ from amends_coordinator.core.model.saga import IndexedIntents
 from amends_coordinator.core.model.states import DeadLetterReason, SagaState
 from amends_coordinator.ports.ledger import Ledger, LetterFilter
 from tests.support.ledger.commands import entry, letter, parked, put, retried, write
-from tests.support.ledger.rigs import Rig, opened
 from tests.support.ledger.sagas import after, new, saga
+from tests.support.ledger.storage import LedgerStorage, opened
 
 pytestmark = pytest.mark.conformance
 
@@ -124,12 +124,12 @@ async def test_put_dead_letter_without_decision(ledger: Ledger) -> None:
     assert again == "order-1/-/-/2"
 
 
-async def test_unreadable_saga_is_dead_lettered_once(rig: Rig) -> None:
+async def test_unreadable_saga_is_dead_lettered_once(storage: LedgerStorage) -> None:
     """L1, L2: the dead letter is listed although the saga cannot be loaded."""
-    ledger = await opened(rig)
+    ledger = await opened(storage)
     await ledger.start(new(saga("order-1")))
     await ledger.start(new(saga("order-2")))
-    rig.make_unreadable("order-1")
+    storage.make_unreadable("order-1")
     claimed = await ledger.claim(now=after(9), limit=5, held=NOBODY)
     assert [found.saga.id for found in claimed] == ["order-2"]
     await ledger.claim(now=after(70_000_000), limit=5, held=frozenset({SagaId("order-2")}))

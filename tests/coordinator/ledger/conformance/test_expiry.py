@@ -11,8 +11,8 @@ from amends_coordinator.ports.ledger import NodeFencedError
 from amends_coordinator.ports.ledger.filters import SagaFilter
 from amends_coordinator.ports.ledger.holds import Hold, HoldKey, HoldScope
 from tests.support.ledger.commands import entry, letter, put
-from tests.support.ledger.rigs import opened
 from tests.support.ledger.sagas import NODE, after, new, saga
+from tests.support.ledger.storage import opened
 
 pytestmark = [pytest.mark.conformance, pytest.mark.version_matrix]
 
@@ -124,9 +124,9 @@ async def test_pages_pass_the_sagas_that_stay(ledger):
     assert await pages(ledger, limit=2) == [[], ["goes-4"], ["goes-5~a", "goes-5"], ["goes-6", "goes-7"], []]
 
 
-async def test_nothing_is_deleted_after_a_restore_or_by_a_fenced_node(rig):
+async def test_nothing_is_deleted_after_a_restore_or_by_a_fenced_node(storage):
     """S7."""
-    ledger = await opened(rig)
+    ledger = await opened(storage)
     await store(ledger, "o")
     assert await pages(ledger) == [["o"]]
     key = HoldKey(HoldScope.EVERYTHING)
@@ -134,8 +134,8 @@ async def test_nothing_is_deleted_after_a_restore_or_by_a_fenced_node(rig):
     await ledger.place_hold(hold, dataclasses.replace(entry(""), saga_id=None))
     assert not await ledger.delete_expired(["o"], written_before=CUTOFF)
     await ledger.release_hold(key, dataclasses.replace(entry("", 2), saga_id=None))
-    rig.fence(NODE)
+    storage.fence(NODE)
     with pytest.raises(NodeFencedError):
         await ledger.delete_expired(["o"], written_before=CUTOFF)
     assert await ledger.load("o") is not None
-    await rig.crash(ledger)
+    await storage.crash(ledger)

@@ -17,8 +17,8 @@ from amends_coordinator.core.model.states import DeadLetterReason, IntentState, 
 from amends_coordinator.ledger.sql.read import index_scans, listing
 from amends_coordinator.ports.ledger import Ledger
 from amends_coordinator.ports.ledger.filters import SagaFilter, ServedBy, Span
-from tests.support.ledger.rigs import Rig, opened
 from tests.support.ledger.sagas import DEFINITION, after, intent, new, plan_of, saga, succeeded, write
+from tests.support.ledger.storage import LedgerStorage, opened
 
 pytestmark = pytest.mark.conformance
 
@@ -194,13 +194,13 @@ async def test_each_filter_alone_and_with_state_and_time(ledger: Ledger) -> None
     assert await disagreements(ledger, COMBINED, limit=LIMIT) == []
 
 
-async def test_short_pages_omit_no_saga(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_short_pages_omit_no_saga(storage: LedgerStorage, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(listing, "PROBE", 3)
     monkeypatch.setattr(listing, "FIRST_SLICE", 2)
     monkeypatch.setattr(listing, "MAX_VISITS", 9)
     monkeypatch.setattr(listing, "MAX_IN_WINDOW", 20)
     monkeypatch.setattr(index_scans, "MAX_DEFINITIONS", 0)
-    ledger = await opened(rig)
+    ledger = await opened(storage)
     assert await disagreements(ledger, (("three states", "within"),), limit=6) == []
     await ledger.close()
 

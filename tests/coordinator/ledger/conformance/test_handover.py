@@ -11,8 +11,8 @@ from amends_coordinator.ledger.sql import handover
 from amends_coordinator.ports.ledger import ClaimQuota, SupersededError
 from amends_coordinator.ports.ledger.holds import HoldKey, HoldScope
 from amends_coordinator.ports.ledger.waiting import from_column
-from tests.support.ledger.rigs import opened
 from tests.support.ledger.sagas import START, after, intent, new, saga, write
+from tests.support.ledger.storage import opened
 
 pytestmark = pytest.mark.conformance
 
@@ -30,19 +30,19 @@ async def claim(ledger, now, **options):
 
 
 @pytest.fixture(params=["stop", "crash"])
-def hand_over(request, rig):
+def hand_over(request, storage):
     async def hand_over(ledger, node="node-2"):
-        await (ledger.close() if request.param == "stop" else rig.crash(ledger))
-        successor = await opened(rig, node)
+        await (ledger.close() if request.param == "stop" else storage.crash(ledger))
+        successor = await opened(storage, node)
         await successor.release_orphans()
         return successor
 
     return hand_over
 
 
-async def test_unloaded_sagas_are_not_written_and_wake_when_due(rig, hand_over):
+async def test_unloaded_sagas_are_not_written_and_wake_when_due(storage, hand_over):
     """L1, S7."""
-    first = await opened(rig)
+    first = await opened(storage)
     sagas = {
         "retry": new(unloaded("retry")),
         "signal": new(unloaded("signal", state=IntentState.WAITING)),
@@ -65,10 +65,10 @@ async def test_unloaded_sagas_are_not_written_and_wake_when_due(rig, hand_over):
     await second.close()
 
 
-async def test_interrupted_sagas_are_found_on_every_page(rig, hand_over, monkeypatch):
+async def test_interrupted_sagas_are_found_on_every_page(storage, hand_over, monkeypatch):
     """L1: a timer that is newer than its saga was set before the clock went back."""
     monkeypatch.setattr(handover, "SLICE", 2)
-    first = await opened(rig)
+    first = await opened(storage)
     interrupted = [unloaded("timer", updated_time=after(5))]
     for state in (SagaState.RUNNING, SagaState.COMPENSATING, SagaState.COMPENSATED):
         for number in range(3):
@@ -80,12 +80,12 @@ async def test_interrupted_sagas_are_found_on_every_page(rig, hand_over, monkeyp
     await second.close()
 
 
-async def test_saga_that_crashes_its_node_while_loading_counts_crashes(rig):
+async def test_saga_that_crashes_its_node_while_loading_counts_crashes(storage):
     """L2: it never has a call in flight."""
-    ledger = await opened(rig)
+    ledger = await opened(storage)
     await ledger.start(new(unloaded("poison")))
     for crashes in range(3):
-        await rig.crash(ledger)
-        ledger = await opened(rig, f"next-{crashes}")
+        await storage.crash(ledger)
+        ledger = await opened(storage, f"next-{crashes}")
         assert [each.crash_count for each in await claim(ledger, LATER)] == [crashes]
     await ledger.close()

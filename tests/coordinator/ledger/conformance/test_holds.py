@@ -9,8 +9,8 @@ from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ports.ledger.holds import HoldScope
 from tests.coordinator.ledger.conformance.holds import HOLD, KEY, RESTORE, audit
 from tests.support.ledger.commands import cause, entry, parked, put
-from tests.support.ledger.rigs import opened
 from tests.support.ledger.sagas import NODE, after, new, saga
+from tests.support.ledger.storage import opened
 
 pytestmark = pytest.mark.conformance
 
@@ -39,23 +39,23 @@ async def claim(ledger, now, limit=9):
     return {each.saga.id: each for each in await ledger.claim(now=after(now), limit=limit, held=frozenset())}
 
 
-async def test_restored_sagas_are_left_alone_until_the_release(rig):
+async def test_restored_sagas_are_left_alone_until_the_release(storage):
     """The first node wrote the backup. The second places the hold and crashes, and the third releases it."""
-    first = await opened(rig)
+    first = await opened(storage)
     await first.start(new(saga("running")))
     await first.start(new(saga("late", time=after(300)), owner=None))
     await put(first, parked("parked"))
     await put(first, structs.replace(saga("ended"), state=SagaState.COMMITTED, due_time=None, ended_time=after(1)))
     await first.heartbeat(after(100))
-    await rig.crash(first)
-    second = await opened(rig, "node-2")
+    await storage.crash(first)
+    second = await opened(storage, "node-2")
     await second.place_hold(RESTORE, audit(1))
     restored = {saga_id: await second.load(saga_id) for saga_id in ("running", "late", "parked", "ended")}
     assert [each.paused_time for each in restored.values()] == [after(100), after(300), after(100), None]
     await second.heartbeat(after(6_000))
-    await rig.crash(second)
+    await storage.crash(second)
 
-    third = await opened(rig, "node-3")
+    third = await opened(storage, "node-3")
     await third.place_hold(replace(RESTORE, created_time=after(7_000)), audit(2))
     await third.start(new(saga("new", time=after(8_000)), owner=None))
     await third.take_over("late")
@@ -113,12 +113,12 @@ async def test_restore_takes_over_an_ordinary_hold_and_accepts_commands(ledger):
     assert (await claim(ledger, 9_000))["s"].saga.abort_requested
 
 
-async def test_sagas_resume_in_slices_beside_an_unreadable_one(rig, ledger):
+async def test_sagas_resume_in_slices_beside_an_unreadable_one(storage, ledger):
     """L2."""
     for saga_id in "abcde":
         await ledger.start(new(saga(saga_id), owner=None))
     await ledger.place_hold(RESTORE, audit(1))
-    rig.make_unreadable("a")
+    storage.make_unreadable("a")
     await ledger.release_hold(RESTORE.key, audit(2))
     claimed = frozenset()
     for _ in range(4):

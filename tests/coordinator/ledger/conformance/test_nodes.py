@@ -18,8 +18,8 @@ from amends_coordinator.ports.ledger import (
     UnreadableSagaError,
 )
 from amends_coordinator.ports.ledger.filters import SagaFilter
-from tests.support.ledger.rigs import Rig, opened
 from tests.support.ledger.sagas import DEFINITION, NODE, advanced, after, full, new, plan_of, saga, stored, write
+from tests.support.ledger.storage import LedgerStorage, opened
 
 pytestmark = pytest.mark.conformance
 
@@ -27,24 +27,24 @@ NEXT = NodeId("node-2")
 NOBODY: frozenset[SagaId] = frozenset()
 
 
-async def test_writes_survive_a_crash(rig: Rig) -> None:
+async def test_writes_survive_a_crash(storage: LedgerStorage) -> None:
     """S11: the next node finds every acknowledged write."""
-    ledger = await opened(rig)
+    ledger = await opened(storage)
     value = saga("order-1")
     await ledger.start(new(value))
     changed = advanced(value, "authorize", time=after(1))
     await ledger.append(write(changed, 1))
-    await rig.crash(ledger)
-    again = await opened(rig, NEXT)
+    await storage.crash(ledger)
+    again = await opened(storage, NEXT)
     released = replace(changed, due_time=changed.updated_time)
     assert await again.load(SagaId("order-1")) == replace(stored(released, 3, owner=None), crash_count=1)
     assert await again.get_definition("order", None) == DEFINITION
     await again.close()
 
 
-async def test_open_releases_the_sagas_of_older_incarnations(rig: Rig) -> None:
+async def test_open_releases_the_sagas_of_older_incarnations(storage: LedgerStorage) -> None:
     """L1: a crashed node's unfinished sagas are due at once."""
-    ledger = await opened(rig)
+    ledger = await opened(storage)
     waiting = saga("order-1", due_time=after(10**9))
     parked = replace(full("order-2"), due_time=None)
     ended = saga("order-3")
@@ -53,8 +53,8 @@ async def test_open_releases_the_sagas_of_older_incarnations(rig: Rig) -> None:
     await ledger.append(replace(write(parked, 1), intents=parked.intents, dead_letters=parked.dead_letters))
     ended = replace(ended, state=SagaState.COMMITTED, due_time=None, ended_time=after(1))
     await ledger.append(write(ended, 1))
-    await rig.crash(ledger)
-    again = await opened(rig, NEXT)
+    await storage.crash(ledger)
+    again = await opened(storage, NEXT)
     claimed = await again.claim(now=after(20), limit=10, held=NOBODY)
     assert {found.saga.id for found in claimed} == {"order-1", "order-2"}
     assert {found.owner for found in claimed} == {NEXT}
@@ -62,22 +62,22 @@ async def test_open_releases_the_sagas_of_older_incarnations(rig: Rig) -> None:
     await again.close()
 
 
-async def test_a_graceful_close_releases_the_sagas(rig: Rig) -> None:
+async def test_a_graceful_close_releases_the_sagas(storage: LedgerStorage) -> None:
     """L1: a stopped node owns no unfinished saga."""
-    ledger = await opened(rig)
+    ledger = await opened(storage)
     value = saga("order-1", due_time=after(10**9))
     await ledger.start(new(value))
     await ledger.close()
-    again = await opened(rig, NEXT)
+    again = await opened(storage, NEXT)
     assert await again.load(SagaId("order-1")) == stored(replace(value, due_time=value.updated_time), 2, owner=None)
     await again.close()
 
 
-@pytest.mark.parametrize("rig", ["memory", "sqlite"], indirect=True)
-async def test_one_process_at_a_time(rig: Rig) -> None:
+@pytest.mark.parametrize("storage", ["memory", "sqlite"], indirect=True)
+async def test_one_process_at_a_time(storage: LedgerStorage) -> None:
     """S7: a second process is refused until the first closes the ledger."""
-    ledger = await opened(rig)
-    second = rig.ledger()
+    ledger = await opened(storage)
+    second = storage.ledger()
     with pytest.raises(LedgerLockedError):
         await second.open(NEXT, plans=plan_of)
     await ledger.close()
@@ -85,8 +85,8 @@ async def test_one_process_at_a_time(rig: Rig) -> None:
     await second.close()
 
 
-async def test_closed_ledger_raises_unavailable(rig: Rig) -> None:
-    ledger = await opened(rig)
+async def test_closed_ledger_raises_unavailable(storage: LedgerStorage) -> None:
+    ledger = await opened(storage)
     await ledger.close()
     with pytest.raises(LedgerUnavailableError, match="not open"):
         await ledger.load(SagaId("order-1"))
@@ -115,12 +115,12 @@ async def test_claim_is_limited_and_held_sagas_hide_none(ledger: Ledger) -> None
     assert [found.saga.id for found in claimed] == ["order-6", "order-7", "order-8"]
 
 
-async def test_only_new_owner_can_write_claimed_saga(rig: Rig) -> None:
-    ledger = await opened(rig)
+async def test_only_new_owner_can_write_claimed_saga(storage: LedgerStorage) -> None:
+    ledger = await opened(storage)
     value = saga("order-1")
     await ledger.start(new(value))
-    await rig.crash(ledger)
-    again = await opened(rig, NEXT)
+    await storage.crash(ledger)
+    again = await opened(storage, NEXT)
     (found,) = await again.claim(now=after(5), limit=1, held=NOBODY)
     changed = advanced(found.saga, "authorize", time=after(6))
     with pytest.raises(SupersededError):
@@ -129,14 +129,14 @@ async def test_only_new_owner_can_write_claimed_saga(rig: Rig) -> None:
     await again.close()
 
 
-async def test_unreadable_saga_blocks_no_other(rig: Rig) -> None:
+async def test_unreadable_saga_blocks_no_other(storage: LedgerStorage) -> None:
     """L2: one corrupt row stops neither claims nor lists."""
-    ledger = await opened(rig)
+    ledger = await opened(storage)
     for number in range(3):
         await ledger.start(new(saga(f"order-{number}", due_time=after(number)), owner=None))
-    await rig.crash(ledger)
-    rig.make_unreadable("order-0")
-    again = await opened(rig, NEXT)
+    await storage.crash(ledger)
+    storage.make_unreadable("order-0")
+    again = await opened(storage, NEXT)
     assert await again.claim(now=after(5), limit=1, held=NOBODY) == []
     (found,) = await again.claim(now=after(5), limit=1, held=NOBODY)
     assert found.saga.id == "order-1"
@@ -148,18 +148,18 @@ async def test_unreadable_saga_blocks_no_other(rig: Rig) -> None:
     await again.close()
 
 
-async def test_plans_are_cached(rig: Rig) -> None:
-    ledger = await opened(rig)
+async def test_plans_are_cached(storage: LedgerStorage) -> None:
+    ledger = await opened(storage)
     for number in range(3):
         await ledger.start(new(saga(f"order-{number}")))
-    await rig.crash(ledger)
+    await storage.crash(ledger)
     asked: list[StoredDefinition] = []
 
     def make(definition: StoredDefinition) -> Plan:
         asked.append(definition)
         return plan_of(definition)
 
-    again = await opened(rig, NEXT, plans=make)
+    again = await opened(storage, NEXT, plans=make)
     await again.claim(now=after(5), limit=10, held=NOBODY)
     await again.load(SagaId("order-1"))
     await again.list_sagas(SagaFilter(), limit=10, before=None)
@@ -167,16 +167,16 @@ async def test_plans_are_cached(rig: Rig) -> None:
     await again.close()
 
 
-async def test_definition_that_fails_to_compile(rig: Rig) -> None:
+async def test_definition_that_fails_to_compile(storage: LedgerStorage) -> None:
     """L2: the error affects only that definition's sagas."""
-    ledger = await opened(rig)
+    ledger = await opened(storage)
     await ledger.start(new(saga("order-1")))
-    await rig.crash(ledger)
+    await storage.crash(ledger)
 
     def fail(definition: StoredDefinition) -> Plan:
         raise ValueError("no such step")
 
-    again = await opened(rig, NEXT, plans=fail)
+    again = await opened(storage, NEXT, plans=fail)
     with pytest.raises(UnknownPlanError, match="no such step"):
         await again.load(SagaId("order-1"))
     assert await again.claim(now=after(5), limit=10, held=NOBODY) == []

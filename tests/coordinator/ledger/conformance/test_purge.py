@@ -11,8 +11,8 @@ from amends_coordinator.core.model.ids import Instant, NodeId, SagaId
 from amends_coordinator.core.model.saga import NO_INTENTS, Failure, IndexedIntents, Saga
 from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ports.ledger import InputHash, Ledger, NodeFencedError, StoredSaga
-from tests.support.ledger.rigs import Rig, opened
 from tests.support.ledger.sagas import NODE, after, full, new, saga, stored, succeeded, write
+from tests.support.ledger.storage import LedgerStorage, opened
 
 pytestmark = [pytest.mark.conformance, pytest.mark.version_matrix]
 
@@ -48,9 +48,9 @@ async def is_purged(ledger: Ledger, saga_id: str) -> bool:
     return found.purged is not None
 
 
-async def test_purged_saga_keeps_its_row(rig: Rig) -> None:
+async def test_purged_saga_keeps_its_row(storage: LedgerStorage) -> None:
     """S8, S9: the outcome and times remain, and all payload data is removed."""
-    ledger = await opened(rig)
+    ledger = await opened(storage)
     failure = Failure(
         step=None,
         reason="TIMED_OUT",
@@ -84,7 +84,7 @@ async def test_purged_saga_keeps_its_row(rig: Rig) -> None:
     assert await ledger.purge(ended_before=LATER, limit=10) == 0, "nothing is emptied twice"
     await ledger.close()
 
-    again = await opened(rig, NodeId("node-2"))
+    again = await opened(storage, NodeId("node-2"))
     assert await again.load(SagaId("order-1")) == stub, "nobody owns or claims it"
     assert list(await again.claim(now=LATER, limit=10, held=frozenset())) == []
     await again.close()
@@ -135,14 +135,14 @@ async def test_purged_saga_keeps_its_state(ledger: Ledger) -> None:
     assert await ledger.count_by_state() == {SagaState.COMMITTED: 1}
 
 
-async def test_fenced_node_cannot_purge(rig: Rig) -> None:
+async def test_fenced_node_cannot_purge(storage: LedgerStorage) -> None:
     """S7: fencing applies to retention."""
-    ledger = await opened(rig)
+    ledger = await opened(storage)
     await put(ledger, ended("order-1", time=after(9)))
-    rig.fence(NODE)
+    storage.fence(NODE)
     with pytest.raises(NodeFencedError):
         await ledger.purge(ended_before=LATER, limit=10)
     found = await ledger.load(SagaId("order-1"))
     assert isinstance(found, StoredSaga)
     assert found.purged is None
-    await rig.crash(ledger)
+    await storage.crash(ledger)

@@ -24,7 +24,7 @@ SHAPES = {
 }
 LARGE = [f"large-{number}" for number in range(5)]
 
-sql_only = pytest.mark.parametrize("rig", ["sqlite", "postgresql"], indirect=True)
+sql_only = pytest.mark.parametrize("storage", ["sqlite", "postgresql"], indirect=True)
 
 
 async def fill(ledger, shape="input", **changes):

@@ -7,8 +7,8 @@ from msgspec.structs import replace
 
 from amends_coordinator.core.model.ids import SagaId
 from amends_coordinator.ports.ledger import Ledger
-from tests.support.ledger.rigs import Rig
 from tests.support.ledger.sagas import after, new, saga, write
+from tests.support.ledger.storage import LedgerStorage
 
 pytestmark = pytest.mark.conformance
 
@@ -37,10 +37,10 @@ async def test_more_ids_than_one_chunk(ledger: Ledger) -> None:
     assert await ledger.write_counts(ids) == {ids[0]: 1, ids[-1]: 1}
 
 
-async def test_unreadable_saga_is_counted(rig: Rig, ledger: Ledger) -> None:
+async def test_unreadable_saga_is_counted(storage: LedgerStorage, ledger: Ledger) -> None:
     """L2: a corrupt row hides no count."""
     ids = [SagaId("order-1"), SagaId("order-2")]
     for saga_id in ids:
         await ledger.start(new(saga(saga_id)))
-    rig.make_unreadable("order-1")
+    storage.make_unreadable("order-1")
     assert await ledger.write_counts(ids) == dict.fromkeys(ids, 1)

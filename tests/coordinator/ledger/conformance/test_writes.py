@@ -11,7 +11,6 @@ from amends_coordinator.core.model.ids import NodeId, SagaId
 from amends_coordinator.core.model.saga import IndexedIntents
 from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ports.ledger import Ledger, NodeFencedError, SupersededError, WriteRefusedError
-from tests.support.ledger.rigs import Rig, opened
 from tests.support.ledger.sagas import (
     DEFINITION,
     NODE,
@@ -25,6 +24,7 @@ from tests.support.ledger.sagas import (
     stored,
     write,
 )
+from tests.support.ledger.storage import LedgerStorage, opened
 
 pytestmark = [pytest.mark.conformance, pytest.mark.version_matrix]
 
@@ -181,12 +181,12 @@ async def test_an_ended_saga_is_kept(ledger: Ledger) -> None:
     assert await ledger.claim(now=after(10**12), limit=10, held=frozenset()) == []
 
 
-async def test_fenced_node_cannot_write(rig: Rig) -> None:
+async def test_fenced_node_cannot_write(storage: LedgerStorage) -> None:
     """S7: every kind of write is rejected."""
-    ledger = await opened(rig)
+    ledger = await opened(storage)
     value = saga("order-1")
     await ledger.start(new(value))
-    rig.fence(NODE)
+    storage.fence(NODE)
     for attempt in (
         ledger.append(write(advanced(value, "authorize", time=after(1)), 1)),
         ledger.start(new(saga("order-2"))),
@@ -198,8 +198,8 @@ async def test_fenced_node_cannot_write(rig: Rig) -> None:
             await attempt
     assert await ledger.load(SAGA) == stored(value, 1)
     assert await ledger.load(SagaId("order-2")) is None
-    await rig.crash(ledger)
-    again = rig.ledger()
+    await storage.crash(ledger)
+    again = storage.ledger()
     await again.open(NodeId("node-2"), plans=plan_of)
     assert await again.load(SAGA) == replace(stored(value, 2, owner=None), crash_count=1)
     await again.close()

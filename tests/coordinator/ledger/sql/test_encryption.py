@@ -17,8 +17,8 @@ from amends_coordinator.ports.ledger import LedgerError, UnreadableSagaError
 from scenario.v1.scenario_pb2 import DoRequest, ScenarioInput
 from tests.support.api.client_driven import NamedSteps, RawClient, packed
 from tests.support.client.orders import drop
-from tests.support.ledger.rigs import assert_round_trip
 from tests.support.ledger.sagas import full, plan_of
+from tests.support.ledger.storage import assert_round_trip
 from tests.support.scenarios.coordinator import in_process_coordinator
 from tests.support.scenarios.sagas import steps
 

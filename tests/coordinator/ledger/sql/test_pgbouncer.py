@@ -10,9 +10,9 @@ import pytest
 
 from amends_coordinator.ledger.factory import open_ledger, upgrade
 from amends_coordinator.ports.ledger import LedgerUnavailableError, NodeFencedError
-from tests.support.ledger.rigs import assert_round_trip
 from tests.support.ledger.sagas import NODE, after, plan_of
 from tests.support.ledger.servers import ask, open_server
+from tests.support.ledger.storage import assert_round_trip
 from tests.support.pgbouncer import pgbouncer
 
 pytestmark = pytest.mark.infrastructure

@@ -9,9 +9,9 @@ from amends_coordinator.ledger.factory import open_ledger, upgrade
 from amends_coordinator.ledger.sql import migrate
 from amends_coordinator.ledger.sql.schema import REVISION
 from amends_coordinator.ports.ledger import LedgerSchemaError
-from tests.support.ledger.rigs import assert_round_trip
 from tests.support.ledger.sagas import plan_of
 from tests.support.ledger.servers import ask, open_server
+from tests.support.ledger.storage import assert_round_trip
 from tests.support.processes import spawn_async
 
 

@@ -13,9 +13,9 @@ from amends_coordinator.ledger.factory import open_ledger, upgrade
 from amends_coordinator.ledger.sql import migrate, urls
 from amends_coordinator.ledger.sql.schema import REVISION
 from amends_coordinator.ports.ledger import LedgerError, LedgerLockedError, LedgerSchemaError, LedgerUnavailableError
-from tests.support.ledger.rigs import assert_round_trip
 from tests.support.ledger.sagas import NODE, plan_of
 from tests.support.ledger.servers import operator
+from tests.support.ledger.storage import assert_round_trip
 from tests.support.processes import free_port
 
 

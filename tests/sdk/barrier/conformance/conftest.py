@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.barrier.fixtures import barred_postgres, empty_postgres, rig, sqlite_url, stage
+from tests.support.barrier.fixtures import barred_postgres, database, empty_postgres, participant, sqlite_url
 
-__all__ = ["barred_postgres", "empty_postgres", "rig", "sqlite_url", "stage"]
+__all__ = ["barred_postgres", "database", "empty_postgres", "participant", "sqlite_url"]
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

@@ -14,7 +14,7 @@ from sqlalchemy import event
 from sqlalchemy.orm import Session
 
 from amends import ParticipantServer, barrier
-from tests.support.barrier.stage import NO_COORDINATOR, Handlers, rig_at, write_effect
+from tests.support.barrier.participant import NO_COORDINATOR, Handlers, database_at, write_effect
 from timeline.v1 import timeline_pb2 as pb
 
 
@@ -32,9 +32,9 @@ async def serve(url: str, kind: str, point: str, reached: Path) -> None:
             event.listen(session, "after_commit", stand_still)
         return write_effect(session)
 
-    async with rig_at(url, plain=kind == "plain") as rig:
+    async with database_at(url, plain=kind == "plain") as database:
         server = ParticipantServer("barred", coordinator=NO_COORDINATOR)
-        server.add(rig.servicer(Handlers(do=body)))
+        server.add(database.servicer(Handlers(do=body)))
         await server.start()
         sys.stdout.write(f"listening on 127.0.0.1:{server.port}\n")
         sys.stdout.flush()

@@ -11,7 +11,7 @@ import pytest
 from sqlalchemy.orm import Session
 
 from amends import Rejected, current_step
-from tests.support.barrier.stage import Answer, Stage, Step, staged, write_effect
+from tests.support.barrier.participant import Answer, BarrierParticipant, Step, running_participant, write_effect
 from timeline.v1 import timeline_pb2 as pb
 
 pytestmark = pytest.mark.conformance
@@ -31,27 +31,27 @@ def refuse_some(session: Session) -> pb.DoResponse:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 2])
-async def test_random_call_order(stage: Stage, seed: int) -> None:
+async def test_random_call_order(participant: BarrierParticipant, seed: int) -> None:
     """S2, S4: at most one effect and one undo; a seal means no effect; an OK is final."""
     chance = random.Random(seed)
     steps = [Step(saga_id=f"s-{number}") for number in range(SAGAS)]
-    async with staged(stage.rig) as other:
-        stage.handlers.do = other.handlers.do = refuse_some
+    async with running_participant(participant.database) as other:
+        participant.handlers.do = other.handlers.do = refuse_some
         asked = [(chance.choice(steps), chance.choice(("do", "do", "undo", "find"))) for _ in range(CALLS)]
-        calls = [called(chance.choice((stage, other)), step, name) for step, name in asked]
+        calls = [called(chance.choice((participant, other)), step, name) for step, name in asked]
         answers: dict[tuple[str, str], list[Answer]] = defaultdict(list)
         for (step, name), answer in zip(asked, await asyncio.gather(*calls), strict=True):
             answers[step.saga_id, name].append(answer)
         for step in steps:
             for name in ("undo", "do", "find"):  # no call is in flight any more
-                answers[step.saga_id, name].append(await called(stage, step, name))
+                answers[step.saga_id, name].append(await called(participant, step, name))
     for step in steps:
-        judge(stage, step, {name: answers[step.saga_id, name] for name in ("do", "undo", "find")})
+        judge(participant, step, {name: answers[step.saga_id, name] for name in ("do", "undo", "find")})
 
 
-def judge(stage: Stage, step: Step, answers: dict[str, list[Answer]]) -> None:
+def judge(participant: BarrierParticipant, step: Step, answers: dict[str, list[Answer]]) -> None:
     """Compare a saga's replies with the database."""
-    effects = stage.rig.effects()
+    effects = participant.database.effects()
     happened = effects.count(step.saga_id)
     found = {answer.effect_id for name in ("do", "find") for answer in answers[name] if answer.code is OK}
     sealed = [answer for name in ("do", "find") for answer in answers[name] if answer.sealed]
@@ -64,11 +64,11 @@ def judge(stage: Stage, step: Step, answers: dict[str, list[Answer]]) -> None:
     assert all(answer.code in {OK, ABORTED} or answer.sealed for each in answers.values() for answer in each)
 
 
-async def called(stage: Stage, step: Step, name: str) -> Answer:
+async def called(participant: BarrierParticipant, step: Step, name: str) -> Answer:
     match name:
         case "do":
-            return await stage.do(step, timeout_s=30)
+            return await participant.do(step, timeout_s=30)
         case "undo":
-            return await stage.undo(step, timeout_s=30)
+            return await participant.undo(step, timeout_s=30)
         case _:
-            return await stage.find(step, timeout_s=30)
+            return await participant.find(step, timeout_s=30)

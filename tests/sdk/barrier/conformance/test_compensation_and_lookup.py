@@ -7,7 +7,7 @@ import pytest
 from sqlalchemy.orm import Session
 
 from amends import Rejected, current_step
-from tests.support.barrier.stage import Stage, Step, write_effect
+from tests.support.barrier.participant import BarrierParticipant, Step, write_effect
 from timeline.v1 import timeline_pb2 as pb
 
 pytestmark = pytest.mark.conformance
@@ -16,136 +16,136 @@ OK, ABORTED = grpc.StatusCode.OK, grpc.StatusCode.ABORTED
 NOT_FOUND, FAILED_PRECONDITION = grpc.StatusCode.NOT_FOUND, grpc.StatusCode.FAILED_PRECONDITION
 
 
-async def test_a_compensation_is_given_the_actions_response(stage: Stage) -> None:
+async def test_a_compensation_is_given_the_actions_response(participant: BarrierParticipant) -> None:
     """S4."""
     step = Step(saga_id="s-1")
-    done = await stage.do(step)
-    assert [(await stage.undo(step)).code for _ in range(2)] == [OK, OK]
-    assert stage.rig.effects() == ["s-1", f"undone {done.effect_id}"]
-    assert stage.rig.rows() == {"s-1/do/action": "done", "s-1/do/compensation": "done"}
+    done = await participant.do(step)
+    assert [(await participant.undo(step)).code for _ in range(2)] == [OK, OK]
+    assert participant.database.effects() == ["s-1", f"undone {done.effect_id}"]
+    assert participant.database.rows() == {"s-1/do/action": "done", "s-1/do/compensation": "done"}
 
 
-async def test_compensation_without_action_leaves_tombstone(stage: Stage) -> None:
+async def test_compensation_without_action_leaves_tombstone(participant: BarrierParticipant) -> None:
     """S4."""
     step = Step(saga_id="s-1")
-    assert [(await stage.undo(step)).code for _ in range(2)] == [OK, OK]
+    assert [(await participant.undo(step)).code for _ in range(2)] == [OK, OK]
     for _ in range(2):
-        late = await stage.do(step)
+        late = await participant.do(step)
         assert (late.code, late.sealed) == (FAILED_PRECONDITION, True)
-    assert stage.rig.effects() == []
-    assert stage.rig.rows() == {"s-1/do/action": "null", "s-1/do/compensation": "done"}
+    assert participant.database.effects() == []
+    assert participant.database.rows() == {"s-1/do/action": "null", "s-1/do/compensation": "done"}
 
 
-async def test_compensation_of_other_participants_action_runs_once(stage: Stage) -> None:
+async def test_compensation_of_other_participants_action_runs_once(participant: BarrierParticipant) -> None:
     """S4."""
     step = Step(saga_id="s-1", target="other")
-    assert [(await stage.undo(step)).code for _ in range(2)] == [OK, OK]
-    assert stage.rig.effects() == ["undone elsewhere"]
-    assert stage.rig.rows() == {"s-1/do/compensation": "done"}
+    assert [(await participant.undo(step)).code for _ in range(2)] == [OK, OK]
+    assert participant.database.effects() == ["undone elsewhere"]
+    assert participant.database.rows() == {"s-1/do/compensation": "done"}
 
 
-async def test_a_refused_action_has_nothing_to_undo(stage: Stage) -> None:
+async def test_a_refused_action_has_nothing_to_undo(participant: BarrierParticipant) -> None:
     """S4."""
-    stage.handlers.do = refuse
+    participant.handlers.do = refuse
     step = Step(saga_id="s-1")
-    assert (await stage.do(step)).sealed
-    assert (await stage.undo(step)).code is OK
-    assert stage.rig.effects() == []
+    assert (await participant.do(step)).sealed
+    assert (await participant.undo(step)).code is OK
+    assert participant.database.effects() == []
 
 
-async def test_a_lookup_seals_what_it_does_not_find(stage: Stage) -> None:
+async def test_a_lookup_seals_what_it_does_not_find(participant: BarrierParticipant) -> None:
     """S4: the delayed action is then rejected."""
     step = Step(saga_id="s-1")
     for _ in range(2):
-        absent = await stage.find(step)
+        absent = await participant.find(step)
         assert (absent.code, absent.sealed) == (NOT_FOUND, True)
-    late = await stage.do(step)
+    late = await participant.do(step)
     assert (late.code, late.sealed) == (FAILED_PRECONDITION, True)
-    assert stage.rig.effects() == []
+    assert participant.database.effects() == []
 
 
-async def test_lookup_returns_action_response(stage: Stage) -> None:
+async def test_lookup_returns_action_response(participant: BarrierParticipant) -> None:
     """S4."""
     step = Step(saga_id="s-1")
-    done = await stage.do(step)
-    assert (await stage.find(step)).response == done.response
+    done = await participant.do(step)
+    assert (await participant.find(step)).response == done.response
 
 
-async def test_a_lookup_of_a_retriable_step_never_seals(stage: Stage) -> None:
+async def test_a_lookup_of_a_retriable_step_never_seals(participant: BarrierParticipant) -> None:
     """S6."""
     step = Step(saga_id="s-1", kind="retriable")
-    absent = await stage.find(step)
+    absent = await participant.find(step)
     assert (absent.code, absent.sealed) == (NOT_FOUND, False)
-    done = await stage.do(step)
-    assert (await stage.find(step)).response == done.response
-    assert stage.rig.effects() == ["s-1"]
+    done = await participant.do(step)
+    assert (await participant.find(step)).response == done.response
+    assert participant.database.effects() == ["s-1"]
 
 
-async def test_abort_reason_is_replayed_to_retry_and_lookup(stage: Stage) -> None:
+async def test_abort_reason_is_replayed_to_retry_and_lookup(participant: BarrierParticipant) -> None:
     """S4."""
 
     def body(session: object) -> pb.DoResponse:
         current_step().abort_saga("sold out meanwhile")
         return pb.DoResponse(effect_id="1")
 
-    stage.handlers.do = body
+    participant.handlers.do = body
     step = Step(saga_id="s-1")
-    answers = [await stage.do(step), await stage.do(step), await stage.find(step)]
+    answers = [await participant.do(step), await participant.do(step), await participant.find(step)]
     assert [answer.code for answer in answers] == [OK, OK, OK]
     assert [answer.trailers.get("amends-abort-bin") for answer in answers] == [b"sold out meanwhile"] * 3
 
 
 @pytest.mark.parametrize("kind", ["compensatable", "pivot"])
-async def test_rejection_is_final(stage: Stage, kind: str) -> None:
+async def test_rejection_is_final(participant: BarrierParticipant, kind: str) -> None:
     """S4: even if the action would now succeed."""
-    stage.handlers.do = refuse
+    participant.handlers.do = refuse
     step = Step(saga_id="s-1", kind=kind)
-    first = await stage.do(step)
-    stage.handlers.do = write_effect
-    second = await stage.do(step)
+    first = await participant.do(step)
+    participant.handlers.do = write_effect
+    second = await participant.do(step)
     assert (first.code, first.text, first.sealed) == (grpc.StatusCode.OUT_OF_RANGE, "too much", True)
     assert second == first
-    found = await stage.find(step)
+    found = await participant.find(step)
     assert (found.code, found.sealed) == (NOT_FOUND, True)
-    assert stage.rig.effects() == []
-    assert stage.rig.rows() == {"s-1/do/action": "rejected"}
+    assert participant.database.effects() == []
+    assert participant.database.rows() == {"s-1/do/action": "rejected"}
 
 
-async def test_rejection_with_unstorable_text_is_recorded(stage: Stage) -> None:
+async def test_rejection_with_unstorable_text_is_recorded(participant: BarrierParticipant) -> None:
     """S4."""
 
     def body(session: Session) -> pb.DoResponse:
         raise Rejected("no\0 way \ud800" + "y" * 5_000, reason="NO\0WAY")
 
-    stage.handlers.do = body
-    first, second = [await stage.do(Step(saga_id="s-1")) for _ in range(2)]
+    participant.handlers.do = body
+    first, second = [await participant.do(Step(saga_id="s-1")) for _ in range(2)]
     assert (first.code, first.sealed) == (FAILED_PRECONDITION, True)
     assert first.text.startswith("no\N{REPLACEMENT CHARACTER} way ?yyy")
     assert second == first
 
 
 @pytest.mark.parametrize("kind", ["retriable", "read_only"])
-async def test_retriable_and_read_only_rejections_are_not_recorded(stage: Stage, kind: str) -> None:
+async def test_retriable_and_read_only_rejections_are_not_recorded(participant: BarrierParticipant, kind: str) -> None:
     """S4."""
-    stage.handlers.do = refuse
+    participant.handlers.do = refuse
     step = Step(saga_id="s-1", kind=kind)
-    refused = await stage.do(step)
+    refused = await participant.do(step)
     assert (refused.code, refused.sealed) == (grpc.StatusCode.OUT_OF_RANGE, False)
-    stage.handlers.do = write_effect
-    assert (await stage.do(step)).code is OK
-    assert stage.rig.effects() == ["s-1"]
+    participant.handlers.do = write_effect
+    assert (await participant.do(step)).code is OK
+    assert participant.database.effects() == ["s-1"]
 
 
-async def test_compensation_rejection_is_not_recorded(stage: Stage) -> None:
+async def test_compensation_rejection_is_not_recorded(participant: BarrierParticipant) -> None:
     """S4."""
     step = Step(saga_id="s-1")
-    done = await stage.do(step)
-    stage.handlers.undo, undo = refuse, stage.handlers.undo
-    refused = await stage.undo(step)
+    done = await participant.do(step)
+    participant.handlers.undo, undo = refuse, participant.handlers.undo
+    refused = await participant.undo(step)
     assert (refused.code, refused.sealed) == (grpc.StatusCode.OUT_OF_RANGE, False)
-    stage.handlers.undo = undo
-    assert (await stage.undo(step)).code is OK
-    assert stage.rig.effects() == ["s-1", f"undone {done.effect_id}"]
+    participant.handlers.undo = undo
+    assert (await participant.undo(step)).code is OK
+    assert participant.database.effects() == ["s-1", f"undone {done.effect_id}"]
 
 
 def refuse(session: Session) -> pb.DoResponse:

@@ -14,7 +14,16 @@ from sqlalchemy import Connection, Engine, event, text
 from sqlalchemy.orm import Session
 
 from amends import Rejected
-from tests.support.barrier.stage import Held, Rig, Stage, Step, at_once, rig_at, staged, write_effect
+from tests.support.barrier.participant import (
+    BarrierDatabase,
+    BarrierParticipant,
+    Held,
+    Step,
+    at_once,
+    database_at,
+    running_participant,
+    write_effect,
+)
 from timeline.v1 import timeline_pb2 as pb
 
 pytestmark = pytest.mark.conformance
@@ -28,100 +37,103 @@ class LostError(Exception):
 
 
 @pytest.mark.sqlalchemy
-async def test_lost_commit_acknowledgement(stage: Stage) -> None:
+async def test_lost_commit_acknowledgement(participant: BarrierParticipant) -> None:
     """S2: the outcome is unknown, and the retry gets the original response."""
 
     def body(session: Session) -> pb.DoResponse:
         event.listen(session, "after_commit", lose)
         return write_effect(session)
 
-    stage.handlers.do = body
-    assert (await stage.do(STEP)).code is UNKNOWN
-    assert stage.rig.effects() == ["s-1"]
-    assert (await stage.do(STEP)).code is OK
-    assert stage.rig.effects() == ["s-1"]
+    participant.handlers.do = body
+    assert (await participant.do(STEP)).code is UNKNOWN
+    assert participant.database.effects() == ["s-1"]
+    assert (await participant.do(STEP)).code is OK
+    assert participant.database.effects() == ["s-1"]
 
 
 @pytest.mark.sqlalchemy
-async def test_lost_commit(stage: Stage) -> None:
+async def test_lost_commit(participant: BarrierParticipant) -> None:
     """S2: the outcome is unknown, and the retry does the work."""
 
     def body(session: Session) -> pb.DoResponse:
         event.listen(session.get_bind(), "commit", lose, once=True)
         return write_effect(session)
 
-    stage.handlers.do = body
-    assert (await stage.do(STEP)).code is UNKNOWN
-    assert (stage.rig.effects(), stage.rig.rows()) == ([], {})
-    stage.handlers.do = write_effect
-    assert (await stage.do(STEP)).code is OK
-    assert stage.rig.effects() == ["s-1"]
+    participant.handlers.do = body
+    assert (await participant.do(STEP)).code is UNKNOWN
+    assert (participant.database.effects(), participant.database.rows()) == ([], {})
+    participant.handlers.do = write_effect
+    assert (await participant.do(STEP)).code is OK
+    assert participant.database.effects() == ["s-1"]
 
 
 async def test_commit_blocked_by_sqlite_reader(sqlite_url: str) -> None:
     """S2: the transaction stays open, and the next call must not see its row."""
-    async with rig_at(sqlite_url, plain=True, connect_args={"timeout": 0.05}) as rig, staged(rig) as stage:
-        with closing(sqlite3.connect(rig.engine.url.database or "", isolation_level=None)) as reader:
+    async with (
+        database_at(sqlite_url, plain=True, connect_args={"timeout": 0.05}) as database,
+        running_participant(database) as participant,
+    ):
+        with closing(sqlite3.connect(database.engine.url.database or "", isolation_level=None)) as reader:
             reader.execute("BEGIN")
             reader.execute("SELECT * FROM effect").fetchall()
-            assert (await stage.do(STEP)).code is UNKNOWN
-        assert (await stage.do(STEP)).code is OK
-        assert rig.effects() == ["s-1"]
+            assert (await participant.do(STEP)).code is UNKNOWN
+        assert (await participant.do(STEP)).code is OK
+        assert database.effects() == ["s-1"]
 
 
 @pytest.mark.sqlalchemy
-async def test_unrecorded_rejection_is_unknown(stage: Stage) -> None:
+async def test_unrecorded_rejection_is_unknown(participant: BarrierParticipant) -> None:
     """S4: an unsealed rejection would let a delayed duplicate run."""
 
     def refuse(session: Session) -> pb.DoResponse:
         raise Rejected("too much")
 
-    stage.handlers.do = refuse
-    with lost_commits(stage.rig.engine):
-        assert (await stage.do(STEP)).code is UNKNOWN
-    assert stage.rig.rows() == {}
-    assert (await stage.do(STEP)).sealed
+    participant.handlers.do = refuse
+    with lost_commits(participant.database.engine):
+        assert (await participant.do(STEP)).code is UNKNOWN
+    assert participant.database.rows() == {}
+    assert (await participant.do(STEP)).sealed
 
 
 @pytest.mark.parametrize("call", ["undo", "find"])
 @pytest.mark.sqlalchemy
-async def test_unrecorded_tombstone_is_unknown(stage: Stage, call: str) -> None:
+async def test_unrecorded_tombstone_is_unknown(participant: BarrierParticipant, call: str) -> None:
     """S4."""
-    calls = {"undo": stage.undo, "find": stage.find}
-    with lost_commits(stage.rig.engine):
+    calls = {"undo": participant.undo, "find": participant.find}
+    with lost_commits(participant.database.engine):
         lost = await calls[call](STEP)
     assert (lost.code, lost.sealed) == (UNKNOWN, False)
-    assert stage.rig.rows() == {}
-    assert (await stage.do(STEP)).code is OK
+    assert participant.database.rows() == {}
+    assert (await participant.do(STEP)).code is OK
 
 
-async def test_stale_connection_is_not_executed(stage: Stage) -> None:
-    if not stage.rig.on_postgres:
+async def test_stale_connection_is_not_executed(participant: BarrierParticipant) -> None:
+    if not participant.database.on_postgres:
         pytest.skip("SQLite has no connections that somebody could close")
-    assert (await stage.do(STEP)).code is OK
-    stage.rig.close_all_connections()
+    assert (await participant.do(STEP)).code is OK
+    participant.database.close_all_connections()
     step = Step(saga_id="s-2")
-    first = await stage.do(step)
+    first = await participant.do(step)
     assert (first.code, first.trailers["amends-executed"]) == (grpc.StatusCode.UNAVAILABLE, "no")
-    assert (await stage.do(step)).code is OK
-    assert stage.rig.effects() == ["s-1", "s-2"]
+    assert (await participant.do(step)).code is OK
+    assert participant.database.effects() == ["s-1", "s-2"]
 
 
-async def test_disconnect_before_commit_is_unknown(stage: Stage) -> None:
+async def test_disconnect_before_commit_is_unknown(participant: BarrierParticipant) -> None:
     """S2."""
-    if not stage.rig.on_postgres:
+    if not participant.database.on_postgres:
         pytest.skip("SQLite has no connections that somebody could close")
 
     async def close() -> None:
-        stage.rig.close_all_connections()
+        participant.database.close_all_connections()
 
-    stage.handlers.pause = close
-    assert (await stage.do(STEP)).code is UNKNOWN
-    stage.handlers.pause = at_once
-    assert stage.rig.effects() == []
-    answers = [await stage.do(STEP) for _ in range(2)]  # the first may meet a connection that is gone
+    participant.handlers.pause = close
+    assert (await participant.do(STEP)).code is UNKNOWN
+    participant.handlers.pause = at_once
+    assert participant.database.effects() == []
+    answers = [await participant.do(STEP) for _ in range(2)]  # the first may meet a connection that is gone
     assert answers[1].code is OK
-    assert stage.rig.effects() == ["s-1"]
+    assert participant.database.effects() == ["s-1"]
 
 
 class NotReadyError(Exception):
@@ -132,7 +144,7 @@ class NotReadyError(Exception):
 
 @pytest.mark.parametrize("problem", [ConnectionRefusedError(111, "Connect call failed"), NotReadyError()], ids=repr)
 @pytest.mark.sqlalchemy
-async def test_unwrapped_connect_error_is_not_executed(rig: Rig, problem: Exception) -> None:
+async def test_unwrapped_connect_error_is_not_executed(database: BarrierDatabase, problem: Exception) -> None:
     """L1."""
 
     def connect() -> NoReturn:
@@ -141,53 +153,55 @@ async def test_unwrapped_connect_error_is_not_executed(rig: Rig, problem: Except
     async def connect_on_loop() -> NoReturn:
         raise problem
 
-    url = rig.outside.url.render_as_string(hide_password=False)
-    creator = {"creator": connect} if rig.plain else {"async_creator": connect_on_loop}
-    async with rig_at(url, plain=rig.plain, **creator) as gone, staged(gone) as stage:
-        answers = [await call(STEP) for call in (stage.do, stage.undo, stage.find)]
+    url = database.outside.url.render_as_string(hide_password=False)
+    creator = {"creator": connect} if database.plain else {"async_creator": connect_on_loop}
+    async with database_at(url, plain=database.plain, **creator) as gone, running_participant(gone) as participant:
+        answers = [await call(STEP) for call in (participant.do, participant.undo, participant.find)]
     assert {answer.code for answer in answers} == {grpc.StatusCode.UNAVAILABLE}
     assert {answer.trailers.get("amends-executed") for answer in answers} == {"no"}
 
 
 @pytest.mark.parametrize("call", ["do", "undo", "find"])
 @pytest.mark.sqlalchemy
-async def test_missing_tables_are_explained(stage: Stage, call: str, caplog: pytest.LogCaptureFixture) -> None:
-    with stage.rig.outside.begin() as connection:
+async def test_missing_tables_are_explained(
+    participant: BarrierParticipant, call: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    with participant.database.outside.begin() as connection:
         connection.execute(text("ALTER TABLE amends_barrier RENAME TO elsewhere"))
     try:
-        answer = await {"do": stage.do, "undo": stage.undo, "find": stage.find}[call](STEP)
+        answer = await {"do": participant.do, "undo": participant.undo, "find": participant.find}[call](STEP)
     finally:
-        with stage.rig.outside.begin() as connection:
+        with participant.database.outside.begin() as connection:
             connection.execute(text("ALTER TABLE elsewhere RENAME TO amends_barrier"))
     assert answer.code is UNKNOWN
     assert "barrier.TABLES.create_all(engine)" in caplog.text
 
 
 @pytest.mark.sqlalchemy
-async def test_autocommit_is_refused(stage: Stage, caplog: pytest.LogCaptureFixture) -> None:
+async def test_autocommit_is_refused(participant: BarrierParticipant, caplog: pytest.LogCaptureFixture) -> None:
     """S2."""
-    stage.rig.sessions.configure(bind=stage.rig.autocommitting())
-    answer = await stage.do(STEP)
+    participant.database.sessions.configure(bind=participant.database.autocommitting())
+    answer = await participant.do(STEP)
     assert answer.code is UNKNOWN
     assert "is in AUTOCOMMIT" in caplog.text
-    assert (stage.rig.effects(), stage.rig.rows()) == ([], {})
+    assert (participant.database.effects(), participant.database.rows()) == ([], {})
 
 
 @pytest.mark.sqlalchemy
-async def test_exhausted_pool_is_not_executed(rig: Rig) -> None:
-    url = rig.outside.url.render_as_string(hide_password=False)
+async def test_exhausted_pool_is_not_executed(database: BarrierDatabase) -> None:
+    url = database.outside.url.render_as_string(hide_password=False)
     async with (
-        rig_at(url, plain=rig.plain, pool_size=1, max_overflow=0, pool_timeout=0.1) as narrow,
-        staged(narrow) as stage,
+        database_at(url, plain=database.plain, pool_size=1, max_overflow=0, pool_timeout=0.1) as narrow,
+        running_participant(narrow) as participant,
     ):
-        held = stage.handlers.pause = Held()
-        first = asyncio.create_task(stage.do(STEP))
+        held = participant.handlers.pause = Held()
+        first = asyncio.create_task(participant.do(STEP))
         await held.reached.wait()
-        second = await stage.do(Step(saga_id="s-2"))
+        second = await participant.do(Step(saga_id="s-2"))
         held.go_on.set()
         assert (second.code, second.trailers["amends-executed"]) == (grpc.StatusCode.UNAVAILABLE, "no")
         assert (await first).code is OK
-    assert rig.effects() == ["s-1"]
+    assert database.effects() == ["s-1"]
 
 
 def lose(_: Session | Connection) -> None:

@@ -17,9 +17,9 @@ from amends import Compensated, DefinitionError, InvalidParticipantError, Retry,
 from amends.participant import service_handler
 from amends.participant._dispatch import stored_responses
 from amends.testing import Rehearsal, run
-from tests.support.barrier.django_rig import django_rig_at
+from tests.support.barrier.django_participant import django_database_at
 from tests.support.barrier.function_steps import STEP, Held, Seat, process
-from tests.support.barrier.stage import Step, make_tables, rig_at
+from tests.support.barrier.participant import Step, database_at, make_tables
 
 pytestmark = pytest.mark.conformance
 
@@ -56,10 +56,10 @@ def sessions(sqlite_url):
 async def case(request):
     database, form, kind, *django = request.param.split("-")
     url = request.getfixturevalue("sqlite_url" if database == "sqlite" else "empty_postgres")
-    async with django_rig_at(url) if django else rig_at(url, plain=kind == "sync") as rig:
+    async with django_database_at(url) if django else database_at(url, plain=kind == "sync") as opened:
         yield SimpleNamespace(
-            block=partial(getattr(amends.django if django else barrier, form), rig.sessions),
-            declared=amends.django.Database(rig.sessions) if django else rig.sessions,
+            block=partial(getattr(amends.django if django else barrier, form), opened.sessions),
+            declared=amends.django.Database(opened.sessions) if django else opened.sessions,
             sync=kind == "sync",
         )
 

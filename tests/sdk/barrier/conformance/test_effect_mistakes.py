@@ -22,7 +22,7 @@ from shop.payments.v1.payments_pb2 import (
     VoidRequest,
     VoidResponse,
 )
-from tests.support.barrier.effects import AsyncPayments, Context, Rig, with_driver
+from tests.support.barrier.effects import AsyncPayments, Context, PaymentsParticipant, with_driver
 
 pytestmark = pytest.mark.conformance
 
@@ -33,30 +33,30 @@ Body = Callable[[Sessions], Awaitable[AuthorizeResponse]]
 
 
 @pytest.fixture
-def rig(sqlite_url: str) -> Rig:
+def payments(sqlite_url: str) -> PaymentsParticipant:
     """A database with the barrier's tables, and handlers on the loop."""
-    return Rig(sqlite_url, threaded=False)
+    return PaymentsParticipant(sqlite_url, threaded=False)
 
 
 class Scripted(AsyncPayments):
     """An action with a scripted body."""
 
-    def __init__(self, rig: Rig, sessions: Sessions, body: Body) -> None:
-        super().__init__(sessions, rig.provider)
+    def __init__(self, payments: PaymentsParticipant, sessions: Sessions, body: Body) -> None:
+        super().__init__(sessions, payments.provider)
         self._body = body
 
     async def Authorize(self, request: AuthorizeRequest, context: Context) -> AuthorizeResponse:
         return await self._body(self.sessions)
 
 
-async def acted(rig: Rig, body: Body) -> str:
-    async with rig.sessions() as sessions:
+async def acted(payments: PaymentsParticipant, body: Body) -> str:
+    async with payments.sessions() as sessions:
         assert isinstance(sessions, async_sessionmaker)
-        async with rig.serving(Scripted(rig, sessions, body)) as caller:
+        async with payments.serving(Scripted(payments, sessions, body)) as caller:
             return str(await caller.act())
 
 
-async def test_swallowed_exception_is_unknown(rig: Rig, caplog: pytest.LogCaptureFixture) -> None:
+async def test_swallowed_exception_is_unknown(payments: PaymentsParticipant, caplog: pytest.LogCaptureFixture) -> None:
     """S4."""
 
     async def body(sessions: Sessions) -> AuthorizeResponse:
@@ -66,15 +66,17 @@ async def test_swallowed_exception_is_unknown(rig: Rig, caplog: pytest.LogCaptur
         except RuntimeError:
             return MADE
 
-    assert await acted(rig, body) == "UNKNOWN"
-    assert rig.states() == {"action": "started"}
+    assert await acted(payments, body) == "UNKNOWN"
+    assert payments.states() == {"action": "started"}
     assert "RuntimeError left the barrier's block" in caplog.text
 
 
 @pytest.mark.parametrize(
     ("refusal", "ended"), [(Rejected("card declined"), "FAILED_PRECONDITION sealed"), (TryLater("busy"), "UNAVAILABLE")]
 )
-async def test_swallowed_rejection_is_still_sent(rig: Rig, refusal: Rejected | TryLater, ended: str) -> None:
+async def test_swallowed_rejection_is_still_sent(
+    payments: PaymentsParticipant, refusal: Rejected | TryLater, ended: str
+) -> None:
     """S4."""
 
     async def body(sessions: Sessions) -> AuthorizeResponse:
@@ -84,27 +86,27 @@ async def test_swallowed_rejection_is_still_sent(rig: Rig, refusal: Rejected | T
         except BaseException:  # noqa: BLE001 - deliberate
             return MADE
 
-    assert await acted(rig, body) == ended
+    assert await acted(payments, body) == ended
 
 
-async def test_handler_cannot_override_stored_reply(rig: Rig) -> None:
+async def test_handler_cannot_override_stored_reply(payments: PaymentsParticipant) -> None:
     """S2."""
 
     async def body(sessions: Sessions) -> AuthorizeResponse:
         try:
             async with barrier.effect(sessions) as effect:
-                return rig.provider.authorize(effect)
+                return payments.provider.authorize(effect)
         except BaseException:  # noqa: BLE001 - deliberate
             return AuthorizeResponse(authorization_id="another")
 
-    assert await acted(rig, body) == "OK"
-    async with rig.sessions() as sessions:
+    assert await acted(payments, body) == "OK"
+    async with payments.sessions() as sessions:
         assert isinstance(sessions, async_sessionmaker)
-        async with rig.serving(Scripted(rig, sessions, body)) as caller:
+        async with payments.serving(Scripted(payments, sessions, body)) as caller:
             assert (await caller.act()).response == MADE
 
 
-async def test_second_block_is_refused(rig: Rig, caplog: pytest.LogCaptureFixture) -> None:
+async def test_second_block_is_refused(payments: PaymentsParticipant, caplog: pytest.LogCaptureFixture) -> None:
     """S2."""
 
     async def body(sessions: Sessions) -> AuthorizeResponse:
@@ -113,13 +115,13 @@ async def test_second_block_is_refused(rig: Rig, caplog: pytest.LogCaptureFixtur
         async with barrier.effect(sessions):
             return MADE
 
-    assert await acted(rig, body) == "UNKNOWN"
+    assert await acted(payments, body) == "UNKNOWN"
     assert "this call has a barrier already" in caplog.text
 
 
 async def test_swallowed_entry_failure_is_unknown(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """S2."""
-    rig = Rig(f"sqlite:///{tmp_path / 'empty.db'}", threaded=False)
+    payments = PaymentsParticipant(f"sqlite:///{tmp_path / 'empty.db'}", threaded=False)
 
     async def body(sessions: Sessions) -> AuthorizeResponse:
         try:
@@ -129,20 +131,22 @@ async def test_swallowed_entry_failure_is_unknown(tmp_path: Path, caplog: pytest
             logging.getLogger("test").warning("%s", problem)
             return MADE
 
-    assert await acted(rig, body) == "UNKNOWN"
+    assert await acted(payments, body) == "UNKNOWN"
     assert "TABLES.create_all" in caplog.text
     assert "let the exception propagate" in caplog.text
 
 
-async def test_sync_sessionmaker_in_async_handler_is_refused(rig: Rig, caplog: pytest.LogCaptureFixture) -> None:
+async def test_sync_sessionmaker_in_async_handler_is_refused(
+    payments: PaymentsParticipant, caplog: pytest.LogCaptureFixture
+) -> None:
     """L2."""
 
     async def body(sessions: Sessions) -> AuthorizeResponse:
-        engine = create_engine(with_driver(rig.url))
+        engine = create_engine(with_driver(payments.url))
         with barrier.effect(sessionmaker(engine)):
             return MADE
 
-    assert await acted(rig, body) == "UNKNOWN"
+    assert await acted(payments, body) == "UNKNOWN"
     assert "use an async_sessionmaker" in caplog.text
 
 
@@ -158,9 +162,9 @@ def mark(session: Session) -> None:
     session.execute(text("INSERT INTO amends_barrier_horizon VALUES (1, '2001-01-01 00:00:00')"))
 
 
-def marks(rig: Rig) -> int:
+def marks(payments: PaymentsParticipant) -> int:
     """Count the committed rows."""
-    engine = create_engine(with_driver(rig.url))
+    engine = create_engine(with_driver(payments.url))
     with engine.connect() as connection:
         (count,) = connection.execute(text("SELECT count(*) FROM amends_barrier_horizon")).one()
     engine.dispose()
@@ -168,7 +172,9 @@ def marks(rig: Rig) -> int:
 
 
 @pytest.mark.parametrize(("fails", "ended", "written"), [(False, "OK", 1), (True, "FAILED_PRECONDITION sealed", 0)])
-async def test_before_commit_hook_commits_with_result(rig: Rig, fails: bool, ended: str, written: int) -> None:
+async def test_before_commit_hook_commits_with_result(
+    payments: PaymentsParticipant, fails: bool, ended: str, written: int
+) -> None:
     """S2."""
 
     async def body(sessions: Sessions) -> AuthorizeResponse:
@@ -178,11 +184,11 @@ async def test_before_commit_hook_commits_with_result(rig: Rig, fails: bool, end
                 raise Rejected("card declined")
             return MADE
 
-    assert await acted(rig, body) == ended
-    assert marks(rig) == written
+    assert await acted(payments, body) == ended
+    assert marks(payments) == written
 
 
-async def test_failing_before_commit_hook_leaves_effect_started(rig: Rig) -> None:
+async def test_failing_before_commit_hook_leaves_effect_started(payments: PaymentsParticipant) -> None:
     """S4."""
 
     def fail(session: Session) -> None:
@@ -195,8 +201,8 @@ async def test_failing_before_commit_hook_leaves_effect_started(rig: Rig) -> Non
                 barrier.before_commit(fail)
             return MADE
 
-    assert [await acted(rig, body) for _ in range(2)] == ["UNKNOWN", "OK"]
-    assert marks(rig) == 0
+    assert [await acted(payments, body) for _ in range(2)] == ["UNKNOWN", "OK"]
+    assert marks(payments) == 0
 
 
 class Mixed(AsyncPayments):
@@ -214,20 +220,20 @@ class Mixed(AsyncPayments):
         return await barrier.lookup(self.sessions, AuthorizeResponse)
 
 
-async def test_a_transaction_that_is_undone_by_an_effect(rig: Rig) -> None:
+async def test_a_transaction_that_is_undone_by_an_effect(payments: PaymentsParticipant) -> None:
     """S4: both keep their rows in one table, by the same rules."""
-    async with rig.sessions() as sessions:
+    async with payments.sessions() as sessions:
         assert isinstance(sessions, async_sessionmaker)
-        async with rig.serving(Mixed(sessions, rig.provider)) as caller:
+        async with payments.serving(Mixed(sessions, payments.provider)) as caller:
             assert (await caller.act()).response == MADE
             assert [str(await caller.undo()) for _ in range(2)] == ["OK"] * 2
             assert str(await caller.act()) == "FAILED_PRECONDITION sealed"
             assert (await caller.look_up()).response == MADE  # the lookup still reports the compensated action
-    (told,) = rig.provider.told
+    (told,) = payments.provider.told
     assert (told.action, told.action_response) == (EffectState.DONE, MADE)
 
 
-async def test_an_effect_that_is_undone_by_a_transaction(rig: Rig) -> None:
+async def test_an_effect_that_is_undone_by_a_transaction(payments: PaymentsParticipant) -> None:
     """S4: a transaction cannot undo a started effect, because it cannot query the provider."""
 
     class TheOtherWay(AsyncPayments):
@@ -235,13 +241,13 @@ async def test_an_effect_that_is_undone_by_a_transaction(rig: Rig) -> None:
             async with barrier.transaction(self.sessions):
                 return VoidResponse()
 
-    rig.provider.after = [RuntimeError("the process died here")]
-    async with rig.sessions() as sessions:
+    payments.provider.after = [RuntimeError("the process died here")]
+    async with payments.sessions() as sessions:
         assert isinstance(sessions, async_sessionmaker)
-        async with rig.serving(TheOtherWay(sessions, rig.provider)) as caller:
+        async with payments.serving(TheOtherWay(sessions, payments.provider)) as caller:
             await caller.act()
             undone = await caller.undo()
             assert (undone.code, "use barrier.effect" in undone.text) == (grpc.StatusCode.ABORTED, True)
-            assert rig.states() == {"action": "started"}
+            assert payments.states() == {"action": "started"}
             await caller.act(amends_attempt="2")
             assert str(await caller.undo(amends_attempt="2")) == "OK"

@@ -15,7 +15,7 @@ from sqlalchemy.ext.asyncio import async_sessionmaker
 from amends import Rejected, barrier
 from amends.barrier import EffectState
 from shop.payments.v1.payments_pb2 import AuthorizeRequest, AuthorizeResponse
-from tests.support.barrier.effects import AsyncPayments, Context, Ended, Rig, with_driver
+from tests.support.barrier.effects import AsyncPayments, Context, Ended, PaymentsParticipant, with_driver
 
 pytestmark = pytest.mark.conformance
 
@@ -26,17 +26,19 @@ GoOn = Callable[[], Awaitable[Ended]]
 
 
 @pytest.fixture(params=["sqlite", "postgresql"])
-def rig(request: pytest.FixtureRequest) -> Rig:
+def payments(request: pytest.FixtureRequest) -> PaymentsParticipant:
     """A database with the barrier's tables, and handlers on the loop."""
     url: str = request.getfixturevalue("sqlite_url" if request.param == "sqlite" else "empty_postgres")
-    return Rig(url, threaded=False)
+    return PaymentsParticipant(url, threaded=False)
 
 
 class HeldPayments(AsyncPayments):
     """An action that blocks until released."""
 
-    def __init__(self, rig: Rig, sessions: async_sessionmaker[Any]) -> None:  # Any: any kind of session
-        super().__init__(sessions, rig.provider)
+    def __init__(
+        self, payments: PaymentsParticipant, sessions: async_sessionmaker[Any]
+    ) -> None:  # Any: any kind of session
+        super().__init__(sessions, payments.provider)
         self.inside, self.go_on, self.cancelled = asyncio.Event(), asyncio.Event(), asyncio.Event()
 
     async def Authorize(self, request: AuthorizeRequest, context: Context) -> AuthorizeResponse:
@@ -51,12 +53,12 @@ class HeldPayments(AsyncPayments):
 
 
 @asynccontextmanager
-async def acting(rig: Rig) -> AsyncGenerator[GoOn]:
+async def acting(payments: PaymentsParticipant) -> AsyncGenerator[GoOn]:
     """Hold an action inside its block. Yields a function that releases it and returns its reply."""
-    async with rig.sessions() as sessions:
+    async with payments.sessions() as sessions:
         assert isinstance(sessions, async_sessionmaker)
-        held = HeldPayments(rig, sessions)
-        async with rig.serving(held) as caller:
+        held = HeldPayments(payments, sessions)
+        async with payments.serving(held) as caller:
             action = asyncio.create_task(caller.act())
             async with asyncio.timeout(BOUND_S):
                 await held.inside.wait()
@@ -69,77 +71,77 @@ async def acting(rig: Rig) -> AsyncGenerator[GoOn]:
             await go_on()
 
 
-async def test_concurrent_duplicates_get_same_response(rig: Rig) -> None:
+async def test_concurrent_duplicates_get_same_response(payments: PaymentsParticipant) -> None:
     """S2."""
-    async with acting(rig) as go_on, rig.serving() as caller:
+    async with acting(payments) as go_on, payments.serving() as caller:
         assert (await caller.act()).response == MADE
-        rig.provider.made[caller.action_key_uuid] = "auth-2"
+        payments.provider.made[caller.action_key_uuid] = "auth-2"
         assert (await go_on()).response == MADE
-    assert [effect.started_before for effect in rig.provider.told] == [True, False]
+    assert [effect.started_before for effect in payments.provider.told] == [True, False]
 
 
-async def test_success_after_compensation_is_not_recorded(rig: Rig) -> None:
+async def test_success_after_compensation_is_not_recorded(payments: PaymentsParticipant) -> None:
     """S4, S5."""
-    async with acting(rig) as go_on, rig.serving() as caller:
+    async with acting(payments) as go_on, payments.serving() as caller:
         assert str(await caller.undo()) == "OK"
         assert str(await go_on()) == "ABORTED"
         assert str(await caller.act()) == "FAILED_PRECONDITION sealed"
-    assert rig.states() == {"action": "undone", "compensation": "done"}
+    assert payments.states() == {"action": "undone", "compensation": "done"}
 
 
-async def test_rejection_after_compensation_is_not_recorded(rig: Rig) -> None:
+async def test_rejection_after_compensation_is_not_recorded(payments: PaymentsParticipant) -> None:
     """S4."""
-    async with acting(rig) as go_on, rig.serving() as caller:
+    async with acting(payments) as go_on, payments.serving() as caller:
         assert str(await caller.undo()) == "OK"
-        rig.provider.before = [Rejected("card declined")]
+        payments.provider.before = [Rejected("card declined")]
         assert str(await go_on()) == "ABORTED"
-    assert rig.states() == {"action": "undone", "compensation": "done"}
+    assert payments.states() == {"action": "undone", "compensation": "done"}
 
 
-async def test_slower_duplicate_replays_recorded_rejection(rig: Rig) -> None:
+async def test_slower_duplicate_replays_recorded_rejection(payments: PaymentsParticipant) -> None:
     """S4."""
-    rig.provider.before = [Rejected("card declined", reason="CARD_DECLINED", sealed=True)]
-    async with acting(rig) as go_on, rig.serving() as caller:
+    payments.provider.before = [Rejected("card declined", reason="CARD_DECLINED", sealed=True)]
+    async with acting(payments) as go_on, payments.serving() as caller:
         assert str(await caller.act()) == "FAILED_PRECONDITION sealed"
         ended = await go_on()
         assert (str(ended), ended.text) == ("FAILED_PRECONDITION sealed", "card declined")
 
 
-async def test_rejection_is_not_sealed_after_another_attempt_ran(rig: Rig) -> None:
+async def test_rejection_is_not_sealed_after_another_attempt_ran(payments: PaymentsParticipant) -> None:
     """S4: the second attempt had its effect and crashed."""
-    rig.provider.after = [RuntimeError("the process died here")]
-    async with acting(rig) as go_on, rig.serving() as caller:
+    payments.provider.after = [RuntimeError("the process died here")]
+    async with acting(payments) as go_on, payments.serving() as caller:
         assert str(await caller.act(amends_attempt="2")) == "UNKNOWN"
-        rig.provider.before = [Rejected("the customer is blocked")]
+        payments.provider.before = [Rejected("the customer is blocked")]
         assert str(await go_on()) == "FAILED_PRECONDITION"
-    assert rig.states() == {"action": "started"}
+    assert payments.states() == {"action": "started"}
 
 
-async def test_recorded_success_beats_later_rejection(rig: Rig) -> None:
+async def test_recorded_success_beats_later_rejection(payments: PaymentsParticipant) -> None:
     """S4."""
-    async with acting(rig) as go_on, rig.serving() as caller:
+    async with acting(payments) as go_on, payments.serving() as caller:
         assert (await caller.act()).response == MADE
-        rig.provider.before = [Rejected("card declined")]
+        payments.provider.before = [Rejected("card declined")]
         assert (await go_on()).response == MADE
-    assert rig.states() == {"action": "done"}
+    assert payments.states() == {"action": "done"}
 
 
-async def test_result_recorded_by_lookup_wins(rig: Rig) -> None:
+async def test_result_recorded_by_lookup_wins(payments: PaymentsParticipant) -> None:
     """S4."""
-    async with acting(rig) as go_on, rig.serving() as caller:
-        rig.provider.made[caller.action_key_uuid] = "auth-1"
+    async with acting(payments) as go_on, payments.serving() as caller:
+        payments.provider.made[caller.action_key_uuid] = "auth-1"
         assert (await caller.look_up()).response == MADE
-        rig.provider.made[caller.action_key_uuid] = "auth-2"
+        payments.provider.made[caller.action_key_uuid] = "auth-2"
         assert (await go_on()).response == MADE
 
 
-async def test_success_after_sealed_lookup_is_unknown(rig: Rig) -> None:
+async def test_success_after_sealed_lookup_is_unknown(payments: PaymentsParticipant) -> None:
     """S4."""
-    async with acting(rig) as go_on, rig.serving() as caller:
-        rig.provider.before = [Rejected("sealed", code=grpc.StatusCode.NOT_FOUND, sealed=True)]
+    async with acting(payments) as go_on, payments.serving() as caller:
+        payments.provider.before = [Rejected("sealed", code=grpc.StatusCode.NOT_FOUND, sealed=True)]
         assert str(await caller.look_up()) == "NOT_FOUND sealed"
         assert str(await go_on()) == "ABORTED"
-    assert rig.states() == {"action": "null"}
+    assert payments.states() == {"action": "null"}
 
 
 @contextmanager
@@ -163,45 +165,45 @@ def changed_when_read(sessions: async_sessionmaker[Any], url: str, state: str) -
 @pytest.mark.parametrize(("direction", "meanwhile"), [("action", "undone"), ("compensation", "done")])
 async def test_row_changed_after_read_aborts_call(empty_postgres: str, direction: str, meanwhile: str) -> None:
     """S4."""
-    rig = Rig(empty_postgres, threaded=False)
-    rig.provider.after = [RuntimeError("the process died here")]
-    async with rig.sessions() as sessions:
+    payments = PaymentsParticipant(empty_postgres, threaded=False)
+    payments.provider.after = [RuntimeError("the process died here")]
+    async with payments.sessions() as sessions:
         assert isinstance(sessions, async_sessionmaker)
-        async with rig.serving(rig.servicer(sessions)) as caller:
+        async with payments.serving(payments.servicer(sessions)) as caller:
             await caller.act()
-            with changed_when_read(sessions, rig.url, meanwhile):
+            with changed_when_read(sessions, payments.url, meanwhile):
                 ended = await (caller.act(amends_attempt="2") if direction == "action" else caller.undo())
             assert str(ended) == "ABORTED"
-            assert rig.states() == {"action": meanwhile}
+            assert payments.states() == {"action": meanwhile}
             assert str(await caller.undo(amends_attempt="2")) == "OK"
-    assert [effect.action for effect in rig.provider.told] == [None, EffectState.DONE]
+    assert [effect.action for effect in payments.provider.told] == [None, EffectState.DONE]
 
 
-async def test_no_lock_is_held_inside_block(rig: Rig) -> None:
+async def test_no_lock_is_held_inside_block(payments: PaymentsParticipant) -> None:
     """L2."""
-    engine = create_engine(with_driver(rig.url), connect_args={"timeout": 0} if "sqlite" in rig.url else {})
-    async with acting(rig):
+    engine = create_engine(with_driver(payments.url), connect_args={"timeout": 0} if "sqlite" in payments.url else {})
+    async with acting(payments):
         with engine.begin() as connection:
             written = connection.execute(
-                text("UPDATE amends_barrier SET message = 'seen' WHERE saga = :saga"), {"saga": rig.saga_id}
+                text("UPDATE amends_barrier SET message = 'seen' WHERE saga = :saga"), {"saga": payments.saga_id}
             )
     engine.dispose()
     assert written.rowcount == 1
 
 
-async def test_cancelled_call_leaves_effect_started(rig: Rig) -> None:
+async def test_cancelled_call_leaves_effect_started(payments: PaymentsParticipant) -> None:
     """S2."""
-    async with rig.sessions() as sessions:
+    async with payments.sessions() as sessions:
         assert isinstance(sessions, async_sessionmaker)
-        held = HeldPayments(rig, sessions)
-        async with rig.serving(held) as caller:
+        held = HeldPayments(payments, sessions)
+        async with payments.serving(held) as caller:
             gone = asyncio.create_task(caller.act())
             async with asyncio.timeout(BOUND_S):
                 await held.inside.wait()
             gone.cancel()
             async with asyncio.timeout(BOUND_S):
                 await held.cancelled.wait()
-            assert rig.states() == {"action": "started"}
+            assert payments.states() == {"action": "started"}
             held.go_on.set()
             assert (await caller.act(amends_attempt="2")).response == MADE
-    assert [effect.started_before for effect in rig.provider.told] == [True]
+    assert [effect.started_before for effect in payments.provider.told] == [True]

@@ -8,7 +8,7 @@ from sqlalchemy import text
 from sqlalchemy.orm import Session
 
 from amends import Rejected, TryLater, barrier
-from tests.support.barrier.stage import EFFECTS, Stage, Step, write_effect
+from tests.support.barrier.participant import EFFECTS, BarrierParticipant, Step, write_effect
 from timeline.v1 import timeline_pb2 as pb
 
 pytestmark = pytest.mark.conformance
@@ -17,85 +17,87 @@ OK, UNKNOWN = grpc.StatusCode.OK, grpc.StatusCode.UNKNOWN
 STEP = Step(saga_id="s-1")
 
 
-async def is_undone_and_runs_again(stage: Stage) -> None:
+async def is_undone_and_runs_again(participant: BarrierParticipant) -> None:
     """Assert that the outcome is unknown, nothing was committed, and a correct retry succeeds."""
-    answer = await stage.do(STEP)
+    answer = await participant.do(STEP)
     assert answer.code is UNKNOWN, answer
-    assert (stage.rig.effects(), stage.rig.rows()) == ([], {})
-    stage.handlers.do, stage.handlers.swallowed, stage.handlers.blocks = write_effect, (), 1
-    assert (await stage.do(STEP)).code is OK
-    assert stage.rig.effects() == ["s-1"]
+    assert (participant.database.effects(), participant.database.rows()) == ([], {})
+    participant.handlers.do, participant.handlers.swallowed, participant.handlers.blocks = write_effect, (), 1
+    assert (await participant.do(STEP)).code is OK
+    assert participant.database.effects() == ["s-1"]
 
 
-async def test_an_exception_rolls_back(stage: Stage) -> None:
+async def test_an_exception_rolls_back(participant: BarrierParticipant) -> None:
     """S4."""
-    stage.handlers.do = fail
-    await is_undone_and_runs_again(stage)
+    participant.handlers.do = fail
+    await is_undone_and_runs_again(participant)
 
 
-async def test_a_swallowed_exception_rolls_back(stage: Stage, caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_swallowed_exception_rolls_back(
+    participant: BarrierParticipant, caplog: pytest.LogCaptureFixture
+) -> None:
     """S4."""
-    stage.handlers.do, stage.handlers.swallowed = fail, (BaseException,)
-    await is_undone_and_runs_again(stage)
+    participant.handlers.do, participant.handlers.swallowed = fail, (BaseException,)
+    await is_undone_and_runs_again(participant)
     assert "ValueError left the barrier's block" in caplog.text
 
 
-async def test_swallowed_rejection_is_still_sent(stage: Stage) -> None:
+async def test_swallowed_rejection_is_still_sent(participant: BarrierParticipant) -> None:
     """S4."""
-    stage.handlers.do, stage.handlers.swallowed = refuse, (BaseException,)
-    answer = await stage.do(STEP)
+    participant.handlers.do, participant.handlers.swallowed = refuse, (BaseException,)
+    answer = await participant.do(STEP)
     assert (answer.code, answer.sealed) == (grpc.StatusCode.FAILED_PRECONDITION, True)
-    assert (stage.rig.effects(), stage.rig.rows()) == ([], {"s-1/do/action": "rejected"})
+    assert (participant.database.effects(), participant.database.rows()) == ([], {"s-1/do/action": "rejected"})
 
 
-async def test_try_later_rolls_back(stage: Stage) -> None:
+async def test_try_later_rolls_back(participant: BarrierParticipant) -> None:
     """S4: even if the handler catches it."""
     for swallowed in ((), (BaseException,)):
-        stage.handlers.do, stage.handlers.swallowed = put_off, swallowed
-        answer = await stage.do(STEP)
+        participant.handlers.do, participant.handlers.swallowed = put_off, swallowed
+        answer = await participant.do(STEP)
         assert (answer.code, answer.trailers["amends-executed"]) == (grpc.StatusCode.UNAVAILABLE, "no")
-        assert (stage.rig.effects(), stage.rig.rows()) == ([], {})
-    stage.handlers.do = write_effect
-    assert (await stage.do(STEP)).code is OK
+        assert (participant.database.effects(), participant.database.rows()) == ([], {})
+    participant.handlers.do = write_effect
+    assert (await participant.do(STEP)).code is OK
 
 
-async def test_handler_cannot_override_stored_reply(stage: Stage) -> None:
+async def test_handler_cannot_override_stored_reply(participant: BarrierParticipant) -> None:
     """S2."""
-    done = await stage.do(STEP)
-    stage.handlers.swallowed = (BaseException,)
-    assert (await stage.do(STEP)).response == done.response != b""
+    done = await participant.do(STEP)
+    participant.handlers.swallowed = (BaseException,)
+    assert (await participant.do(STEP)).response == done.response != b""
     undone = Step(saga_id="s-2")
-    await stage.undo(undone)
-    assert (await stage.do(undone)).sealed
+    await participant.undo(undone)
+    assert (await participant.do(undone)).sealed
 
 
-async def test_context_abort_with_rejection_code_is_recorded(stage: Stage) -> None:
+async def test_context_abort_with_rejection_code_is_recorded(participant: BarrierParticipant) -> None:
     """S4."""
-    stage.handlers.aborted = grpc.StatusCode.OUT_OF_RANGE
-    answer = await stage.do(STEP)
+    participant.handlers.aborted = grpc.StatusCode.OUT_OF_RANGE
+    answer = await participant.do(STEP)
     assert (answer.code, answer.text) == (grpc.StatusCode.OUT_OF_RANGE, "too much")
-    stage.handlers.aborted = None
-    again = await stage.do(STEP)
+    participant.handlers.aborted = None
+    again = await participant.do(STEP)
     assert (again.code, again.text, again.sealed) == (grpc.StatusCode.OUT_OF_RANGE, "too much", True)
-    assert (stage.rig.effects(), stage.rig.rows()) == ([], {"s-1/do/action": "rejected"})
+    assert (participant.database.effects(), participant.database.rows()) == ([], {"s-1/do/action": "rejected"})
 
 
-async def test_context_abort_with_other_code_rolls_back(stage: Stage) -> None:
+async def test_context_abort_with_other_code_rolls_back(participant: BarrierParticipant) -> None:
     """S4."""
-    stage.handlers.aborted = grpc.StatusCode.INTERNAL
-    assert (await stage.do(STEP)).code is grpc.StatusCode.INTERNAL
-    assert (stage.rig.effects(), stage.rig.rows()) == ([], {})
+    participant.handlers.aborted = grpc.StatusCode.INTERNAL
+    assert (await participant.do(STEP)).code is grpc.StatusCode.INTERNAL
+    assert (participant.database.effects(), participant.database.rows()) == ([], {})
 
 
-async def test_second_block_is_refused(stage: Stage, caplog: pytest.LogCaptureFixture) -> None:
+async def test_second_block_is_refused(participant: BarrierParticipant, caplog: pytest.LogCaptureFixture) -> None:
     """S2."""
-    stage.handlers.blocks = 2
-    await is_undone_and_runs_again(stage)
+    participant.handlers.blocks = 2
+    await is_undone_and_runs_again(participant)
     assert "this call has a barrier already" in caplog.text
 
 
 @pytest.mark.sqlalchemy
-async def test_handler_cannot_commit(stage: Stage, caplog: pytest.LogCaptureFixture) -> None:
+async def test_handler_cannot_commit(participant: BarrierParticipant, caplog: pytest.LogCaptureFixture) -> None:
     """S2."""
 
     def body(session: Session) -> pb.DoResponse:
@@ -103,14 +105,16 @@ async def test_handler_cannot_commit(stage: Stage, caplog: pytest.LogCaptureFixt
         session.commit()
         return response
 
-    stage.handlers.do = body
-    await is_undone_and_runs_again(stage)
+    participant.handlers.do = body
+    await is_undone_and_runs_again(participant)
     assert "leave the commit out" in caplog.text
 
 
 @pytest.mark.parametrize("ended", [Session.rollback, Session.close, Session.reset])
 @pytest.mark.sqlalchemy
-async def test_ended_transaction_is_detected(stage: Stage, ended: object, caplog: pytest.LogCaptureFixture) -> None:
+async def test_ended_transaction_is_detected(
+    participant: BarrierParticipant, ended: object, caplog: pytest.LogCaptureFixture
+) -> None:
     """S2: later work would have no barrier row."""
 
     def body(session: Session) -> pb.DoResponse:
@@ -119,12 +123,12 @@ async def test_ended_transaction_is_detected(stage: Stage, ended: object, caplog
         ended(session)
         return write_effect(session)
 
-    stage.handlers.do = body
-    await is_undone_and_runs_again(stage)
+    participant.handlers.do = body
+    await is_undone_and_runs_again(participant)
     assert "was ended inside the barrier's block" in caplog.text
 
 
-async def test_swallowed_statement_error(stage: Stage) -> None:
+async def test_swallowed_statement_error(participant: BarrierParticipant) -> None:
     """S4: PostgreSQL silently rolls such a transaction back at commit."""
 
     def body(session: Session) -> pb.DoResponse:
@@ -133,15 +137,15 @@ async def test_swallowed_statement_error(stage: Stage) -> None:
             session.execute(text("SELECT * FROM nowhere"))
         return response
 
-    stage.handlers.do = body
-    if stage.rig.on_postgres:
-        await is_undone_and_runs_again(stage)
+    participant.handlers.do = body
+    if participant.database.on_postgres:
+        await is_undone_and_runs_again(participant)
     else:
-        assert (await stage.do(STEP)).code is OK
-        assert stage.rig.effects() == ["s-1"]
+        assert (await participant.do(STEP)).code is OK
+        assert participant.database.effects() == ["s-1"]
 
 
-async def test_savepoints_are_allowed(stage: Stage) -> None:
+async def test_savepoints_are_allowed(participant: BarrierParticipant) -> None:
 
     def body(session: Session) -> pb.DoResponse:
         with session.begin_nested():
@@ -151,13 +155,13 @@ async def test_savepoints_are_allowed(stage: Stage) -> None:
             part.rollback()
         return response
 
-    stage.handlers.do = body
-    assert (await stage.do(STEP)).code is OK
-    assert stage.rig.effects() == ["s-1"]
+    participant.handlers.do = body
+    assert (await participant.do(STEP)).code is OK
+    assert participant.database.effects() == ["s-1"]
 
 
 @pytest.mark.sqlalchemy
-async def test_before_commit_hook_joins_the_transaction(stage: Stage) -> None:
+async def test_before_commit_hook_joins_the_transaction(participant: BarrierParticipant) -> None:
 
     def body(session: Session) -> pb.DoResponse:
         barrier.before_commit(lambda session: session.execute(EFFECTS.insert().values(name="told")))
@@ -167,12 +171,12 @@ async def test_before_commit_hook_joins_the_transaction(stage: Stage) -> None:
         barrier.before_commit(fail)
         return write_effect(session)
 
-    stage.handlers.do = failing
-    assert (await stage.do(STEP)).code is UNKNOWN
-    assert stage.rig.effects() == []
-    stage.handlers.do = body
-    assert [(await stage.do(STEP)).code for _ in range(2)] == [OK, OK]
-    assert stage.rig.effects() == ["s-1", "told"]
+    participant.handlers.do = failing
+    assert (await participant.do(STEP)).code is UNKNOWN
+    assert participant.database.effects() == []
+    participant.handlers.do = body
+    assert [(await participant.do(STEP)).code for _ in range(2)] == [OK, OK]
+    assert participant.database.effects() == ["s-1", "told"]
 
 
 def fail(session: Session) -> pb.DoResponse:

@@ -13,7 +13,13 @@ from sqlalchemy.orm import sessionmaker
 
 from amends import StepContext, barrier
 from amends.participant import step_context
-from tests.support.barrier.stage import Rig, Stage, Step, rig_at, staged
+from tests.support.barrier.participant import (
+    BarrierDatabase,
+    BarrierParticipant,
+    Step,
+    database_at,
+    running_participant,
+)
 
 pytestmark = pytest.mark.conformance
 
@@ -21,65 +27,65 @@ STEP = Step(saga_id="s-1")
 
 
 @pytest.mark.sqlalchemy
-async def test_outside_of_a_handler(rig: Rig) -> None:
+async def test_outside_of_a_handler(database: BarrierDatabase) -> None:
     """S2."""
     with pytest.raises(barrier.BarrierUseError, match="only inside the handler"):
-        await entered(rig)
+        await entered(database)
     with pytest.raises(barrier.BarrierUseError, match=r"there is no barrier\.transaction"):
         barrier.before_commit(lambda session: None)
 
 
 @pytest.mark.sqlalchemy
-async def test_inside_step_context(rig: Rig) -> None:
+async def test_inside_step_context(database: BarrierDatabase) -> None:
     """S2."""
     with (
         step_context(StepContext.from_metadata(STEP.metadata("action"))),
         pytest.raises(barrier.BarrierUseError, match="nothing would commit it"),
     ):
-        await entered(rig)
+        await entered(database)
 
 
 @pytest.mark.sqlalchemy
-async def test_sync_sessionmaker_in_async_handler(rig: Rig, caplog: pytest.LogCaptureFixture) -> None:
+async def test_sync_sessionmaker_in_async_handler(database: BarrierDatabase, caplog: pytest.LogCaptureFixture) -> None:
     """L2: it would block the event loop."""
-    if rig.plain:
+    if database.plain:
         pytest.skip("a plain `def` has no `async with`, so it can't be given an async_sessionmaker")
-    async with staged(rig) as stage:
-        stage.handlers.blocking = sessionmaker(create_engine("sqlite://"))
-        assert (await stage.do(STEP)).code is grpc.StatusCode.UNKNOWN
+    async with running_participant(database) as participant:
+        participant.handlers.blocking = sessionmaker(create_engine("sqlite://"))
+        assert (await participant.do(STEP)).code is grpc.StatusCode.UNKNOWN
     assert "would block every other call" in caplog.text
 
 
 @pytest.mark.sqlalchemy
-async def test_transaction_in_a_lookup(stage: Stage, caplog: pytest.LogCaptureFixture) -> None:
+async def test_transaction_in_a_lookup(participant: BarrierParticipant, caplog: pytest.LogCaptureFixture) -> None:
     """S4."""
-    assert (await stage.do(STEP, direction="lookup")).code is grpc.StatusCode.UNKNOWN
+    assert (await participant.do(STEP, direction="lookup")).code is grpc.StatusCode.UNKNOWN
     assert "`return await barrier.lookup(sessions, ResponseType)`" in caplog.text
-    assert stage.rig.rows() == {}
+    assert participant.database.rows() == {}
 
 
 @pytest.mark.sqlalchemy
-async def test_lookup_in_an_action(stage: Stage, caplog: pytest.LogCaptureFixture) -> None:
+async def test_lookup_in_an_action(participant: BarrierParticipant, caplog: pytest.LogCaptureFixture) -> None:
     """S4."""
-    assert (await stage.find(STEP, direction="action")).code is grpc.StatusCode.UNKNOWN
+    assert (await participant.find(STEP, direction="action")).code is grpc.StatusCode.UNKNOWN
     assert "use barrier.transaction" in caplog.text
-    assert stage.rig.rows() == {}
+    assert participant.database.rows() == {}
 
 
-async def test_swallowed_lookup_failure_is_unknown(stage: Stage) -> None:
+async def test_swallowed_lookup_failure_is_unknown(participant: BarrierParticipant) -> None:
     """S4."""
-    stage.handlers.swallowed = (BaseException,)
-    assert (await stage.find(STEP, direction="action")).code is grpc.StatusCode.UNKNOWN
-    assert (await stage.find(STEP)).code is grpc.StatusCode.NOT_FOUND
+    participant.handlers.swallowed = (BaseException,)
+    assert (await participant.find(STEP, direction="action")).code is grpc.StatusCode.UNKNOWN
+    assert (await participant.find(STEP)).code is grpc.StatusCode.NOT_FOUND
 
 
 @pytest.mark.sqlalchemy
-async def test_unsupported_database(stage: Stage, caplog: pytest.LogCaptureFixture) -> None:
+async def test_unsupported_database(participant: BarrierParticipant, caplog: pytest.LogCaptureFixture) -> None:
     """S2."""
-    stage.rig.engine.dialect.name = "mariadb"
-    assert (await stage.do(STEP)).code is grpc.StatusCode.UNKNOWN
+    participant.database.engine.dialect.name = "mariadb"
+    assert (await participant.do(STEP)).code is grpc.StatusCode.UNKNOWN
     assert "the barrier supports PostgreSQL and SQLite" in caplog.text
-    assert (stage.rig.effects(), stage.rig.rows()) == ([], {})
+    assert (participant.database.effects(), participant.database.rows()) == ([], {})
 
 
 @pytest.mark.parametrize("missing", ["sqlalchemy", "greenlet"])
@@ -90,12 +96,12 @@ def test_missing_extra_is_named(package: str, missing: str) -> None:
     assert "amends[barrier]" in ended.stderr.splitlines()[-1]
 
 
-async def entered(rig: Rig) -> None:
+async def entered(database: BarrierDatabase) -> None:
     """Enter a block."""
-    if isinstance(rig.sessions, sessionmaker):
-        with barrier.transaction(rig.sessions):
+    if isinstance(database.sessions, sessionmaker):
+        with barrier.transaction(database.sessions):
             raise AssertionError
-    async with barrier.transaction(rig.sessions):
+    async with barrier.transaction(database.sessions):
         raise AssertionError
 
 
@@ -107,8 +113,8 @@ def test_sessions_must_be_a_factory(function, sessions):
 
 
 async def test_sessionmaker_of_async_sessions_is_accepted(sqlite_url):
-    async with rig_at(sqlite_url, plain=False) as rig:
-        assert await barrier.purge(sessionmaker(rig.bound, class_=AsyncSession)) == 0
+    async with database_at(sqlite_url, plain=False) as database:
+        assert await barrier.purge(sessionmaker(database.bound, class_=AsyncSession)) == 0
 
 
 async def test_wrong_kind_of_with_statement():
@@ -120,8 +126,8 @@ async def test_wrong_kind_of_with_statement():
 
 
 @pytest.mark.sqlalchemy
-async def test_async_before_commit_hook_is_refused(stage, caplog):
+async def test_async_before_commit_hook_is_refused(participant, caplog):
     """S2: it would never be awaited, and the call would commit without its work."""
-    stage.handlers.do = lambda session: barrier.before_commit(entered)
-    assert (await stage.do(STEP)).code is grpc.StatusCode.UNKNOWN
+    participant.handlers.do = lambda session: barrier.before_commit(entered)
+    assert (await participant.do(STEP)).code is grpc.StatusCode.UNKNOWN
     assert "before_commit takes a sync function" in caplog.text

@@ -11,7 +11,7 @@ from sqlalchemy import event
 
 from amends import barrier
 from amends.barrier import statements
-from tests.support.barrier.stage import Rig, Stage, Step
+from tests.support.barrier.participant import BarrierDatabase, BarrierParticipant, Step
 
 pytestmark = pytest.mark.conformance
 
@@ -25,103 +25,103 @@ def step_of_age(age: timedelta, saga_id: str = "s-old", *, kind: str = "compensa
     return Step(saga_id=saga_id, kind=kind, target=target, step_time=datetime.now(UTC) - age)
 
 
-async def test_purged_step_is_unknown(stage: Stage) -> None:
+async def test_purged_step_is_unknown(participant: BarrierParticipant) -> None:
     """S4."""
     old, young = step_of_age(3 * DAY), step_of_age(DAY, "s-young")
     for step in (old, young):
-        assert (await stage.do(step)).code is OK
-    assert await stage.rig.purge(older_than=2 * DAY) == 1
+        assert (await participant.do(step)).code is OK
+    assert await participant.database.purge(older_than=2 * DAY) == 1
     retriable = step_of_age(3 * DAY, "s-retriable", kind="retriable")
     elsewhere = step_of_age(3 * DAY, "s-elsewhere", target="other")
     answers = [
-        await stage.do(old),
-        await stage.undo(old),
-        await stage.find(old),
-        await stage.find(retriable),
-        await stage.undo(elsewhere),
+        await participant.do(old),
+        await participant.undo(old),
+        await participant.find(old),
+        await participant.find(retriable),
+        await participant.undo(elsewhere),
     ]
     assert {(answer.code, answer.sealed) for answer in answers} == {(ABORTED, False)}
     assert all("too old to know" in answer.text for answer in answers)
-    assert (await stage.do(young)).code is OK
-    assert stage.rig.effects() == ["s-old", "s-young"]
-    assert stage.rig.rows() == {"s-young/do/action": "done"}
+    assert (await participant.do(young)).code is OK
+    assert participant.database.effects() == ["s-old", "s-young"]
+    assert participant.database.rows() == {"s-young/do/action": "done"}
 
 
 @pytest.mark.sqlalchemy
-async def test_a_purge_between_the_two_claims_of_a_compensation(stage: Stage) -> None:
+async def test_a_purge_between_the_two_claims_of_a_compensation(participant: BarrierParticipant) -> None:
     """S4: the action's missing row must not be read as "nothing to undo"."""
-    if not stage.rig.on_postgres:
+    if not participant.database.on_postgres:
         pytest.skip("SQLite has one writer at a time, and the compensation is it")
     step = step_of_age(3 * DAY)
-    assert (await stage.do(step)).code is OK
+    assert (await participant.do(step)).code is OK
     forgotten, deleted = datetime.now(UTC) - 2 * DAY, list[int]()
 
     def purge_after_horizon_query(*asked: object) -> None:
         if deleted or "amends_barrier_horizon" not in str(asked[2]):
             return
-        with stage.rig.outside.begin() as connection:
+        with participant.database.outside.begin() as connection:
             statements.move_horizon(connection, forgotten)
-        with stage.rig.outside.begin() as connection:
+        with participant.database.outside.begin() as connection:
             deleted.append(statements.delete_forgotten(connection, before=forgotten, limit=10))
 
-    event.listen(stage.rig.engine, "after_cursor_execute", purge_after_horizon_query)
-    assert (await stage.undo(step)).code is ABORTED
+    event.listen(participant.database.engine, "after_cursor_execute", purge_after_horizon_query)
+    assert (await participant.undo(step)).code is ABORTED
     assert deleted == [1]
-    assert (stage.rig.effects(), stage.rig.rows()) == (["s-old"], {})
+    assert (participant.database.effects(), participant.database.rows()) == (["s-old"], {})
 
 
-async def test_steps_after_the_horizon_are_unaffected(stage: Stage) -> None:
+async def test_steps_after_the_horizon_are_unaffected(participant: BarrierParticipant) -> None:
     """S2."""
-    await stage.rig.purge(older_than=3 * DAY)
+    await participant.database.purge(older_than=3 * DAY)
     step = step_of_age(2 * DAY)
-    assert (await stage.find(step_of_age(2 * DAY, "s-2"))).sealed
-    assert [(await stage.do(step)).code for _ in range(2)] == [OK, OK]
-    assert (await stage.undo(step)).code is OK
+    assert (await participant.find(step_of_age(2 * DAY, "s-2"))).sealed
+    assert [(await participant.do(step)).code for _ in range(2)] == [OK, OK]
+    assert (await participant.undo(step)).code is OK
 
 
-async def test_the_horizon_never_moves_back(stage: Stage) -> None:
-    await stage.rig.purge(older_than=DAY)
-    await stage.rig.purge(older_than=5 * DAY)
-    assert (await stage.do(step_of_age(3 * DAY))).code is ABORTED
+async def test_the_horizon_never_moves_back(participant: BarrierParticipant) -> None:
+    await participant.database.purge(older_than=DAY)
+    await participant.database.purge(older_than=5 * DAY)
+    assert (await participant.do(step_of_age(3 * DAY))).code is ABORTED
 
 
-async def test_batched_purge_does_not_block_calls(stage: Stage) -> None:
+async def test_batched_purge_does_not_block_calls(participant: BarrierParticipant) -> None:
     """L2."""
-    fill(stage.rig, count=250)
+    fill(participant.database, count=250)
     step = step_of_age(timedelta(0), "s-new")
-    purging = asyncio.create_task(stage.rig.purge(older_than=DAY, batch_size=10))
-    answers = await asyncio.gather(*(stage.do(step, timeout_s=30) for _ in range(10)))
+    purging = asyncio.create_task(participant.database.purge(older_than=DAY, batch_size=10))
+    answers = await asyncio.gather(*(participant.do(step, timeout_s=30) for _ in range(10)))
     assert await purging == 250
     assert {answer.code for answer in answers} == {OK}
-    assert stage.rig.rows() == {"s-new/do/action": "done"}
+    assert participant.database.rows() == {"s-new/do/action": "done"}
 
 
-async def test_two_purges_at_once(stage: Stage) -> None:
+async def test_two_purges_at_once(participant: BarrierParticipant) -> None:
     """L2: together they delete everything once."""
-    fill(stage.rig, count=100)
-    purges = [stage.rig.purge(older_than=DAY, batch_size=7) for _ in range(2)]
+    fill(participant.database, count=100)
+    purges = [participant.database.purge(older_than=DAY, batch_size=7) for _ in range(2)]
     assert sum(await asyncio.gather(*purges)) == 100
-    assert stage.rig.rows() == {}
+    assert participant.database.rows() == {}
 
 
 @pytest.mark.parametrize(
     ("name", "value"),
     [("older_than", timedelta(minutes=59)), ("older_than", 60), ("batch_size", 0), ("batch_size", None)],
 )
-async def test_invalid_purge_arguments(rig, name, value):
+async def test_invalid_purge_arguments(database, name, value):
     """The rows of steps that are still being retried must stay."""
     with pytest.raises(barrier.BarrierUseError, match=f"{name} must be"):
-        await rig.purge(**{"older_than": DAY, name: value})
+        await database.purge(**{"older_than": DAY, name: value})
 
 
-async def test_maximum_age_purges_nothing(rig):
-    fill(rig, count=1)
-    assert await rig.purge(older_than=timedelta.max) == 0
+async def test_maximum_age_purges_nothing(database):
+    fill(database, count=1)
+    assert await database.purge(older_than=timedelta.max) == 0
 
 
-def fill(rig: Rig, *, count: int) -> None:
+def fill(database: BarrierDatabase, *, count: int) -> None:
     """Rows of steps that are two days old."""
     common = {"ledger": "default", "saga": "s", "step": "do", "direction": "action", "method": "", "state": "null"}
     rows = [{**common, "key": str(number), "step_time": datetime.now(UTC) - 2 * DAY} for number in range(count)]
-    with rig.outside.begin() as connection:
+    with database.outside.begin() as connection:
         connection.execute(barrier.TABLES.tables["amends_barrier"].insert(), rows)

@@ -7,7 +7,7 @@ import pytest
 from sqlalchemy.orm import sessionmaker
 
 from amends import Rejected
-from tests.support.barrier.stage import Step, rig_at, staged, write_effect
+from tests.support.barrier.participant import Step, database_at, running_participant, write_effect
 
 pytestmark = pytest.mark.conformance
 
@@ -18,11 +18,11 @@ def decline(session):
 
 
 async def test_session_of_a_rejected_call_can_commit_again(sqlite_url, monkeypatch):
-    async with rig_at(sqlite_url, plain=True) as rig, staged(rig) as stage:
-        session = rig.sessions()
+    async with database_at(sqlite_url, plain=True) as database, running_participant(database) as participant:
+        session = database.sessions()
         monkeypatch.setattr(sessionmaker, "__call__", lambda _: session)
-        stage.handlers.do = decline
-        assert (await stage.do(Step(saga_id="s-1"))).sealed
-        stage.handlers.do = write_effect
-        assert (await stage.do(Step(saga_id="s-2"))).code is grpc.StatusCode.OK
-        assert rig.effects() == ["s-2"]
+        participant.handlers.do = decline
+        assert (await participant.do(Step(saga_id="s-1"))).sealed
+        participant.handlers.do = write_effect
+        assert (await participant.do(Step(saga_id="s-2"))).code is grpc.StatusCode.OK
+        assert database.effects() == ["s-2"]

@@ -18,9 +18,9 @@ import amends.django
 from amends import Compensated, Guarantee, Rejected, Saga, Service, barrier, current_step
 from amends.participant._dispatch import functions, stored_responses
 from amends.testing import Rehearsal, run
-from tests.support.barrier.django_rig import django_rig_at
+from tests.support.barrier.django_participant import django_database_at
 from tests.support.barrier.function_steps import Held, Seat, process
-from tests.support.barrier.stage import Step, rig_at
+from tests.support.barrier.participant import Step, database_at
 
 pytestmark = pytest.mark.conformance
 
@@ -38,9 +38,9 @@ pytestmark = pytest.mark.conformance
 async def case(request):
     database, form, kind, *django = request.param.split("-")
     url = request.getfixturevalue("sqlite_url" if database == "sqlite" else "empty_postgres")
-    async with django_rig_at(url) if django else rig_at(url, plain=kind == "sync") as rig:
-        block = partial(getattr(amends.django if django else barrier, form), rig.sessions)
-        yield SimpleNamespace(rig=rig, block=block, sync=kind == "sync", undone=[])
+    async with django_database_at(url) if django else database_at(url, plain=kind == "sync") as opened:
+        block = partial(getattr(amends.django if django else barrier, form), opened.sessions)
+        yield SimpleNamespace(opened=opened, block=block, sync=kind == "sync", undone=[])
 
 
 def seats(case, *, early=False):

@@ -5,7 +5,7 @@ import asyncio
 import grpc
 import pytest
 
-from tests.support.barrier.stage import Step, write_effect
+from tests.support.barrier.participant import Step, write_effect
 from timeline.v1 import timeline_pb2 as pb
 
 pytestmark = pytest.mark.conformance
@@ -18,52 +18,52 @@ def decline(_session):
     return pb.DoResponse(effect_id="no")
 
 
-async def test_compensation_skips_an_action_whose_stored_response_is_a_rejection(stage):
-    stage.handlers.do = decline
-    await stage.do(Step(saga_id="s-1"))
-    assert (await stage.undo(Step(saga_id="s-1", headers=(DECLINED,)))).code is OK
-    assert stage.rig.effects() == []
+async def test_compensation_skips_an_action_whose_stored_response_is_a_rejection(participant):
+    participant.handlers.do = decline
+    await participant.do(Step(saga_id="s-1"))
+    assert (await participant.undo(Step(saga_id="s-1", headers=(DECLINED,)))).code is OK
+    assert participant.database.effects() == []
 
 
-async def test_condition_on_a_field_that_the_participant_lacks_undoes_nothing(stage):
-    await stage.do(Step(saga_id="s-1"))
-    answer = await stage.undo(Step(saga_id="s-1", headers=(("amends-rejected-if", '{"field":[9]}'),)))
-    assert (answer.code, stage.rig.effects()) == (grpc.StatusCode.UNKNOWN, ["s-1"])
+async def test_condition_on_a_field_that_the_participant_lacks_undoes_nothing(participant):
+    await participant.do(Step(saga_id="s-1"))
+    answer = await participant.undo(Step(saga_id="s-1", headers=(("amends-rejected-if", '{"field":[9]}'),)))
+    assert (answer.code, participant.database.effects()) == (grpc.StatusCode.UNKNOWN, ["s-1"])
 
 
-async def test_conditional_compensation_without_its_condition_is_refused(stage):
-    await stage.do(Step(saga_id="s-1"))
-    answer = await stage.undo(Step(saga_id="s-1", headers=(("amends-direction", "conditional-compensation"),)))
-    assert (answer.code, stage.rig.effects()) == (grpc.StatusCode.UNIMPLEMENTED, ["s-1"])
+async def test_conditional_compensation_without_its_condition_is_refused(participant):
+    await participant.do(Step(saga_id="s-1"))
+    answer = await participant.undo(Step(saga_id="s-1", headers=(("amends-direction", "conditional-compensation"),)))
+    assert (answer.code, participant.database.effects()) == (grpc.StatusCode.UNIMPLEMENTED, ["s-1"])
 
 
-async def test_declined_retriable_action_runs_again_until_it_succeeds_once(stage):
+async def test_declined_retriable_action_runs_again_until_it_succeeds_once(participant):
     step = Step(saga_id="s-1", kind="retriable", headers=(DECLINED,))
-    stage.handlers.do = decline
-    assert (await stage.do(step)).effect_id == "no"
-    stage.handlers.do = write_effect
-    answers = await asyncio.gather(*(stage.do(step) for _ in range(3)))
+    participant.handlers.do = decline
+    assert (await participant.do(step)).effect_id == "no"
+    participant.handlers.do = write_effect
+    answers = await asyncio.gather(*(participant.do(step) for _ in range(3)))
     assert len({answer.effect_id for answer in answers} - {"no"}) == 1
-    assert stage.rig.effects() == ["s-1"]
+    assert participant.database.effects() == ["s-1"]
 
 
-async def test_added_rejection_code_is_stored_and_sealed(stage):
+async def test_added_rejection_code_is_stored_and_sealed(participant):
     step = Step(saga_id="s-1", headers=(("amends-rejected-codes", "DATA_LOSS,NOT_FOUND"),))
-    stage.handlers.aborted = grpc.StatusCode.DATA_LOSS
-    await stage.do(step)
-    stage.handlers.aborted = None
-    late = await stage.do(step)
-    assert (late.code, late.sealed, stage.rig.effects()) == (grpc.StatusCode.DATA_LOSS, True, [])
+    participant.handlers.aborted = grpc.StatusCode.DATA_LOSS
+    await participant.do(step)
+    participant.handlers.aborted = None
+    late = await participant.do(step)
+    assert (late.code, late.sealed, participant.database.effects()) == (grpc.StatusCode.DATA_LOSS, True, [])
 
 
-async def test_unrecorded_action_is_undone_once_and_then_blocked(stage):
+async def test_unrecorded_action_is_undone_once_and_then_blocked(participant):
     step = Step(saga_id="s-1", target="other", headers=(("amends-if-unrecorded", "undo"),))
-    assert [(await stage.undo(step)).code for _ in range(2)] == [OK, OK]
-    assert (await stage.do(Step(saga_id="s-1"))).sealed
-    assert stage.rig.effects() == ["undone elsewhere"]
+    assert [(await participant.undo(step)).code for _ in range(2)] == [OK, OK]
+    assert (await participant.do(Step(saga_id="s-1"))).sealed
+    assert participant.database.effects() == ["undone elsewhere"]
 
 
-async def test_row_in_doubt_is_used_if_it_exists(stage):
-    done = await stage.do(Step(saga_id="s-1"))
-    await stage.undo(Step(saga_id="s-1", target="other", headers=(("amends-if-unrecorded", "refuse"),)))
-    assert stage.rig.effects() == ["s-1", f"undone {done.effect_id}"]
+async def test_row_in_doubt_is_used_if_it_exists(participant):
+    done = await participant.do(Step(saga_id="s-1"))
+    await participant.undo(Step(saga_id="s-1", target="other", headers=(("amends-if-unrecorded", "refuse"),)))
+    assert participant.database.effects() == ["s-1", f"undone {done.effect_id}"]

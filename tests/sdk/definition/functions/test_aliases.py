@@ -11,7 +11,7 @@ import pytest
 from amends import DefinitionError, Service
 from amends.participant import service_handler
 from amends.participant._dispatch.call import served_method
-from tests.sdk.definition.functions.stage import numbers
+from tests.sdk.definition.functions.recording import numbers
 
 RELEASE = """
 import json, os, sys

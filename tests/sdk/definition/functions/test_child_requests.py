@@ -13,7 +13,7 @@ from amends import DefinitionError, OffsetDatetime, Rejected, Saga, UnknownField
 from amends.cli.commands.check import checked_definition
 from definitions_test.v1.lodging_pb2 import BookRequest, BookResponse, HoldRequest
 from definitions_test.v1.lodging_pb2_grpc import LodgingServiceServicer
-from tests.sdk.definition.functions.stage import Stage, state
+from tests.sdk.definition.functions.recording import RecordingService, state
 
 pytestmark = [pytest.mark.unit, pytest.mark.virtual_time]
 
@@ -65,9 +65,9 @@ def decline(_request):
 @pytest.mark.slow
 @pytest.mark.parametrize(("kind", "way"), ALL_WAYS)
 def test_each_way_works_for_each_form(kind, way):
-    stage, child = Stage(), Saga("child", input=kind)
-    child.read_only("note", stage.step("note", Plain)(Plain(child.input.guest)))
-    work, fail = stage.step("work", Given), stage.step("fail", Given, result=decline)
+    recorder, child = RecordingService(), Saga("child", input=kind)
+    child.read_only("note", recorder.step("note", Plain)(Plain(child.input.guest)))
+    work, fail = recorder.step("work", Given), recorder.step("fail", Given, result=decline)
 
     def call(given, target=child):
         return WAYS[way](target, kind, given)
@@ -94,8 +94,8 @@ def test_each_way_works_for_each_form(kind, way):
     given = Given("k", Plain("k"), Validated(guest="k"), {"guest": "k"}, HoldRequest(guest="k"))
     for saga, end, children in ((commits, "COMMITTED", 5), (rolls_back, "COMPENSATED", 9)):
         assert not checked_definition(saga.definition(), "").faults
-        assert state(stage.play(saga, Order(given, [given]))) == end
-        assert [request for name, request in stage.calls if name == "note"] == [Plain("k")] * children
+        assert state(recorder.play(saga, Order(given, [given]))) == end
+        assert [request for name, request in recorder.calls if name == "note"] == [Plain("k")] * children
 
 
 @pytest.mark.parametrize("kind", FIELDS)

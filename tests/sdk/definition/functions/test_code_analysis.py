@@ -14,7 +14,7 @@ import pytest
 from amends import DefinitionError, Saga, UnreadablePayloadError
 from amends._definition.payloads import Reading, codec_of, from_message, message_class
 from amends.v1.annotations_pb2 import PayloadField
-from tests.sdk.definition.functions.stage import OtherClass, Stage, numbers, state
+from tests.sdk.definition.functions.recording import OtherClass, RecordingService, numbers, state
 
 pytestmark = pytest.mark.unit
 
@@ -90,8 +90,8 @@ def draws_id(self):
 
 
 def test_only_an_id_that_differs_is_refused_in_a_definition():
-    stage, derived, drawn = Stage(), with_hook(derives_id), with_hook(draws_id)
-    first, second, saga = stage.step("first", derived), stage.step("second", drawn), Saga("ids", input=drawn)
+    recorder, derived, drawn = RecordingService(), with_hook(derives_id), with_hook(draws_id)
+    first, second, saga = recorder.step("first", derived), recorder.step("second", drawn), Saga("ids", input=drawn)
     saga.read_only("first", first(derived(1)))
     with pytest.raises(DefinitionError, match=r"Hooked\d+\.text is computed"):
         saga.read_only("second", second(drawn(saga.input.amount)))
@@ -133,10 +133,10 @@ def test_outage_inside_a_validator_is_retried():
         if outages:
             raise outages.pop()
 
-    stage, cls, plain = Stage(), with_hook(asks_service), make_dataclass("Amount", [("amount", int)])
+    recorder, cls, plain = RecordingService(), with_hook(asks_service), make_dataclass("Amount", [("amount", int)])
     saga = Saga("outage", input=plain)
-    saga.pivot("pay", stage.step("pay", cls).bind(cls)(amount=saga.input.amount))
-    assert (state(stage.play(saga, plain(1))), outages) == ("COMMITTED", [])
+    saga.pivot("pay", recorder.step("pay", cls).bind(cls)(amount=saga.input.amount))
+    assert (state(recorder.play(saga, plain(1))), outages) == ("COMMITTED", [])
 
 
 def test_setter_of_a_field_counts_as_a_validator():

@@ -14,7 +14,7 @@ from pydantic import BaseModel, Field
 from amends import DefinitionError, Rejected, Saga, nested
 from amends._definition.payloads import from_message, to_message
 from amends.testing import Rehearsal, run
-from tests.sdk.definition.functions.stage import Cli, Stage, numbers, state
+from tests.sdk.definition.functions.recording import Cli, RecordingService, numbers, state
 
 pytestmark = pytest.mark.unit
 
@@ -96,12 +96,12 @@ def with_factory(hint, factory):
 
 def requests(cls, call, given=None):
     """Run two sagas of one definition, and return the request of each."""
-    stage, saga = Stage(), Saga("twice", input=cls if given else Order)
-    saga.pivot("only", call(stage.step("only", cls), saga.input))
+    recorder, saga = RecordingService(), Saga("twice", input=cls if given else Order)
+    saga.pivot("only", call(recorder.step("only", cls), saga.input))
     found = []
     for _ in range(2):
-        assert state(stage.play(saga, given or Order("a"))) == "COMMITTED"
-        found += [request for _, request in stage.calls]
+        assert state(recorder.play(saga, given or Order("a"))) == "COMMITTED"
+        found += [request for _, request in recorder.calls]
     return found
 
 
@@ -140,23 +140,23 @@ def test_compensation_gets_the_timestamp_of_its_action():
     def decline(_):
         raise Rejected("declined")
 
-    stage, saga = Stage(), Saga("undo", input=Order)
-    saga.step("record", stage.step("record", Note, undo=True).bind(Note)(text=saga.input.text))
-    saga.pivot("pay", stage.step("pay", Order, None, decline)(saga.input))
-    assert state(stage.play(saga, Order("a"))) == "COMPENSATED"
-    assert stage.calls[-1] == ("undo record", stage.calls[0][1], None)
+    recorder, saga = RecordingService(), Saga("undo", input=Order)
+    saga.step("record", recorder.step("record", Note, undo=True).bind(Note)(text=saga.input.text))
+    saga.pivot("pay", recorder.step("pay", Order, None, decline)(saga.input))
+    assert state(recorder.play(saga, Order("a"))) == "COMPENSATED"
+    assert recorder.calls[-1] == ("undo record", recorder.calls[0][1], None)
 
 
 def test_client_driven_step_takes_its_timestamp_in_the_client():
-    stage = Stage()
-    call, after = stage.step("record", Note).bind(Note)(text="a"), now()
+    recorder = RecordingService()
+    call, after = recorder.step("record", Note).bind(Note)(text="a"), now()
 
     async def scenario():
-        async with Rehearsal({"stage": [stage.service]}) as rehearsal, rehearsal.client.open() as saga:
+        async with Rehearsal({"recorder": [recorder.service]}) as rehearsal, rehearsal.client.open() as saga:
             await saga.commit(pivot=saga.defer("record", call))
 
     run(scenario)
-    assert stage.calls[0][1].at < after
+    assert recorder.calls[0][1].at < after
 
 
 def test_timestamp_that_a_dataclass_has_already_computed_is_refused_with_the_edit():
@@ -165,12 +165,12 @@ def test_timestamp_that_a_dataclass_has_already_computed_is_refused_with_the_edi
 
 
 def test_binding_reads_a_timestamp_that_json_omits():
-    stage, saga, began = Stage(), Saga("stamped", input=Note), datetime.now(UTC)
-    step = stage.step("keep", Note)
+    recorder, saga, began = RecordingService(), Saga("stamped", input=Note), datetime.now(UTC)
+    step = recorder.step("keep", Note)
     for name in ("first", "second"):
         saga.read_only(name, step.bind(Note)(text="b", at=saga.input.at))
-    stage.play(saga, Cli('{"text": "a"}'))
-    (_, first), (_, second) = stage.calls
+    recorder.play(saga, Cli('{"text": "a"}'))
+    (_, first), (_, second) = recorder.calls
     assert began <= first.at == second.at
 
 

@@ -15,7 +15,16 @@ import pytest
 from amends import DefinitionError, InvalidRequestError, Saga, UnreadableAnswerError, is_one_of, is_set, not_
 from amends._definition.payloads import message_class
 from amends.testing import Rehearsal, run
-from tests.sdk.definition.functions.stage import Cli, Grpcurl, OtherClass, Redeployed, Refused, Stage, numbers, state
+from tests.sdk.definition.functions.recording import (
+    Cli,
+    Grpcurl,
+    OtherClass,
+    RecordingService,
+    Redeployed,
+    Refused,
+    numbers,
+    state,
+)
 
 pytestmark = pytest.mark.unit
 
@@ -60,12 +69,12 @@ def version(*fields):
 
 
 def checkout():
-    stage, saga = Stage(), Saga("checkout", input=Order, output=Order)
-    check, pay, given = stage.step("check", Order), stage.step("pay", Pay), saga.input
+    recorder, saga = RecordingService(), Saga("checkout", input=Order, output=Order)
+    check, pay, given = recorder.step("check", Order), recorder.step("pay", Pay), saga.input
     saga.read_only("check", check(given), when=given.fraud_check)
     saga.pivot("pay", pay(Pay(given.price, given.currency, given.coupon, given.tags, given.extras)))
     saga.output(Order)(price=given.price, coupon=given.coupon, tags=given.tags, extras=given.extras)
-    return stage, saga
+    return recorder, saga
 
 
 ONE = Decimal(1)
@@ -87,10 +96,13 @@ ONE = Decimal(1)
     ids=repr,
 )
 def test_every_sender_gets_the_same_values(given, order):
-    stage, saga = checkout()
-    assert state(stage.play(saga, given)) == "COMMITTED"
-    assert stage.calls == [("check", order), ("pay", Pay(order.price, "EUR", order.coupon, order.tags, order.extras))]
-    assert stage.output == order
+    recorder, saga = checkout()
+    assert state(recorder.play(saga, given)) == "COMMITTED"
+    assert recorder.calls == [
+        ("check", order),
+        ("pay", Pay(order.price, "EUR", order.coupon, order.tags, order.extras)),
+    ]
+    assert recorder.output == order
 
 
 @pytest.mark.parametrize(
@@ -106,9 +118,9 @@ def test_every_sender_gets_the_same_values(given, order):
     ids=repr,
 )
 def test_invalid_input_is_refused_before_it_is_stored(given, problem):
-    stage, saga = checkout()
+    recorder, saga = checkout()
     with pytest.raises(Refused, match=problem):
-        stage.play(saga, given)
+        recorder.play(saga, given)
 
 
 @pytest.mark.parametrize(
@@ -126,35 +138,35 @@ def test_invalid_input_is_refused_before_it_is_stored(given, problem):
     ids=str,
 )
 def test_formats_are_checked_at_any_depth_without_quoting_the_value(hint, value, problem):
-    stage, cls = Stage(), version(("item", hint))
+    recorder, cls = RecordingService(), version(("item", hint))
     saga = Saga("formats", input=cls)
-    saga.read_only("show", stage.step("show", cls)(saga.input))
+    saga.read_only("show", recorder.step("show", cls)(saga.input))
     with pytest.raises(Refused, match=problem) as refusal:
-        stage.play(saga, Grpcurl(f'{{"item": {value}}}'))
+        recorder.play(saga, Grpcurl(f'{{"item": {value}}}'))
     assert "1984" not in str(refusal.value)
 
 
 def test_repeated_start_from_any_sender_returns_the_same_saga():
-    stage, saga = checkout()
+    recorder, saga = checkout()
 
     async def scenario():
-        async with Rehearsal({"stage": [stage.service]}) as rehearsal:
-            await stage.start(rehearsal, saga, Order(ONE))
-            assert not (await stage.start(rehearsal, saga, Cli('{"price": "1"}'))).started
+        async with Rehearsal({"recorder": [recorder.service]}) as rehearsal:
+            await recorder.start(rehearsal, saga, Order(ONE))
+            assert not (await recorder.start(rehearsal, saga, Cli('{"price": "1"}'))).started
             with pytest.raises(Refused, match="input"):
-                await stage.start(rehearsal, saga, Cli('{"price": "1", "extras": []}'))
+                await recorder.start(rehearsal, saga, Cli('{"price": "1", "extras": []}'))
 
     run(scenario)
 
 
 def test_signal_is_completed_and_checked():
-    stage, saga = Stage(), Saga("review", input=Items)
+    recorder, saga = RecordingService(), Saga("review", input=Items)
     review = saga.wait_for("review", Review, rejected_if=lambda review: review.fraud)
-    saga.pivot("ship", stage.step("ship", Review)(review.response))
+    saga.pivot("ship", recorder.step("ship", Review)(review.response))
     with pytest.raises(Refused, match=r"Review\.fraud is required"):
-        stage.play(saga, Items([]), signals=[("review", Review, Grpcurl("{}"))])
+        recorder.play(saga, Items([]), signals=[("review", Review, Grpcurl("{}"))])
     both = [("review", Review, Review(fraud=False)), ("review", Review, Grpcurl('{"fraud": false}'))]
-    assert state(stage.play(saga, Items([]), signals=both)) == "COMMITTED"
+    assert state(recorder.play(saga, Items([]), signals=both)) == "COMMITTED"
 
 
 class PaymentId(str):
@@ -181,15 +193,18 @@ class PaymentId(str):
     ],
 )
 def test_computed_default_is_never_frozen_into_a_definition(factory):
-    stage, cls = Stage(), version(("amount", int), ("token", type(factory()), field(default_factory=factory)))
-    pay, saga = stage.step("pay", cls), Saga("pay", input=cls)
+    recorder, cls = (
+        RecordingService(),
+        version(("amount", int), ("token", type(factory()), field(default_factory=factory))),
+    )
+    pay, saga = recorder.step("pay", cls), Saga("pay", input=cls)
     for call in (pay(cls(saga.input.amount)), pay(cls(1)), pay.bind(cls)(amount=1)):
         with pytest.raises(DefinitionError, match=r"the default of Version\d+\.token is computed"):
             saga.pivot("pay", call)
     saga.read_only("fixed", pay.bind(cls)(amount=1, token=factory()))
     saga.pivot("pay", pay(saga.input))
-    stage.play(saga, Cli('{"amount": 1}'))
-    (_, fixed), (_, built) = stage.calls
+    recorder.play(saga, Cli('{"amount": 1}'))
+    (_, fixed), (_, built) = recorder.calls
     assert type(built.token) is type(fixed.token)
 
 
@@ -197,12 +212,12 @@ def test_computed_default_is_never_frozen_into_a_definition(factory):
     "factory", [list, DEFAULT_TAGS.copy, lambda: list(DEFAULT_TAGS), partial(list, "ab"), lambda: [str(len("ab"))]]
 )
 def test_constant_factory_is_an_ordinary_default(factory):
-    stage, cls = Stage(), version(("amount", int), ("tags", list[str], field(default_factory=factory)))
-    show, saga = stage.step("show", cls), Saga("show", input=cls)
+    recorder, cls = RecordingService(), version(("amount", int), ("tags", list[str], field(default_factory=factory)))
+    show, saga = recorder.step("show", cls), Saga("show", input=cls)
     saga.read_only("bound", show(cls(saga.input.amount)))
     saga.read_only("whole", show(saga.input))
-    stage.play(saga, Cli('{"amount": 1}'))
-    assert stage.calls == [("show", cls(1))] * 2
+    recorder.play(saga, Cli('{"amount": 1}'))
+    assert recorder.calls == [("show", cls(1))] * 2
 
 
 @pytest.mark.parametrize(
@@ -217,43 +232,43 @@ def test_default_from_the_environment_is_fixed_but_private(factory, monkeypatch)
     monkeypatch.setenv("STAGE_REGION", "north")
     monkeypatch.setenv("STAGE_ZONE", "NORTH/1")
     cls = version(("amount", int), ("region", str, field(default_factory=factory)))
-    stage, saga = Stage(), Saga("region", input=cls)
-    show = stage.step("show", cls)
+    recorder, saga = RecordingService(), Saga("region", input=cls)
+    show = recorder.step("show", cls)
     saga.read_only("whole", show(saga.input))
     assert b"north" not in saga.definition().SerializeToString()
     saga.read_only("bound", show(cls(saga.input.amount)))
-    stage.play(saga, Cli('{"amount": 1}'))
-    assert stage.calls == [("show", cls(1, "north"))] * 2
+    recorder.play(saga, Cli('{"amount": 1}'))
+    assert recorder.calls == [("show", cls(1, "north"))] * 2
 
 
 def test_declaring_a_step_takes_no_number_from_a_counter():
     counter = count(1)
     cls = version(("number", str, field(default_factory=lambda: f"invoice-{next(counter)}")))
     saga = Saga("invoice", input=cls)
-    saga.read_only("show", Stage().step("show", cls, cls)(saga.input))
+    saga.read_only("show", RecordingService().step("show", cls, cls)(saga.input))
     saga.definition()
     assert cls().number == "invoice-1"
 
 
 def test_client_driven_step_may_use_a_computed_default():
-    stage, cls = Stage(), version(("token", UUID, field(default_factory=uuid4)))
-    pay, request = stage.step("pay", cls), cls()
+    recorder, cls = RecordingService(), version(("token", UUID, field(default_factory=uuid4)))
+    pay, request = recorder.step("pay", cls), cls()
 
     async def scenario():
-        async with Rehearsal({"stage": [stage.service]}) as rehearsal, rehearsal.client.open() as saga:
+        async with Rehearsal({"recorder": [recorder.service]}) as rehearsal, rehearsal.client.open() as saga:
             await saga.commit(pivot=saga.defer("pay", pay, request))
 
     run(scenario)
-    assert stage.calls == [("pay", request)]
+    assert recorder.calls == [("pay", request)]
 
 
 def test_redacted_default_stays_out_of_the_descriptors():
-    stage, cls = Stage(), version(("password", str, field(default="hunter2", repr=False)))
+    recorder, cls = RecordingService(), version(("password", str, field(default="hunter2", repr=False)))
     saga = Saga("login", input=cls)
-    saga.read_only("login", stage.step("login", cls)(saga.input))
+    saga.read_only("login", recorder.step("login", cls)(saga.input))
     assert b"hunter2" not in saga.definition().SerializeToString()
-    stage.play(saga, Cli("{}"))
-    assert stage.calls == [("login", cls("hunter2"))]
+    recorder.play(saga, Cli("{}"))
+    assert recorder.calls == [("login", cls("hunter2"))]
 
 
 @pytest.mark.parametrize(
@@ -274,10 +289,10 @@ def test_redacted_default_stays_out_of_the_descriptors():
 def test_is_set_asks_for_truth_unless_the_field_may_be_none(hint, unset, error):
     cls = version(("error", hint))
     for value, outcome in ((unset, "COMMITTED"), (error, "COMPENSATED")):
-        stage, saga = Stage(), Saga("pay", input=Items)
-        pay = stage.step("pay", Items, cls, cls(value))
+        recorder, saga = RecordingService(), Saga("pay", input=Items)
+        pay = recorder.step("pay", Items, cls, cls(value))
         saga.pivot("pay", pay(saga.input), rejected_if=lambda result: is_set(result.error))
-        assert state(stage.play(saga, Items([]))) == outcome
+        assert state(recorder.play(saga, Items([]))) == outcome
 
 
 @pytest.mark.parametrize(
@@ -294,38 +309,38 @@ def test_condition_that_can_never_hold_is_refused(hint, condition):
     cls = version(("item", hint))
     saga = Saga("never", input=cls)
     with pytest.raises(DefinitionError, match=r"can never hold: Version\d+\.item"):
-        saga.read_only("show", Stage().step("show", cls)(saga.input), when=condition(saga.input.item))
+        saga.read_only("show", RecordingService().step("show", cls)(saga.input), when=condition(saga.input.item))
 
 
 def test_none_is_not_replaced_by_the_default_of_its_target():
-    stage, cls = Stage(), version(("currency", str | None))
-    quote, pay = stage.step("quote", cls, cls, cls(None)), stage.step("pay", Pay)
+    recorder, cls = RecordingService(), version(("currency", str | None))
+    quote, pay = recorder.step("quote", cls, cls, cls(None)), recorder.step("pay", Pay)
     early = Saga("early", input=cls)
     early.pivot("pay", pay(Pay(ONE, early.input.currency)))
     with pytest.raises(InvalidRequestError, match=r"fills Pay\.currency, which does not accept None"):
-        stage.play(early, cls(None))
+        recorder.play(early, cls(None))
     late = Saga("late", input=cls)
     late.pivot("pay", pay(Pay(ONE, late.read_only("quote", quote(late.input)).response.currency)))
-    assert "fills Pay.currency" in stage.play(late, cls("GBP")).failure.message
+    assert "fills Pay.currency" in recorder.play(late, cls("GBP")).failure.message
     result = Saga("result", input=cls, output=Pay)
     result.output(Pay)(amount=ONE, currency=result.read_only("quote", quote(result.input)).response.currency)
     with pytest.raises(UnreadableAnswerError, match=r"fills Pay\.currency"):
-        stage.play(result, cls("GBP"))
+        recorder.play(result, cls("GBP"))
 
 
 def test_field_of_a_skipped_step_is_none_empty_or_its_default():
-    stage, saga = Stage(), Saga("skip", input=Items)
-    quote, pay = stage.step("quote", Items, Order), stage.step("pay", Pay)
+    recorder, saga = RecordingService(), Saga("skip", input=Items)
+    quote, pay = recorder.step("quote", Items, Order), recorder.step("pay", Pay)
     order = saga.read_only("quote", quote(saga.input), when=saga.input.urgent).response
     saga.pivot("pay", pay(Pay(ONE, order.currency, order.coupon, order.tags, order.extras)))
-    stage.play(saga, Items([]))
-    assert stage.calls == [("pay", Pay(ONE, "USD", None, [], None))]
+    recorder.play(saga, Items([]))
+    assert recorder.calls == [("pay", Pay(ONE, "USD", None, [], None))]
 
 
 @pytest.mark.parametrize("use", ["binding", "condition", "fan-out", "rejected_if", "unread"])
 def test_renamed_response_field_stops_the_step_that_reads_it(use):
-    stage, saga = Stage(), Saga("rename", input=Items)
-    pick, ship = stage.step("pick", Items, Items, Items(["a"]), undo=True), stage.step("ship", Items, undo=True)
+    recorder, saga = RecordingService(), Saga("rename", input=Items)
+    pick, ship = recorder.step("pick", Items, Items, Items(["a"]), undo=True), recorder.step("ship", Items, undo=True)
     rejected_if = (lambda items: is_set(items.skus)) if use == "rejected_if" else None
     items = saga.step("pick", pick(saga.input), rejected_if=rejected_if).response
     if use == "fan-out":
@@ -334,18 +349,18 @@ def test_renamed_response_field_stops_the_step_that_reads_it(use):
         request = Items(items.skus if use == "binding" else [], items.urgent)
         saga.step("ship", ship(request), when=is_set(items.skus) if use == "condition" else None)
     renamed = version(("articles", list[str]), ("urgent", bool))(["a"], True)
-    found = stage.play(saga, Items([]), fault=Redeployed("pick", renamed))
+    found = recorder.play(saga, Items([]), fault=Redeployed("pick", renamed))
     if use == "unread":
-        assert (state(found), stage.calls[-1]) == ("COMMITTED", ("ship", Items([], urgent=True)))
+        assert (state(found), recorder.calls[-1]) == ("COMMITTED", ("ship", Items([], urgent=True)))
     else:
         assert "Items.skus" in found.failure.message
-        assert "ship" not in [call[0] for call in stage.calls]
+        assert "ship" not in [call[0] for call in recorder.calls]
 
 
 def test_response_of_an_older_class_gets_the_defaults_of_the_definition():
-    stage, saga = Stage(), Saga("older", input=Items)
-    quote, pay = stage.step("quote", Items, Order, Order(ONE)), stage.step("pay", Pay)
+    recorder, saga = RecordingService(), Saga("older", input=Items)
+    quote, pay = recorder.step("quote", Items, Order, Order(ONE)), recorder.step("pay", Pay)
     order = saga.read_only("quote", quote(saga.input)).response
     saga.pivot("pay", pay(Pay(order.price, order.currency, order.coupon, order.tags)), when=order.fraud_check)
-    stage.play(saga, Items([]), fault=Redeployed("quote", version(("price", Decimal))(ONE)))
-    assert stage.calls[1] == ("pay", Pay(ONE, "EUR", "WELCOME", ["gift"]))
+    recorder.play(saga, Items([]), fault=Redeployed("quote", version(("price", Decimal))(ONE)))
+    assert recorder.calls[1] == ("pay", Pay(ONE, "EUR", "WELCOME", ["gift"]))

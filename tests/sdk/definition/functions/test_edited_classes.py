@@ -13,7 +13,7 @@ from amends._definition.payloads import Reading, from_message, message_class, to
 from amends._shared.payloads.marks import attach, table_in_any
 from amends.testing import Rehearsal, run
 from amends.v1 import code_changes_pb2
-from tests.sdk.definition.functions.stage import Cli, Grpcurl, Stage, numbers
+from tests.sdk.definition.functions.recording import Cli, Grpcurl, RecordingService, numbers
 
 pytestmark = [pytest.mark.unit, pytest.mark.virtual_time]
 
@@ -40,7 +40,7 @@ def waiting(input_class, signal_class, name="order"):
 
 def rehearse(scenario, *services):
     async def main():
-        async with Rehearsal({"stage": services} if services else {}) as rehearsal:
+        async with Rehearsal({"recorder": services} if services else {}) as rehearsal:
             await scenario(rehearsal)
 
     run(main)
@@ -127,9 +127,9 @@ def test_a_repeat_is_recognised_after_a_declared_removal(case):
     if case == "nested":
         old, new = release("Cart", ("lines", list[old])), release("Cart", ("lines", list[new]))
         first, same, different = old([first, first]), new([same, same]), new([same, different])
-    stage, edited = Stage(), Stage()
-    edited.service = Service(f"{stage.service.name}Edited", aliases=[stage.service.name])
-    old_pay = stage.step("pay", old, Wrapping, Wrapping(), undo=True)
+    recorder, edited = RecordingService(), RecordingService()
+    edited.service = Service(f"{recorder.service.name}Edited", aliases=[recorder.service.name])
+    old_pay = recorder.step("pay", old, Wrapping, Wrapping(), undo=True)
     pay = edited.step("pay", new, Wrapping, undo=True)
 
     async def scenario(rehearsal):
@@ -156,9 +156,9 @@ def test_a_repeat_is_recognised_after_a_declared_removal(case):
             async with cart.effect("local", compensation=pay(same)) as effect:
                 if effect.recorded != same:
                     effect.done(same)
-        assert stage.calls == [("pay", first)]
+        assert recorder.calls == [("pay", first)]
 
-    rehearse(scenario, stage.service)
+    rehearse(scenario, recorder.service)
 
 
 @pytest.mark.parametrize("sender", [Cli, Grpcurl])
@@ -168,7 +168,7 @@ def test_a_start_from_json_is_repeated_with_the_added_default(sender):
     async def scenario(rehearsal):
         await rehearsal.client.start(waiting(old, old), old(5), saga_id="s")
         for text in ('{"amount": 5}', '{"amount": 5, "currency": "EUR"}'):
-            assert not (await Stage().start(rehearsal, waiting(new, old), sender(text))).started
+            assert not (await RecordingService().start(rehearsal, waiting(new, old), sender(text))).started
 
     rehearse(scenario)
 
@@ -189,9 +189,9 @@ def test_a_signal_of_another_class_needs_a_declaration_but_a_moved_one_does_not(
 
 def test_an_output_is_read_as_its_renamed_class_but_not_as_an_unrelated_one():
     old, new = release("Receipt", ("amount", int)), release("Invoice", ("amount", int), ("currency", str, "EUR"))
-    stage = Stage()
+    recorder = RecordingService()
     saga = Saga("order", input=old, output=old)
-    saga.output(old)(amount=saga.pivot("pay", stage.step("pay", old, old, old(5))(saga.input)).response.amount)
+    saga.output(old)(amount=saga.pivot("pay", recorder.step("pay", old, old, old(5))(saga.input)).response.amount)
 
     async def scenario(rehearsal):
         client = rehearsal.client
@@ -201,7 +201,7 @@ def test_an_output_is_read_as_its_renamed_class_but_not_as_an_unrelated_one():
             with pytest.raises(errors.UnreadableAnswerError):
                 await client.handle(name, "s", output=output).result()
 
-    rehearse(scenario, stage.service)
+    rehearse(scenario, recorder.service)
 
 
 def test_a_renamed_member_of_a_union_keeps_its_stored_name():
@@ -350,10 +350,10 @@ def test_a_purged_saga_is_recognised_by_the_hash_of_its_older_input():
 
 def test_a_client_repeats_a_step_with_an_edited_class(edit):
     first, same, different = edit
-    stage, edited = Stage(), Stage()
-    old, new = stage.step("pay", type(first), undo=True), edited.step("pay", type(same), undo=True)
+    recorder, edited = RecordingService(), RecordingService()
+    old, new = recorder.step("pay", type(first), undo=True), edited.step("pay", type(same), undo=True)
     # One server cannot have two versions of a service, so the two share a former name instead.
-    stage.service.aliases = edited.service.aliases = (f"former.Service{next(numbers)}",)
+    recorder.service.aliases = edited.service.aliases = (f"former.Service{next(numbers)}",)
 
     async def scenario(rehearsal):
         async with rehearsal.client.open("s", idle_timeout=MINUTE) as saga:
@@ -367,17 +367,17 @@ def test_a_client_repeats_a_step_with_an_edited_class(edit):
                     await saga.call("again", new, each)
             await saga.commit()
 
-    assert stage.service.descriptor != edited.service.descriptor  # The derived descriptors keep the alias.
-    stage.service.aliases = edited.service.aliases = ()
-    rehearse(scenario, stage.service, edited.service)
-    assert (stage.calls, edited.calls) == ([("pay", first)], [("pay", same)])
+    assert recorder.service.descriptor != edited.service.descriptor  # The derived descriptors keep the alias.
+    recorder.service.aliases = edited.service.aliases = ()
+    rehearse(scenario, recorder.service, edited.service)
+    assert (recorder.calls, edited.calls) == ([("pay", first)], [("pay", same)])
 
 
 def test_a_value_that_is_passed_whole_keeps_a_field_that_its_definition_lacks(edit):
     first, _, (_, value) = edit
-    old, new, stage = type(first), type(value), Stage()
+    old, new, recorder = type(first), type(value), RecordingService()
     old_quote, new_quote = (release("Quote", ("best", each), ("others", list[each])) for each in (old, new))
-    saga, pay = Saga("order", input=old), stage.step("pay", old)
+    saga, pay = Saga("order", input=old), recorder.step("pay", old)
     quote = saga.wait_for("quote", old_quote, timeout=MINUTE).response
     saga.pivot("best", pay(quote.best))
     saga.for_each("other", quote.others, pay, kind="retriable")
@@ -392,5 +392,5 @@ def test_a_value_that_is_passed_whole_keeps_a_field_that_its_definition_lacks(ed
             attach(message, table_in_any(requests[step]))
             assert from_message(new, message, Reading.ACTION) == value
 
-    rehearse(scenario, stage.service)
-    assert stage.calls == [("pay", first)] * 2
+    rehearse(scenario, recorder.service)
+    assert recorder.calls == [("pay", first)] * 2

@@ -16,7 +16,7 @@ from typing_extensions import TypedDict
 
 from amends import DefinitionError, InvalidRequestError, OffsetDatetime, Saga, WrongMessageError
 from amends._definition.payloads import from_message, to_message
-from tests.sdk.definition.functions.stage import Cli, Grpcurl, Refused, Stage, numbers, state
+from tests.sdk.definition.functions.recording import Cli, Grpcurl, RecordingService, Refused, numbers, state
 
 pytestmark = pytest.mark.unit
 
@@ -109,39 +109,41 @@ def test_generated_id_is_found_inside_any_sequence():
     line = make_dataclass("Line", [("id", UUID, field(default_factory=uuid4))])
     cls = make_dataclass("Lines", [("lines", Sequence[line])])
     with pytest.raises(DefinitionError, match=r"Line\.id is computed on each call"):
-        Saga("lines", input=cls).pivot("pay", Stage().step("pay", cls)(cls(deque([line()]))))
+        Saga("lines", input=cls).pivot("pay", RecordingService().step("pay", cls)(cls(deque([line()]))))
 
 
 @pytest.mark.parametrize("cls", [Parcel, ParcelModel])
 @pytest.mark.parametrize("address", [{"city": "Oslo"}, {"city": "", "floor": 0, "note": None}], ids=str)
 def test_typed_dict_keeps_exactly_its_keys(cls, address):
-    stage, saga = Stage(), Saga("ship", input=cls)
-    ship, label = stage.step("ship", cls), stage.step("label", Address, Address, lambda given: given)
+    recorder, saga = RecordingService(), Saga("ship", input=cls)
+    ship, label = recorder.step("ship", cls), recorder.step("label", Address, Address, lambda given: given)
     saga.read_only("whole", ship(saga.input))
     returned = saga.read_only("label", label(saga.input.to)).response
     saga.read_only("bound", ship.bind(cls)(to={"city": returned.city}))
     text = str({"to": address}).replace("'", '"').replace("None", "null")
     for given in (cls(to=address), Cli(text)):
-        assert state(stage.play(saga, given)) == "COMMITTED"
+        assert state(recorder.play(saga, given)) == "COMMITTED"
         bound = cls(to={"city": address["city"]})
-        assert stage.calls == [("ship", cls(to=address)), ("label", address), ("ship", bound)]
+        assert recorder.calls == [("ship", cls(to=address)), ("label", address), ("ship", bound)]
 
 
 def test_typed_dict_is_an_input_and_an_output():
-    stage, saga = Stage(), Saga("label", input=Address, output=Address)
-    saga.pivot("label", stage.step("label", Address)(saga.input))
+    recorder, saga = RecordingService(), Saga("label", input=Address, output=Address)
+    saga.pivot("label", recorder.step("label", Address)(saga.input))
     saga.output(Address)(city=saga.input.city, floor=saga.input.floor)
-    stage.play(saga, {"city": "Oslo", "floor": 2})
-    assert stage.output == stage.calls[0][1] == {"city": "Oslo", "floor": 2}
+    recorder.play(saga, {"city": "Oslo", "floor": 2})
+    assert recorder.output == recorder.calls[0][1] == {"city": "Oslo", "floor": 2}
     with pytest.raises(InvalidRequestError, match=r"Address\.floor is missing"):
-        stage.play(saga, {"city": "Oslo"})
+        recorder.play(saga, {"city": "Oslo"})
 
 
 def test_absent_key_of_a_response_is_called_optional():
-    stage, saga = Stage(), Saga("label", input=Address)
-    returned = saga.read_only("label", stage.step("label", Address, Address, lambda given: given)(saga.input)).response
-    saga.pivot("print", stage.step("print", Address).bind(Address)(city=returned.city, floor=returned.floor))
-    assert "Address.floor, which is an optional key" in str(stage.play(saga, {"city": "Oslo"}))
+    recorder, saga = RecordingService(), Saga("label", input=Address)
+    returned = saga.read_only(
+        "label", recorder.step("label", Address, Address, lambda given: given)(saga.input)
+    ).response
+    saga.pivot("print", recorder.step("print", Address).bind(Address)(city=returned.city, floor=returned.floor))
+    assert "Address.floor, which is an optional key" in str(recorder.play(saga, {"city": "Oslo"}))
 
 
 @pytest.mark.parametrize(
@@ -159,12 +161,12 @@ def test_unsupported_typed_dict_is_refused_with_the_reason(hint, advice):
 
 @pytest.mark.parametrize("cls", [Booking, BookingModel])
 def test_offset_datetime_keeps_its_offset_from_every_sender(cls):
-    stage, saga = Stage(), Saga("book", input=cls)
-    book, text = stage.step("book", cls), '{"at": "2027-03-01T20:00-08:00"}'
+    recorder, saga = RecordingService(), Saga("book", input=cls)
+    book, text = recorder.step("book", cls), '{"at": "2027-03-01T20:00-08:00"}'
     saga.read_only("whole", book(saga.input))
     saga.read_only("bound", book.bind(cls)(at=saga.input.at))
     for given in (cls(at=datetime.fromisoformat(EVENING)), Cli(text), Grpcurl(text)):
-        stage.play(saga, given)
-        assert [request.at.isoformat() for _, request in stage.calls] == [EVENING] * 2
+        recorder.play(saga, given)
+        assert [request.at.isoformat() for _, request in recorder.calls] == [EVENING] * 2
     with pytest.raises(Refused, match="expected a time with its offset"):
-        stage.play(saga, Grpcurl('{"at": "2027-03-01T20:00"}'))
+        recorder.play(saga, Grpcurl('{"at": "2027-03-01T20:00"}'))

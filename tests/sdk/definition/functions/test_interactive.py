@@ -10,7 +10,7 @@ import pytest
 from amends import Committed, Compensated, DefinitionError, Rejected, Saga, Service
 from amends.participant import service_handler
 from amends.testing import Rehearsal, run
-from tests.sdk.definition.functions.stage import numbers
+from tests.sdk.definition.functions.recording import numbers
 
 pytestmark = [pytest.mark.unit, pytest.mark.virtual_time]
 

@@ -13,7 +13,7 @@ import pytest
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, SecretStr, StringConstraints
 
 from amends import DefinitionError, Rejected, Saga, is_set
-from tests.sdk.definition.functions.stage import Cli, Grpcurl, Refused, Stage, numbers
+from tests.sdk.definition.functions.recording import Cli, Grpcurl, RecordingService, Refused, numbers
 
 pytestmark = pytest.mark.unit
 
@@ -48,10 +48,10 @@ def dataclass_of(*fields, **options):
 
 
 def forward(cls, given):
-    stage, saga = Stage(), Saga("forward", input=cls)
-    saga.read_only("show", stage.step("show", cls)(saga.input))
-    stage.play(saga, given)
-    return stage.calls[0][1]
+    recorder, saga = RecordingService(), Saga("forward", input=cls)
+    saga.read_only("show", recorder.step("show", cls)(saga.input))
+    recorder.play(saga, given)
+    return recorder.calls[0][1]
 
 
 def extend(self):
@@ -74,17 +74,17 @@ def check_total(self):
 @pytest.mark.parametrize("hook", [extend, push, check_total])
 def test_list_that_post_init_changes_in_place_is_built_before_it_is_read_from_json(hook):
     cls = dataclass_of(("prices", list[int]), namespace={"__post_init__": hook})
-    stage, saga = Stage(), Saga("lines", input=cls)
-    saga.read_only("show", stage.step("show", Lines)(Lines(saga.input.prices)))
-    stage.play(saga, Cli('{"prices": [1]}'))
-    assert stage.calls == [("show", Lines(cls([1]).prices))]
+    recorder, saga = RecordingService(), Saga("lines", input=cls)
+    saga.read_only("show", recorder.step("show", Lines)(Lines(saga.input.prices)))
+    recorder.play(saga, Cli('{"prices": [1]}'))
+    assert recorder.calls == [("show", Lines(cls([1]).prices))]
 
 
 @pytest.mark.parametrize("factory", [lambda: request.tenant, partial(Request.user, request)])
 def test_default_that_an_object_computes_is_not_frozen_into_a_definition(factory):
     fixed = ("currency", str, field(default_factory=lambda: request.currency))
     cls = dataclass_of(fixed, ("tenant", str, field(default_factory=factory)))
-    pay, saga = Stage().step("pay", cls).bind(cls), Saga("pay", input=Lines)
+    pay, saga = RecordingService().step("pay", cls).bind(cls), Saga("pay", input=Lines)
     saga.read_only("given", pay(tenant=saga.id))
     with pytest.raises(DefinitionError, match=r"\.tenant is computed"):
         saga.pivot("pay", pay())
@@ -111,13 +111,13 @@ def test_default_that_stands_in_for_a_skipped_step_is_not_validated():
         amount: Annotated[int, AfterValidator(lambda amount: amount + 30)] = 5
 
     quoted = dataclass_of(("amount", int))
-    stage, saga = Stage(), Saga("skip", input=Lines)
-    quote, pay = stage.step("quote", Lines, quoted, quoted(5)), stage.step("pay", Fee)
+    recorder, saga = RecordingService(), Saga("skip", input=Lines)
+    quote, pay = recorder.step("quote", Lines, quoted, quoted(5)), recorder.step("pay", Fee)
     amount = saga.read_only("quote", quote(saga.input), when=is_set(saga.input.prices)).response.amount
     saga.read_only("pay", pay.bind(Fee)(amount=amount))
     for prices, paid in (([], 5), ([1], 35)):
-        stage.play(saga, Lines(prices))
-        assert stage.calls[-1][1].amount == paid
+        recorder.play(saga, Lines(prices))
+        assert recorder.calls[-1][1].amount == paid
 
 
 @pytest.mark.parametrize(("hint", "default"), [(SecretStr, SecretStr("a")), (Hidden, Hidden())], ids=str)
@@ -160,10 +160,10 @@ def test_error_inside_a_tuple_names_the_field_of_the_class():
 
 def test_item_that_is_none_is_refused_by_the_name_of_its_list():
     cls = dataclass_of(("orders", list[Lines | None]))
-    stage, saga = Stage(), Saga("items", input=cls)
-    show, echo = stage.step("show", Lines), stage.step("echo", cls, cls, lambda given: given)
+    recorder, saga = RecordingService(), Saga("items", input=cls)
+    show, echo = recorder.step("show", Lines), recorder.step("echo", cls, cls, lambda given: given)
     saga.for_each("show", saga.read_only("echo", echo(saga.input)).response.orders, show, kind="read_only")
-    assert "orders[1]" in stage.play(saga, cls([Lines([]), None])).failure.message
+    assert "orders[1]" in recorder.play(saga, cls([Lines([]), None])).failure.message
 
 
 calendar = {"is_late": False}
@@ -187,9 +187,9 @@ def test_default_that_has_become_invalid_reaches_the_compensation(monkeypatch):
         monkeypatch.setitem(calendar, "is_late", value=True)
         raise Rejected("declined")
 
-    stage, saga, booking = Stage(), Saga("late", input=Lines), Booking()
-    book, pay = stage.step("book", Booking, undo=True), stage.step("pay", Lines, None, decline)
+    recorder, saga, booking = RecordingService(), Saga("late", input=Lines), Booking()
+    book, pay = recorder.step("book", Booking, undo=True), recorder.step("pay", Lines, None, decline)
     saga.step("book", book(booking))
     saga.pivot("pay", pay(saga.input))
-    stage.play(saga, Lines([]))
-    assert stage.calls[-1] == ("undo book", booking, None)
+    recorder.play(saga, Lines([]))
+    assert recorder.calls[-1] == ("undo book", booking, None)

@@ -18,7 +18,7 @@ from amends import DefinitionError, InvalidRequestError, Saga, WrongMessageError
 from amends._definition.payloads import Reading, from_message, message_class, to_message
 from amends._operator.errors import CommandError
 from amends._operator.payloads import _payload_json, pool_of
-from tests.sdk.definition.functions.stage import Cli, Grpcurl, OtherClass, Refused, Stage, numbers, state
+from tests.sdk.definition.functions.recording import Cli, Grpcurl, OtherClass, RecordingService, Refused, numbers, state
 
 pytestmark = pytest.mark.unit
 
@@ -65,9 +65,9 @@ def model(**fields):
 
 
 def forward(cls):
-    stage, saga = Stage(), Saga("forward", input=cls)
-    saga.read_only("show", stage.step("show", cls)(saga.input))
-    return stage, saga
+    recorder, saga = RecordingService(), Saga("forward", input=cls)
+    saga.read_only("show", recorder.step("show", cls)(saga.input))
+    return recorder, saga
 
 
 @pytest.mark.parametrize(
@@ -79,21 +79,23 @@ def forward(cls):
     ],
 )
 def test_model_arrives_as_pydantic_builds_it_and_prints_as_the_cli_accepts_it(text):
-    (stage, saga), order = forward(Order), Order.model_validate_json(text)
+    (recorder, saga), order = forward(Order), Order.model_validate_json(text)
     for given in (order, Cli(text)):
-        found = stage.play(saga, given)
-        assert stage.calls == [("show", order)]
-        assert stage.calls[0][1].model_dump(exclude_unset=True) == order.model_dump(exclude_unset=True)
-        assert list(map(type, stage.calls[0][1].details.values())) == list(map(type, order.details.values()))
-    stage.play(saga, Cli(json.dumps(_payload_json(found.input, pool_of(saga.definition())))))
-    assert stage.calls == [("show", order)]
+        found = recorder.play(saga, given)
+        assert recorder.calls == [("show", order)]
+        assert recorder.calls[0][1].model_dump(exclude_unset=True) == order.model_dump(exclude_unset=True)
+        assert list(map(type, recorder.calls[0][1].details.values())) == list(map(type, order.details.values()))
+    recorder.play(saga, Cli(json.dumps(_payload_json(found.input, pool_of(saga.definition())))))
+    assert recorder.calls == [("show", order)]
 
 
 def test_grpcurl_sends_and_shows_plain_json():
-    stage, saga = forward(Order)
+    recorder, saga = forward(Order)
     sent = {"price": "1", "customer": "ann", "payment": {"card": {"number": "4"}}, "details": {"a": [1, None]}}
-    found = stage.play(saga, Grpcurl(json.dumps(sent)))
-    assert stage.calls == [("show", Order(price=1, customer="ann", payment=Card(number="4"), details={"a": [1, None]}))]
+    found = recorder.play(saga, Grpcurl(json.dumps(sent)))
+    assert recorder.calls == [
+        ("show", Order(price=1, customer="ann", payment=Card(number="4"), details={"a": [1, None]}))
+    ]
     shown = MessageToDict(found.input)
     assert (shown["customer"], shown["details"]) == ("ann", {"a": [1, None]})
     assert message_class(Card).DESCRIPTOR.fields_by_name["number"].GetOptions().debug_redact
@@ -112,21 +114,21 @@ def test_grpcurl_sends_and_shows_plain_json():
     ],
 )
 def test_constraints_refuse_the_start(text, problem):
-    stage, saga = forward(Order)
+    recorder, saga = forward(Order)
     with pytest.raises((Refused, CommandError), match=problem):
-        stage.play(saga, Cli(text))
+        recorder.play(saga, Cli(text))
 
 
 def test_unset_field_whose_default_protobuf_would_hide_is_refused():
-    stage, saga = forward(model(tags=(list[str], ["gift"])))
+    recorder, saga = forward(model(tags=(list[str], ["gift"])))
     with pytest.raises(Refused, match=r"Model\d+\.tags is unset"):
-        stage.play(saga, Grpcurl("{}"))
+        recorder.play(saga, Grpcurl("{}"))
 
 
 def test_references_fill_unions_tuples_nested_lists_and_json():
     source = model(card=(Card, ...), rows=(list[list[int]], ...), note=(str | None, None), count=(int, 2**60))
-    stage, saga = Stage(), Saga("references", input=source)
-    show, pack, given = stage.step("show", Order), stage.step("pack", Row), saga.input
+    recorder, saga = RecordingService(), Saga("references", input=source)
+    show, pack, given = recorder.step("show", Order), recorder.step("pack", Row), saga.input
     details = {"saga": saga.id, "count": given.count, "note": given.note, "fixed": [1]}
     request = show.bind(Order)(
         price=Decimal(1), payment=given.card, grid=[[given.count], [1]], pair=(given.count, given.note), details=details
@@ -136,9 +138,9 @@ def test_references_fill_unions_tuples_nested_lists_and_json():
         "nested", show.bind(Order)(price=Decimal(1), payment=nested(Iban)(number=saga.id), customer=saga.key)
     )
     saga.for_each("pack", given.rows, lambda row: pack(Row(row)), kind="read_only", concurrency=1)
-    stage.play(saga, source(card=Card(number="4"), rows=[[1, 2], []]))
+    recorder.play(saga, source(card=Card(number="4"), rows=[[1, 2], []]))
     details = {"saga": "s", "count": 2**60, "note": None, "fixed": [1]}
-    assert [request for _, request in stage.calls] == [
+    assert [request for _, request in recorder.calls] == [
         Order(price=1, payment=Card(number="4"), grid=[[2**60], [1]], pair=(2**60, None), details=details),
         Order(price=1, payment=Iban(number="s"), customer="s/nested/action"),
         Row([1, 2]),
@@ -148,36 +150,36 @@ def test_references_fill_unions_tuples_nested_lists_and_json():
 
 def test_optional_reference_fills_an_optional_union():
     source = model(card=(Card | None, None))
-    stage, saga = Stage(), Saga("optional", input=source)
-    saga.read_only("show", stage.step("show", Order).bind(Order)(price=Decimal(1), payment=saga.input.card))
+    recorder, saga = RecordingService(), Saga("optional", input=source)
+    saga.read_only("show", recorder.step("show", Order).bind(Order)(price=Decimal(1), payment=saga.input.card))
     for card in (None, Card(number="4")):
-        stage.play(saga, source(card=card))
-        assert stage.calls == [("show", Order(price=1, payment=card))]
+        recorder.play(saga, source(card=card))
+        assert recorder.calls == [("show", Order(price=1, payment=card))]
 
 
 def test_constraint_of_a_target_is_checked_as_early_as_possible():
     source = model(price=(Decimal, ...))
-    stage, saga, literal = Stage(), Saga("early", input=source), Saga("literal", input=source)
-    show = stage.step("show", Order).bind(Order)
+    recorder, saga, literal = RecordingService(), Saga("early", input=source), Saga("literal", input=source)
+    show = recorder.step("show", Order).bind(Order)
     saga.read_only("show", show(price=saga.input.price))
     with pytest.raises(InvalidRequestError, match=r"does not fit Order\.price: Input should be greater than 0"):
-        stage.play(saga, source(price=0))
+        recorder.play(saga, source(price=0))
     literal.read_only("show", show(price=Decimal(0)))
     with pytest.raises(Exception, match=r"Order\.price: Input should be greater than 0"):
-        stage.play(literal, source(price=1))
+        recorder.play(literal, source(price=1))
 
 
 def test_validator_runs_once_and_not_on_a_default():
-    stage, saga = Stage(), Saga("fee", input=Fee, output=Fee)
-    echo = stage.step("echo", Fee, Fee, lambda request: request)
+    recorder, saga = RecordingService(), Saga("fee", input=Fee, output=Fee)
+    echo = recorder.step("echo", Fee, Fee, lambda request: request)
     first = saga.read_only("first", echo(saga.input))
     second = saga.read_only("second", echo(first.response))
     saga.read_only("bound", echo.bind(Fee)(amount=second.response.amount))
     saga.output(Fee)(amount=second.response.tip)
     for given in (Fee(amount=100), Cli('{"amount": 100}'), Grpcurl('{"amount": 100}')):
-        stage.play(saga, given)
-        assert [(each.amount, each.tip) for _, each in stage.calls] == [(130, 0), (130, 0), (160, 0)]
-        assert (stage.output.amount, stage.output.tip) == (30, 0)
+        recorder.play(saga, given)
+        assert [(each.amount, each.tip) for _, each in recorder.calls] == [(130, 0), (130, 0), (160, 0)]
+        assert (recorder.output.amount, recorder.output.tip) == (30, 0)
 
 
 def positive(value):
@@ -188,25 +190,25 @@ def positive(value):
 
 def test_json_does_not_bypass_a_validator():
     source = model(amount=(Annotated[int, AfterValidator(positive)], ...), size=(Size, Size.SMALL))
-    stage, direct, checked = Stage(), Saga("direct", input=source), Saga("checked", input=source)
-    show, pack = stage.step("show", source), stage.step("pack", Row)
+    recorder, direct, checked = RecordingService(), Saga("direct", input=source), Saga("checked", input=source)
+    show, pack = recorder.step("show", source), recorder.step("pack", Row)
     direct.pivot("pack", pack(Row([direct.input.amount])))
     with pytest.raises(Refused, match="must be positive"):
-        stage.play(direct, Cli('{"amount": -1}'))
+        recorder.play(direct, Cli('{"amount": -1}'))
     checked.read_only("show", show(checked.input))
     checked.pivot("pack", pack(Row([checked.input.amount])), when=is_one_of(checked.input.size, Size.SMALL))
-    assert "amount: Value error, must be positive" in stage.play(checked, Cli('{"amount": -1}')).failure.message
-    assert state(stage.play(checked, Cli('{"amount": 1}'))) == "COMMITTED"
-    assert stage.calls[-1] == ("pack", Row([1]))
+    assert "amount: Value error, must be positive" in recorder.play(checked, Cli('{"amount": -1}')).failure.message
+    assert state(recorder.play(checked, Cli('{"amount": 1}'))) == "COMMITTED"
+    assert recorder.calls[-1] == ("pack", Row([1]))
 
 
 def test_string_settings_apply_before_a_field_is_read():
     config = ConfigDict(str_strip_whitespace=True, str_to_upper=True)
     source, target = model(code=(str, ...), __config__=config), model(code=(str, ...))
-    stage, saga = Stage(), Saga("strip", input=source)
-    saga.read_only("show", stage.step("show", target).bind(target)(code=saga.input.code))
-    stage.play(saga, Cli('{"code": " eur "}'))
-    assert stage.calls == [("show", target(code="EUR"))]
+    recorder, saga = RecordingService(), Saga("strip", input=source)
+    saga.read_only("show", recorder.step("show", target).bind(target)(code=saga.input.code))
+    recorder.play(saga, Cli('{"code": " eur "}'))
+    assert recorder.calls == [("show", target(code="EUR"))]
 
 
 @pydantic.dataclasses.dataclass(config=ConfigDict(use_enum_values=True, validate_assignment=True))
@@ -223,13 +225,13 @@ class Visit:
 
 
 def test_pydantic_dataclass():
-    stage, saga = forward(Visit)
+    recorder, saga = forward(Visit)
     for given in (
         Visit(date.min, "https://example.com", Size.LARGE),
         Cli('{"day": "0001-01-01", "site": "https://example.com", "size": "l"}'),
     ):
-        stage.play(saga, given)
-        assert stage.calls == [("show", Visit(date.min, "https://example.com", Size.LARGE))]
+        recorder.play(saga, given)
+        assert recorder.calls == [("show", Visit(date.min, "https://example.com", Size.LARGE))]
 
 
 @dataclass
@@ -248,11 +250,13 @@ class Taxed(BaseModel):
 
 
 def test_model_sees_the_objects_inside_it_as_json_gives_them():
-    stage, saga = forward(Taxed)
-    stage.play(saga, Cli('{"card": {"number": "4"}}'))
-    assert stage.calls == [("show", Taxed.model_validate_json('{"card": {"number": "4"}}'))]
-    stage, saga = forward(model(stock=(Stock, ...)))
-    assert "stock: Input should be greater than 0" in stage.play(saga, Cli('{"stock": {"count": -5}}')).failure.message
+    recorder, saga = forward(Taxed)
+    recorder.play(saga, Cli('{"card": {"number": "4"}}'))
+    assert recorder.calls == [("show", Taxed.model_validate_json('{"card": {"number": "4"}}'))]
+    recorder, saga = forward(model(stock=(Stock, ...)))
+    assert (
+        "stock: Input should be greater than 0" in recorder.play(saga, Cli('{"stock": {"count": -5}}')).failure.message
+    )
 
 
 def test_action_checks_a_constraint_that_an_older_model_lacks():
@@ -269,9 +273,9 @@ def test_cli_takes_every_alias_and_the_values_of_an_enum():
         town=(str, Field(validation_alias=pydantic.AliasChoices("town", "city"))),
         level=(IntEnum("Level", "LOW HIGH"), ...),
     )
-    (stage, saga), text = forward(cls), '{"_id": "7", "city": "Oslo", "level": 2}'
-    stage.play(saga, Cli(text))
-    assert stage.calls == [("show", cls.model_validate_json(text))]
+    (recorder, saga), text = forward(cls), '{"_id": "7", "city": "Oslo", "level": 2}'
+    recorder.play(saga, Cli(text))
+    assert recorder.calls == [("show", cls.model_validate_json(text))]
 
 
 class Cached(BaseModel):

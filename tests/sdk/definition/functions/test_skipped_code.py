@@ -10,7 +10,7 @@ import pytest
 from pydantic import BaseModel, field_validator
 
 from amends import Saga
-from tests.sdk.definition.functions.stage import numbers
+from tests.sdk.definition.functions.recording import numbers
 
 pytestmark = pytest.mark.unit
 

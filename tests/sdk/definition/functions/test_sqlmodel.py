@@ -7,7 +7,7 @@ from sqlalchemy.orm import sessionmaker
 
 from amends import Saga, WrongMessageError, barrier
 from amends._definition.payloads import to_message
-from tests.sdk.definition.functions.stage import Cli, Stage, state
+from tests.sdk.definition.functions.recording import Cli, RecordingService, state
 
 sqlmodel = pytest.importorskip("sqlmodel")
 pytestmark = pytest.mark.unit
@@ -50,10 +50,10 @@ def test_row_can_be_added_and_then_merged(given, engine):
             session.merge(guest)
             session.commit()
 
-    stage, saga = Stage(), Saga("guest", input=Guest)
-    added = saga.pivot("add", stage.step("add", Guest, Guest, add)(saga.input))
-    saga.retriable("extend", stage.step("extend", Guest, None, extend)(added.response))
-    assert state(stage.play(saga, given())) == "COMMITTED"
+    recorder, saga = RecordingService(), Saga("guest", input=Guest)
+    added = saga.pivot("add", recorder.step("add", Guest, Guest, add)(saga.input))
+    saga.retriable("extend", recorder.step("extend", Guest, None, extend)(added.response))
+    assert state(recorder.play(saga, given())) == "COMMITTED"
     with sqlmodel.Session(engine) as session:
         assert [each.model_dump() for each in session.exec(sqlmodel.select(Guest))] == [
             {"id": 1, "name": "Ada", "nights": 2}
@@ -76,11 +76,11 @@ def test_row_that_is_returned_from_a_barrier_has_its_id(engine, kind, declared):
             session.add(guest)
         return guest
 
-    stage, saga = Stage(), Saga("guest", input=Guest)
-    added = saga.pivot("add", stage.service.step(add if kind == "sync" else add_async)(saga.input))
-    saga.retriable("greet", stage.step("greet", declared)(added.response))
-    assert state(stage.play(saga, Guest(name="Ada"))) == "COMMITTED"
-    assert [guest.id for _, guest in stage.calls] == [1]
+    recorder, saga = RecordingService(), Saga("guest", input=Guest)
+    added = saga.pivot("add", recorder.service.step(add if kind == "sync" else add_async)(saga.input))
+    saga.retriable("greet", recorder.step("greet", declared)(added.response))
+    assert state(recorder.play(saga, Guest(name="Ada"))) == "COMMITTED"
+    assert [guest.id for _, guest in recorder.calls] == [1]
 
 
 def test_dropped_relationship_is_logged_once(caplog):

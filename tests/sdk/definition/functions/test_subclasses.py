@@ -9,7 +9,7 @@ from pydantic import BaseModel
 
 from amends import DefinitionError, Saga, WrongMessageError
 from amends._definition.payloads import from_message, to_message
-from tests.sdk.definition.functions.stage import Stage, state
+from tests.sdk.definition.functions.recording import RecordingService, state
 
 pytestmark = pytest.mark.unit
 
@@ -64,24 +64,24 @@ def sent(cls, value):
 def test_pivot_that_returns_a_subclass_runs_once_and_warns_once(base, caplog):
     subclass = type("Branded", (base,), {"__annotations__": {"brand": str}})
     result = (dataclass(subclass) if base is Receipt else subclass)(cents=1, brand="visa")
-    stage, saga = Stage(), Saga("pay", input=Payment, output=base)
-    paid = saga.pivot("pay", stage.step("pay", Payment, base, result)(saga.input)).response
-    saga.retriable("file", stage.step("file", base)(paid))
+    recorder, saga = RecordingService(), Saga("pay", input=Payment, output=base)
+    paid = saga.pivot("pay", recorder.step("pay", Payment, base, result)(saga.input)).response
+    saga.retriable("file", recorder.step("file", base)(paid))
     saga.output(base)(cents=0)
     for _ in range(2):
-        assert state(stage.play(saga, Payment(UUID(int=1)))) == "COMMITTED"
-        assert stage.calls[1:] == [("file", base(cents=1))]
+        assert state(recorder.play(saga, Payment(UUID(int=1)))) == "COMMITTED"
+        assert recorder.calls[1:] == [("file", base(cents=1))]
     (warning,) = (each.message for each in caplog.records if each.name == "amends.definition")
     assert f"Branded is sent as {base.__name__}, without its fields brand" in warning
 
 
 def test_subclass_without_more_fields_is_no_reason_to_warn(caplog):
-    stage, saga = Stage(), Saga("file", input=Receipt)
-    step = stage.step("file", Receipt)
+    recorder, saga = RecordingService(), Saga("file", input=Receipt)
+    step = recorder.step("file", Receipt)
     saga.read_only("input", step(saga.input))
     saga.read_only("literal", step(PrintableReceipt(1)))
-    stage.play(saga, PrintableReceipt(1))
-    assert stage.calls == [("file", Receipt(1))] * 2
+    recorder.play(saga, PrintableReceipt(1))
+    assert recorder.calls == [("file", Receipt(1))] * 2
     assert "without its fields" not in caplog.text
 
 
@@ -92,7 +92,7 @@ def test_union_keeps_the_nearest_declared_class():
 def test_id_that_a_subclass_generates_is_not_shared_by_sagas():
     saga = Saga("pay", input=Payment)
     with pytest.raises(DefinitionError, match=r"NewPayment\.id is computed on each call"):
-        saga.pivot("pay", Stage().step("pay", Payment)(NewPayment()))
+        saga.pivot("pay", RecordingService().step("pay", Payment)(NewPayment()))
 
 
 def test_class_that_a_notebook_defines_again_is_the_same_class():

@@ -23,7 +23,7 @@ from amends.cli.commands.check import checked_definition
 from amends.testing import Rehearsal, run
 from definitions_test.v1.lodging_pb2 import PayRequest, PayResponse
 from definitions_test.v1.lodging_pb2_grpc import LodgingServiceServicer
-from tests.sdk.definition.functions.stage import Cli, Grpcurl, Refused, Stage, numbers, state
+from tests.sdk.definition.functions.recording import Cli, Grpcurl, RecordingService, Refused, numbers, state
 
 pytestmark = [pytest.mark.unit, pytest.mark.virtual_time]
 
@@ -78,25 +78,25 @@ def decline(_request):
     raise Rejected("declined")
 
 
-def emails(stage, name="send"):
-    return [request.email for called, request, *_ in stage.calls if called == name]
+def emails(recorder, name="send"):
+    return [request.email for called, request, *_ in recorder.calls if called == name]
 
 
-def sender(stage, kind, name="sender"):
+def sender(recorder, kind, name="sender"):
     """Return a saga that binds one field of its input. No step takes the class."""
     saga = Saga(name, input=kind)
-    saga.pivot("send", stage.step("send", Text)(Text(saga.input.email)))
+    saga.pivot("send", recorder.step("send", Text)(Text(saga.input.email)))
     return saga
 
 
 @classes
 @pytest.mark.parametrize("tool", [Cli, Grpcurl])
 def test_json_input_gets_the_value_of_plain_python(kind, tool):
-    saga = sender(stage := Stage(), kind)
-    assert state(stage.play(saga, tool(JSON))) == "COMMITTED"
-    assert emails(stage) == [kind(email=ANN).email]
+    saga = sender(recorder := RecordingService(), kind)
+    assert state(recorder.play(saga, tool(JSON))) == "COMMITTED"
+    assert emails(recorder) == [kind(email=ANN).email]
     with pytest.raises(Refused, match="not an address"):
-        stage.play(saga, tool('{"email": "ann"}'))
+        recorder.play(saga, tool('{"email": "ann"}'))
 
 
 @dataclass
@@ -121,15 +121,15 @@ class Payment:
 
 
 def test_conditions_items_defaults_and_the_output_read_nested_classes():
-    stage, saga = Stage(), Saga("nested", input=Keyed, output=Text)
-    send, pay, given = stage.step("send", Text), stage.step("pay", Payment), saga.input.inner
+    recorder, saga = RecordingService(), Saga("nested", input=Keyed, output=Text)
+    send, pay, given = recorder.step("send", Text), recorder.step("pay", Payment), saga.input.inner
     saga.for_each("send", given.guests, lambda guest: send(Text(guest.email)), kind="read_only")
     saga.read_only("pay", pay(Payment(given.id, given.price)), when=is_one_of(given.owner.email, LOWER))
     saga.read_only("again", pay(Payment(given.id, given.price)))
     saga.output(Text)(email=given.owner.email)
-    stage.play(saga, Cli(f'{{"inner": {{"owner": {JSON}, "guests": [{JSON}], "price": 1.26}}}}'))
-    guest, first, second = (request for _, request in stage.calls)
-    assert (guest.email, stage.output.email, first.price) == (LOWER, LOWER, Decimal("1.3"))
+    recorder.play(saga, Cli(f'{{"inner": {{"owner": {JSON}, "guests": [{JSON}], "price": 1.26}}}}'))
+    guest, first, second = (request for _, request in recorder.calls)
+    assert (guest.email, recorder.output.email, first.price) == (LOWER, LOWER, Decimal("1.3"))
     assert first == second
 
 
@@ -144,59 +144,59 @@ class Ticket:
 
 def test_repeated_start_and_signal_are_recognised_by_what_was_sent():
     """S9."""
-    stage, saga = Stage(), Saga("repeated", input=Ticket)
-    send, reply = stage.step("send", Text), saga.wait_for("reply", Ticket)
+    recorder, saga = RecordingService(), Saga("repeated", input=Ticket)
+    send, reply = recorder.step("send", Text), saga.wait_for("reply", Ticket)
     saga.read_only("first", send(Text(saga.input.email)))
     saga.read_only("second", send(Text(reply.response.email)))
 
     async def scenario():
-        async with Rehearsal({"stage": [stage.service]}) as rehearsal:
-            starts = await asyncio.gather(*(stage.start(rehearsal, saga, Cli(JSON)) for _ in range(2)))
-            starts.append(await stage.start(rehearsal, saga, Cli(JSON)))
+        async with Rehearsal({"recorder": [recorder.service]}) as rehearsal:
+            starts = await asyncio.gather(*(recorder.start(rehearsal, saga, Cli(JSON)) for _ in range(2)))
+            starts.append(await recorder.start(rehearsal, saga, Cli(JSON)))
             assert sum(each.started for each in starts) == 1
-            await asyncio.gather(*(stage.signal(rehearsal, saga, "reply", Ticket, Cli(JSON)) for _ in range(2)))
+            await asyncio.gather(*(recorder.signal(rehearsal, saga, "reply", Ticket, Cli(JSON)) for _ in range(2)))
             with pytest.raises(Refused, match="different input"):
-                await stage.start(rehearsal, saga, Cli('{"email": "bob@example.org"}'))
+                await recorder.start(rehearsal, saga, Cli('{"email": "bob@example.org"}'))
             await rehearsal.settled("s")
 
     run(scenario)
-    assert emails(stage) == [LOWER, LOWER]
+    assert emails(recorder) == [LOWER, LOWER]
 
 
-def refunding(stage, child):
+def refunding(recorder, child):
     saga = Saga("order", input=Text)
-    saga.step("charge", stage.step("charge", Text)(saga.input), compensation=child)
-    saga.pivot("ship", stage.step("ship", Text, result=decline)(saga.input))
+    saga.step("charge", recorder.step("charge", Text)(saga.input), compensation=child)
+    saga.pivot("ship", recorder.step("ship", Text, result=decline)(saga.input))
     return saga
 
 
 @classes
 def test_child_that_undoes_a_step_is_built(kind):
-    saga = refunding(stage := Stage(), sender(stage, kind, "refund"))
-    assert state(stage.play(saga, Text(ANN))) == "COMPENSATED"
-    assert emails(stage) == [kind(email=ANN).email]
+    saga = refunding(recorder := RecordingService(), sender(recorder, kind, "refund"))
+    assert state(recorder.play(saga, Text(ANN))) == "COMPENSATED"
+    assert emails(recorder) == [kind(email=ANN).email]
 
 
 def test_invalid_input_of_a_child_rejects_its_step():
-    child, saga = sender(stage := Stage(), Checked), Saga("parent", input=Text)
+    child, saga = sender(recorder := RecordingService(), Checked), Saga("parent", input=Text)
     saga.pivot("child", child.bind(Checked)(email=saga.input.email))
-    failure = stage.play(saga, Text("ann")).failure
+    failure = recorder.play(saga, Text("ann")).failure
     assert failure.reason == "INVALID_INPUT"
     assert "not an address" in failure.message
 
 
 def test_json_that_a_parent_passes_on_whole_is_built_for_its_child():
-    child, saga = sender(stage := Stage(), Lowered), Saga("parent", input=Lowered)
+    child, saga = sender(recorder := RecordingService(), Lowered), Saga("parent", input=Lowered)
     saga.pivot("child", child(saga.input))
-    stage.play(saga, Cli(JSON))
-    assert emails(stage) == [LOWER]
+    recorder.play(saga, Cli(JSON))
+    assert emails(recorder) == [LOWER]
 
 
 def test_service_of_a_child_builds_the_input_of_its_parent():
-    child, saga = sender(stage := Stage(), Text), Saga("parent", input=Lowered)
+    child, saga = sender(recorder := RecordingService(), Text), Saga("parent", input=Lowered)
     saga.pivot("child", child(Text(saga.input.email)))
-    stage.play(saga, Cli(JSON))
-    assert emails(stage) == [LOWER]
+    recorder.play(saga, Cli(JSON))
+    assert emails(recorder) == [LOWER]
 
 
 @dataclass
@@ -209,24 +209,24 @@ class Stamped:
 
 
 def test_parent_reads_the_built_output_of_its_child():
-    stage, child, saga = Stage(), Saga("child", input=Text, output=Stamped), Saga("parent", input=Text)
-    child.read_only("look", stage.step("look", Text)(child.input))
+    recorder, child, saga = RecordingService(), Saga("child", input=Text, output=Stamped), Saga("parent", input=Text)
+    child.read_only("look", recorder.step("look", Text)(child.input))
     child.output(Stamped)(email=child.input.email)
     found = saga.read_only("child", child(saga.input)).response
-    saga.pivot("send", stage.step("send", Text)(Text(found.email)), when=is_one_of(found.email, LOWER))
-    saga.retriable("keep", stage.step("keep", Stamped).bind(Stamped)(email="", at=found.at))
-    assert state(stage.play(saga, Text(ANN))) == "COMMITTED"
-    assert emails(stage) == [LOWER]
+    saga.pivot("send", recorder.step("send", Text)(Text(found.email)), when=is_one_of(found.email, LOWER))
+    saga.retriable("keep", recorder.step("keep", Stamped).bind(Stamped)(email="", at=found.at))
+    assert state(recorder.play(saga, Text(ANN))) == "COMMITTED"
+    assert emails(recorder) == [LOWER]
 
 
 def test_step_that_gets_the_whole_output_of_a_child_runs_its_validators():
-    stage, child, saga = Stage(), Saga("child", input=Text, output=Stamped), Saga("parent", input=Text)
-    child.read_only("look", stage.step("look", Text)(child.input))
+    recorder, child, saga = RecordingService(), Saga("child", input=Text, output=Stamped), Saga("parent", input=Text)
+    child.read_only("look", recorder.step("look", Text)(child.input))
     child.output(Stamped)(email=child.input.email)
-    step = saga.step("child", child(saga.input), compensation=stage.step("undo", Stamped))
-    saga.pivot("send", stage.step("send", Stamped, result=decline)(step.response))
-    assert state(stage.play(saga, Text(ANN))) == "COMPENSATED"
-    assert emails(stage) == emails(stage, "undo") == [LOWER]
+    step = saga.step("child", child(saga.input), compensation=recorder.step("undo", Stamped))
+    saga.pivot("send", recorder.step("send", Stamped, result=decline)(step.response))
+    assert state(recorder.play(saga, Text(ANN))) == "COMPENSATED"
+    assert emails(recorder) == emails(recorder, "undo") == [LOWER]
 
 
 @dataclass
@@ -237,11 +237,11 @@ class Receipt:
 
 @pytest.mark.parametrize(("reads_time", "expected"), [(False, "COMMITTED"), (True, "RUNNING")])
 def test_parent_waits_for_a_builder_only_if_it_reads_an_unbuilt_field(reads_time, expected):
-    stage, child, saga = Stage(), Saga("child", input=Text, output=Receipt), Saga("parent", input=Text)
-    child.read_only("look", stage.step("look", Text)(child.input))
+    recorder, child, saga = RecordingService(), Saga("child", input=Text, output=Receipt), Saga("parent", input=Text)
+    child.read_only("look", recorder.step("look", Text)(child.input))
     child.output(Receipt)(email=child.input.email)
     found = saga.read_only("child", child(saga.input)).response
-    send = stage.step("send", Stamped).bind(Stamped)
+    send = recorder.step("send", Stamped).bind(Stamped)
     saga.pivot("send", send(email=found.email, at=found.at if reads_time else datetime(2030, 1, 1, tzinfo=UTC)))
 
     class BuilderDown(grpc.aio.ServerInterceptor):
@@ -251,7 +251,7 @@ def test_parent_waits_for_a_builder_only_if_it_reads_an_unbuilt_field(reads_time
             return await continuation(details)
 
     async def scenario():
-        async with Rehearsal({"stage": [stage.service]}, interceptors={"stage": [BuilderDown()]}) as rehearsal:
+        async with Rehearsal({"recorder": [recorder.service]}, interceptors={"recorder": [BuilderDown()]}) as rehearsal:
             await rehearsal.client.start(saga, Text(ANN), saga_id="s")
             await asyncio.sleep(60)
             return await rehearsal.client.get("s")
@@ -266,14 +266,14 @@ class Texts:
 
 @pytest.mark.parametrize("reads_field", [False, True])
 def test_compensation_reads_the_built_input_of_each_child(reads_field):
-    stage, child, saga = Stage(), Saga("child", input=Lowered), Saga("parent", input=Texts)
-    look = stage.step("look", Text if reads_field else Lowered)
+    recorder, child, saga = RecordingService(), Saga("child", input=Lowered), Saga("parent", input=Texts)
+    look = recorder.step("look", Text if reads_field else Lowered)
     child.read_only("look", look(Text(child.input.email) if reads_field else child.input))
-    call, undo = child.bind(Lowered), stage.step("send", Text)
+    call, undo = child.bind(Lowered), recorder.step("send", Text)
     saga.for_each("child", saga.input.items, lambda item: call(email=item.email), compensation=undo)
-    saga.pivot("ship", stage.step("ship", Texts, result=decline)(saga.input))
-    assert state(stage.play(saga, Texts([Text(ANN), Text("B@B")]))) == "COMPENSATED"
-    assert sorted(emails(stage)) == [LOWER, "b@b"]
+    saga.pivot("ship", recorder.step("ship", Texts, result=decline)(saga.input))
+    assert state(recorder.play(saga, Texts([Text(ANN), Text("B@B")]))) == "COMPENSATED"
+    assert sorted(emails(recorder)) == [LOWER, "b@b"]
 
 
 @dataclass
@@ -286,19 +286,19 @@ def lose_reply(_request):
 
 
 def test_calls_read_the_built_request_of_an_action_that_gave_no_response():
-    stage, saga = Stage(), Saga("lost", input=Text)
-    charge, send = stage.step("charge", Lowered, Text, lose_reply), stage.step("send", Sorry)
+    recorder, saga = RecordingService(), Saga("lost", input=Text)
+    charge, send = recorder.step("charge", Lowered, Text, lose_reply), recorder.step("send", Sorry)
     step = saga.step(
         "charge",
         charge.bind(Lowered)(email=saga.input.email),
         retry=Retry(maximum_attempts=1),
-        lookup=stage.step("find", Text, Text, Text("found")),
+        lookup=recorder.step("find", Text, Text, Text("found")),
     )
-    step.compensated_by(stage.step("refund", Text)(Text(step.request.email)))
-    declined = saga.pivot("ship", stage.step("ship", Model, result=decline).bind(Model)(email=saga.input.email))
+    step.compensated_by(recorder.step("refund", Text)(Text(step.request.email)))
+    declined = saga.pivot("ship", recorder.step("ship", Model, result=decline).bind(Model)(email=saga.input.email))
     saga.on_compensated("sorry", send(Sorry(declined.request.email)))
-    assert state(stage.play(saga, Text(ANN))) == "COMPENSATED"
-    assert emails(stage, "find") == emails(stage, "refund") == emails(stage) == [LOWER]
+    assert state(recorder.play(saga, Text(ANN))) == "COMPENSATED"
+    assert emails(recorder, "find") == emails(recorder, "refund") == emails(recorder) == [LOWER]
 
 
 _serials = count()
@@ -313,13 +313,13 @@ class Numbered:
 
 
 def test_request_that_differs_each_time_is_left_to_an_operator():
-    stage, saga = Stage(), Saga("varies", input=Text)
-    charge, refund = stage.step("charge", Numbered, result=lose_reply), stage.step("refund", Text)
+    recorder, saga = RecordingService(), Saga("varies", input=Text)
+    charge, refund = recorder.step("charge", Numbered, result=lose_reply), recorder.step("refund", Text)
     call = charge.bind(Numbered)(email=saga.input.email)
     saga.step("charge", call, retry=Retry(maximum_attempts=1), compensation=refund, by_key=True)
-    (letter,) = stage.play(saga, Text(ANN)).dead_letters
+    (letter,) = recorder.play(saga, Text(ANN)).dead_letters
     assert "a Python validator may change Numbered.email" in letter.last_error
-    assert not emails(stage, "refund")
+    assert not emails(recorder, "refund")
 
 
 MODELS = """
@@ -357,10 +357,10 @@ def test_caller_cannot_have_a_class_built_that_is_no_payload(models):
 
 
 def test_retry_repairs_a_started_saga_once_a_service_has_the_class(models):
-    saga = refunding(stage := Stage(), sender(stage, models.Refund, "refund"))
+    saga = refunding(recorder := RecordingService(), sender(recorder, models.Refund, "refund"))
 
     async def scenario():
-        async with Rehearsal({"stage": [stage.service]}) as rehearsal:
+        async with Rehearsal({"recorder": [recorder.service]}) as rehearsal:
             await rehearsal.client.start(saga, Text(ANN), saga_id="s")
             del derive._codecs[models.Refund]  # as in a process that imports neither the saga nor the class
             (letter,) = (await rehearsal.settled("s")).dead_letters
@@ -370,29 +370,33 @@ def test_retry_repairs_a_started_saga_once_a_service_has_the_class(models):
             return await rehearsal.settled("s")
 
     assert state(run(scenario)) == "COMPENSATED"
-    assert emails(stage) == [LOWER]
+    assert emails(recorder) == [LOWER]
 
 
 def test_parent_reads_the_bound_output_if_no_service_has_its_class(models):
-    stage, child, saga = Stage(), Saga("child", input=Text, output=models.Refund), Saga("parent", input=Text)
+    recorder, child, saga = (
+        RecordingService(),
+        Saga("child", input=Text, output=models.Refund),
+        Saga("parent", input=Text),
+    )
     child.sleep("rest", timedelta(minutes=1))
-    child.read_only("look", stage.step("look", Text)(child.input))
+    child.read_only("look", recorder.step("look", Text)(child.input))
     child.output(models.Refund)(email=child.input.email)
     found = saga.read_only("child", child(saga.input)).response
-    saga.pivot("send", stage.step("send", Text)(Text(found.email)))
+    saga.pivot("send", recorder.step("send", Text)(Text(found.email)))
 
     async def scenario():
-        async with Rehearsal({"stage": [stage.service]}) as rehearsal:
+        async with Rehearsal({"recorder": [recorder.service]}) as rehearsal:
             await rehearsal.client.start(saga, Text(ANN), saga_id="s")
             del derive._codecs[models.Refund]  # as in a process that imports neither the saga nor the class
             return await rehearsal.settled("s")
 
-    assert (state(run(scenario)), emails(stage)) == ("COMMITTED", [ANN])
+    assert (state(run(scenario)), emails(recorder)) == ("COMMITTED", [ANN])
 
 
 def test_start_waits_for_a_service_that_is_down_and_uses_another_that_is_up(monkeypatch):
     monkeypatch.setattr("amends.testing._runtime.rehearsal.UNAVAILABLE_TIMEOUT", timedelta(seconds=10))
-    down, up = Stage(), Stage()
+    down, up = RecordingService(), RecordingService()
     saga = sender(down, Model)
 
     async def start():
@@ -435,13 +439,13 @@ def test_check_fails_only_if_no_service_can_build_the_input_of_a_child(kind, cal
         return checked_definition(saga.definition(), "").unbuilt
 
     assert ["built_by=" in each.description for each in faults()] == [True] * fails
-    assert not faults(built_by=Service(f"stage.Builder{next(numbers)}"))
+    assert not faults(built_by=Service(f"recorder.Builder{next(numbers)}"))
 
 
 def test_check_counts_a_service_that_uses_the_class(models):
     for returned, fails in ((models.Used, True), (models.Refund, False)):
-        saga, stage = Saga("order", input=Text), Stage()
-        charge = stage.step("charge", Text)
-        saga.read_only("quote", stage.step("quote", Text, returned)(saga.input))
+        saga, recorder = Saga("order", input=Text), RecordingService()
+        charge = recorder.step("charge", Text)
+        saga.read_only("quote", recorder.step("quote", Text, returned)(saga.input))
         saga.step("charge", charge(saga.input), compensation=paying(models.Refund))
         assert bool(checked_definition(saga.definition(), "").unbuilt) is fails

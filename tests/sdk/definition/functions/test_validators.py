@@ -14,7 +14,7 @@ from amends.participant._dispatch import functions
 from amends.testing import Rehearsal, run
 from amends_coordinator.definitions.explain import explain
 from amends_coordinator.definitions.validation.registration import resolve
-from tests.sdk.definition.functions.stage import Cli, Grpcurl, OtherClass, Stage, state
+from tests.sdk.definition.functions.recording import Cli, Grpcurl, OtherClass, RecordingService, state
 
 pytestmark = pytest.mark.unit
 
@@ -62,48 +62,48 @@ def decline(_request):
     raise Rejected("declined")
 
 
-def amounts(stage):
-    return [(name, request.amount) for name, request, *_ in stage.calls]
+def amounts(recorder):
+    return [(name, request.amount) for name, request, *_ in recorder.calls]
 
 
 @pytest.mark.parametrize(
     "given", [lambda: WithFee(100), lambda: Cli('{"amount": 100}'), lambda: Grpcurl('{"amount": 100}')]
 )
 def test_fee_is_added_once_however_far_the_value_travels(given):
-    stage, saga = Stage(), Saga("fee", input=WithFee, output=Basket)
-    echo = stage.step("echo", WithFee, WithFee, lambda request: request)
+    recorder, saga = RecordingService(), Saga("fee", input=WithFee, output=Basket)
+    echo = recorder.step("echo", WithFee, WithFee, lambda request: request)
     first = saga.read_only("first", echo(saga.input))
     second = saga.read_only("second", echo(first.response))
     saga.read_only("third", echo(first.request))
     saga.output(Basket)(fees=[second.response, first.request])
-    stage.play(saga, given())
-    assert amounts(stage) == [("echo", 130)] * 3
-    assert [each.amount for each in stage.output.fees] == [130, 130]
+    recorder.play(saga, given())
+    assert amounts(recorder) == [("echo", 130)] * 3
+    assert [each.amount for each in recorder.output.fees] == [130, 130]
 
 
 def test_fee_is_added_once_to_literals_and_client_driven_steps():
-    stage, saga = Stage(), Saga("fee", input=Plain)
-    echo = stage.step("echo", WithFee, WithFee, lambda request: request)
+    recorder, saga = RecordingService(), Saga("fee", input=Plain)
+    echo = recorder.step("echo", WithFee, WithFee, lambda request: request)
     saga.read_only("literal", echo(WithFee(100)))
-    stage.play(saga, Plain(0))
+    recorder.play(saga, Plain(0))
 
     async def scenario():
-        async with Rehearsal({"stage": [stage.service]}) as rehearsal, rehearsal.client.open() as opened:
+        async with Rehearsal({"recorder": [recorder.service]}) as rehearsal, rehearsal.client.open() as opened:
             return await opened.call("echo", echo, WithFee(100), read_only=True)
 
     assert run(scenario).amount == 130
-    assert amounts(stage) == [("echo", 130)] * 2
+    assert amounts(recorder) == [("echo", 130)] * 2
 
 
 @pytest.mark.parametrize("remembered", [0, 256])
 def test_later_steps_and_the_compensation_get_what_the_action_accepted(remembered, monkeypatch):
     monkeypatch.setattr(functions, "REMEMBERED_REQUESTS", remembered)
-    stage, saga = Stage(), Saga("fee", input=Plain)
-    charge, ship = stage.step("charge", WithFee, undo=True), stage.step("ship", Plain, None, decline)
+    recorder, saga = RecordingService(), Saga("fee", input=Plain)
+    charge, ship = recorder.step("charge", WithFee, undo=True), recorder.step("ship", Plain, None, decline)
     charged = saga.step("charge", charge.bind(WithFee)(amount=saga.input.amount))
     saga.pivot("ship", ship(Plain(charged.request.amount)))
-    assert state(stage.play(saga, Plain(100))) == "COMPENSATED"
-    assert amounts(stage) == [("charge", 130), ("ship", 130), ("undo charge", 130)]
+    assert state(recorder.play(saga, Plain(100))) == "COMPENSATED"
+    assert amounts(recorder) == [("charge", 130), ("ship", 130), ("undo charge", 130)]
 
 
 @pytest.mark.parametrize(("cls", "remembered"), [(Dated, 0), (WithFee, 256)])
@@ -114,42 +114,44 @@ def test_request_reaches_the_lookup_and_compensation_after_a_lost_reply(cls, rem
         calendar["today"] = 5
         raise ConnectionError
 
-    stage, saga = Stage(), Saga("dated", input=Plain)
-    book = stage.step("book", cls, Plain, lose_reply, undo=True)
-    book.lookup(lambda request: stage.calls.append(("find", request)))
+    recorder, saga = RecordingService(), Saga("dated", input=Plain)
+    book = recorder.step("book", cls, Plain, lose_reply, undo=True)
+    book.lookup(lambda request: recorder.calls.append(("find", request)))
     fields = {"day": saga.input.amount} | ({"amount": 100} if cls is WithFee else {})
     saga.step("book", book.bind(cls)(**fields), retry=ONCE)
-    assert state(stage.play(saga, Plain(1))) == "COMPENSATED"
-    assert [call[:2] for call in stage.calls] == [(name, stage.calls[0][1]) for name in ("book", "find", "undo book")]
+    assert state(recorder.play(saga, Plain(1))) == "COMPENSATED"
+    assert [call[:2] for call in recorder.calls] == [
+        (name, recorder.calls[0][1]) for name in ("book", "find", "undo book")
+    ]
 
 
 def test_step_that_serves_as_a_compensation_gets_an_expired_request():
-    stage, saga = Stage(), Saga("undo", input=Dated)
+    recorder, saga = RecordingService(), Saga("undo", input=Dated)
     book, cancel, ship = (
-        stage.step("book", Dated),
-        stage.step("cancel", Dated),
-        stage.step("ship", Dated, None, decline),
+        recorder.step("book", Dated),
+        recorder.step("cancel", Dated),
+        recorder.step("ship", Dated, None, decline),
     )
     saga.step("book", book(saga.input)).compensated_by(cancel(saga.input))
     saga.pivot("ship", ship(saga.input))
-    assert state(stage.play(saga, Cli('{"day": 1}'))) == "COMPENSATED"
-    assert stage.calls[-1][0] == "cancel"
+    assert state(recorder.play(saga, Cli('{"day": 1}'))) == "COMPENSATED"
+    assert recorder.calls[-1][0] == "cancel"
 
 
 def test_invalid_value_is_rejected_before_the_function_runs():
-    stage, saga = Stage(), Saga("dated", input=Plain)
-    saga.pivot("book", stage.step("book", Dated).bind(Dated)(day=saga.input.amount))
-    failure = stage.play(saga, Plain(0)).failure
+    recorder, saga = RecordingService(), Saga("dated", input=Plain)
+    saga.pivot("book", recorder.step("book", Dated).bind(Dated)(day=saga.input.amount))
+    failure = recorder.play(saga, Plain(0)).failure
     assert (failure.reason, failure.message) == ("UNREADABLE_PAYLOAD", "invalid Dated: day must be in the future")
-    assert stage.calls == []
+    assert recorder.calls == []
 
 
 def test_field_that_a_validator_would_change_is_built_before_it_is_read_from_json():
-    stage, saga = Stage(), Saga("fee", input=WithFee)
-    saga.pivot("pay", stage.step("pay", Plain)(Plain(saga.input.amount)))
+    recorder, saga = RecordingService(), Saga("fee", input=WithFee)
+    saga.pivot("pay", recorder.step("pay", Plain)(Plain(saga.input.amount)))
     for given in (Cli('{"amount": 100}'), Grpcurl('{"amount": 100}'), WithFee(100)):
-        stage.play(saga, given)
-        assert amounts(stage) == [("pay", 130)]
+        recorder.play(saga, given)
+        assert amounts(recorder) == [("pay", 130)]
 
 
 def test_constructor_with_references_is_refused_only_if_its_validator_would_run_twice():
@@ -169,13 +171,13 @@ def test_constructor_with_references_is_refused_only_if_its_validator_would_run_
         def __post_init__(self):
             self.currency = self.currency.upper()
 
-    stage, saga = Stage(), Saga("constructor", input=Plain)
-    fee, upper = stage.step("fee", Fee), stage.step("upper", Upper)
+    recorder, saga = RecordingService(), Saga("constructor", input=Plain)
+    fee, upper = recorder.step("fee", Fee), recorder.step("upper", Upper)
     with pytest.raises(DefinitionError, match=r"a validator sets Fee\.fee"):
         fee(Fee(saga.input.amount))
     saga.read_only("upper", upper(Upper(saga.input.amount, "eur")))
-    stage.play(saga, Plain(1))
-    assert stage.calls == [("upper", Upper(1, "EUR"))]
+    recorder.play(saga, Plain(1))
+    assert recorder.calls == [("upper", Upper(1, "EUR"))]
 
 
 def test_id_that_a_validator_makes_is_a_computed_default():
@@ -191,7 +193,7 @@ def test_id_that_a_validator_makes_is_a_computed_default():
             self.fee += 30
             self.reference = self.reference or uuid4().hex
 
-    pay, saga = Stage().step("pay", Payment), Saga("payment", input=Plain)
+    pay, saga = RecordingService().step("pay", Payment), Saga("payment", input=Plain)
     with pytest.raises(DefinitionError, match=r"Payment\.reference is computed"):
         saga.pivot("pay", pay.bind(Payment)(amount=1))
     saga.pivot("pay", pay.bind(Payment)(amount=1, reference=saga.key_uuid))
@@ -207,13 +209,13 @@ def test_attribute_that_is_not_a_field_travels_or_is_refused():
             self.amount += self.fee
             self.label = uuid4() if self.amount < 10 else [self.amount]
 
-    stage, saga = Stage(), Saga("attribute", input=Labelled)
-    saga.read_only("show", stage.step("show", Labelled)(saga.input))
+    recorder, saga = RecordingService(), Saga("attribute", input=Labelled)
+    saga.read_only("show", recorder.step("show", Labelled)(saga.input))
     for given in (Labelled(4, fee=1), Labelled(10)):
-        stage.play(saga, given)
-        assert vars(stage.calls[0][1]) == vars(given)
+        recorder.play(saga, given)
+        assert vars(recorder.calls[0][1]) == vars(given)
     with pytest.raises(WrongMessageError, match=r"Labelled\.label: .* changes amount"):
-        stage.play(saga, Labelled(10, fee=1))
+        recorder.play(saga, Labelled(10, fee=1))
 
 
 def test_action_applies_the_rules_that_an_older_class_lacks():
@@ -236,15 +238,15 @@ def test_action_applies_the_rules_that_an_older_class_lacks():
             self.amount += 30
             self.currency = self.currency.upper()
 
-    stage, saga = Stage(), Saga("newer", input=Newer)
-    saga.pivot("pay", stage.step("pay", Newer)(saga.input))
-    stage.play(saga, OtherClass(Older(100, "EUR")))
-    assert stage.calls == [("pay", Newer(100, "EUR"))]
+    recorder, saga = RecordingService(), Saga("newer", input=Newer)
+    saga.pivot("pay", recorder.step("pay", Newer)(saga.input))
+    recorder.play(saga, OtherClass(Older(100, "EUR")))
+    assert recorder.calls == [("pay", Newer(100, "EUR"))]
     assert (
         "Newer.currency: only this process's validator"
-        in stage.play(saga, OtherClass(Older(100, "eur"))).failure.message
+        in recorder.play(saga, OtherClass(Older(100, "eur"))).failure.message
     )
-    failure = stage.play(saga, OtherClass(Older(5000, "eur"))).failure
+    failure = recorder.play(saga, OtherClass(Older(5000, "eur"))).failure
     assert (failure.reason, failure.message) == ("UNREADABLE_PAYLOAD", "invalid Newer: DomainError: amount is too high")
 
 
@@ -309,14 +311,14 @@ def test_compensation_never_gets_another_id_than_its_action(monkeypatch):
     def lose_reply(_request):
         raise ConnectionError
 
-    stage, saga = Stage(), Saga("upload", input=Plain)
+    recorder, saga = RecordingService(), Saga("upload", input=Plain)
     saga.step(
-        "upload", stage.step("upload", Upload, None, lose_reply, undo=True).bind(Upload)(name=saga.id), retry=ONCE
+        "upload", recorder.step("upload", Upload, None, lose_reply, undo=True).bind(Upload)(name=saga.id), retry=ONCE
     )
-    assert state(stage.play(saga, Plain(1))) == "COMPENSATED"
-    assert stage.calls[0][1] == stage.calls[1][1]
+    assert state(recorder.play(saga, Plain(1))) == "COMPENSATED"
+    assert recorder.calls[0][1] == recorder.calls[1][1]
     monkeypatch.setattr(functions, "REMEMBERED_REQUESTS", 0)
-    assert "Upload.name a new value" in stage.play(saga, Plain(1)).dead_letters[0].last_error
+    assert "Upload.name a new value" in recorder.play(saga, Plain(1)).dead_letters[0].last_error
 
 
 async def refund():
@@ -337,8 +339,8 @@ async def refund():
     ],
 )
 def test_compensation_that_ran_nothing_is_no_success(mistake, problem):
-    stage, saga = Stage(), Saga("undo", input=Plain)
-    charge, ship = stage.step("charge", Plain), stage.step("ship", Plain, None, decline)
+    recorder, saga = RecordingService(), Saga("undo", input=Plain)
+    charge, ship = recorder.step("charge", Plain), recorder.step("ship", Plain, None, decline)
 
     @charge.compensate
     async def undo(request, response):
@@ -346,7 +348,7 @@ def test_compensation_that_ran_nothing_is_no_success(mistake, problem):
 
     saga.step("charge", charge(saga.input))
     saga.pivot("ship", ship(saga.input))
-    found = stage.play(saga, Plain(1))
+    found = recorder.play(saga, Plain(1))
     assert state(found) == "COMPENSATION_FAILED"
     assert problem in found.dead_letters[0].last_error
 
@@ -356,7 +358,7 @@ def test_generator_is_refused_as_a_compensation():
         yield
 
     with pytest.raises(DefinitionError, match="undo has a `yield`"):
-        Stage().step("charge", Plain).compensate(undo)
+        RecordingService().step("charge", Plain).compensate(undo)
 
 
 def test_response_that_cannot_be_encoded_names_its_field():
@@ -364,19 +366,19 @@ def test_response_that_cannot_be_encoded_names_its_field():
     class Receipt:
         paid_at: datetime
 
-    stage, saga = Stage(), Saga("receipt", input=Plain, timeout=timedelta(minutes=1))
-    pay = stage.step("pay", Plain, Receipt, Receipt(datetime.fromisoformat("2030-01-01")), undo=True)
+    recorder, saga = RecordingService(), Saga("receipt", input=Plain, timeout=timedelta(minutes=1))
+    pay = recorder.step("pay", Plain, Receipt, Receipt(datetime.fromisoformat("2030-01-01")), undo=True)
     saga.step("pay", pay(saga.input), retry=ONCE)
-    failure = stage.play(saga, Plain(1)).failure
+    failure = recorder.play(saga, Plain(1)).failure
     assert failure.reason == "OUTCOME_UNKNOWN"
     assert "Receipt.paid_at: the datetime has no time zone" in failure.message
-    assert stage.calls[-1] == ("undo pay", Plain(1), None)
+    assert recorder.calls[-1] == ("undo pay", Plain(1), None)
 
 
 @pytest.mark.parametrize("checked_first", [False, True])
 def test_check_warns_if_json_would_bypass_a_dataclass_validator(checked_first):
-    stage, saga = Stage(), Saga("dated", input=Dated)
-    check, pay = stage.step("check", Dated), stage.step("pay", Plain)
+    recorder, saga = RecordingService(), Saga("dated", input=Dated)
+    check, pay = recorder.step("check", Dated), recorder.step("pay", Plain)
     if checked_first:
         saga.read_only("check", check(saga.input))
     saga.read_only("pay", pay(Plain(saga.input.day)))

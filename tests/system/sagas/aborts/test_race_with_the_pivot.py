@@ -18,7 +18,7 @@ from amends_coordinator.ledger.sql.ledger import SqlLedger
 from amends_coordinator.ports.engine import Actor, StartRequest
 from amends_coordinator.system import SystemClock
 from scenario.v1.scenario_pb2 import ScenarioInput, ScenarioOutput
-from tests.support.engine.rig import Rig, rig, stored, succeed
+from tests.support.engine.running import RunningEngine, running_engine, stored, succeed
 from tests.support.scenarios.external_writers import writes_blocked
 from tests.support.scenarios.sagas import Do, ScenarioSaga, Undo
 from tests.support.waiting import eventually
@@ -81,10 +81,10 @@ def definition() -> ScenarioSaga:
     return saga
 
 
-async def abort(stage: Rig) -> bool:
+async def abort(node: RunningEngine) -> bool:
     """Whether an abort is accepted."""
     try:
-        await stage.engine.commands.abort(S, ADA)
+        await node.engine.commands.abort(S, ADA)
     except CommandRefusedError:
         return False
     return True
@@ -93,17 +93,17 @@ async def abort(stage: Rig) -> bool:
 async def test_an_abort_between_the_decision_and_its_write(timeline_ledger: str) -> None:
     """S6, S10: the abort wins, the decision is made again, and the pivot is never called."""
     ledger = CountingLedger(dialect_of(timeline_ledger))
-    async with rig(ledger) as stage:
+    async with running_engine(ledger) as node:
         kept = await ledger.put_definition(stored(definition()))
         ledger.held_back = asyncio.Event()
-        await stage.engine.start(StartRequest(saga_id=S, definition=kept, input=b""))
+        await node.engine.start(StartRequest(saga_id=S, definition=kept, input=b""))
         await eventually(lambda: ledger.decisions == 1, what="the decision about the pivot is made")
-        assert await abort(stage)
+        assert await abort(node)
         ledger.held_back.set()
-        end = (await stage.end(S)).saga
+        end = (await node.end(S)).saga
         assert (end.state, end.failure.reason if end.failure else "") == (SagaState.COMPENSATED, "ABORTED")
-        assert stage.participants.sides(S) == ["a/action#1", "a/compensation#1"]
-        assert await abort(stage)
+        assert node.participants.sides(S) == ["a/action#1", "a/compensation#1"]
+        assert await abort(node)
 
 
 @pytest.mark.parametrize("abort_first", [True, False])
@@ -118,23 +118,23 @@ async def test_either_abort_or_pivot_wins(timeline_ledger: str, *, abort_first: 
             await answered.wait()
         return await succeed(request)
 
-    async with rig(ledger, answer=answer, heartbeat_interval_s=3) as stage:
+    async with running_engine(ledger, answer=answer, heartbeat_interval_s=3) as node:
         kept = await ledger.put_definition(stored(definition()))
-        await stage.engine.start(StartRequest(saga_id=S, definition=kept, input=b""))
+        await node.engine.start(StartRequest(saga_id=S, definition=kept, input=b""))
         await called.wait()
         with writer_blocked(timeline_ledger):
             plug = asyncio.create_task(ledger.heartbeat(SystemClock().now()))
-            first = asyncio.create_task(abort(stage)) if abort_first else None
+            first = asyncio.create_task(abort(node)) if abort_first else None
             await eventually(lambda: ledger.aborts == abort_first, what="the abort waits")
             answered.set()
             await eventually(lambda: ledger.decisions == 1, what="the decision waits")
-            aborting = first or asyncio.create_task(abort(stage))
+            aborting = first or asyncio.create_task(abort(node))
             await eventually(lambda: ledger.aborts == 1, what="the abort waits")
         await asyncio.gather(plug, return_exceptions=True)
         accepted = await aborting
-        end = (await stage.end(S)).saga
-        sides = stage.participants.sides(S)
-        assert await abort(stage) is accepted
+        end = (await node.end(S)).saga
+        sides = node.participants.sides(S)
+        assert await abort(node) is accepted
     if accepted:
         assert (end.state, end.failure.reason if end.failure else "") == (SagaState.COMPENSATED, "ABORTED")
         assert sides == ["a/action#1", "a/compensation#1"]

@@ -15,9 +15,9 @@ from tests.system.sagas.barred import BARRED, barred
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from tests.support.barrier.stage import Rig
+    from tests.support.barrier.participant import BarrierDatabase
 
-pytestmark = [pytest.mark.scenario, pytest.mark.parametrize("rig", BARRED, indirect=True)]
+pytestmark = [pytest.mark.scenario, pytest.mark.parametrize("database", BARRED, indirect=True)]
 
 COMPENSATED = saga_pb2.Saga.STATE_COMPENSATED
 OK, REFUSED = grpc.StatusCode.OK, grpc.StatusCode.FAILED_PRECONDITION
@@ -32,9 +32,9 @@ def undone_by(promise: Promise) -> Timeline:
 
 
 @pytest.mark.slow
-async def test_compensation_is_null_at_same_participant(rig: Rig, tmp_path: Path) -> None:
+async def test_compensation_is_null_at_same_participant(database: BarrierDatabase, tmp_path: Path) -> None:
     """S4: no handler runs, and the result is proven."""
-    async with barred(rig, tmp_path) as scene:
+    async with barred(database, tmp_path) as scene:
         scene.network.does("b/action", Fate.LATE)
         scene.network.does("b/compensation", Fate.DOUBLED)
         saga = await scene.wait_at_rest(undone_by(GUARDED))
@@ -45,13 +45,13 @@ async def test_compensation_is_null_at_same_participant(rig: Rig, tmp_path: Path
         (undo,) = (row for row in saga.intents if row.direction == saga_pb2.DIRECTION_COMPENSATION)
         assert (undo.state, undo.attempt_count) == (saga_pb2.Intent.STATE_SUCCEEDED, 1)
         assert scene.ran == []
-        assert rig.effects() == []
+        assert database.effects() == []
 
 
 @pytest.mark.slow
-async def test_compensation_runs_once_at_other_participant(rig: Rig, tmp_path: Path) -> None:
+async def test_compensation_runs_once_at_other_participant(database: BarrierDatabase, tmp_path: Path) -> None:
     """S4: that participant cannot know whether the action ran, so the saga is unproven."""
-    async with barred(rig, tmp_path) as scene:
+    async with barred(database, tmp_path) as scene:
         scene.network.does("b/action", Fate.LATE)
         scene.network.does("b/compensation", Fate.DOUBLED)
         saga = await scene.wait_at_rest(undone_by(KEYED))

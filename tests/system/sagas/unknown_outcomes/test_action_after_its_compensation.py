@@ -15,9 +15,9 @@ from tests.system.sagas.barred import BARRED, barred
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from tests.support.barrier.stage import Rig
+    from tests.support.barrier.participant import BarrierDatabase
 
-pytestmark = [pytest.mark.scenario, pytest.mark.parametrize("rig", BARRED, indirect=True)]
+pytestmark = [pytest.mark.scenario, pytest.mark.parametrize("database", BARRED, indirect=True)]
 
 COMPENSATED = saga_pb2.Saga.STATE_COMPENSATED
 REFUSED = grpc.StatusCode.FAILED_PRECONDITION
@@ -39,22 +39,22 @@ def held_back(*, pivot: bool = False, findable: bool = False) -> Timeline:
 
 
 @pytest.mark.slow
-async def test_delayed_action_is_rejected(rig: Rig, tmp_path: Path) -> None:
+async def test_delayed_action_is_rejected(database: BarrierDatabase, tmp_path: Path) -> None:
     """S4: the null compensation sealed the key, so the handler never runs."""
-    async with barred(rig, tmp_path) as scene:
+    async with barred(database, tmp_path) as scene:
         scene.network.does("b/action", Fate.HELD)
         saga = await scene.wait_at_rest(held_back())
         assert (saga.state, saga.unproven, saga.attention_required) == (COMPENSATED, False, False)
         assert set(await scene.network.deliver("b/action")) == {REFUSED}
         assert scene.ran == ["a/action", "a/compensation"]
-        assert rig.effects() == []
+        assert database.effects() == []
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("pivot", [False, True], ids=["compensatable", "pivot"])
-async def test_sealed_lookup_settles_the_step(rig: Rig, tmp_path: Path, *, pivot: bool) -> None:
+async def test_sealed_lookup_settles_the_step(database: BarrierDatabase, tmp_path: Path, *, pivot: bool) -> None:
     """S4, S6: it needs no compensation, and a pivot needs no operator."""
-    async with barred(rig, tmp_path) as scene:
+    async with barred(database, tmp_path) as scene:
         scene.network.does("b/action", Fate.HELD)
         saga = await scene.wait_at_rest(held_back(pivot=pivot, findable=True))
         assert (saga.state, saga.unproven, saga.attention_required) == (COMPENSATED, False, False)
@@ -64,4 +64,4 @@ async def test_sealed_lookup_settles_the_step(rig: Rig, tmp_path: Path, *, pivot
         ]
         assert set(await scene.network.deliver("b/action")) == {REFUSED}
         assert scene.ran == ["a/action", "a/compensation"]
-        assert rig.effects() == []
+        assert database.effects() == []

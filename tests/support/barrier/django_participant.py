@@ -16,7 +16,7 @@ from django.db import connections, transaction
 import amends.django
 from shop.payments.v1.payments_pb2 import CaptureResponse
 from shop.payments.v1.payments_pb2_grpc import PaymentsServiceServicer
-from tests.support.barrier import effects, stage
+from tests.support.barrier import effects, participant
 from tests.support.django_app import django_database, in_thread
 from tests.support.engines import outside_engine
 from timeline.v1 import timeline_pb2 as pb
@@ -40,7 +40,7 @@ class DjangoSession:
             yield SimpleNamespace(rollback=partial(transaction.set_rollback, True, self.alias))
 
 
-class DjangoBarred(stage.PlainBarred):
+class DjangoBarred(participant.PlainBarred):
     """`sessions` is an alias."""
 
     def Find(self, request: Any, context: Any) -> Any:
@@ -56,14 +56,14 @@ class DjangoBarred(stage.PlainBarred):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class DjangoRig(stage.Rig):
+class DjangoBarrierDatabase(participant.BarrierDatabase):
     """A database. The barrier uses the alias `sessions`."""
 
     @property
     def plain(self) -> bool:
         return True
 
-    def servicer(self, handlers: stage.Handlers) -> DjangoBarred:
+    def servicer(self, handlers: participant.Handlers) -> DjangoBarred:
         return DjangoBarred(handlers, self.sessions)
 
     async def purge(self, *, older_than: timedelta, batch_size: int = 1_000) -> int:
@@ -73,11 +73,11 @@ class DjangoRig(stage.Rig):
 
 
 @asynccontextmanager
-async def django_rig_at(url: str, **options: Any) -> AsyncGenerator[DjangoRig]:
-    """A rig on a database that has its tables. `options` go into its entry of `DATABASES`."""
+async def django_database_at(url: str, **options: Any) -> AsyncGenerator[DjangoBarrierDatabase]:
+    """Open a database that has its tables. `options` go into its entry of `DATABASES`."""
     with outside_engine(url) as outside:
         async with django_database(url, **options) as alias:
-            yield DjangoRig(bound=outside, outside=outside, sessions=alias)
+            yield DjangoBarrierDatabase(bound=outside, outside=outside, sessions=alias)
 
 
 def _payments(alias: str, provider: effects.Provider, *, threaded: bool) -> object:
@@ -103,7 +103,7 @@ def _payments(alias: str, provider: effects.Provider, *, threaded: bool) -> obje
 
 
 @dataclass(slots=True)
-class DjangoEffects(effects.Rig):
+class DjangoEffects(effects.PaymentsParticipant):
     """The payments service on `amends.django.effect`."""
 
     def servicer(self, sessions: str) -> object:

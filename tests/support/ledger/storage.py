@@ -1,4 +1,4 @@
-"""Test rigs that open, fence, crash and corrupt each ledger adapter."""
+"""Storage for each ledger adapter, which a test can open, fence, crash and corrupt."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.support.ledger.files import empty_ledger
 from tests.support.ledger.sagas import DEFINITION, NODE, full, new, plan_of
 
 
-class Rig(Protocol):
+class LedgerStorage(Protocol):
     """Storage that outlives the adapters opened on it."""
 
     def ledger(self) -> Ledger:
@@ -42,7 +42,7 @@ class Rig(Protocol):
         ...
 
 
-class MemoryRig:
+class MemoryStorage:
     def __init__(self, *, shared: bool = False) -> None:
         self._store = MemoryStore(shared=shared)
 
@@ -67,7 +67,7 @@ def lose_definition_of(store: MemoryStore, saga_id: SagaId) -> None:
     record.stored = replace(record.stored, saga=replace(saga, plan=lost))
 
 
-class SqliteRig:
+class SqliteStorage:
     def __init__(self, folder: Path) -> None:
         self.path = folder / "ledger.sqlite3"
         self.path.write_bytes(empty_ledger())
@@ -90,7 +90,7 @@ class SqliteRig:
             assert connection.execute(statement, (value,)).rowcount
 
 
-class PostgresRig:
+class PostgresStorage:
     """PostgreSQL storage. A crash also fences the node, as a peer would after one lease."""
 
     def __init__(self, url: str) -> None:
@@ -119,9 +119,11 @@ LEASE_S = 6.0
 """Long enough that no transaction idles for half of it on a busy machine."""
 
 
-async def opened(rig: Rig, node: NodeId = NODE, *, plans: Callable[[StoredDefinition], Plan] = plan_of) -> Ledger:
+async def opened(
+    storage: LedgerStorage, node: NodeId = NODE, *, plans: Callable[[StoredDefinition], Plan] = plan_of
+) -> Ledger:
     """Open an adapter and store the test definition."""
-    ledger = rig.ledger()
+    ledger = storage.ledger()
     await ledger.open(node, plans=plans)
     await ledger.put_definition(DEFINITION)
     return ledger

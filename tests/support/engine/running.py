@@ -203,7 +203,7 @@ def stored(saga: ScenarioSaga) -> StoredDefinition:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Rig:
+class RunningEngine:
     """A running engine and its dependencies."""
 
     engine: Engine
@@ -228,7 +228,7 @@ class Rig:
 
 
 @asynccontextmanager
-async def rig(
+async def running_engine(
     ledger: Ledger,
     *,
     answer: Answering = succeed,
@@ -238,7 +238,7 @@ async def rig(
     check_leaks: bool = True,
     start_held: bool = False,
     **settings: float,
-) -> AsyncGenerator[Rig]:
+) -> AsyncGenerator[RunningEngine]:
     """Run an engine, then stop it and check that it leaked no task."""
     before = asyncio.all_tasks()
     quick: dict[str, float] = {"sweep_interval_s": 0.02, "heartbeat_interval_s": 0.1, **settings}
@@ -259,7 +259,9 @@ async def rig(
         await engine.commands.hold_after_restore()
     running = asyncio.create_task(engine.run())
     try:
-        yield Rig(engine=engine, ledger=ledger, participants=participants, telemetry=telemetry, running=running)
+        yield RunningEngine(
+            engine=engine, ledger=ledger, participants=participants, telemetry=telemetry, running=running
+        )
     finally:
         await engine.stop(0.05)
         await asyncio.gather(running, return_exceptions=True)

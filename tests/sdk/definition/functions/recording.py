@@ -70,11 +70,11 @@ class Redeployed(NoFault):
         return replace(answer, response=self._data) if is_action else answer
 
 
-class Stage:
+class RecordingService:
     """A service whose steps record their requests in `calls`."""
 
     def __init__(self):
-        self.service, self.calls = Service(f"stage.Service{next(numbers)}"), []
+        self.service, self.calls = Service(f"recorder.Service{next(numbers)}"), []
 
     def step(self, name, request, response=None, result=None, *, undo=False):
         def action(given):
@@ -94,7 +94,7 @@ class Stage:
         """Run a saga until it settles. Return it, and keep a committed saga's output in `output`."""
 
         async def scenario():
-            async with Rehearsal({"stage": [self.service]}, fault=fault) as rehearsal:
+            async with Rehearsal({"recorder": [self.service]}, fault=fault) as rehearsal:
                 client = rehearsal.client
                 await self.start(rehearsal, saga, given)
                 for name, kind, signal in signals:

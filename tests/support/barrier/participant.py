@@ -220,7 +220,7 @@ async def _awaited(pause: Pause) -> None:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Rig:
+class BarrierDatabase:
     """A database. The barrier uses `sessions` on engine `bound`; engine `outside` sees only committed data."""
 
     bound: Engine | AsyncEngine
@@ -285,8 +285,10 @@ class Rig:
 
 
 @asynccontextmanager
-async def rig_at(url: str, *, plain: bool, **pool: Any) -> AsyncGenerator[Rig]:  # Any: whatever an engine takes
-    """A rig on a database that has its tables; `url` is for SQLAlchemy's synchronous engines."""
+async def database_at(
+    url: str, *, plain: bool, **pool: Any
+) -> AsyncGenerator[BarrierDatabase]:  # Any: whatever an engine takes
+    """Open a database that has its tables; `url` is for SQLAlchemy's synchronous engines."""
     bound = (
         create_engine(url, **pool)
         if plain
@@ -296,7 +298,7 @@ async def rig_at(url: str, *, plain: bool, **pool: Any) -> AsyncGenerator[Rig]: 
     skip_fsync(bound)
     try:
         with outside_engine(url) as outside:
-            yield Rig(bound=bound, outside=outside, sessions=sessions)
+            yield BarrierDatabase(bound=bound, outside=outside, sessions=sessions)
     finally:
         await closed(bound)
 
@@ -306,11 +308,11 @@ def make_tables(engine: Engine) -> None:
     barrier.TABLES.create_all(engine)
 
 
-class Stage:
+class BarrierParticipant:
     """A client of the running participant."""
 
-    def __init__(self, rig: Rig, channel: grpc.aio.Channel, handlers: Handlers) -> None:
-        self.rig, self.handlers = rig, handlers
+    def __init__(self, database: BarrierDatabase, channel: grpc.aio.Channel, handlers: Handlers) -> None:
+        self.database, self.handlers = database, handlers
         self.send = partial(unary_call, channel)
 
     async def do(self, step: Step, *, name: str = "a", timeout_s: float = 10, direction: str = "action") -> Answer:
@@ -343,15 +345,17 @@ def _by_key(metadata: grpc.aio.Metadata | None) -> dict[str, str | bytes]:
 
 
 @asynccontextmanager
-async def staged(rig: Rig, *, streamed: bool = False) -> AsyncGenerator[Stage]:
+async def running_participant(
+    database: BarrierDatabase, *, streamed: bool = False
+) -> AsyncGenerator[BarrierParticipant]:
     """Serve the participant inside the block."""
     handlers = Handlers()
     server = ParticipantServer("barred", coordinator=NO_COORDINATOR, stop_grace_s=0)
-    server.add(rig.servicer(handlers))
+    server.add(database.servicer(handlers))
     async with server, grpc.aio.insecure_channel(f"127.0.0.1:{server.port}") as channel:
-        stage = Stage(rig, channel, handlers)
+        participant = BarrierParticipant(database, channel, handlers)
         if not streamed:
-            yield stage
+            yield participant
             return
         stream = CallStream(channel, server.instance_id, 4 << 20, ended=lambda _: None)
         await eventually(stream.has_room, what="the call stream is open")
@@ -359,13 +363,13 @@ async def staged(rig: Rig, *, streamed: bool = False) -> AsyncGenerator[Stage]:
         async def send(*call):
             return await stream.call(*call) or await unary_call(channel, *call)
 
-        stage.send = send
+        participant.send = send
         try:
-            yield stage
+            yield participant
         finally:
             await stream.close()
 
 
-def called(rig: Rig, channel: grpc.aio.Channel) -> Stage:
+def called(database: BarrierDatabase, channel: grpc.aio.Channel) -> BarrierParticipant:
     """Return a client for a participant that is already being served."""
-    return Stage(rig, channel, Handlers())
+    return BarrierParticipant(database, channel, Handlers())

@@ -36,7 +36,7 @@ KINDS = combinations(
 )
 
 
-class Rig:
+class OutboxDatabase:
     """A database with the outbox's tables in it.
 
     Args:
@@ -64,7 +64,7 @@ class Rig:
         connection.execute_wrappers[:] = [lambda run, sql, *rest: self.statements.append(sql) or run(sql, *rest)]
 
     def relay(self, *arguments: Any) -> Any:
-        """Return a relay, which is Django's if the rig has an alias."""
+        """Return a relay, which is Django's if the database has an alias."""
         return (
             amends.django.Relay(*arguments, using=self.alias) if self.alias else outbox.Relay(self.sessions, *arguments)
         )
@@ -124,21 +124,21 @@ class Rig:
 
 
 @asynccontextmanager
-async def rig_for(request: pytest.FixtureRequest, folder: Path) -> AsyncGenerator[Rig]:
-    """A rig with an empty outbox. The PostgreSQL server starts only if a test needs it."""
-    database, _, kind = str(request.param).partition("-")
-    if database == "sqlite":
+async def database_for(request: pytest.FixtureRequest, folder: Path) -> AsyncGenerator[OutboxDatabase]:
+    """A database with an empty outbox. The PostgreSQL server starts only if a test needs it."""
+    backend, _, kind = str(request.param).partition("-")
+    if backend == "sqlite":
         url = sqlite_file(folder / "participant.db", outbox.TABLES.create_all)
     else:
         url = request.getfixturevalue("shared_database")
-    rig = Rig(url, threaded=kind != "async")
-    async with django_database(url) if kind == "django" else nullcontext() as rig.alias:
-        connection_created.connect(rig.watch_django)
-        yield rig
-        connection_created.disconnect(rig.watch_django)
-    if database != "sqlite":
-        await rig.alter(*(delete(table) for table in outbox.TABLES.sorted_tables))
-    await rig.close()
+    database = OutboxDatabase(url, threaded=kind != "async")
+    async with django_database(url) if kind == "django" else nullcontext() as database.alias:
+        connection_created.connect(database.watch_django)
+        yield database
+        connection_created.disconnect(database.watch_django)
+    if backend != "sqlite":
+        await database.alter(*(delete(table) for table in outbox.TABLES.sorted_tables))
+    await database.close()
 
 
 def publish_text(session: Session | AsyncSession, key: str, text: str, *, topic: str = "orders") -> str:
