@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     from google.protobuf.descriptor import Descriptor
 
     from amends_coordinator.definitions.compiled import CompiledDefinition
-    from amends_coordinator.engine.execution.driver import DriverContext
+    from amends_coordinator.engine.execution.context import DriverContext
     from amends_coordinator.ports.engine import BuildRequest
 
 _REJECTED = Outcome.REJECTED, Outcome.REJECTED_SEALED

@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.decision import Decision
     from amends_coordinator.core.model.ids import DeadLetterId, Instant, SagaId, StepName
     from amends_coordinator.core.model.saga import DeadLetter, Intent, Saga
-    from amends_coordinator.engine.execution.driver import DriverContext
+    from amends_coordinator.engine.execution.context import DriverContext
     from amends_coordinator.ports.clock import Ids
     from amends_coordinator.ports.ledger import AbortResult
 

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Callable
 
     from amends_coordinator.core.model.saga import Saga
-    from amends_coordinator.engine.execution.driver import DriverContext
+    from amends_coordinator.engine.execution.context import DriverContext
     from amends_coordinator.engine.execution.supervisor import Supervisor
 
 POLL_INTERVAL_S = 0.2

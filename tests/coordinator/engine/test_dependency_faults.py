@@ -295,17 +295,17 @@ async def test_fenced_node_cancels_its_calls_and_stops() -> None:
 
 async def test_fencing_is_not_reported_as_a_driver_failure(monkeypatch) -> None:
     """S7: a driver's task may meet the fence after the driver has begun to stop."""
-    call = Driver._call
+    work = Driver._work
 
     async def fenced():
         raise NodeFencedError("fenced")
 
-    async def call_with_fenced_tasks(driver, active):
+    async def work_with_fenced_tasks(driver):
         for name in "ab":
-            driver._spawn(fenced(), name)
-        await call(driver, active)
+            driver._tasks.spawn(fenced(), name)
+        await work(driver)
 
-    monkeypatch.setattr(Driver, "_call", call_with_fenced_tasks)
+    monkeypatch.setattr(Driver, "_work", work_with_fenced_tasks)
     async with running_engine(MemoryLedger(), answer=lambda _: asyncio.Future()) as node:
         await node.start("s", "a")
         with pytest.raises(NodeFencedError):

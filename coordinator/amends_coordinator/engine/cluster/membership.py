@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from amends_coordinator.core.model.ids import Instant, NodeId
-    from amends_coordinator.engine.execution.driver import DriverContext
+    from amends_coordinator.engine.execution.context import DriverContext
     from amends_coordinator.ports.ledger.cluster import ClusterView
 
 MAX_ROUND_LEASES = 0.4

@@ -14,7 +14,7 @@ from amends_coordinator.ports.ledger import LedgerUnavailableError, NodeFencedEr
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from amends_coordinator.engine.execution.driver import DriverContext
+    from amends_coordinator.engine.execution.context import DriverContext
 
 PURGE_BATCH_SIZE = 100
 """The commit dominates a batch's cost, so smaller batches would delay running sagas as long and more often."""

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Container
 
     from amends_coordinator.core.model.ids import Instant
-    from amends_coordinator.engine.execution.driver import DriverContext
+    from amends_coordinator.engine.execution.context import DriverContext
     from amends_coordinator.engine.execution.supervisor import Supervisor
     from amends_coordinator.ports.ledger import Claimed, StoredSaga
 

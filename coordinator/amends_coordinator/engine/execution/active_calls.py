@@ -1,0 +1,134 @@
+"""Makes and cancels the calls of one loaded saga.
+
+A call is *due* once its attempt is durable, and *running* once it has a task. It ends as an `AttemptEnded` event, or
+without one if it is cancelled. Cancelling takes a few iterations of the event loop, and later calls wait for it (S5).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from typing import TYPE_CHECKING
+
+from msgspec import Struct
+
+from amends_coordinator.core.model.answer import AttemptResult
+from amends_coordinator.core.model.effects import DIRECTION_OF
+from amends_coordinator.core.model.events import AttemptEnded
+from amends_coordinator.core.model.states import Outcome
+from amends_coordinator.engine.execution.pauses import PAUSE_US
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from amends_coordinator.core.model.effects import Call
+    from amends_coordinator.core.model.ids import Instant
+    from amends_coordinator.core.model.saga import IntentKey, Saga
+    from amends_coordinator.engine.execution.admission import Admission
+    from amends_coordinator.engine.execution.context import DriverContext
+    from amends_coordinator.engine.execution.saga_writer import SagaWriter
+    from amends_coordinator.ports.engine import OtherSagas
+
+
+class ActiveCall(Struct, eq=False):
+    """A call that can be cancelled without ending its task, which may have other work."""
+
+    effect: Call
+    key: IntentKey
+    task: asyncio.Task[None] | None
+    has_begun: bool = False
+    is_cancelled: bool = False
+
+
+class ActiveCalls:
+    """The calls of one saga that are due, running or being cancelled. `on_ended` receives each result."""
+
+    def __init__(
+        self,
+        context: DriverContext,
+        relatives: OtherSagas,
+        admission: Admission,
+        on_ended: Callable[[AttemptEnded], None],
+    ) -> None:
+        self.due: deque[Call] = deque()
+        self.running: dict[IntentKey, ActiveCall] = {}
+        self._cancelling: dict[ActiveCall, asyncio.Future[None]] = {}
+        self._context, self._relatives, self._admission, self._on_ended = context, relatives, admission, on_ended
+
+    def take_due(self, task: asyncio.Task[None] | None) -> ActiveCall:
+        """Mark the first due call as running. Its task must pass it to `make`."""
+        effect = self.due.popleft()
+        call = ActiveCall(effect, (effect.step, DIRECTION_OF[type(effect)]), task)
+        self.running[call.key] = call
+        return call
+
+    async def make(self, call: ActiveCall, writer: SagaWriter, now: Instant) -> None:
+        """Make one attempt. The saga is read from `writer` at each use, so that a slow call keeps no old version."""
+        context, admission, effect = self._context, self._admission, call.effect
+        step, direction = call.key
+        token, interrupted, ticket = context.pauses.enter(now), False, None
+        call.has_begun = True
+        try:
+            intent = writer.stored.saga.intent(step, direction)
+            assert intent is not None
+            if (
+                self._cancelling
+                or not context.lease.holds
+                or (context.router is not None and context.router.is_behind(writer.loaded_s))
+            ):
+                await self._wait_until_ready(writer.loaded_s)
+                intent, now = writer.stored.saga.intent(step, direction) or intent, context.clock.now()
+            interrupted = now - intent.attempt_start_time > PAUSE_US  # by the lease or a slow insert
+            if writer.stored.saga.plan.child_call_count and intent.is_child:
+                answer = await self._relatives.call(writer.stored.saga, intent)
+            else:
+                answer, ticket, was_held = await admission.attempt(
+                    writer.stored.saga, intent, effect, now, writer.definition
+                )
+                interrupted |= was_held
+        except asyncio.CancelledError:
+            if call.is_cancelled and call.task is not None and not call.task.uncancel():
+                return  # only the call was cancelled, so its task goes on
+            raise
+        except Exception as error:  # noqa: BLE001 - the port must not raise; if it does, the outcome is unknown
+            context.telemetry.driver_failed(writer.stored.saga.id, error)
+            answer = AttemptResult(outcome=Outcome.UNKNOWN, message="internal coordinator error during the call")
+        finally:
+            end_time = context.clock.now()
+            interrupted |= context.pauses.exit(token, end_time)
+            if call.is_cancelled and call in self._cancelling:
+                self._cancelling.pop(call).set_result(None)
+        self.running.pop(call.key, None)
+        at = context.event_context(end_time, interrupted)
+        if ticket is not None and ticket.waiting_time is not None:
+            at = admission.with_wait(at, ticket, answer, now)
+        self._on_ended(AttemptEnded(at, step, direction, effect.attempt, answer))
+
+    async def _wait_until_ready(self, loaded_s: float) -> None:
+        """Wait for code versions, cancelled calls and the lease."""
+        if self._context.router is not None:
+            await self._context.router.catch_up(loaded_s)
+        if self._cancelling:
+            await asyncio.wait(self._cancelling.values())
+        await self._context.lease.held()
+
+    def cancel(self, key: IntentKey) -> None:
+        """Cancel a call, if it is running."""
+        if (call := self.running.pop(key, None)) is None:
+            return
+        call.is_cancelled = True
+        if call.has_begun:
+            self._cancelling[call] = asyncio.get_running_loop().create_future()
+        if call.task is not None:
+            call.task.cancel()
+
+    def cancel_closed(self, saga: Saga) -> None:
+        """Cancel or drop the calls whose attempts another writer has closed."""
+        for key in [key for key in self.running if not _is_in_flight(saga, key)]:
+            self.cancel(key)
+        self.due = deque(each for each in self.due if _is_in_flight(saga, (each.step, DIRECTION_OF[type(each)])))
+
+
+def _is_in_flight(saga: Saga, key: IntentKey) -> bool:
+    intent = saga.intent(*key)
+    return intent is not None and intent.in_flight

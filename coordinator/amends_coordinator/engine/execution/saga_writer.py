@@ -1,0 +1,189 @@
+"""Turns an event of one loaded saga into a durable decision, and reports it to telemetry.
+
+A write succeeds only if the saga's owner and version are unchanged. After a conflict, the writer decides the same event
+on the newer version. During a ledger outage, it retries. So a received answer is never lost.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from functools import partial
+from typing import TYPE_CHECKING
+
+from amends_coordinator.core.model.events import AttemptEnded
+from amends_coordinator.core.model.states import Outcome
+from amends_coordinator.engine.execution.answer_batches import batch_answers
+from amends_coordinator.engine.execution.requests import UnbuiltRequestsError, postpone_attempts
+from amends_coordinator.ports.ledger import LedgerUnavailableError, StoredSaga, SupersededError, Write
+from amends_coordinator.sizes import added_step_bytes, state_bytes, step_bytes
+
+if TYPE_CHECKING:
+    from collections import deque
+    from collections.abc import Callable, Sequence
+
+    from amends_coordinator.core.model.decision import Decision
+    from amends_coordinator.core.model.events import Event
+    from amends_coordinator.core.model.ids import StepName
+    from amends_coordinator.core.model.saga import Saga
+    from amends_coordinator.definitions.compiled import CompiledDefinition
+    from amends_coordinator.engine.execution.admission import Admission
+    from amends_coordinator.engine.execution.context import DriverContext
+    from amends_coordinator.engine.execution.submissions import Submission
+    from amends_coordinator.ports.engine import OtherSagas
+
+LEDGER_RETRY_DELAY_S = 0.5
+SLOW_WRITE_US = 250_000
+"""A write that takes longer is not charged to the attempts that it announces."""
+
+_NOT_SENT = Outcome.NOT_SENT
+
+
+class SagaLostError(Exception):
+    """Another node owns the saga now. The driver must make no further call."""
+
+
+class SagaWriter:
+    """Holds a saga's last durable version. Calls of `write` and `reload` must not overlap.
+
+    Args:
+        on_write: Receives each durable version that is written or loaded.
+        on_replaced: Receives each version that another writer has made.
+
+    Attributes:
+        loaded_s: When the saga was last read from the ledger, in `Clock.elapsed_s` time.
+    """
+
+    def __init__(
+        self,
+        stored: StoredSaga,
+        definition: CompiledDefinition,
+        context: DriverContext,
+        relatives: OtherSagas,
+        admission: Admission,
+        *,
+        on_write: Callable[[StoredSaga], None],
+        on_replaced: Callable[[Saga], None],
+    ) -> None:
+        saga = stored.saga
+        self.stored = StoredSaga(saga=saga, version=stored.version, owner=context.node, waits_for=stored.waits_for)
+        self.definition = definition
+        self.loaded_s = -math.inf
+        self._step_bytes = 0 if saga.client is None else added_step_bytes(saga)
+        self._context, self._relatives, self._admission = context, relatives, admission
+        self._on_write, self._on_replaced = on_write, on_replaced
+
+    async def write(self, event: Event, queued: deque[Event | Submission | None]) -> tuple[Decision, Saga]:
+        """Decide an event and write what has changed. Return the decision and the saga that it was made on.
+
+        Answers of a large fan-out that share the write are removed from the front of `queued`.
+        """
+        context, admission = self._context, self._admission
+        built: dict[StepName, bytes | None] = {}
+        while True:
+            before = self.stored.saga
+            joined: Sequence[AttemptEnded] = ()
+            try:
+                decision = admission.decide(before, event, self.definition, built)
+                if not decision.changed:
+                    decision = admission.admit(before, decision, event.at)
+                    self._release_response(event)
+                    return decision, before
+                if queued:
+                    decide = partial(admission.decide, definition=self.definition, built=built)
+                    decision, joined = batch_answers(before, event, decision, queued, decide)
+            except UnbuiltRequestsError as error:
+                built |= {name: await self._relatives.build_request(before, name) for name in error.steps}
+                continue
+            for step in decision.records.steps:
+                self._step_bytes += step_bytes(step)
+            context.memory.update(admission.share, state_bytes(decision.saga) + self._step_bytes)
+            at = joined[-1].at if joined else event.at
+            decision = admission.admit(before, decision, at)
+            try:
+                version = await self._append(decision)
+            except SupersededError as superseded:
+                self._replace(superseded.current)  # its writer has reported its own state change
+                continue
+            if decision.records.announced and (waited_us := context.clock.now() - at.now) > SLOW_WRITE_US:
+                decision = postpone_attempts(decision, waited_us)
+            self.stored = StoredSaga(saga=decision.saga, version=version, owner=context.node, waits_for=admission.queue)
+            for answer in joined:
+                queued.popleft()
+                self._release_response(answer)
+                self._report_attempt(answer)
+            if admission.unstored:
+                self._release_response(event)
+            self._report(event, before, decision)
+            return decision, before
+
+    async def _append(self, decision: Decision) -> int:
+        context, records = self._context, decision.records
+        write = Write(
+            saga=decision.saga,
+            seen_version=self.stored.version,
+            intents=records.intents,
+            dead_letters=records.dead_letters,
+            steps=records.steps,
+            waits_for=self._admission.queue,
+            size_bytes=self._admission.share.size_bytes - self._step_bytes,
+        )
+        while True:
+            began_s = context.clock.elapsed_s()
+            try:
+                version = await context.ledger.append(write)
+                context.lease.renew(began_s)
+                return version
+            except LedgerUnavailableError:
+                await asyncio.sleep(LEDGER_RETRY_DELAY_S)
+
+    async def reload(self) -> None:
+        """Load what other writers, such as a command, have changed."""
+        while True:
+            try:
+                current = await self._context.ledger.load(self.stored.saga.id)
+            except LedgerUnavailableError:
+                await asyncio.sleep(LEDGER_RETRY_DELAY_S)
+                continue
+            if current is not None and current.version != self.stored.version:
+                self._replace(current)
+            return
+
+    def _replace(self, current: StoredSaga) -> None:
+        context, saga = self._context, current.saga
+        if current.owner != context.node:
+            raise SagaLostError(f"saga {saga.id} is driven by {current.owner or 'nobody'} now")
+        self.stored = StoredSaga(saga=saga, version=current.version, owner=current.owner)
+        self.loaded_s = context.clock.elapsed_s()
+        self._step_bytes = added_step_bytes(saga)
+        context.memory.update(self._admission.share, state_bytes(saga) + self._step_bytes)
+        self._on_write(current)
+        self._on_replaced(saga)
+
+    def _release_response(self, event: Event) -> None:
+        if isinstance(event, AttemptEnded):
+            self._admission.release_memory((event.step, event.direction))
+
+    def _report(self, event: Event, before: Saga, decision: Decision) -> None:
+        saga, telemetry = decision.saga, self._context.telemetry
+        if telemetry.records_attempts:
+            telemetry.saga_written(before, decision)
+        for intent in decision.records.intents:
+            telemetry.intent_moved(saga, intent)
+        if saga.state is not before.state or decision.records.dead_letters:
+            self._context.emit(decision, before=before.state)
+        if isinstance(event, AttemptEnded) and (telemetry.records_attempts or event.answer.outcome is _NOT_SENT):
+            self._report_attempt(event)
+        self._on_write(self.stored)
+
+    def _report_attempt(self, event: AttemptEnded) -> None:
+        saga, telemetry = self.stored.saga, self._context.telemetry
+        if event.answer.child is not None or event.answer.full_limit:
+            return  # a child has metrics of its own, and a call that was turned away has had no attempt
+        if event.answer.outcome is _NOT_SENT:
+            telemetry.call_not_sent(saga, event.step, event.direction, event.answer)
+        if telemetry.records_attempts and (intent := saga.intent(event.step, event.direction)) is not None:
+            for attempt in reversed(intent.attempts):
+                if attempt.number == event.attempt:
+                    telemetry.attempt_ended(saga, intent, attempt, event.at.now)
+                    return
