@@ -108,6 +108,42 @@ async def test_search_paths_keep_copies_of_one_application_apart(hosted):
     assert len(calls) == 5
 
 
+async def test_ledger_that_appears_on_the_path_does_not_replace_the_used_one(hosted):
+    await buy(hosted.url())
+    async with amends.embedded(hosted.url(path="public"), services=[mail], name="mail", settings=QUICK):
+        pass
+    await buy(hosted.url())
+    assert (calls, hosted.ledgers()) == (["default"], ["amends_ledger", "public"])
+
+
+async def test_second_application_keeps_its_ledger_when_the_path_becomes_the_default(hosted):
+    """A restore causes this, because `pg_dump` omits `ALTER DATABASE ... SET`."""
+    hosted.run(f"ALTER DATABASE {{database}} SET search_path = {SUPABASE_PATH}; GRANT other TO shop")
+    async with amends.embedded(hosted.url("other"), services=[mail], name="mail", settings=QUICK):
+        pass
+    await buy(hosted.url(), name="billing")
+    hosted.run("ALTER DATABASE {database} RESET search_path")
+    await buy(hosted.url(), name="billing")
+    assert (calls, hosted.ledgers()) == (["billing"], ["amends_ledger", "amends_ledger_billing"])
+
+
+@pytest.mark.parametrize(
+    ("setup", "schema"),
+    [("ALTER ROLE shop SET search_path = tenant", "tenant"), ("CREATE SCHEMA AUTHORIZATION shop", "shop")],
+)
+async def test_second_role_creates_no_ledger_beside_that_of_the_first(hosted, setup, schema):
+    """A password rotation causes this. The second role inherits the privileges, but not the path or `$user`."""
+    hosted.run(f"{setup}; GRANT shop TO other")
+    await asyncio.to_thread(bootstrap.migrate, hosted.url())
+    await buy(hosted.url())
+    with pytest.raises(EmbeddedError, match=f"in {schema} is meant: set AMENDS_LEDGER_SCHEMA"):
+        await buy(hosted.url("other"))
+    with pytest.raises(bootstrap.LedgerError, match=f"in {schema} is meant"):
+        await asyncio.to_thread(bootstrap.migrate, hosted.url("other"))
+    await buy(hosted.url("other"), ledger_schema=schema)
+    assert (calls, hosted.ledgers()) == (["default"], [schema])
+
+
 @pytest.fixture
 def pooled(postgres, hosted):
     """Start a PgBouncer with one server connection, on which another client has run `leaked`."""
@@ -192,6 +228,37 @@ async def test_ledger_that_a_set_selected_is_refused_without_it(hosted, pooled):
     assert (len(calls), hosted.ledgers()) == (2, ["amends_ledger", "tenant"])
 
 
+@pytest.mark.parametrize("role", ["shop", "other"])
+async def test_ledger_that_a_set_selected_is_not_replaced_by_that_of_another_application(hosted, pooled, role):
+    hosted.run("GRANT other TO shop")
+    async with amends.embedded(hosted.url(role), services=[mail], name="mail", settings=QUICK):
+        pass
+    with pooled("SET search_path TO tenant") as url:
+        await buy(url)
+        sql(url, "RESET search_path")
+        with pytest.raises(EmbeddedError, match="the one in tenant is meant"):
+            await buy(url)
+    assert len(calls) == 1
+
+
+async def test_pooler_that_ignores_the_path_of_the_url_does_not_hide_the_ledger(hosted, pooled):
+    await buy(hosted.url(path="tenant,public"))
+    with pooled(path="tenant,public") as url:
+        with pytest.raises(EmbeddedError, match=r"ignores the URL's search_path.* in tenant.*AMENDS_LEDGER_SCHEMA"):
+            await buy(url)
+        await buy(url, ledger_schema="tenant")
+    assert (calls, hosted.ledgers()) == (["default"], ["tenant"])
+
+
+async def test_path_that_a_pooler_ignored_creates_no_ledger_on_a_direct_connection(hosted, pooled):
+    with pooled(path="tenant") as url:
+        await buy(url)
+        await buy(url)
+    with pytest.raises(EmbeddedError, match="in amends_ledger is meant: set AMENDS_LEDGER_SCHEMA"):
+        await buy(hosted.url(path="tenant"))
+    assert (calls, hosted.ledgers()) == (["default"], ["amends_ledger"])
+
+
 @pytest.mark.parametrize(("path", "own"), [("DEFAULT", []), (SUPABASE_PATH, ["amends_ledger_billing"])])
 async def test_second_application_gets_the_same_ledger_with_and_without_a_set(hosted, pooled, path, own):
     hosted.run(f"ALTER ROLE shop SET search_path = {path}")
@@ -212,7 +279,7 @@ async def test_connect_query_keeps_its_ledger_beside_others(hosted, pooled):
         await buy(url)
         await buy(url)
         sql(url, "SET search_path TO public")
-        with pytest.raises(EmbeddedError, match="in extensions or tenant is meant"):
+        with pytest.raises(EmbeddedError, match="the one in tenant is meant"):
             await buy(url)
     assert (len(calls), hosted.ledgers()) == (2, ["amends_ledger", "extensions", "tenant"])
 

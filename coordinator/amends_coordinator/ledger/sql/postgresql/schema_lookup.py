@@ -7,14 +7,16 @@ so they cannot have been kept apart by it. Each node records its login in the le
 
 Behind a pooler, a `SET` may have changed the session's path or role. Another client may have left it behind, or the
 pooler may run it on purpose, as PgBouncer's `connect_query` does. PostgreSQL cannot tell which. The lookup then runs
-with and without the `SET`, and refuses if the wrong guess would create a second ledger or join another one. If only the
-`SET` leads to the ledger, the node also records its login without the `SET`, on a second line. That login then neither
-joins the ledger nor creates one beside it.
+with and without the `SET`, and refuses if the wrong guess would create a second ledger or join another one.
+
+A pooler may also ignore the path in the URL's `options`. In both cases a direct connection would have another login.
+The node records that login on a further line, marked `maybe`. It then neither joins the ledger nor creates another one.
 """
 
 from __future__ import annotations
 
 import json
+import re
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from sqlalchemy import func, literal_column, select, table, text
@@ -32,8 +34,9 @@ if TYPE_CHECKING:
 OWN_SCHEMA = "amends_ledger"
 MAX_NAME_BYTES = 63
 
-_BEFORE_SET = "before SET: "
+_MAYBE = "maybe: "
 _DEFAULT_PATH = '"$user", public'
+_URL_PATH = re.compile(r"search_path=((?:\\ |\S)*)")
 _SESSION = text("""
 SELECT current_user, current_schema(), setting, source IN ('client', 'session')
 FROM pg_settings WHERE name = 'search_path'
@@ -70,7 +73,7 @@ class Session(NamedTuple):
     @property
     def chooses_schema(self) -> bool:
         """Whether the path selects a schema. Extensions and hosted services only append to the default."""
-        first, *rest = (name.strip(' "\\') for name in self.path.split(","))  # Supabase writes "\$user"
+        first, *rest = _names(self.path)
         only_appends = self.current_schema == "public" and first in {"$user", "public"} and bool(rest)
         return self.path != _DEFAULT_PATH and not only_appends
 
@@ -91,92 +94,127 @@ class _History(NamedTuple):
 class _View:
     """The ledgers as one role and search path see them. Create it while those settings are in effect."""
 
-    def __init__(self, connection: Connection, session: Session, *, needs_histories: bool) -> None:
-        self.session, ledgers = session, connection.execute(_LEDGERS).all()
-        self.schemas: list[str] = [ledger.schema for ledger in ledgers]
-        self.readable: list[str] = [ledger.schema for ledger in ledgers if ledger.is_readable]
-        self.on_path = self.schemas[:1] if ledgers and ledgers[0].is_on_path else []
-        if not self.on_path and session.path == _DEFAULT_PATH and OWN_SCHEMA in self.schemas:
-            self.on_path = [OWN_SCHEMA]
-        read = ledgers if needs_histories or not self.on_path else ()
-        self.histories: dict[str, _History] = {ledger.schema: _history(connection, ledger) for ledger in read}
-        self.matches = self.on_path or [name for name, each in self.histories.items() if session.login in each.logins]
+    def __init__(self, connection: Connection, application: Application | None) -> None:
+        self.session, self.application = Session.of(connection), application
+        ledgers = connection.execute(_LEDGERS).all()
+        self.histories: dict[str, _History] = {ledger.schema: _history(connection, ledger) for ledger in ledgers}
+        self.readable: set[str] = {ledger.schema for ledger in ledgers if ledger.is_readable}
+        self.related = {name for name, each in self.histories.items() if each.is_related(application)}
+        self.maybe_used = self.related & self._used_by(_MAYBE + self.session.login)
+        used = self._used_by(self.session.login)
+        first = _first_on_path(self.session, ledgers)
+        is_ours = first in self.related and self.may_have_used(first)
+        # A ledger on the path must not replace the one that this login and application have used.
+        self.on_path = first if is_ours or not (used & self.related or self.maybe_used) else ""
+        self.matches = {self.on_path} if self.on_path else used
 
     def may_have_used(self, schema: str) -> bool:
         """Older releases, and nodes that were given the schema, record no login."""
         logins = self.histories[schema].logins
         return schema in self.readable and (self.session.login in logins or not any(logins))
 
+    def _used_by(self, login: str) -> set[str]:
+        return {name for name, each in self.histories.items() if login in each.logins}
+
 
 def find_schema(connection: Connection, client: ConnectionInfo, application: Application | None) -> tuple[str, str]:
-    """Return the schema of the ledger or else of a new one, and the login to record. No schema: the path has none.
+    """Return the schema of the ledger or else of a new one, and the logins to record. No schema: the path has none.
 
     Raises:
         LedgerSchemaError: It is unclear which ledger is meant.
     """
+    url_path = "".join(_URL_PATH.findall(client.options)[-1:]).replace("\\ ", " ")
     connection.exec_driver_sql("BEGIN READ ONLY; SAVEPOINT login")  # A pooler keeps a transaction on one session.
     try:
-        session = Session.of(connection)
-        _undo_set(connection, session, client)
+        session, ledgers = Session.of(connection), connection.execute(_LEDGERS).all()
+        _undo_set(connection, client, keeps_path=bool(url_path) and _names(url_path) == _names(session.path))
         login = Session.of(connection)
-        view = _View(connection, login, needs_histories=login != session)
+        ignores_url = bool(url_path) and not login.sets_path
+        is_clear = len(ledgers) == 1 or (session.sets_path and session.chooses_schema)
+        if login == session and is_clear and not ignores_url and (schema := _first_on_path(session, ledgers)):
+            return schema, login.login  # Reading the `node` tables would wait for another node's migration.
+        view = _View(connection, application)
         if login == session:
-            return _choose(view, application), login.login
-        connection.exec_driver_sql("ROLLBACK TO SAVEPOINT login")
-        return _choose_after_set(view, _View(connection, session, needs_histories=True), application)
+            schema, logins = _choose(view), login.login
+        else:
+            connection.exec_driver_sql("ROLLBACK TO SAVEPOINT login")
+            schema, logins = _choose_after_set(view, _View(connection, application))
     finally:
         if not connection.invalidated:
             connection.exec_driver_sql("ROLLBACK")
+    if not ignores_url:
+        return schema, logins
+    if (meant := next((name for name in _names(url_path) if name in view.histories), schema)) != schema:
+        raise LedgerSchemaError(
+            f"the pooler ignores the URL's search_path, which selects the ledger in {meant}: "
+            "set AMENDS_LEDGER_SCHEMA to the schema of this application's ledger"
+        )
+    return schema, f"{logins}\n{_MAYBE}{login._replace(path=url_path, sets_path=True).login}"
 
 
-def _undo_set(connection: Connection, session: Session, client: ConnectionInfo) -> None:
+def _names(path: str) -> list[str]:
+    return [name.strip(' "\\') for name in path.split(",")]  # Supabase writes "\$user"
+
+
+def _first_on_path(session: Session, ledgers: Sequence[Row[Any]]) -> str:
+    """Return the schema of the first ledger on the path, or "". The default path also includes `OWN_SCHEMA`."""
+    if ledgers and ledgers[0].is_on_path:
+        return str(ledgers[0].schema)
+    return OWN_SCHEMA if session.path == _DEFAULT_PATH and any(each.schema == OWN_SCHEMA for each in ledgers) else ""
+
+
+def _undo_set(connection: Connection, client: ConnectionInfo, *, keeps_path: bool) -> None:
     """Restore the login's role and path for this transaction."""
     # Only if needed: before PostgreSQL 17.1 and its backports, rolling this back also resets the session's role.
     if connection.exec_driver_sql("SELECT session_user").scalar_one() != client.user:
         connection.exec_driver_sql("SET LOCAL SESSION AUTHORIZATION DEFAULT")
     connection.exec_driver_sql("SET LOCAL role TO DEFAULT")
-    # A pooler that tracks the path applies the URL's own `options` with SET.
-    if not any(each.endswith(f"search_path={session.path.replace(' ', '')}") for each in client.options.split()):
+    if not keeps_path:  # A pooler that tracks the path applies the URL's own `options` with SET.
         connection.exec_driver_sql("SET LOCAL search_path TO DEFAULT")
 
 
-def _choose(view: _View, application: Application | None) -> str:
-    if view.on_path or (len(view.matches) == 1 and view.histories[view.matches[0]].is_related(application)):
-        return view.matches[0]
-    chosen = _default_schema(view.session, view.histories.get(OWN_SCHEMA), application)
-    used_after_set = [
-        name
-        for name, each in view.histories.items()
-        if _BEFORE_SET + view.session.login in each.logins and each.is_related(application)
-    ]
-    if unclear := view.matches or ([] if chosen in view.schemas else used_after_set):
+def _choose(view: _View) -> str:
+    if view.on_path or (len(view.matches) == 1 and view.matches <= view.related):
+        return min(view.matches)
+    chosen = _default_schema(view.session, view.histories.get(OWN_SCHEMA), view.application)
+    is_new = chosen not in view.histories
+    if unclear := view.maybe_used - {chosen} or view.matches or (is_new and _used_by_former_role(view)):
         raise LedgerSchemaError(
-            f"the search_path holds no ledger, and it is unclear whether the one in {' or '.join(unclear)} is "
-            "meant: set AMENDS_LEDGER_SCHEMA to that schema, or to a new one for another application"
+            "the search_path holds no ledger of this application, and it is unclear whether the one in "
+            f"{' or '.join(sorted(unclear))} is meant: set AMENDS_LEDGER_SCHEMA to that schema, or to a new one for "
+            "another application"
         )
-    if view.schemas and chosen not in view.schemas:
-        _log.warning("the database has other ledgers; set AMENDS_LEDGER_SCHEMA to use one", schemas=view.schemas[:10])
+    if is_new and (others := list(view.histories)[:10]):
+        _log.warning("the database has other ledgers; set AMENDS_LEDGER_SCHEMA to use one", schemas=others)
     return chosen
 
 
-def _choose_after_set(login: _View, current: _View, application: Application | None) -> tuple[str, str]:
+def _used_by_former_role(view: _View) -> set[str]:
+    """Return the ledgers that a change of role may have hidden, because a role's path and `$user` are not inherited."""
+    session = view.session
+    if session.sets_path or session.chooses_schema or session.current_schema == session.role:
+        return set()
+    related = view.related - {OWN_SCHEMA}  # `_default_schema` has ruled that one out.
+    return {name for name in related if any(login.endswith("null]") for login in view.histories[name].logins)}
+
+
+def _choose_after_set(login: _View, current: _View) -> tuple[str, str]:
     """Choose a schema that is right whether or not the `SET` was meant for this application."""
-    views = (current, login)
     selects_schema = current.session.current_schema not in {None, login.session.current_schema}
-    found = {name: view for view in views for name in view.matches if view.histories[name].is_related(application)}
+    found = {name: view for view in (current, login) for name in view.matches & view.related}
     if len(found) > 1:
         found = {name: view for name, view in found.items() if view.may_have_used(name)}
-    both_logins = f"{current.session.login}\n{_BEFORE_SET}{login.session.login}"
+    both_logins = f"{current.session.login}\n{_MAYBE}{login.session.login}"
     for name, view in found.items():
         if len(found) == 1 and (name in current.matches or not selects_schema):
             return name, login.session.login if view is login else both_logins
-    related = {name for view in views for name in view.readable if view.histories[name].is_related(application)}
+    related = (current.readable & current.related) | (login.readable & login.related)
     if selects_schema:
-        new = _default_schema(current.session, login.histories.get(OWN_SCHEMA), application)
-        if not (found or related or new in login.schemas):
+        new = _default_schema(current.session, login.histories.get(OWN_SCHEMA), login.application)
+        if not (found or related or new in login.histories):
             return new, both_logins
     else:
-        new = _choose(login, application)
+        new = _choose(login)
         if not found and related <= {new}:
             return new, login.session.login
     raise LedgerSchemaError(
