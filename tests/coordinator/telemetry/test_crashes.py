@@ -13,7 +13,7 @@ from amends import Committed, Compensated, SagaClient
 from amends_coordinator.telemetry.tracing import INTERRUPTED
 from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.coordinator.telemetry.spans import assert_whole, attempts_of
-from tests.support.scenarios.sagas import Scene, scene, steps
+from tests.support.scenarios.sagas import SagaProcesses, saga_processes, steps
 from tests.support.telemetry.backends import absent
 from tests.support.telemetry.receiver import Receiver, Span, receiver
 from tests.support.waiting import eventually
@@ -26,8 +26,8 @@ pytestmark = [pytest.mark.telemetry, pytest.mark.crash, pytest.mark.slow]
 BOUND = timedelta(seconds=60)
 
 
-async def whole_trace(stage: Scene, sink: Receiver) -> list[Span]:
-    async with SagaClient(stage.coordinator.address) as client:
+async def whole_trace(system: SagaProcesses, sink: Receiver) -> list[Span]:
+    async with SagaClient(system.coordinator.address) as client:
         saga = await client.get("order-1")
     return await sink.trace("order-1", span_count=1 + sum(len(intent.attempts) for intent in saga.intents))
 
@@ -44,22 +44,22 @@ def sent_attempts(spans: list[Span]) -> list[str]:
     return found
 
 
-def _begun(stage: Scene, count: int) -> bool:
-    return len(stage.journal.begun("b")) == count
+def _begun(system: SagaProcesses, count: int) -> bool:
+    return len(system.journal.begun("b")) == count
 
 
 async def test_spans_lost_in_a_crash_are_replayed(tmp_path: Path) -> None:
     saga = steps("a", "b")
     # Nobody listens at first: so the spans are still in the queue when the process is killed.
-    async with receiver() as sink, absent() as closed, scene(tmp_path, AMENDS_OTLP_ENDPOINT=closed) as stage:
-        stage.script(b=["reject"])
-        async with SagaClient(stage.coordinator.address) as client:
+    async with receiver() as sink, absent() as closed, saga_processes(tmp_path, AMENDS_OTLP_ENDPOINT=closed) as system:
+        system.script(b=["reject"])
+        async with SagaClient(system.coordinator.address) as client:
             await client.start(saga, ScenarioInput(), saga_id="order-1")
             assert isinstance(await client.handle(saga, "order-1").wait(BOUND), Compensated)
-        await stage.coordinator.kill()
-        stage.coordinator.set(AMENDS_OTLP_ENDPOINT=f"http://{sink.address}")
-        await stage.coordinator.start()
-        spans = await whole_trace(stage, sink)
+        await system.coordinator.kill()
+        system.coordinator.set(AMENDS_OTLP_ENDPOINT=f"http://{sink.address}")
+        await system.coordinator.start()
+        spans = await whole_trace(system, sink)
     assert_whole(spans, "order-1")
     assert sent_attempts(spans) == ["a/action#1 succeeded", "b/action#1 rejected", "a/compensation#1 succeeded"]
 
@@ -70,18 +70,18 @@ async def test_survivor_replays_a_running_saga_of_the_node_that_it_fences(postgr
     async with (
         receiver() as sink,
         absent() as closed,
-        scene(tmp_path, AMENDS_OTLP_ENDPOINT=closed, **cluster) as stage,
+        saga_processes(tmp_path, AMENDS_OTLP_ENDPOINT=closed, **cluster) as system,
     ):
-        stage.script(b=["hold", "ok"])
-        async with SagaClient(stage.coordinator.address) as client:
+        system.script(b=["hold", "ok"])
+        async with SagaClient(system.coordinator.address) as client:
             await client.start(saga, ScenarioInput(), saga_id="order-1")
-        await eventually(partial(_begun, stage, 1), what="the second step", bound_s=30)
-        await stage.coordinator.kill()
-        stage.coordinator.set(AMENDS_OTLP_ENDPOINT=f"http://{sink.address}")
-        await stage.coordinator.start()
-        async with SagaClient(stage.coordinator.address) as client:
+        await eventually(partial(_begun, system, 1), what="the second step", bound_s=30)
+        await system.coordinator.kill()
+        system.coordinator.set(AMENDS_OTLP_ENDPOINT=f"http://{sink.address}")
+        await system.coordinator.start()
+        async with SagaClient(system.coordinator.address) as client:
             assert isinstance(await client.handle(saga, "order-1").wait(BOUND), Committed)
-        spans = await whole_trace(stage, sink)
+        spans = await whole_trace(system, sink)
     assert sent_attempts(spans) == ["a/action#1 succeeded", "b/action#1 unknown", "b/action#2 succeeded"]
 
 
@@ -89,18 +89,18 @@ async def test_saga_is_one_trace_across_two_crashes(tmp_path: Path) -> None:
     saga = steps("a", "b", attempt_timeout=timedelta(seconds=30))
     async with (
         receiver(allows_duplicates=True) as sink,
-        scene(tmp_path, AMENDS_OTLP_ENDPOINT=f"http://{sink.address}") as stage,
+        saga_processes(tmp_path, AMENDS_OTLP_ENDPOINT=f"http://{sink.address}") as system,
     ):
-        stage.script(b=["hold", "hold", "ok"])
-        async with SagaClient(stage.coordinator.address) as client:
+        system.script(b=["hold", "hold", "ok"])
+        async with SagaClient(system.coordinator.address) as client:
             await client.start(saga, ScenarioInput(), saga_id="order-1")
         for attempt in (1, 2):
-            await eventually(partial(_begun, stage, attempt), what=f"attempt {attempt}", bound_s=30)
-            await stage.coordinator.kill()
-            await stage.coordinator.start()
-        async with SagaClient(stage.coordinator.address) as client:
+            await eventually(partial(_begun, system, attempt), what=f"attempt {attempt}", bound_s=30)
+            await system.coordinator.kill()
+            await system.coordinator.start()
+        async with SagaClient(system.coordinator.address) as client:
             assert isinstance(await client.handle(saga, "order-1").wait(BOUND), Committed)
-        spans = await whole_trace(stage, sink)
+        spans = await whole_trace(system, sink)
     assert_whole(spans, "order-1")
     assert sent_attempts(spans) == [
         "a/action#1 succeeded", "b/action#1 unknown", "b/action#2 unknown", "b/action#3 succeeded",

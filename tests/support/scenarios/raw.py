@@ -1,4 +1,4 @@
-"""A participant without the SDK that returns scripted bytes, status codes and trailers."""
+"""The scripted participant in the test's process. It has no SDK, so it can return any bytes, status and trailers."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import asyncio
 from collections import defaultdict
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, ClassVar
 
 import grpc
 
@@ -27,7 +27,10 @@ GOOD = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Reply:
-    """A scripted response: a status or body, trailers, and an optional delay or wait."""
+    """A scripted response: a status or body, trailers, and an optional delay or wait.
+
+    With `after_effect`, a participant that keeps effects applies the call's effect before it returns the error.
+    """
 
     body: bytes | None = None
     code: grpc.StatusCode = grpc.StatusCode.OK
@@ -36,12 +39,14 @@ class Reply:
     delay_s: float = 0.0
     until: asyncio.Event | None = None
     nothing: bool = False
+    after_effect: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Seen:
     """A received call."""
 
+    service: str
     method: str
     metadata: dict[str, str]
     request: bytes
@@ -54,12 +59,20 @@ class Seen:
 
 @dataclass(slots=True)
 class RawSteps:
-    """`plan` maps "step/direction" to one reply per call. The last reply repeats."""
+    """`plan` maps "step/direction", or "saga/step/direction", to one reply per call. The last reply repeats."""
+
+    services: ClassVar[tuple[str, ...]] = (SERVICE,)
 
     plan: dict[str, list[Reply]] = field(default_factory=dict[str, list[Reply]])
     seen: list[Seen] = field(default_factory=list[Seen])
     address: str = ""
     _counts: defaultdict[str, int] = field(default_factory=lambda: defaultdict(int))
+
+    def does(self, side: str, *replies: Reply) -> None:
+        """Replace the plan of one step and direction. Each saga's next call gets the first reply."""
+        self.plan[side] = list(replies)
+        for key in [key for key in self._counts if key.endswith(f"/{side}")]:
+            del self._counts[key]
 
     def calls(self, side: str) -> list[Seen]:
         """The calls of one step and direction so far."""
@@ -70,11 +83,11 @@ class RawSteps:
         return len(self.seen) >= count
 
     # Any: grpcio's stubs describe handlers of the synchronous server only, and bytes pass through as they are.
-    def handler(self, method: str) -> Callable[[bytes, Any], Any]:
+    def handler(self, service: str, method: str) -> Callable[[bytes, Any], Any]:
 
         async def handle(request: bytes, context: grpc.aio.ServicerContext[Any, Any]) -> bytes | None:
             metadata = {key: value for key, value in context.invocation_metadata() or () if isinstance(value, str)}
-            seen = Seen(method=method, metadata=metadata, request=request)
+            seen = Seen(service=service, method=method, metadata=metadata, request=request)
             self.seen.append(seen)
             return await self._answer(seen, context)
 
@@ -82,21 +95,26 @@ class RawSteps:
 
     def reply_to(self, seen: Seen) -> Reply:
         """Return the planned reply, or OK if there is none."""
-        replies = self.plan.get(seen.side)
+        key = f"{seen.metadata['amends-saga-id']}/{seen.side}"
+        replies = self.plan.get(key) or self.plan.get(seen.side)
         if not replies:
             return Reply()
-        key = f"{seen.metadata['amends-saga-id']}/{seen.side}"
         reply = replies[min(self._counts[key], len(replies) - 1)]
         self._counts[key] += 1
         return reply
 
-    async def _answer(self, seen: Seen, context: grpc.aio.ServicerContext[Any, Any]) -> bytes | None:
+    async def run(self, seen: Seen) -> Reply:
+        """Return the planned reply after its wait and its delay."""
         reply = self.reply_to(seen)
         if reply.until is not None:
             await reply.until.wait()
         with suppress(TimeoutError):
             if reply.delay_s:
                 await asyncio.wait_for(asyncio.Event().wait(), reply.delay_s)
+        return reply
+
+    async def _answer(self, seen: Seen, context: grpc.aio.ServicerContext[Any, Any]) -> bytes | None:
+        reply = await self.run(seen)
         if reply.code is not grpc.StatusCode.OK:
             await context.abort(reply.code, reply.text, reply.trailers)
         context.set_trailing_metadata(reply.trailers)
@@ -125,10 +143,11 @@ async def served(
 ) -> AsyncGenerator[None]:
     """Serve a raw participant at `steps.address`."""
     server = grpc.aio.server(handlers=other_services, options=(("grpc.so_reuseport", 0), *options))
-    handlers: dict[str, Any] = {
-        method: grpc.unary_unary_rpc_method_handler(steps.handler(method)) for method in sorted(GOOD)
-    }
-    server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(SERVICE, handlers),))
+    for service in steps.services:
+        handlers: dict[str, Any] = {
+            method: grpc.unary_unary_rpc_method_handler(steps.handler(service, method)) for method in sorted(GOOD)
+        }
+        server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(service, handlers),))
     steps.address = f"127.0.0.1:{server.add_insecure_port(f'127.0.0.1:{port}')}"
     await server.start()
     try:

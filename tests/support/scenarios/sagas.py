@@ -66,7 +66,7 @@ def steps(
     return saga
 
 
-class Scene:
+class SagaProcesses:
     """A coordinator and a scripted participant as processes that share a data folder."""
 
     def __init__(self, data: Path, **settings: str) -> None:
@@ -111,12 +111,12 @@ class Scene:
 
 
 @asynccontextmanager
-async def scene(data: Path, **settings: str) -> AsyncGenerator[Scene]:
+async def saga_processes(data: Path, **settings: str) -> AsyncGenerator[SagaProcesses]:
     """Run both processes until the block ends."""
-    stage = Scene(data, **settings)
+    system = SagaProcesses(data, **settings)
     try:
-        await stage.start()
-        yield stage
+        await system.start()
+        yield system
     finally:
-        await stage.close()
-    assert "Traceback" not in stage.coordinator.log_text(), stage.coordinator.log_text()
+        await system.close()
+    assert "Traceback" not in system.coordinator.log_text(), system.coordinator.log_text()

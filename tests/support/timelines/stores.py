@@ -4,13 +4,15 @@
   running duplicate. An early compensation blocks its action.
 * `KeyStore` only runs a key once.
 * `PlainStore` runs every call.
+
+A store's `answer` decides whether a call runs its `work`, and what the call returns. `forget` purges all keys.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
 from enum import Enum
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING
 
 import grpc
 
@@ -24,13 +26,12 @@ BEFORE_PIVOT = frozenset({"compensatable", "pivot"})
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Result:
-    """OK, or a code with trailers. `effect` means that the work ran, and `abort` requests a rollback."""
+    """OK, or a code with trailers. `effect_id` is set if the work ran."""
 
     code: grpc.StatusCode = Code.OK
     text: str = ""
     trailers: tuple[tuple[str, str | bytes], ...] = ()
     effect_id: str = ""
-    abort: str = ""
 
     @property
     def ok(self) -> bool:
@@ -47,18 +48,6 @@ class ReceivedCall:
     direction: str
     target: str
     request: bytes
-
-
-class Store(Protocol):
-    """Decides whether a call runs its `work`, and what it returns."""
-
-    async def answer(self, asked: ReceivedCall, work: Callable[[], Awaitable[Result]]) -> Result:
-        """Answer a call."""
-        ...
-
-    def forget(self) -> None:
-        """Purge all keys."""
-        ...
 
 
 class KeyState(Enum):

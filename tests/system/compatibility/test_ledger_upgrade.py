@@ -19,7 +19,7 @@ from tests.support.ledger.servers import ask, open_server
 from tests.support.ledger.storage import assert_round_trip
 from tests.support.release import migrate, python_path
 from tests.support.scenarios.processes import coordinator, participant
-from tests.support.scenarios.sagas import Scene, steps
+from tests.support.scenarios.sagas import SagaProcesses, steps
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.compatibility, pytest.mark.slow]
@@ -83,7 +83,7 @@ async def assert_readable_without_migration(url, ended):
 async def test_released_ledger_opens_and_its_sagas_finish(each_release, ledger_url, tmp_path):
     """S2, S8, S9, L1: an upgrade changes no ended saga, finishes the others and repeats no effect."""
     old = python_path(each_release)
-    scene = Scene(
+    scene = SagaProcesses(
         tmp_path,
         AMENDS_LEDGER_URL=ledger_url,
         PYTHONPATH=old,

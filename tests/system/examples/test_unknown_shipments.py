@@ -27,7 +27,7 @@ from tests.support.scenarios.coordinator import in_process_coordinator
 from tests.support.scenarios.journal import Journal
 from tests.support.timelines.network import Fate, between
 from tests.support.timelines.sagas import ATTEMPT, SHORT
-from tests.support.timelines.stage import PARTICIPANT_LEASE_S
+from tests.support.timelines.system import PARTICIPANT_LEASE_S
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator

@@ -17,7 +17,7 @@ from tests.support.scenarios.coordinator import in_process_coordinator
 from tests.support.scenarios.journal import Journal
 from tests.support.timelines.network import between
 from tests.support.timelines.participant import BARRIER, KEY
-from tests.support.timelines.stage import PARTICIPANT_LEASE_S, at_rest
+from tests.support.timelines.system import PARTICIPANT_LEASE_S, at_rest
 from tests.support.waiting import pause
 from timeline.v1 import timeline_pb2 as pb
 from timeline.v1.timeline_pb2_grpc import KeyServiceServicer
@@ -48,8 +48,8 @@ class PlainElsewhere(PlainBarred, KeyServiceServicer):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Scene:
-    """The running system.
+class BarrierSystem:
+    """A coordinator and the participants behind its faulty proxy.
 
     Attributes:
         network: The proxy in front of both participants, "barrier" and "elsewhere".
@@ -71,7 +71,7 @@ class Scene:
 
 
 @asynccontextmanager
-async def barred(database: BarrierDatabase, data: Path) -> AsyncGenerator[Scene]:
+async def barred(database: BarrierDatabase, data: Path) -> AsyncGenerator[BarrierSystem]:
     ran: list[str] = []
     handlers = Handlers(do=_recorded(ran, _insert_row), undo=_recorded(ran, _delete_row))
     server = ParticipantServer("both", coordinator=NO_COORDINATOR, stop_grace_s=0)
@@ -93,7 +93,7 @@ async def barred(database: BarrierDatabase, data: Path) -> AsyncGenerator[Scene]
                     descriptors=files_of(pb.DESCRIPTOR),
                 )
             )
-        yield Scene(coordinator=coordinator, network=network, database=database, ran=ran)
+        yield BarrierSystem(coordinator=coordinator, network=network, database=database, ran=ran)
 
 
 def _recorded(ran: list[str], body: Body) -> Body:

@@ -11,7 +11,7 @@ from tests.support.participant.transports import force_transport
 from tests.support.scenarios.logs import no_traceback
 from tests.support.scenarios.shared import borrow_on, on_each_database, on_sqlite, shared_coordinators
 from tests.support.timelines.databases import ledger_url, sqlite_ledger
-from tests.support.timelines.stage import shared_stage
+from tests.support.timelines.system import shared_system
 
 __all__ = [
     "barred_postgres",
@@ -41,6 +41,6 @@ def timeline_ledger(request, timeline_database, tmp_path):
 
 
 @pytest.fixture
-def new_stage(request, timeline_database, tmp_path):
-    """Opens a stage on a coordinator that the module shares."""
-    return partial(shared_stage, borrow_on(timeline_database, request), tmp_path)
+def new_system(request, timeline_database, tmp_path):
+    """Opens a `ProxiedSystem` on a coordinator that the module shares."""
+    return partial(shared_system, borrow_on(timeline_database, request), tmp_path)

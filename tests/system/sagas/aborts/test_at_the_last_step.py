@@ -9,9 +9,9 @@ import pytest
 
 from amends import PastPointOfNoReturnError
 from amends.v1 import saga_pb2
-from tests.support.timelines.participant import Turn
+from tests.support.scenarios.raw import Reply
 from tests.support.timelines.sagas import GUARDED, Timeline, timeline, undoable
-from tests.support.timelines.stage import Stage, staged
+from tests.support.timelines.system import ProxiedSystem, proxied_system
 from tests.support.waiting import eventually
 
 if TYPE_CHECKING:
@@ -45,18 +45,21 @@ async def accepted(handle: SagaHandle[None]) -> bool:
     return True
 
 
-async def race(stage: Stage, saga_id: str, offset_s: float) -> bool:
+async def race(system: ProxiedSystem, saga_id: str, offset_s: float) -> bool:
     """Abort at an offset from the last step's end, and check the result."""
     loop, ends, asked = asyncio.get_running_loop(), asyncio.Event(), asyncio.Event()
-    stage.participant.turns[f"{saga_id}/b/action"] = [Turn(before=ends)]
-    handle = await stage.start(definition(), saga_id)
-    await eventually(lambda: stage.participant.worked[f"{saga_id}/b/action"] == 1, what="the last step is at work")
+    system.participant.plan[f"{saga_id}/b/action"] = [Reply(until=ends)]
+    handle = await system.start(definition(), saga_id)
+    await eventually(
+        lambda: any(call.metadata["amends-saga-id"] == saga_id for call in system.participant.calls("b/action")),
+        what="the last step is at work",
+    )
     at_s = loop.time() + SOON_S
     loop.call_at(at_s, ends.set)
     loop.call_at(at_s + offset_s, asked.set)
     await asked.wait()
     was_accepted = await accepted(handle)
-    saga = await stage.wait_at_rest(saga_id)
+    saga = await system.wait_at_rest(saga_id)
     wanted = saga_pb2.Saga.STATE_COMPENSATED if was_accepted else saga_pb2.Saga.STATE_COMMITTED
     assert (saga.state, saga.unproven) == (wanted, False), f"accepted: {was_accepted}, {offset_s} s after the end"
     assert await accepted(handle) is was_accepted
@@ -65,9 +68,9 @@ async def race(stage: Stage, saga_id: str, offset_s: float) -> bool:
 
 async def test_abort_result_matches_final_state(ledger_url: str, tmp_path: Path) -> None:
     """S6, S8, S10: a repeated abort gets the same result."""
-    async with staged(ledger_url, tmp_path) as stage:
+    async with proxied_system(ledger_url, tmp_path) as system:
         answers: list[bool] = []
         for first in range(0, RUNS, AT_ONCE):
             runs = range(first, first + AT_ONCE)
-            answers += await asyncio.gather(*(race(stage, f"s-{n}", (n % 11 - 5) / 1000) for n in runs))
+            answers += await asyncio.gather(*(race(system, f"s-{n}", (n % 11 - 5) / 1000) for n in runs))
         assert len(answers) == RUNS

@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import time
+from dataclasses import replace
 
 import pytest
 
 from amends.v1 import saga_pb2
+from tests.support.scenarios.raw import Reply
 from tests.support.scenarios.shared import on_module_loop
 from tests.support.timelines.network import Fate
-from tests.support.timelines.participant import FAIL, OK, REFUSE, Turn
+from tests.support.timelines.participant import FAIL, OK, REFUSE
 from tests.support.timelines.sagas import GUARDED, KEYED, LONG, Timeline, timeline, undoable
-from tests.support.timelines.stage import NewStage, Stage
 from tests.support.timelines.stores import Code
+from tests.support.timelines.system import NewSystem, ProxiedSystem
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.timeline, on_module_loop]
@@ -33,71 +35,71 @@ def definition() -> Timeline:
     return saga
 
 
-async def begin_to_roll_back(stage: Stage, how: str, until: asyncio.Event) -> None:
+async def begin_to_roll_back(system: ProxiedSystem, how: str, until: asyncio.Event) -> None:
     """Reject c or abort the saga while b is in flight."""
     if how == "sibling":
-        stage.participant.does("c/action", Turn(before=until, instead=REFUSE.instead))
-    await stage.start(definition())
-    await eventually(lambda: bool(stage.journal.begun("b")), what="b is in flight")
+        system.participant.does("c/action", replace(REFUSE, until=until))
+    await system.start(definition())
+    await eventually(lambda: bool(system.journal.begun("b")), what="b is in flight")
     if how == "sibling":
         until.set()
     else:
-        await eventually(lambda: stage.participant.ever("c") == 1, what="c is done")
-        aborted = await stage.operator.abort()
+        await eventually(lambda: system.participant.ever("c") == 1, what="c is done")
+        aborted = await system.operator.abort()
         assert aborted.abort_requested
-    await stage.once(lambda saga: saga.state == COMPENSATING)
+    await system.once(lambda saga: saga.state == COMPENSATING)
 
 
 @pytest.mark.parametrize("how", ["abort", "sibling"])
 @pytest.mark.parametrize("landing", [OK, REFUSE, FAIL], ids=["succeeds", "refused", "lost"])
-async def test_compensations_wait_for_in_flight_call(new_stage: NewStage, how: str, landing: Turn) -> None:
+async def test_compensations_wait_for_in_flight_call(new_system: NewSystem, how: str, landing: Reply) -> None:
     """S4, S5, S10: the call is then compensated if it may have run, and never retried."""
     lands, refused = asyncio.Event(), asyncio.Event()
-    async with new_stage(abort_grace_s=20) as stage:
-        stage.participant.does("b/action", Turn(before=lands, instead=landing.instead))
-        await begin_to_roll_back(stage, how, refused)
-        assert not [entry for entry in stage.journal.read() if entry.direction == "compensation"]
+    async with new_system(abort_grace_s=20) as system:
+        system.participant.does("b/action", replace(landing, until=lands))
+        await begin_to_roll_back(system, how, refused)
+        assert not [entry for entry in system.journal.read() if entry.direction == "compensation"]
         lands.set()
-        saga = await stage.wait_at_rest()
+        saga = await system.wait_at_rest()
         assert (saga.state, saga.unproven) == (COMPENSATED, False)
-        undone = {entry.step for entry in stage.journal.read() if entry.direction == "compensation"}
+        undone = {entry.step for entry in system.journal.read() if entry.direction == "compensation"}
         assert undone == {"a"} | ({"b"} if landing is not REFUSE else set()) | ({"c"} if how == "abort" else set())
-        assert len(stage.journal.begun("b")) == 1
+        assert len(system.journal.begun("b")) == 1
         assert saga.failure.reason == ("ABORTED" if how == "abort" else "FAILED_PRECONDITION")
-        assert [stage.participant.effects(step) for step in "abc"] == [0, 0, 0]
+        assert [system.participant.effects(step) for step in "abc"] == [0, 0, 0]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("how", ["abort", "sibling"])
-async def test_call_is_cancelled_after_grace_period(new_stage: NewStage, how: str) -> None:
+async def test_call_is_cancelled_after_grace_period(new_system: NewSystem, how: str) -> None:
     """S4, S5: it is compensated, and the barrier rejects the late request."""
-    async with new_stage(abort_grace_s=GRACE_S) as stage:
-        stage.network.does("b/action", Fate.HELD)
-        await begin_to_roll_back(stage, how, asyncio.Event())
+    async with new_system(abort_grace_s=GRACE_S) as system:
+        system.network.does("b/action", Fate.HELD)
+        await begin_to_roll_back(system, how, asyncio.Event())
         begun_s = time.monotonic()
-        saga = await stage.wait_at_rest()
+        saga = await system.wait_at_rest()
         assert time.monotonic() - begun_s < SOON_S, "it was cancelled, not left to its deadline"
         assert (saga.state, saga.unproven) == (COMPENSATED, False)
-        assert len(stage.journal.begun("b", "compensation")) == 1
-        assert await stage.network.deliver("b/action") == [Code.FAILED_PRECONDITION]
-        assert [stage.participant.effects(step) for step in "abc"] == [0, 0, 0]
-        assert stage.participant.ever("b") == 0
+        assert len(system.journal.begun("b", "compensation")) == 1
+        assert await system.network.deliver("b/action") == [Code.FAILED_PRECONDITION]
+        assert [system.participant.effects(step) for step in "abc"] == [0, 0, 0]
+        assert system.participant.ever("b") == 0
 
 
-async def test_an_abort_while_the_only_call_is_in_flight(new_stage: NewStage) -> None:
+async def test_an_abort_while_the_only_call_is_in_flight(new_system: NewSystem) -> None:
     """S10: the abort is accepted, also when repeated before and after the end."""
     lands = asyncio.Event()
     saga = timeline("v08-alone")
     undoable(saga, "a", KEYED, retry=LONG)
-    async with new_stage(abort_grace_s=20) as stage:
-        stage.participant.does("a/action", Turn(before=lands))
-        await stage.start(saga)
-        await eventually(lambda: bool(stage.journal.begun("a")), what="a is in flight")
+    async with new_system(abort_grace_s=20) as system:
+        system.participant.does("a/action", Reply(until=lands))
+        await system.start(saga)
+        await eventually(lambda: bool(system.journal.begun("a")), what="a is in flight")
         for _ in range(2):
-            assert (await stage.operator.abort()).abort_requested
+            assert (await system.operator.abort()).abort_requested
         lands.set()
-        found = await stage.wait_at_rest()
+        found = await system.wait_at_rest()
         assert (found.state, found.unproven, found.failure.reason) == (COMPENSATED, False, "ABORTED")
-        assert (await stage.operator.abort()).state == COMPENSATED
-        assert (stage.participant.ever("a"), stage.participant.effects("a")) == (1, 0)
-        assert [entry.verb for entry in await stage.operator.audit()] == ["AbortSaga"]
+        assert (await system.operator.abort()).state == COMPENSATED
+        assert (system.participant.ever("a"), system.participant.effects("a")) == (1, 0)
+        assert [entry.verb for entry in await system.operator.audit()] == ["AbortSaga"]

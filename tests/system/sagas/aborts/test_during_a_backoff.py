@@ -13,7 +13,7 @@ from amends.v1 import saga_pb2
 from tests.support.scenarios.operator_client import intent_of
 from tests.support.timelines.participant import FAIL
 from tests.support.timelines.sagas import GUARDED, KEYED, Promise, Timeline, timeline, undoable
-from tests.support.timelines.stage import staged
+from tests.support.timelines.system import proxied_system
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -38,16 +38,16 @@ def definition(promise: Promise) -> Timeline:
 @pytest.mark.parametrize("promise", [GUARDED, KEYED], ids=["barrier", "key"])
 async def test_abort_interrupts_backoff(ledger_url: str, tmp_path: Path, promise: Promise) -> None:
     """S4, S10, L1: the saga is reloaded, and the step is compensated without another attempt."""
-    async with staged(ledger_url, tmp_path) as stage:
-        stage.participant.does("b/action", FAIL)
-        await stage.start(definition(promise))
-        await stage.once(lambda saga: any(each.HasField("next_attempt_time") for each in saga.intents))
+    async with proxied_system(ledger_url, tmp_path) as system:
+        system.participant.does("b/action", FAIL)
+        await system.start(definition(promise))
+        await system.once(lambda saga: any(each.HasField("next_attempt_time") for each in saga.intents))
         aborted_s = time.time()
-        assert (await stage.operator.abort()).abort_requested
-        saga = await stage.wait_at_rest()
+        assert (await system.operator.abort()).abort_requested
+        saga = await system.wait_at_rest()
         assert (saga.state, saga.unproven) == (saga_pb2.Saga.STATE_COMPENSATED, promise is KEYED)
-        (undo,) = stage.journal.begun("b", "compensation")
+        (undo,) = system.journal.begun("b", "compensation")
         assert undo.time_s - aborted_s < SOON_S
-        assert len(stage.journal.begun("b")) == 1
+        assert len(system.journal.begun("b")) == 1
         assert intent_of(saga, "b").state == saga_pb2.Intent.STATE_UNKNOWN
-        assert [entry.step for entry in stage.journal.effects("compensation")] == ["a"]
+        assert [entry.step for entry in system.journal.effects("compensation")] == ["a"]

@@ -11,8 +11,8 @@ from tests.support.scenarios.operator_client import intent_of
 from tests.support.scenarios.shared import on_module_loop
 from tests.support.timelines.network import Fate
 from tests.support.timelines.sagas import ATTEMPT, GUARDED, LONG, Timeline, timeline, undoable
-from tests.support.timelines.stage import NewStage
 from tests.support.timelines.stores import Code
+from tests.support.timelines.system import NewSystem
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.timeline, on_module_loop]
@@ -31,18 +31,18 @@ def definition() -> Timeline:
 
 
 @pytest.mark.parametrize("fates", [(Fate.HELD,), (Fate.DROPPED, Fate.HELD)], ids=["first", "after-an-unknown-one"])
-async def test_read_only_call_is_dropped_immediately(new_stage: NewStage, fates: tuple[Fate, ...]) -> None:
+async def test_read_only_call_is_dropped_immediately(new_system: NewSystem, fates: tuple[Fate, ...]) -> None:
     """S4, S5, S10: it needs no grace period, lookup or dead letter."""
-    async with new_stage(abort_grace_s=GRACE_S) as stage:
-        stage.network.does("q/action", *fates)
-        await stage.start(definition())
-        await eventually(lambda: len(stage.journal.begun("q")) == len(fates), what="q is in flight")
+    async with new_system(abort_grace_s=GRACE_S) as system:
+        system.network.does("q/action", *fates)
+        await system.start(definition())
+        await eventually(lambda: len(system.journal.begun("q")) == len(fates), what="q is in flight")
         aborted_s = time.monotonic()
-        assert (await stage.operator.abort()).abort_requested
-        saga = await stage.wait_at_rest()
+        assert (await system.operator.abort()).abort_requested
+        saga = await system.wait_at_rest()
         assert time.monotonic() - aborted_s < SOON_S
         assert (saga.state, saga.unproven, len(saga.dead_letters)) == (saga_pb2.Saga.STATE_COMPENSATED, False, 0)
         assert intent_of(saga, "q").state == saga_pb2.Intent.STATE_DROPPED
-        assert (stage.participant.ever("a"), stage.participant.effects("a")) == (1, 0)
-        assert await stage.network.deliver("q/action") == [Code.OK]
-        assert len(stage.journal.begun("q")) == len(fates)
+        assert (system.participant.ever("a"), system.participant.effects("a")) == (1, 0)
+        assert await system.network.deliver("q/action") == [Code.OK]
+        assert len(system.journal.begun("q")) == len(fates)

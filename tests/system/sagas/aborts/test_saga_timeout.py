@@ -11,7 +11,7 @@ from amends.v1 import saga_pb2
 from tests.support.timelines.databases import sqlite_ledger
 from tests.support.timelines.network import Fate
 from tests.support.timelines.sagas import GUARDED, LONG, Timeline, timeline
-from tests.support.timelines.stage import staged
+from tests.support.timelines.system import proxied_system
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -34,24 +34,24 @@ def definition() -> Timeline:
 
 async def test_saga_timeout_stops_actions_but_not_compensations(tmp_path: Path) -> None:
     """S4, L1: each compensation attempt has its own full deadline."""
-    async with staged(sqlite_ledger(tmp_path), tmp_path) as stage:
-        stage.network.does("c/action", Fate.HELD)
+    async with proxied_system(sqlite_ledger(tmp_path), tmp_path) as system:
+        system.network.does("c/action", Fate.HELD)
         for name in ("a", "b", "c"):
-            stage.network.does(f"{name}/compensation", Fate.HELD, Fate.HELD, Fate.PASS)
-        await stage.start(definition())
-        saga = await stage.wait_at_rest()
+            system.network.does(f"{name}/compensation", Fate.HELD, Fate.HELD, Fate.PASS)
+        await system.start(definition())
+        saga = await system.wait_at_rest()
         assert (saga.state, saga.failure.reason, saga.unproven) == (
             saga_pb2.Saga.STATE_COMPENSATED,
             "TIMED_OUT",
             False,
         )
-        (hung,) = stage.journal.begun("c")
+        (hung,) = system.journal.begun("c")
         assert hung.deadline_left_s is not None
         assert hung.deadline_left_s <= TIMEOUT_S
-        (ended,) = (e for e in stage.journal.read() if (e.event, e.step, e.direction) == ("end", "c", "action"))
+        (ended,) = (e for e in system.journal.read() if (e.event, e.step, e.direction) == ("end", "c", "action"))
         assert ended.time_s - hung.time_s < TIMEOUT_S + SLACK_S
         for name in ("a", "b", "c"):
-            tries = stage.journal.begun(name, "compensation")
+            tries = system.journal.begun(name, "compensation")
             assert [each.attempt for each in tries] == [1, 2, 3]
             assert all((each.deadline_left_s or 0) > UNDO_TIMEOUT_S / 2 for each in tries)
-        assert [stage.participant.effects(name) for name in ("a", "b", "c")] == [0, 0, 0]
+        assert [system.participant.effects(name) for name in ("a", "b", "c")] == [0, 0, 0]

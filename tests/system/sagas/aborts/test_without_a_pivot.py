@@ -9,10 +9,10 @@ import pytest
 
 from amends.v1 import saga_pb2
 from tests.support.api.refusals import refused
+from tests.support.scenarios.raw import Reply
 from tests.support.scenarios.shared import on_module_loop
-from tests.support.timelines.participant import Turn
 from tests.support.timelines.sagas import ATTEMPT, GUARDED, LONG, Timeline, timeline, undoable
-from tests.support.timelines.stage import NewStage
+from tests.support.timelines.system import NewSystem
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.timeline, on_module_loop]
@@ -28,36 +28,36 @@ def definition() -> Timeline:
     return saga
 
 
-async def test_abort_before_retriable_step_is_accepted(new_stage: NewStage) -> None:
+async def test_abort_before_retriable_step_is_accepted(new_system: NewSystem) -> None:
     """S6, S10."""
     works = asyncio.Event()
-    async with new_stage() as stage:
-        stage.participant.does("a/action", Turn(before=works))
-        await stage.start(definition())
-        await eventually(lambda: bool(stage.journal.begun("a")), what="a is in flight")
-        aborted = await stage.operator.abort()
+    async with new_system() as system:
+        system.participant.does("a/action", Reply(until=works))
+        await system.start(definition())
+        await eventually(lambda: bool(system.journal.begun("a")), what="a is in flight")
+        aborted = await system.operator.abort()
         assert (aborted.abort_requested, aborted.point_of_no_return_passed) == (True, False)
         works.set()
-        assert (await stage.wait_at_rest()).state == saga_pb2.Saga.STATE_COMPENSATED
-        assert not stage.journal.begun("r")
-        assert (stage.participant.ever("a"), stage.participant.effects("a")) == (1, 0)
+        assert (await system.wait_at_rest()).state == saga_pb2.Saga.STATE_COMPENSATED
+        assert not system.journal.begun("r")
+        assert (system.participant.ever("a"), system.participant.effects("a")) == (1, 0)
 
 
-async def test_abort_after_retriable_intent_is_refused(new_stage: NewStage) -> None:
+async def test_abort_after_retriable_intent_is_refused(new_system: NewSystem) -> None:
     """S6, S10."""
     works = asyncio.Event()
-    async with new_stage() as stage:
-        stage.participant.does("r/action", Turn(before=works))
-        await stage.start(definition())
-        await eventually(lambda: bool(stage.journal.begun("r")), what="r is in flight")
-        before = await stage.get()
+    async with new_system() as system:
+        system.participant.does("r/action", Reply(until=works))
+        await system.start(definition())
+        await eventually(lambda: bool(system.journal.begun("r")), what="r is in flight")
+        before = await system.get()
         for _ in range(2):
-            refusal = await refused(stage.operator.abort())
+            refusal = await refused(system.operator.abort())
             assert (refusal.code, refusal.reason) == PAST_POINT
-        assert await stage.get() == before
+        assert await system.get() == before
         works.set()
-        assert (await stage.wait_at_rest()).state == saga_pb2.Saga.STATE_COMMITTED
-        refusal = await refused(stage.operator.abort())
+        assert (await system.wait_at_rest()).state == saga_pb2.Saga.STATE_COMMITTED
+        refusal = await refused(system.operator.abort())
         assert (refusal.code, refusal.reason) == PAST_POINT
-        assert not await stage.operator.audit()
-        assert (stage.participant.effects("a"), stage.participant.effects("r")) == (1, 1)
+        assert not await system.operator.audit()
+        assert (system.participant.effects("a"), system.participant.effects("r")) == (1, 1)

@@ -10,8 +10,8 @@ from tests.support.scenarios.shared import on_module_loop
 from tests.support.timelines.network import Fate
 from tests.support.timelines.participant import MISSING
 from tests.support.timelines.sagas import ATTEMPT, GUARDED, KEYED, LONG, SHORT, Timeline, timeline, undoable
-from tests.support.timelines.stage import NewStage
 from tests.support.timelines.stores import Code
+from tests.support.timelines.system import NewSystem
 
 pytestmark = [pytest.mark.timeline, on_module_loop]
 
@@ -25,23 +25,23 @@ def definition() -> Timeline:
     return saga
 
 
-async def test_compensation_elsewhere_is_unproven(new_stage: NewStage) -> None:
+async def test_compensation_elsewhere_is_unproven(new_system: NewSystem) -> None:
     """S4: a barrier does not span participants, so the late action takes effect."""
-    async with new_stage() as stage:
-        stage.network.does("b/action", Fate.LATE)
-        stage.participant.does("b/compensation", MISSING)
-        await stage.start(definition())
-        saga = await stage.wait_at_rest()
+    async with new_system() as system:
+        system.network.does("b/action", Fate.LATE)
+        system.participant.does("b/compensation", MISSING)
+        await system.start(definition())
+        saga = await system.wait_at_rest()
         assert (saga.state, saga.unproven) == (saga_pb2.Saga.STATE_COMPENSATED, True)
         (undo,) = (
             each for each in saga.intents if (each.step, each.direction) == ("b", saga_pb2.DIRECTION_COMPENSATION)
         )
         assert undo.state == saga_pb2.Intent.STATE_NOTHING_TO_UNDO
-        assert stage.network.targets["b/compensation"] == {"other"}
-        assert stage.network.targets["a/compensation"] == {"same"}
-        assert Code.OK in await stage.network.deliver("b/action")
-        assert stage.participant.effects("b") == 1
-        stage.verify(await stage.get())
+        assert system.network.targets["b/compensation"] == {"other"}
+        assert system.network.targets["a/compensation"] == {"same"}
+        assert Code.OK in await system.network.deliver("b/action")
+        assert system.participant.effects("b") == 1
+        system.verify(await system.get())
 
 
 def looked_up_elsewhere() -> Timeline:
@@ -53,18 +53,18 @@ def looked_up_elsewhere() -> Timeline:
     return saga
 
 
-async def test_the_seal_of_another_participant_proves_nothing(new_stage: NewStage) -> None:
+async def test_the_seal_of_another_participant_proves_nothing(new_system: NewSystem) -> None:
     """S4: only the action's own participant can promise never to run it."""
-    async with new_stage() as stage:
-        stage.network.does("b/action", Fate.LATE)
-        await stage.start(looked_up_elsewhere())
-        saga = await stage.wait_at_rest()
+    async with new_system() as system:
+        system.network.does("b/action", Fate.LATE)
+        await system.start(looked_up_elsewhere())
+        saga = await system.wait_at_rest()
         assert (saga.state, saga.unproven) == (saga_pb2.Saga.STATE_COMPENSATED, True)
         assert {(row.direction, row.participant) for row in saga.intents} == {
             (saga_pb2.DIRECTION_ACTION, "key"),
             (saga_pb2.DIRECTION_LOOKUP, "barrier"),
             (saga_pb2.DIRECTION_COMPENSATION, "key"),
         }
-        assert Code.OK in await stage.network.deliver("b/action")
-        assert stage.participant.effects("b") == 1
-        stage.verify(await stage.get())
+        assert Code.OK in await system.network.deliver("b/action")
+        assert system.participant.effects("b") == 1
+        system.verify(await system.get())

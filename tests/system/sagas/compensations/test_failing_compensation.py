@@ -12,7 +12,7 @@ from amends.v1 import saga_pb2
 from tests.support.timelines.databases import sqlite_ledger
 from tests.support.timelines.participant import FAIL, OK, REFUSE
 from tests.support.timelines.sagas import GUARDED, SHORT, Timeline, undoable
-from tests.support.timelines.stage import Stage, staged
+from tests.support.timelines.system import ProxiedSystem, proxied_system
 from timeline.v1.timeline_pb2 import TimelineInput
 
 if TYPE_CHECKING:
@@ -42,9 +42,9 @@ def definition(policy: CompensationFailurePolicy, retry: Retry) -> Timeline:
     return saga
 
 
-def gaps_s(stage: Stage, step: str) -> list[float]:
+def gaps_s(system: ProxiedSystem, step: str) -> list[float]:
     """Return the delays between a compensation's attempts."""
-    calls = [e for e in stage.journal.read() if (e.step, e.direction) == (step, "compensation")]
+    calls = [e for e in system.journal.read() if (e.step, e.direction) == (step, "compensation")]
     ends = [entry.time_s for entry in calls if entry.event == "end"]
     begins = [entry.time_s for entry in calls if entry.event == "begin"]
     return [begin - end for end, begin in zip(ends, begins[1:], strict=False)]
@@ -54,47 +54,47 @@ def gaps_s(stage: Stage, step: str) -> list[float]:
 @POLICIES
 async def test_compensation_is_retried_with_backoff(tmp_path: Path, policy: CompensationFailurePolicy) -> None:
     """L1, S5."""
-    async with staged(sqlite_ledger(tmp_path), tmp_path) as stage:
-        stage.participant.does("c/action", REFUSE)
-        stage.participant.does("b/compensation", *(FAIL for _ in LOWER_BOUNDS_S), OK)
-        await stage.start(definition(policy, PATIENT))
-        saga = await stage.wait_at_rest()
+    async with proxied_system(sqlite_ledger(tmp_path), tmp_path) as system:
+        system.participant.does("c/action", REFUSE)
+        system.participant.does("b/compensation", *(FAIL for _ in LOWER_BOUNDS_S), OK)
+        await system.start(definition(policy, PATIENT))
+        saga = await system.wait_at_rest()
         assert saga.state == COMPENSATED
-        gaps = gaps_s(stage, "b")
+        gaps = gaps_s(system, "b")
         assert all(gap >= low for gap, low in zip(gaps, LOWER_BOUNDS_S, strict=True)), gaps
-        assert [entry.step for entry in stage.journal.effects("compensation")] == ["b", "a"]
+        assert [entry.step for entry in system.journal.effects("compensation")] == ["b", "a"]
 
 
 @pytest.mark.slow
 async def test_continue_compensates_past_dead_letter(tmp_path: Path) -> None:
     """S4, L1: the saga is COMPENSATED only after an operator's retry."""
-    async with staged(sqlite_ledger(tmp_path), tmp_path) as stage:
-        stage.participant.does("c/action", REFUSE)
-        stage.participant.does("b/compensation", FAIL)
-        await stage.start(definition(CONTINUE, SHORT))
-        saga = await stage.once(lambda saga: saga.state == FAILED)
-        stage.verify(saga)
+    async with proxied_system(sqlite_ledger(tmp_path), tmp_path) as system:
+        system.participant.does("c/action", REFUSE)
+        system.participant.does("b/compensation", FAIL)
+        await system.start(definition(CONTINUE, SHORT))
+        saga = await system.once(lambda saga: saga.state == FAILED)
+        system.verify(saga)
         assert [(each.step, each.reason) for each in saga.dead_letters] == [
             ("b", saga_pb2.DeadLetter.REASON_BUDGET_SPENT)
         ]
-        assert (saga.compensations_owed, stage.participant.effects("a"), stage.participant.effects("b")) == (1, 0, 1)
-        stage.participant.does("b/compensation", OK)
-        await stage.operator.retry(await stage.operator.open_letter("b", "compensation"))
-        stage.verify(await stage.once(lambda saga: saga.state == COMPENSATED))
-        assert stage.participant.effects("b") == 0
+        assert (saga.compensations_owed, system.participant.effects("a"), system.participant.effects("b")) == (1, 0, 1)
+        system.participant.does("b/compensation", OK)
+        await system.operator.retry(await system.operator.open_letter("b", "compensation"))
+        system.verify(await system.once(lambda saga: saga.state == COMPENSATED))
+        assert system.participant.effects("b") == 0
 
 
 @pytest.mark.slow
 async def test_halt_waits_for_dead_letter(tmp_path: Path) -> None:
     """S4, S5."""
-    async with staged(sqlite_ledger(tmp_path), tmp_path) as stage:
-        stage.participant.does("c/action", REFUSE)
-        stage.participant.does("b/compensation", FAIL)
-        await stage.start(definition(HALT, SHORT))
-        saga = await stage.once(lambda saga: saga.state == FAILED)
-        stage.verify(saga)
-        assert (saga.compensations_owed, stage.participant.effects("a")) == (2, 1)
-        assert not stage.journal.begun("a", "compensation")
-        await stage.operator.resolve(await stage.operator.open_letter("b", "compensation"), "UNDONE_BY_HAND")
-        stage.verify(await stage.once(lambda saga: saga.state == COMPENSATED))
-        assert (stage.participant.effects("a"), stage.participant.effects("b")) == (0, 1)
+    async with proxied_system(sqlite_ledger(tmp_path), tmp_path) as system:
+        system.participant.does("c/action", REFUSE)
+        system.participant.does("b/compensation", FAIL)
+        await system.start(definition(HALT, SHORT))
+        saga = await system.once(lambda saga: saga.state == FAILED)
+        system.verify(saga)
+        assert (saga.compensations_owed, system.participant.effects("a")) == (2, 1)
+        assert not system.journal.begun("a", "compensation")
+        await system.operator.resolve(await system.operator.open_letter("b", "compensation"), "UNDONE_BY_HAND")
+        system.verify(await system.once(lambda saga: saga.state == COMPENSATED))
+        assert (system.participant.effects("a"), system.participant.effects("b")) == (0, 1)

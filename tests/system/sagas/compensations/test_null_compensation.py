@@ -34,28 +34,28 @@ def undone_by(promise: Promise) -> Timeline:
 @pytest.mark.slow
 async def test_compensation_is_null_at_same_participant(database: BarrierDatabase, tmp_path: Path) -> None:
     """S4: no handler runs, and the result is proven."""
-    async with barred(database, tmp_path) as scene:
-        scene.network.does("b/action", Fate.LATE)
-        scene.network.does("b/compensation", Fate.DOUBLED)
-        saga = await scene.wait_at_rest(undone_by(GUARDED))
+    async with barred(database, tmp_path) as system:
+        system.network.does("b/action", Fate.LATE)
+        system.network.does("b/compensation", Fate.DOUBLED)
+        saga = await system.wait_at_rest(undone_by(GUARDED))
         assert (saga.state, saga.unproven) == (COMPENSATED, False)
-        assert await scene.network.deliver("b/compensation") == [OK]
-        assert set(await scene.network.deliver("b/action")) == {REFUSED}
-        assert scene.network.targets["b/compensation"] == {"same"}
+        assert await system.network.deliver("b/compensation") == [OK]
+        assert set(await system.network.deliver("b/action")) == {REFUSED}
+        assert system.network.targets["b/compensation"] == {"same"}
         (undo,) = (row for row in saga.intents if row.direction == saga_pb2.DIRECTION_COMPENSATION)
         assert (undo.state, undo.attempt_count) == (saga_pb2.Intent.STATE_SUCCEEDED, 1)
-        assert scene.ran == []
+        assert system.ran == []
         assert database.effects() == []
 
 
 @pytest.mark.slow
 async def test_compensation_runs_once_at_other_participant(database: BarrierDatabase, tmp_path: Path) -> None:
     """S4: that participant cannot know whether the action ran, so the saga is unproven."""
-    async with barred(database, tmp_path) as scene:
-        scene.network.does("b/action", Fate.LATE)
-        scene.network.does("b/compensation", Fate.DOUBLED)
-        saga = await scene.wait_at_rest(undone_by(KEYED))
+    async with barred(database, tmp_path) as system:
+        system.network.does("b/action", Fate.LATE)
+        system.network.does("b/compensation", Fate.DOUBLED)
+        saga = await system.wait_at_rest(undone_by(KEYED))
         assert (saga.state, saga.unproven) == (COMPENSATED, True)
-        assert await scene.network.deliver("b/compensation") == [OK]
-        assert scene.network.targets["b/compensation"] == {"other"}
-        assert scene.ran == ["b/compensation"]
+        assert await system.network.deliver("b/compensation") == [OK]
+        assert system.network.targets["b/compensation"] == {"other"}
+        assert system.ran == ["b/compensation"]

@@ -12,7 +12,7 @@ from amends import Committed, Compensated, Saga, SagaClient, Step
 from amends.v1 import saga_pb2
 from scenario.v1.scenario_pb2 import DoRequest, DoResponse, ScenarioInput, ScenarioOutput
 from tests.support.scenarios.journal import Journal
-from tests.support.scenarios.sagas import QUICK, Do, ScenarioSaga, Undo, scene
+from tests.support.scenarios.sagas import QUICK, Do, ScenarioSaga, Undo, saga_processes
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -53,26 +53,26 @@ def follow_ups_done(saga: saga_pb2.Saga) -> bool:
 
 
 async def test_independent_steps_overlap(tmp_path: Path) -> None:
-    async with scene(tmp_path) as stage, SagaClient(stage.coordinator.address) as client:
-        stage.script(left=["delay:600"], right=["delay:600"])
+    async with saga_processes(tmp_path) as system, SagaClient(system.coordinator.address) as client:
+        system.script(left=["delay:600"], right=["delay:600"])
         handle = await client.start(diamond(), ScenarioInput(), saga_id="diamond")
         assert isinstance(await handle.wait(), Committed)
-        left, right = span(stage.journal, "left"), span(stage.journal, "right")
+        left, right = span(system.journal, "left"), span(system.journal, "right")
         assert max(left[0], right[0]) < min(left[1], right[1])
-        assert span(stage.journal, "first")[1] <= min(left[0], right[0])
-        assert span(stage.journal, "pivot")[0] >= max(left[1], right[1])
+        assert span(system.journal, "first")[1] <= min(left[0], right[0])
+        assert span(system.journal, "pivot")[0] >= max(left[1], right[1])
 
 
 async def test_compensation_order_and_on_compensated_steps(tmp_path: Path) -> None:
     """S5: `on_compensated` steps run last and receive the failure."""
-    async with scene(tmp_path) as stage, SagaClient(stage.coordinator.address) as client:
-        stage.script(pivot=["reject"], undo_left=["delay:300"], undo_right=["delay:300"])
+    async with saga_processes(tmp_path) as system, SagaClient(system.coordinator.address) as client:
+        system.script(pivot=["reject"], undo_left=["delay:300"], undo_right=["delay:300"])
         handle = await client.start(diamond(), ScenarioInput(), saga_id="diamond")
         assert isinstance(await handle.wait(), Compensated)
-        undone = [span(stage.journal, step, "compensation") for step in ("left", "right", "first")]
+        undone = [span(system.journal, step, "compensation") for step in ("left", "right", "first")]
         assert undone[2][0] >= max(undone[0][1], undone[1][1])
-        ended = await stage.saga_once(client, "diamond", follow_ups_done)
-        entries = [each for each in stage.journal.read() if each.step in ("told", "also") and each.event == "effect"]
+        ended = await system.saga_once(client, "diamond", follow_ups_done)
+        entries = [each for each in system.journal.read() if each.step in ("told", "also") and each.event == "effect"]
         assert [(each.step, each.name) for each in entries] == [("told", "SCRIPTED"), ("also", "SCRIPTED")]
         assert entries[0].time_s >= undone[2][1]
         assert ended.state == saga_pb2.Saga.STATE_COMPENSATED

@@ -8,10 +8,11 @@ import pytest
 
 from amends import CompensationFailurePolicy, Saga
 from amends.v1 import saga_pb2
+from tests.support.scenarios.raw import Reply
 from tests.support.scenarios.shared import on_module_loop
-from tests.support.timelines.participant import OK, REFUSE, Turn
+from tests.support.timelines.participant import OK, REFUSE
 from tests.support.timelines.sagas import GUARDED, SHORT, Timeline, undoable
-from tests.support.timelines.stage import NewStage, Stage
+from tests.support.timelines.system import NewSystem, ProxiedSystem
 from tests.support.waiting import eventually
 from timeline.v1.timeline_pb2 import TimelineInput
 
@@ -31,73 +32,73 @@ def definition(policy: CompensationFailurePolicy) -> Timeline:
     return saga
 
 
-async def settle(stage: Stage, how: str) -> None:
+async def settle(system: ProxiedSystem, how: str) -> None:
     """Retry or resolve the dead letter of b's compensation."""
-    letter = await stage.operator.open_letter("b", "compensation")
+    letter = await system.operator.open_letter("b", "compensation")
     if how == "resolved":
-        await stage.operator.resolve(letter, "UNDONE_BY_HAND")
+        await system.operator.resolve(letter, "UNDONE_BY_HAND")
     else:
-        stage.participant.does("b/compensation", OK)
-        await stage.operator.retry(letter)
+        system.participant.does("b/compensation", OK)
+        await system.operator.retry(letter)
 
 
-def undone(stage: Stage) -> list[str]:
+def undone(system: ProxiedSystem) -> list[str]:
     """The steps whose compensations were called, each once, in their order."""
-    return list(dict.fromkeys(e.step for e in stage.journal.read() if e.direction == "compensation"))
+    return list(dict.fromkeys(e.step for e in system.journal.read() if e.direction == "compensation"))
 
 
 @pytest.mark.parametrize("how", ["resolved", "retried"])
-async def test_continue_compensates_past_dead_letter(new_stage: NewStage, how: str) -> None:
+async def test_continue_compensates_past_dead_letter(new_system: NewSystem, how: str) -> None:
     """S4, S5: the saga is COMPENSATED only when both are settled."""
     works = asyncio.Event()
-    async with new_stage() as stage:
-        stage.participant.does("d/action", REFUSE)
-        stage.participant.does("b/compensation", REFUSE)
-        stage.participant.does("a/compensation", Turn(before=works))
-        await stage.start(definition(CONTINUE))
-        await eventually(lambda: bool(stage.journal.begun("a", "compensation")), what="the oldest is being undone")
-        waits = await stage.get()
+    async with new_system() as system:
+        system.participant.does("d/action", REFUSE)
+        system.participant.does("b/compensation", REFUSE)
+        system.participant.does("a/compensation", Reply(until=works))
+        await system.start(definition(CONTINUE))
+        await eventually(lambda: bool(system.journal.begun("a", "compensation")), what="the oldest is being undone")
+        waits = await system.get()
         assert (waits.state, waits.compensations_owed, waits.attention_required) == (COMPENSATING, 2, True)
-        await settle(stage, how)
-        assert (await stage.get()).state == COMPENSATING
+        await settle(system, how)
+        assert (await system.get()).state == COMPENSATING
         works.set()
-        saga = await stage.once(lambda saga: saga.state == COMPENSATED)
-        stage.verify(saga)
-        assert len(stage.journal.begun("a", "compensation")) == 1
-        assert stage.participant.effects("b") == (1 if how == "resolved" else 0)
+        saga = await system.once(lambda saga: saga.state == COMPENSATED)
+        system.verify(saga)
+        assert len(system.journal.begun("a", "compensation")) == 1
+        assert system.participant.effects("b") == (1 if how == "resolved" else 0)
 
 
 @pytest.mark.parametrize("how", ["resolved", "retried"])
-async def test_halt_blocks_earlier_compensations(new_stage: NewStage, how: str) -> None:
+async def test_halt_blocks_earlier_compensations(new_system: NewSystem, how: str) -> None:
     """S4, S5: they wait for the dead letter and for running parallel compensations."""
     works = asyncio.Event()
-    async with new_stage() as stage:
-        stage.participant.does("d/action", REFUSE)
-        stage.participant.does("b/compensation", REFUSE)
-        stage.participant.does("c/compensation", Turn(before=works))
-        await stage.start(definition(HALT))
-        await stage.operator.open_letter("b", "compensation")
-        await settle(stage, how)
-        await stage.once(lambda saga: not saga.attention_required)
-        assert not stage.journal.begun("a", "compensation")
+    async with new_system() as system:
+        system.participant.does("d/action", REFUSE)
+        system.participant.does("b/compensation", REFUSE)
+        system.participant.does("c/compensation", Reply(until=works))
+        await system.start(definition(HALT))
+        await system.operator.open_letter("b", "compensation")
+        await settle(system, how)
+        await system.once(lambda saga: not saga.attention_required)
+        assert not system.journal.begun("a", "compensation")
         works.set()
-        saga = await stage.once(lambda saga: saga.state == COMPENSATED)
-        stage.verify(saga)
-        assert undone(stage)[-1] == "a"
+        saga = await system.once(lambda saga: saga.state == COMPENSATED)
+        system.verify(saga)
+        assert undone(system)[-1] == "a"
 
 
 @pytest.mark.slow
-async def test_halt_waits_for_operator(new_stage: NewStage) -> None:
+async def test_halt_waits_for_operator(new_system: NewSystem) -> None:
     """S4: the saga is COMPENSATION_FAILED and counts the compensations owed."""
-    async with new_stage() as stage:
-        stage.participant.does("d/action", REFUSE)
-        stage.participant.does("b/compensation", REFUSE)
-        await stage.start(definition(HALT))
-        saga = await stage.once(lambda saga: saga.state == FAILED)
-        stage.verify(saga)
+    async with new_system() as system:
+        system.participant.does("d/action", REFUSE)
+        system.participant.does("b/compensation", REFUSE)
+        await system.start(definition(HALT))
+        saga = await system.once(lambda saga: saga.state == FAILED)
+        system.verify(saga)
         assert saga.compensations_owed == 2
-        assert sorted(undone(stage)) == ["b", "c"]
-        await settle(stage, "retried")
-        saga = await stage.once(lambda saga: saga.state == COMPENSATED)
-        stage.verify(saga)
-        assert [stage.participant.effects(step) for step in "abcd"] == [0, 0, 0, 0]
+        assert sorted(undone(system)) == ["b", "c"]
+        await settle(system, "retried")
+        saga = await system.once(lambda saga: saga.state == COMPENSATED)
+        system.verify(saga)
+        assert [system.participant.effects(step) for step in "abcd"] == [0, 0, 0, 0]

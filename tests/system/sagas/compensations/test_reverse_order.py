@@ -10,7 +10,7 @@ import pytest
 from amends import Compensated, SagaClient
 from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.support.scenarios.oracle import verify
-from tests.support.scenarios.sagas import scene, steps
+from tests.support.scenarios.sagas import saga_processes, steps
 
 pytestmark = [pytest.mark.scenario, pytest.mark.slow]
 
@@ -19,14 +19,14 @@ pytestmark = [pytest.mark.scenario, pytest.mark.slow]
 async def test_compensations_run_sequentially_in_reverse(tmp_path: Path, seed: int) -> None:
     """S5."""
     dice = random.Random(seed)
-    async with scene(tmp_path) as stage, SagaClient(stage.coordinator.address) as client:
+    async with saga_processes(tmp_path) as system, SagaClient(system.coordinator.address) as client:
         slow = {f"undo_s{number}": [f"delay:{dice.randint(0, 500)}"] for number in range(1, 5)}
-        stage.script(s5=["reject"], **slow)
+        system.script(s5=["reject"], **slow)
         handle = await client.start(steps("s1", "s2", "s3", "s4", "s5"), ScenarioInput(), saga_id="f07")
         outcome = await handle.wait()
         assert isinstance(outcome, Compensated)
         assert outcome.reason == "SCRIPTED"
-        verify(await client.get("f07"), stage.journal)
-        undone = [e for e in stage.journal.read() if e.direction == "compensation" and e.event != "effect"]
+        verify(await client.get("f07"), system.journal)
+        undone = [e for e in system.journal.read() if e.direction == "compensation" and e.event != "effect"]
         expected = [(step, event) for step in ("s4", "s3", "s2", "s1") for event in ("begin", "end")]
         assert [(entry.step, entry.event) for entry in undone] == expected

@@ -9,7 +9,7 @@ import pytest
 from amends.v1 import saga_pb2
 from tests.support.timelines.network import Fate
 from tests.support.timelines.sagas import ATTEMPT, GUARDED, LONG, Timeline, timeline, undoable
-from tests.support.timelines.stage import killable
+from tests.support.timelines.system import killable_system
 from tests.support.waiting import eventually
 
 if TYPE_CHECKING:
@@ -39,20 +39,19 @@ def definition(way: str) -> Timeline:
 @pytest.mark.slow
 async def test_forward_only(timeline_ledger: str, tmp_path: Path) -> None:
     """S2, S6: the in-flight call is retried with its key, and every effect happens once."""
-    async with killable(timeline_ledger, tmp_path) as here:
-        stage = here.stage
+    async with killable_system(timeline_ledger, tmp_path) as (system, coordinator):
         waited_for: list[str] = []
         for way, (step, fate) in WAYS.items():
             name = f"{step}_{way.replace('-', '_')}"
-            stage.network.does(f"{name}/action", fate, Fate.PASS)
+            system.network.does(f"{name}/action", fate, Fate.PASS)
             waited_for.append(name)
-            await stage.start(definition(way), way)
-        await eventually(lambda: all(stage.journal.begun(name) for name in waited_for), what="all are in flight")
-        await eventually(lambda: len(stage.journal.effects()) == 8, what="what is carried out is carried out")
-        await here.process.kill()
-        await here.process.start()
+            await system.start(definition(way), way)
+        await eventually(lambda: all(system.journal.begun(name) for name in waited_for), what="all are in flight")
+        await eventually(lambda: len(system.journal.effects()) == 8, what="what is carried out is carried out")
+        await coordinator.kill()
+        await coordinator.start()
         for way in WAYS:
-            saga = await stage.wait_at_rest(way)
+            saga = await system.wait_at_rest(way)
             assert saga.state == saga_pb2.Saga.STATE_COMMITTED, way
-        assert not stage.journal.effects("compensation")
-        assert {len(stage.journal.begun(name)) for name in waited_for} == {2}
+        assert not system.journal.effects("compensation")
+        assert {len(system.journal.begun(name)) for name in waited_for} == {2}

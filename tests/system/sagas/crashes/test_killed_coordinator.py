@@ -11,7 +11,7 @@ from amends import Committed, Compensated, SagaClient
 from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.support.scenarios.external_writers import writes_blocked
 from tests.support.scenarios.oracle import verify
-from tests.support.scenarios.sagas import Scene, scene, steps
+from tests.support.scenarios.sagas import SagaProcesses, saga_processes, steps
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.scenario, pytest.mark.crash]
@@ -20,74 +20,74 @@ BOUND = timedelta(seconds=60)
 NODE_NAMES = ["first-host", "second-host"]
 
 
-async def _restart(stage: Scene, node_name: str) -> None:
-    await stage.coordinator.kill()
-    stage.coordinator.set(AMENDS_NODE_NAME=node_name)
-    await stage.coordinator.start()
+async def _restart(system: SagaProcesses, node_name: str) -> None:
+    await system.coordinator.kill()
+    system.coordinator.set(AMENDS_NODE_NAME=node_name)
+    await system.coordinator.start()
 
 
 @pytest.mark.parametrize("node_name", NODE_NAMES)
 @pytest.mark.slow
 async def test_after_start_saga_answered(tmp_path: Path, node_name: str) -> None:
     """S11: an acknowledged start is durable."""
-    async with scene(tmp_path, AMENDS_NODE_NAME="first-host") as stage:
-        async with SagaClient(stage.coordinator.address) as client:
+    async with saga_processes(tmp_path, AMENDS_NODE_NAME="first-host") as system:
+        async with SagaClient(system.coordinator.address) as client:
             await client.start(steps("a", "b"), ScenarioInput(), saga_id="f14")
-        await _restart(stage, node_name)
-        async with SagaClient(stage.coordinator.address) as client:
+        await _restart(system, node_name)
+        async with SagaClient(system.coordinator.address) as client:
             assert isinstance(await client.handle(steps("a", "b"), "f14").wait(BOUND), Committed)
-            verify(await client.get("f14"), stage.journal)
+            verify(await client.get("f14"), system.journal)
 
 
 @pytest.mark.parametrize("node_name", NODE_NAMES)
 @pytest.mark.slow
 async def test_during_an_action(tmp_path: Path, node_name: str) -> None:
     """S2, S12: the call is retried with its key, and nothing is rolled back."""
-    async with scene(tmp_path, AMENDS_NODE_NAME="first-host") as stage:
-        stage.script(b=["hold", "ok"])
+    async with saga_processes(tmp_path, AMENDS_NODE_NAME="first-host") as system:
+        system.script(b=["hold", "ok"])
         saga = steps("a", "b", attempt_timeout=timedelta(seconds=30))
-        async with SagaClient(stage.coordinator.address) as client:
+        async with SagaClient(system.coordinator.address) as client:
             await client.start(saga, ScenarioInput(), saga_id="f14")
-            await eventually(lambda: len(stage.journal.effects()) == 2, what="b takes effect", bound_s=30)
-        await _restart(stage, node_name)
-        async with SagaClient(stage.coordinator.address) as client:
+            await eventually(lambda: len(system.journal.effects()) == 2, what="b takes effect", bound_s=30)
+        await _restart(system, node_name)
+        async with SagaClient(system.coordinator.address) as client:
             assert isinstance(await client.handle(saga, "f14").wait(BOUND), Committed)
-            verify(await client.get("f14"), stage.journal)
-        assert [call.attempt for call in stage.journal.begun("b")] == [1, 2]
+            verify(await client.get("f14"), system.journal)
+        assert [call.attempt for call in system.journal.begun("b")] == [1, 2]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("node_name", NODE_NAMES)
 async def test_between_reply_and_record(tmp_path: Path, node_name: str) -> None:
     """S1, S2: the participant replays the lost response."""
-    async with scene(tmp_path, AMENDS_NODE_NAME="first-host") as stage:
-        stage.script(b=["delay:300", "ok"])
+    async with saga_processes(tmp_path, AMENDS_NODE_NAME="first-host") as system:
+        system.script(b=["delay:300", "ok"])
         saga = steps("a", "b", attempt_timeout=timedelta(seconds=30))
-        async with SagaClient(stage.coordinator.address) as client:
+        async with SagaClient(system.coordinator.address) as client:
             await client.start(saga, ScenarioInput(), saga_id="f14")
-            await eventually(lambda: len(stage.journal.effects()) == 2, what="b takes effect", bound_s=30)
+            await eventually(lambda: len(system.journal.effects()) == 2, what="b takes effect", bound_s=30)
             with writes_blocked(tmp_path / "ledger.db"):
-                await eventually(lambda: stage.journal.ended("b"), what="b replies", bound_s=30)
-                await stage.coordinator.kill()
-        await _restart(stage, node_name)
-        async with SagaClient(stage.coordinator.address) as client:
+                await eventually(lambda: system.journal.ended("b"), what="b replies", bound_s=30)
+                await system.coordinator.kill()
+        await _restart(system, node_name)
+        async with SagaClient(system.coordinator.address) as client:
             assert isinstance(await client.handle(saga, "f14").wait(BOUND), Committed)
-            verify(await client.get("f14"), stage.journal)
-        assert [call.attempt for call in stage.journal.begun("b")] == [1, 2]
+            verify(await client.get("f14"), system.journal)
+        assert [call.attempt for call in system.journal.begun("b")] == [1, 2]
 
 
 @pytest.mark.parametrize("node_name", NODE_NAMES)
 @pytest.mark.slow
 async def test_during_a_compensation(tmp_path: Path, node_name: str) -> None:
     """S4, S5: the rollback resumes, and each compensation takes effect once."""
-    async with scene(tmp_path, AMENDS_NODE_NAME="first-host") as stage:
-        stage.script(c=["reject"], undo_b=["hold", "ok"])
+    async with saga_processes(tmp_path, AMENDS_NODE_NAME="first-host") as system:
+        system.script(c=["reject"], undo_b=["hold", "ok"])
         saga = steps("a", "b", "c", attempt_timeout=timedelta(seconds=30))
-        async with SagaClient(stage.coordinator.address) as client:
+        async with SagaClient(system.coordinator.address) as client:
             await client.start(saga, ScenarioInput(), saga_id="f14")
-            await eventually(lambda: len(stage.journal.effects("compensation")) == 1, what="b is undone", bound_s=30)
-        await _restart(stage, node_name)
-        async with SagaClient(stage.coordinator.address) as client:
+            await eventually(lambda: len(system.journal.effects("compensation")) == 1, what="b is undone", bound_s=30)
+        await _restart(system, node_name)
+        async with SagaClient(system.coordinator.address) as client:
             assert isinstance(await client.handle(saga, "f14").wait(BOUND), Compensated)
-            verify(await client.get("f14"), stage.journal)
-        assert [entry.step for entry in stage.journal.effects("compensation")] == ["b", "a"]
+            verify(await client.get("f14"), system.journal)
+        assert [entry.step for entry in system.journal.effects("compensation")] == ["b", "a"]

@@ -10,7 +10,7 @@ import pytest
 from amends.v1 import saga_pb2
 from tests.support.timelines.network import Fate
 from tests.support.timelines.sagas import ATTEMPT, GUARDED, SHORT, Timeline, timeline, undoable
-from tests.support.timelines.stage import killable
+from tests.support.timelines.system import killable_system
 from tests.support.waiting import eventually
 
 if TYPE_CHECKING:
@@ -33,18 +33,17 @@ def definition(name: str) -> Timeline:
 
 async def test_no_healthy_saga_is_rolled_back(timeline_ledger: str, tmp_path: Path) -> None:
     """S12: downtime uses no retry budget."""
-    async with killable(timeline_ledger, tmp_path) as here:
-        stage = here.stage
+    async with killable_system(timeline_ledger, tmp_path) as (system, coordinator):
         names = [f"{step}{number}" for step in "abp" for number in range(len(FATES))]
         for name in names:
-            stage.network.does(f"{name[0]}{name}/action", FATES[int(name[1])], Fate.PASS)
-            await stage.start(definition(name), name)
-        await eventually(lambda: all(stage.journal.begun(f"{n[0]}{n}") for n in names), what="all are in flight")
-        await here.process.kill()
+            system.network.does(f"{name[0]}{name}/action", FATES[int(name[1])], Fate.PASS)
+            await system.start(definition(name), name)
+        await eventually(lambda: all(system.journal.begun(f"{n[0]}{n}") for n in names), what="all are in flight")
+        await coordinator.kill()
         killed_s = time.monotonic()
         await eventually(lambda: time.monotonic() > killed_s + TWICE_EVERY_BUDGET_S, what="budgets are over")
-        await here.process.start()
+        await coordinator.start()
         for name in names:
-            assert (await stage.wait_at_rest(name)).state == saga_pb2.Saga.STATE_COMMITTED, name
-            assert len(stage.journal.begun(f"{name[0]}{name}")) == 2
-        assert not stage.journal.effects("compensation")
+            assert (await system.wait_at_rest(name)).state == saga_pb2.Saga.STATE_COMMITTED, name
+            assert len(system.journal.begun(f"{name[0]}{name}")) == 2
+        assert not system.journal.effects("compensation")

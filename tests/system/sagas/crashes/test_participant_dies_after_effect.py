@@ -16,7 +16,7 @@ from amends.v1.saga_service_pb2 import ListSagasRequest
 from amends.v1.saga_service_pb2_grpc import SagaServiceStub
 from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.support.scenarios.oracle import verify
-from tests.support.scenarios.sagas import Scene, scene, steps
+from tests.support.scenarios.sagas import SagaProcesses, saga_processes, steps
 from tests.support.waiting import pause
 
 pytestmark = [pytest.mark.scenario, pytest.mark.slow, pytest.mark.version_matrix]
@@ -28,10 +28,10 @@ SHORT = Retry(
 )
 
 
-async def _died(stage: Scene) -> None:
+async def _died(system: SagaProcesses) -> None:
     """Wait until the participant has killed itself, as its script says."""
-    if stage.participant is not None:
-        await stage.participant.ended()
+    if system.participant is not None:
+        await system.participant.ended()
 
 
 async def _is_listed(sagas: SagaServiceStub, request: ListSagasRequest) -> bool:
@@ -41,52 +41,52 @@ async def _is_listed(sagas: SagaServiceStub, request: ListSagasRequest) -> bool:
 
 async def test_retry_uses_same_key_and_commits(tmp_path: Path) -> None:
     """S2, S3."""
-    async with scene(tmp_path) as stage, SagaClient(stage.coordinator.address) as client:
-        stage.script(b=["die", "ok"])
+    async with saga_processes(tmp_path) as system, SagaClient(system.coordinator.address) as client:
+        system.script(b=["die", "ok"])
         handle = await client.start(steps("a", "b", "c"), ScenarioInput(), saga_id="f01")
-        await _died(stage)
-        await stage.start_participant()
+        await _died(system)
+        await system.start_participant()
         assert isinstance(await handle.wait(timedelta(seconds=60)), Committed)
-        verify(await client.get("f01"), stage.journal)
-        assert len({entry.attempt for entry in stage.journal.begun("b")}) > 1
-        assert len([entry for entry in stage.journal.effects() if entry.step == "b"]) == 1
+        verify(await client.get("f01"), system.journal)
+        assert len({entry.attempt for entry in system.journal.begun("b")}) > 1
+        assert len([entry for entry in system.journal.effects() if entry.step == "b"]) == 1
 
 
 async def test_unknown_action_is_compensated_by_key(tmp_path: Path) -> None:
     """S4."""
-    async with scene(tmp_path) as stage, SagaClient(stage.coordinator.address) as client:
-        stage.script(b=["die", "unavailable"])
+    async with saga_processes(tmp_path) as system, SagaClient(system.coordinator.address) as client:
+        system.script(b=["die", "unavailable"])
         saga = steps("a", "b", retry=SHORT, by_key=True)
         handle = await client.start(saga, ScenarioInput(), saga_id="f01")
-        await _died(stage)
-        await stage.start_participant()
+        await _died(system)
+        await system.start_participant()
         assert isinstance(await handle.wait(timedelta(seconds=60)), Compensated)
         ended = await client.get("f01")
-        verify(ended, stage.journal)
-        assert [entry.step for entry in stage.journal.effects("compensation")] == ["b", "a"]
+        verify(ended, system.journal)
+        assert [entry.step for entry in system.journal.effects("compensation")] == ["b", "a"]
         assert ended.unproven, "the participant proved neither that b happened nor that it never will"
 
 
 async def test_compensation_waits_out_an_outage(tmp_path: Path) -> None:
     """S4, L1: an outage creates no dead letter."""
     async with (
-        scene(tmp_path) as stage,
-        SagaClient(stage.coordinator.address) as client,
-        grpc.aio.insecure_channel(stage.coordinator.address) as channel,
+        saga_processes(tmp_path) as system,
+        SagaClient(system.coordinator.address) as client,
+        grpc.aio.insecure_channel(system.coordinator.address) as channel,
     ):
         sagas = SagaServiceStub(channel)
-        stage.script(b=["die", "ok"])
+        system.script(b=["die", "ok"])
         saga = steps("a", "b", retry=SHORT, by_key=True, timeout=timedelta(seconds=3))
         handle = await client.start(saga, ScenarioInput(), saga_id="f01")
-        await _died(stage)
-        owed = await stage.saga_once(client, "f01", lambda saga: saga.compensations_owed == 2)
+        await _died(system)
+        owed = await system.saga_once(client, "f01", lambda saga: saga.compensations_owed == 2)
         assert owed.state == saga_pb2.Saga.STATE_COMPENSATING
         assert not owed.attention_required
         stalled = ListSagasRequest(stalled_for=Duration(nanos=300_000_000), compensations_owed=True)
         async with asyncio.timeout(30):
             while not await _is_listed(sagas, stalled):
                 await pause()
-        await stage.start_participant()
+        await system.start_participant()
         assert isinstance(await handle.wait(timedelta(seconds=60)), Compensated)
-        verify(await client.get("f01"), stage.journal)
+        verify(await client.get("f01"), system.journal)
         assert not await _is_listed(sagas, stalled)

@@ -22,7 +22,7 @@ from tests.support.scenarios.coordinator import in_process_coordinator
 from tests.support.scenarios.external_writers import writes_blocked, writing_steadily
 from tests.support.scenarios.oracle import verify
 from tests.support.scenarios.raw import raw_steps
-from tests.support.scenarios.sagas import ScenarioSaga, Scene, scene, steps
+from tests.support.scenarios.sagas import SagaProcesses, ScenarioSaga, saga_processes, steps
 from tests.support.waiting import eventually, pause
 
 if TYPE_CHECKING:
@@ -60,22 +60,22 @@ async def start_slowly(client: SagaClient, chance: random.Random) -> None:
             await after(chance.random() * 0.1)
 
 
-async def all_end_well(stage: Scene, count: int = MANY) -> None:
+async def all_end_well(system: SagaProcesses, count: int = MANY) -> None:
     """Check each saga's final state against its definition and the journal."""
-    async with SagaClient(stage.coordinator.address) as client:
+    async with SagaClient(system.coordinator.address) as client:
         for number in range(count):
             end = await client.handle(definition(number), f"s-{number}").wait(BOUND)
             assert isinstance(end, Compensated if number % 3 == 2 else Committed), f"s-{number}: {end}"
-            verify(await client.get(f"s-{number}"), stage.journal)
+            verify(await client.get(f"s-{number}"), system.journal)
 
 
 async def test_sagas_resume_after_ledger_lock(tmp_path: Path) -> None:
     """S11, S12, L1: starts get UNAVAILABLE with RetryInfo, and no driver error reaches a client."""
-    async with scene(tmp_path) as stage, SagaClient(stage.coordinator.address) as client:
-        stage.script(b=["delay:1500"], refused=["reject"])
+    async with saga_processes(tmp_path) as system, SagaClient(system.coordinator.address) as client:
+        system.script(b=["delay:1500"], refused=["reject"])
         handles = await start_many(client, 10)
         with writes_blocked(tmp_path / "ledger.db"):
-            async with grpc.aio.insecure_channel(stage.coordinator.address) as channel:
+            async with grpc.aio.insecure_channel(system.coordinator.address) as channel:
                 stub = saga_service_pb2_grpc.SagaServiceStub(channel)
                 known = (await stub.GetSaga(pb.GetSagaRequest(saga_id="s-0"))).saga
                 assert known.state == saga_pb2.Saga.STATE_RUNNING
@@ -86,38 +86,38 @@ async def test_sagas_resume_after_ledger_lock(tmp_path: Path) -> None:
         assert refusal.retry_s > 0
         assert "lock" not in refusal.message
         assert all(not isinstance(end, Exception) for end in await asyncio.gather(*(h.wait(BOUND) for h in handles)))
-        await all_end_well(stage, 10)
+        await all_end_well(system, 10)
 
 
 async def test_external_writer_does_not_stall_sagas(tmp_path: Path) -> None:
     """No "locked" error reaches a client or the error log."""
-    async with scene(tmp_path) as stage, SagaClient(stage.coordinator.address) as client:
-        stage.script(b=["delay:300"], refused=["reject"])
+    async with saga_processes(tmp_path) as system, SagaClient(system.coordinator.address) as client:
+        system.script(b=["delay:300"], refused=["reject"])
         with writing_steadily(tmp_path / "ledger.db", every_s=0.05) as writes:
             handles = await start_many(client)
             await asyncio.gather(*(handle.wait(BOUND) for handle in handles))
             assert writes.count > 3
-        await all_end_well(stage)
-        assert "locked" not in stage.coordinator.log_text()
+        await all_end_well(system)
+        assert "locked" not in system.coordinator.log_text()
 
 
 @pytest.mark.parametrize("way", ["SIGTERM", "SIGINT"])
 async def test_signal_stops_processes_cleanly(tmp_path: Path, way: str) -> None:
     """L1: both processes exit with 0, and every saga ends after a restart."""
-    async with scene(tmp_path) as stage:
-        stage.script(b=["delay:400"], refused=["reject"])
-        async with SagaClient(stage.coordinator.address) as client:
+    async with saga_processes(tmp_path) as system:
+        system.script(b=["delay:400"], refused=["reject"])
+        async with SagaClient(system.coordinator.address) as client:
             await start_many(client, 20)
-            await eventually(lambda: len(stage.journal.effects()) > 20, what="sagas are in their middle", bound_s=30)
-        participant = stage.participant
+            await eventually(lambda: len(system.journal.effects()) > 20, what="sagas are in their middle", bound_s=30)
+        participant = system.participant
         assert participant is not None
-        ends = (stage.coordinator, participant)
+        ends = (system.coordinator, participant)
         codes = await asyncio.gather(*(each.stop() if way == "SIGTERM" else each.interrupt() for each in ends))
         assert codes == [0, 0]
         assert "Traceback" not in participant.log_text()
-        await stage.coordinator.start()
-        await stage.start_participant()
-        await all_end_well(stage, 20)
+        await system.coordinator.start()
+        await system.start_participant()
+        await all_end_well(system, 20)
 
 
 async def test_client_disconnect_during_start(tmp_path: Path) -> None:
@@ -145,20 +145,20 @@ async def test_repeated_kills(tmp_path: Path) -> None:
     seed = int(os.environ.get("AMENDS_TEST_SEED", "0")) or random.randrange(1, 1 << 30)
     print(f"replay with AMENDS_TEST_SEED={seed} AMENDS_TEST_KILLS={kills}")  # noqa: T201  # a failing random test says how to replay it
     chance = random.Random(seed)
-    async with scene(tmp_path) as stage:
-        stage.script(a=["delay:50"], b=["unavailable", "delay:100"], refused=["reject"], undo_a=["delay:100"])
-        async with SagaClient(stage.coordinator.address, unavailable_timeout=BOUND) as client:
+    async with saga_processes(tmp_path) as system:
+        system.script(a=["delay:50"], b=["unavailable", "delay:100"], refused=["reject"], undo_a=["delay:100"])
+        async with SagaClient(system.coordinator.address, unavailable_timeout=BOUND) as client:
             starting = asyncio.create_task(start_slowly(client, chance))
             for number in range(kills):
                 await after(chance.random() * 0.5)
-                if number % 4 == 3 and stage.participant is not None:
-                    await stage.participant.kill()
-                    await stage.start_participant()
+                if number % 4 == 3 and system.participant is not None:
+                    await system.participant.kill()
+                    await system.start_participant()
                 else:
-                    await stage.coordinator.kill()
-                    await stage.coordinator.start()
+                    await system.coordinator.kill()
+                    await system.coordinator.start()
             await starting
-        await all_end_well(stage)
+        await all_end_well(system)
         with closing(sqlite3.connect(tmp_path / "ledger.db")) as ledger:
             assert ledger.execute("PRAGMA integrity_check").fetchone() == ("ok",)
 

@@ -42,10 +42,7 @@ NO = [Reply(code=grpc.StatusCode.FAILED_PRECONDITION)]
 
 
 class PerSaga(RawSteps):
-    """A raw participant whose plan is for "saga/step/direction"."""
-
-    def reply_to(self, seen: Seen) -> Reply:
-        return self.plan.get(f"{seen.metadata['amends-saga-id']}/{seen.side}", [Reply()])[0]
+    """A raw participant that lists its calls by saga."""
 
     def sides(self, saga_id: str) -> list[str]:
         """Return a saga's distinct calls, in order of first arrival."""

@@ -12,7 +12,7 @@ from tests.support.api.refusals import refused
 from tests.support.scenarios.shared import on_module_loop
 from tests.support.timelines.participant import REFUSE
 from tests.support.timelines.sagas import ATTEMPT, GUARDED, Timeline, timeline, undoable
-from tests.support.timelines.stage import NewStage
+from tests.support.timelines.system import NewSystem
 
 pytestmark = pytest.mark.timeline
 
@@ -45,19 +45,19 @@ def pulled_out(saga: Timeline, step: str, *, past_the_pivot: bool) -> saga_defin
 @pytest.mark.parametrize("past_the_pivot", [False, True])
 @on_module_loop
 async def test_registration_refuses_step_parallel_to_pivot(
-    new_stage: NewStage, step: str, *, past_the_pivot: bool
+    new_system: NewSystem, step: str, *, past_the_pivot: bool
 ) -> None:
     """S6."""
-    async with new_stage() as stage:
-        assert stage.here is not None
+    async with new_system() as system:
+        assert system.coordinator is not None
         request = RegisterSagaDefinitionRequest(
             definition=pulled_out(definition(), step, past_the_pivot=past_the_pivot)
         )
-        refusal = await refused(stage.here.sagas.RegisterSagaDefinition(request))
+        refusal = await refused(system.coordinator.sagas.RegisterSagaDefinition(request))
         assert refusal.code is grpc.StatusCode.INVALID_ARGUMENT
         assert any(path.endswith(".after") for path in refusal.paths)
         request = RegisterSagaDefinitionRequest(definition=definition().definition())
-        await stage.here.sagas.RegisterSagaDefinition(request)
+        await system.coordinator.sagas.RegisterSagaDefinition(request)
 
 
 def test_builder_refuses_step_parallel_to_pivot() -> None:
@@ -71,12 +71,12 @@ def test_builder_refuses_step_parallel_to_pivot() -> None:
 
 @pytest.mark.slow
 @on_module_loop
-async def test_the_pivot_waits_for_every_branch(new_stage: NewStage) -> None:
+async def test_the_pivot_waits_for_every_branch(new_system: NewSystem) -> None:
     """S6."""
-    async with new_stage() as stage:
-        stage.participant.does("b/action", REFUSE)
-        await stage.start(definition())
-        saga = await stage.wait_at_rest()
+    async with new_system() as system:
+        system.participant.does("b/action", REFUSE)
+        await system.start(definition())
+        saga = await system.wait_at_rest()
         assert (saga.state, saga.point_of_no_return_passed) == (saga_pb2.Saga.STATE_COMPENSATED, False)
-        assert not stage.journal.begun("p")
-        assert stage.participant.effects("a") == 0
+        assert not system.journal.begun("p")
+        assert system.participant.effects("a") == 0

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from tests.support.processes import spawn_async
-from tests.system.sagas.operators.test_commands import NO, begun, own_coordinator, saga_of
+from tests.system.sagas.operators.stuck_sagas import NO, begun, own_coordinator, saga_of
 
 if TYPE_CHECKING:
     from pathlib import Path

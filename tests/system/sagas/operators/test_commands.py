@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING
@@ -10,91 +9,27 @@ from typing import TYPE_CHECKING
 import grpc
 import pytest
 
-from amends import Retry, Saga
-from amends._definition.options import Guarantee, OnUnknown
+from amends import Retry
 from amends.v1 import operator_service_pb2 as pb
 from amends.v1 import saga_pb2
-from scenario.v1.scenario_pb2 import DoResponse, FindResponse, ScenarioInput, ScenarioOutput
+from scenario.v1.scenario_pb2 import DoResponse, FindResponse, ScenarioOutput
 from tests.support.api.refusals import refused
-from tests.support.scenarios.coordinator import in_process_coordinator
-from tests.support.scenarios.operator_client import OperatorClient, intent_of, resolution, state_of
-from tests.support.scenarios.raw import RawSteps, Reply, raw_steps
-from tests.support.scenarios.sagas import Do, DoFindable, Find, Undo
+from tests.support.scenarios.operator_client import intent_of, resolution, state_of
+from tests.support.scenarios.raw import Reply
 from tests.support.scenarios.shared import Borrow, on_module_loop
+from tests.system.sagas.operators.stuck_sagas import NO, SHORT, begun, own_coordinator, saga_of
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Mapping
     from pathlib import Path
 
 pytestmark = [pytest.mark.scenario, pytest.mark.repeat_tier("exhaustive"), on_module_loop]
 
-SHORT = Retry(
-    initial_delay=timedelta(milliseconds=10),
-    maximum_delay=timedelta(milliseconds=20),
-    total_timeout=timedelta(milliseconds=150),
-    maximum_refusal_count=2,
-)
 LONG = Retry(initial_delay=timedelta(seconds=60), maximum_delay=timedelta(seconds=60), total_timeout=timedelta(hours=1))
-NO = Reply(code=grpc.StatusCode.FAILED_PRECONDITION, text="no")
 LOST = Reply(code=grpc.StatusCode.UNAVAILABLE, text="the answer is lost")
 MISSING = Reply(code=grpc.StatusCode.NOT_FOUND, text="never heard of it")
 SEALED = Reply(code=grpc.StatusCode.NOT_FOUND, text="never, and never will", trailers=(("amends-sealed", "1"),))
 FOUND = Reply(body=FindResponse(effect_id="found", name="b").SerializeToString())
 REFUSED = grpc.StatusCode.FAILED_PRECONDITION
-
-
-def saga_of(
-    kinds: str, *, by_key: bool = True, sealing: bool = False, retry: Retry = SHORT
-) -> Saga[ScenarioInput, ScenarioOutput]:
-    """Steps a, b, c … one after the other: C compensatable, P pivot, R retriable, F compensatable with a lookup."""
-    saga = Saga(f"people-{kinds.lower()}", input=ScenarioInput, output=ScenarioOutput)
-    last = None
-    for name, kind in zip("abcde", kinds, strict=False):
-        guarantee = Guarantee.BARRIER if sealing else None
-        if kind == "P":
-            last = saga.pivot(name, Do(name=name), retry=retry)
-        elif kind == "R":
-            last = saga.retriable(name, Do(name=name), retry=retry)
-        elif kind == "F":
-            doubt = OnUnknown.PARK if sealing else None
-            found = saga.step(
-                name,
-                DoFindable(name=name),
-                retry=retry,
-                guarantee=guarantee,
-                participant="raw",
-                on_unknown=doubt,
-            )
-            found.compensated_by(Undo(effect_id=found.response.effect_id, name=name), retry=retry)
-            found.looked_up_by(Find(name=name), retry=retry)
-            saga.output(ScenarioOutput)(effect_id=found.response.effect_id)
-        else:
-            last = saga.step(name, Do(name=name), retry=retry)
-            undo = Undo(name=name) if by_key else Undo(effect_id=last.response.effect_id, name=name)
-            last.compensated_by(undo, by_key=by_key, retry=retry)
-    if "F" not in kinds and last is not None:
-        saga.output(ScenarioOutput)(effect_id=last.response.effect_id)
-    return saga
-
-
-@asynccontextmanager
-async def own_coordinator(data: Path) -> AsyncGenerator[OperatorClient]:
-    """A coordinator whose only saga is "s"."""
-    async with in_process_coordinator(data) as coordinator:
-        yield OperatorClient(coordinator)
-
-
-@asynccontextmanager
-async def begun(
-    coordinator: AbstractAsyncContextManager[OperatorClient],
-    saga: Saga[ScenarioInput, ScenarioOutput],
-    plan: Mapping[str, list[Reply]],
-) -> AsyncGenerator[tuple[OperatorClient, RawSteps]]:
-    """Start a scripted participant and the operator's saga."""
-    async with raw_steps(plan) as steps, coordinator as operator:
-        await operator.coordinator.announce("raw", steps.address)
-        await operator.coordinator.client.start(saga, ScenarioInput(), saga_id=operator.saga_id)
-        yield operator, steps
 
 
 async def test_a_retry_gives_a_fresh_budget(on_sqlite: Borrow) -> None:

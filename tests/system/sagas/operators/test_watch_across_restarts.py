@@ -14,7 +14,7 @@ from amends.v1 import saga_pb2
 from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.support.scenarios.coordinator import in_process_coordinator
 from tests.support.scenarios.raw import raw_steps
-from tests.support.scenarios.sagas import scene, steps
+from tests.support.scenarios.sagas import saga_processes, steps
 from tests.support.waiting import eventually
 
 if TYPE_CHECKING:
@@ -54,16 +54,19 @@ def check(sagas: list[saga_pb2.Saga]) -> None:
 @pytest.mark.crash
 async def test_watch_delivers_each_change_once_across_a_kill(tmp_path: Path) -> None:
     """S11."""
-    async with scene(tmp_path) as stage, SagaClient(stage.coordinator.address, unavailable_timeout=PATIENCE) as client:
-        stage.script(b=["hold", "ok"])
+    async with (
+        saga_processes(tmp_path) as system,
+        SagaClient(system.coordinator.address, unavailable_timeout=PATIENCE) as client,
+    ):
+        system.script(b=["hold", "ok"])
         saga = steps("a", "b", "c", attempt_timeout=timedelta(seconds=30))
         await client.start(saga, ScenarioInput(), saga_id="w")
         watcher = Watcher(client, "w")
-        await eventually(lambda: len(stage.journal.effects()) == 2, what="b takes effect", bound_s=30)
+        await eventually(lambda: len(system.journal.effects()) == 2, what="b takes effect", bound_s=30)
         await eventually(lambda: bool(watcher.sagas) and len(watcher.sagas[-1].intents) == 2, what="b is reported")
         before = len(watcher.sagas)
-        await stage.coordinator.kill()
-        await stage.coordinator.start()
+        await system.coordinator.kill()
+        await system.coordinator.start()
         sagas = await watcher.all()
         assert len(sagas) > before
         check(sagas)

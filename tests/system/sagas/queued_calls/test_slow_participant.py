@@ -15,7 +15,7 @@ from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.support.scenarios.coordinator import InProcessCoordinator, in_process_coordinator
 from tests.support.scenarios.raw import Reply, raw_steps
 from tests.support.scenarios.sagas import steps
-from tests.support.timelines.stage import BOUND
+from tests.support.timelines.system import BOUND
 from tests.support.waiting import eventually
 
 if TYPE_CHECKING:

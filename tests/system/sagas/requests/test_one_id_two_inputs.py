@@ -13,7 +13,7 @@ from amends import Committed, SagaClient, SagaIdInUseError
 from scenario.v1.scenario_pb2 import DoRequest, DoResponse, ScenarioInput
 from scenario.v1.scenario_pb2_grpc import StepServiceStub
 from tests.support.scenarios.oracle import verify
-from tests.support.scenarios.sagas import scene, steps
+from tests.support.scenarios.sagas import saga_processes, steps
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.scenario, pytest.mark.slow]
@@ -21,21 +21,24 @@ pytestmark = [pytest.mark.scenario, pytest.mark.slow]
 
 async def test_conflicting_start_is_refused(tmp_path: Path) -> None:
     """S9."""
-    async with scene(tmp_path) as stage, SagaClient(stage.coordinator.address) as client:
+    async with saga_processes(tmp_path) as system, SagaClient(system.coordinator.address) as client:
         saga = steps("a", "b")
         first = await (await client.start(saga, ScenarioInput(amount=10), saga_id="f06")).wait()
-        before = (await client.get("f06"), stage.journal.read())
+        before = (await client.get("f06"), system.journal.read())
         with pytest.raises(SagaIdInUseError):
             await client.start(saga, ScenarioInput(amount=99), saga_id="f06")
         with pytest.raises(SagaIdInUseError):
             await client.start(steps("a"), ScenarioInput(amount=10), saga_id="f06")
         assert isinstance(first, Committed)
-        assert (await client.get("f06"), stage.journal.read()) == before
+        assert (await client.get("f06"), system.journal.read()) == before
 
 
 async def test_concurrent_conflicting_starts_create_one_saga(ledger_url: str, tmp_path: Path) -> None:
     """S9."""
-    async with scene(tmp_path, AMENDS_LEDGER_URL=ledger_url) as stage, SagaClient(stage.coordinator.address) as client:
+    async with (
+        saga_processes(tmp_path, AMENDS_LEDGER_URL=ledger_url) as system,
+        SagaClient(system.coordinator.address) as client,
+    ):
         saga = steps("a", "b")
         amounts = [10 if number % 2 else 99 for number in range(50)]
         starts = (client.start(saga, ScenarioInput(amount=amount), saga_id="f06") for amount in amounts)
@@ -45,17 +48,17 @@ async def test_concurrent_conflicting_starts_create_one_saga(ledger_url: str, tm
         assert len(accepted) == 1
         assert refused == {10, 99} - accepted
         assert isinstance(await client.handle(saga, "f06").wait(), Committed)
-        verify(await client.get("f06"), stage.journal)
+        verify(await client.get("f06"), system.journal)
         assert [saga.saga_id async for saga in client.list()] == ["f06"]
 
 
 async def test_participant_refuses_key_with_other_request(tmp_path: Path) -> None:
     """S2: a duplicate of a running call waits and has no effect."""
-    async with scene(tmp_path) as stage, SagaClient(stage.coordinator.address) as client:
-        stage.script(b=["delay:400"])
+    async with saga_processes(tmp_path) as system, SagaClient(system.coordinator.address) as client:
+        system.script(b=["delay:400"])
         handle = await client.start(steps("a", "b"), ScenarioInput(amount=10), saga_id="f06")
-        await eventually(lambda: any(entry.step == "b" for entry in stage.journal.read()), what="b is running")
-        participant = stage.participant
+        await eventually(lambda: any(entry.step == "b" for entry in system.journal.read()), what="b is running")
+        participant = system.participant
         assert participant is not None
         async with grpc.aio.insecure_channel(participant.address) as channel:
             step_service = StepServiceStub(channel)
@@ -63,7 +66,7 @@ async def test_participant_refuses_key_with_other_request(tmp_path: Path) -> Non
             assert isinstance(await handle.wait(), Committed)
             other = await code_of(step_service.Do(DoRequest(name="a", amount=99), metadata=as_step("a"), timeout=10))
         assert (copied, other) == (grpc.StatusCode.OK, grpc.StatusCode.ABORTED)
-        assert [entry.event for entry in stage.journal.read()] == [*["begin", "effect", "end"] * 2, "begin", "end"]
+        assert [entry.event for entry in system.journal.read()] == [*["begin", "effect", "end"] * 2, "begin", "end"]
 
 
 def as_step(step: str) -> tuple[tuple[str, str], ...]:

@@ -25,7 +25,7 @@ from tests.support.api.samples import errand
 from tests.support.scenarios.coordinator import InProcessCoordinator, in_process_coordinator
 from tests.support.scenarios.operator_client import OperatorClient
 from tests.support.scenarios.raw import Reply, raw_steps
-from tests.support.scenarios.sagas import ScenarioSaga, scene, steps
+from tests.support.scenarios.sagas import ScenarioSaga, saga_processes, steps
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -45,24 +45,24 @@ def changed(*names: str) -> ScenarioSaga:
 @pytest.mark.slow
 async def test_repeated_start_returns_ended_saga_without_calls(tmp_path: Path) -> None:
     """S8, S9."""
-    async with scene(tmp_path) as stage:
-        stage.script(no=["reject"])
-        async with SagaClient(stage.coordinator.address) as client:
+    async with saga_processes(tmp_path) as system:
+        system.script(no=["reject"])
+        async with SagaClient(system.coordinator.address) as client:
             committed = await (await client.start(GOOD, INPUT, saga_id="good")).wait()
             compensated = await (await client.start(BAD, INPUT, saga_id="bad")).wait()
         assert isinstance(committed, Committed)
         assert isinstance(compensated, Compensated)
-        before = stage.journal.read()
+        before = system.journal.read()
 
-        async with SagaClient(stage.coordinator.address) as client:
+        async with SagaClient(system.coordinator.address) as client:
             again = await client.start(GOOD, INPUT, saga_id="good")
             assert await again.wait() == committed
-        await stage.coordinator.kill()
-        await stage.coordinator.start()
-        async with SagaClient(stage.coordinator.address) as client:
+        await system.coordinator.kill()
+        await system.coordinator.start()
+        async with SagaClient(system.coordinator.address) as client:
             assert await (await client.start(GOOD, INPUT, saga_id="good")).wait() == committed
             assert await (await client.start(BAD, INPUT, saga_id="bad")).wait() == compensated
-        assert stage.journal.read() == before
+        assert system.journal.read() == before
 
 
 async def test_repeated_start_ignores_default_version_and_labels(ledger_url: str, tmp_path: Path) -> None:

@@ -13,7 +13,7 @@ from tests.support.scenarios.operator_client import intent_of
 from tests.support.timelines.network import Fate
 from tests.support.timelines.participant import MISSING, REFUSE
 from tests.support.timelines.sagas import ATTEMPT, GUARDED, KEYED, SHORT, Timeline, timeline, undoable
-from tests.support.timelines.stage import staged
+from tests.support.timelines.system import proxied_system
 from tests.support.waiting import eventually
 
 if TYPE_CHECKING:
@@ -55,57 +55,57 @@ async def once_the_window_is_over(saga: saga_pb2.Saga, step: str, direction: str
 @pytest.mark.slow
 async def test_compensation_is_not_retried_with_expired_key(timeline_ledger: str, tmp_path: Path) -> None:
     """S2, S4: it could run twice. A forced retry marks the saga unproven."""
-    async with staged(timeline_ledger, tmp_path) as stage:
-        stage.participant.does("b/action", REFUSE)
-        stage.network.does("a/compensation", Fate.LOST)
-        await stage.start(undo_forgotten())
-        saga = await stage.wait_at_rest()
+    async with proxied_system(timeline_ledger, tmp_path) as system:
+        system.participant.does("b/action", REFUSE)
+        system.network.does("a/compensation", Fate.LOST)
+        await system.start(undo_forgotten())
+        saga = await system.wait_at_rest()
         assert saga.state == saga_pb2.Saga.STATE_COMPENSATION_FAILED
-        called = len(stage.journal.begun("a", "compensation"))
-        assert stage.participant.effects("a") == 0
+        called = len(system.journal.begun("a", "compensation"))
+        assert system.participant.effects("a") == 0
         await once_the_window_is_over(saga, "a", "compensation")
-        stage.participant.key.forget()
-        letter = await stage.operator.open_letter("a", "compensation")
-        assert await stage.operator.retry_error(letter) == EXPIRED
-        assert len(stage.journal.begun("a", "compensation")) == called
-        assert await stage.client.get("s") == saga
-        stage.network.does("a/compensation", Fate.PASS)
-        stage.participant.does("a/compensation", MISSING)
-        await stage.operator.retry(letter, forced=True)
-        await eventually(lambda: len(stage.journal.begun("a", "compensation")) > called, what="it is called again")
-        saga = await stage.wait_at_rest()
+        system.participant.key.forget()
+        letter = await system.operator.open_letter("a", "compensation")
+        assert await system.operator.retry_error(letter) == EXPIRED
+        assert len(system.journal.begun("a", "compensation")) == called
+        assert await system.client.get("s") == saga
+        system.network.does("a/compensation", Fate.PASS)
+        system.participant.does("a/compensation", MISSING)
+        await system.operator.retry(letter, forced=True)
+        await eventually(lambda: len(system.journal.begun("a", "compensation")) > called, what="it is called again")
+        saga = await system.wait_at_rest()
         assert saga.unproven
 
 
 async def test_pivot_is_not_retried_with_expired_key(timeline_ledger: str, tmp_path: Path) -> None:
     """S6: an operator resolves it instead."""
-    async with staged(timeline_ledger, tmp_path) as stage:
-        stage.network.does("p/action", Fate.LOST)
-        await stage.start(pivot_forgotten(findable=False))
-        saga = await stage.wait_at_rest()
-        called = len(stage.journal.begun("p"))
+    async with proxied_system(timeline_ledger, tmp_path) as system:
+        system.network.does("p/action", Fate.LOST)
+        await system.start(pivot_forgotten(findable=False))
+        saga = await system.wait_at_rest()
+        called = len(system.journal.begun("p"))
         await once_the_window_is_over(saga, "p", "action")
-        stage.participant.barrier.forget()
-        letter = await stage.operator.open_letter("p")
-        assert await stage.operator.retry_error(letter) == EXPIRED
-        await stage.operator.resolve(letter, "HAPPENED")
-        saga = await stage.once(lambda saga: saga.state == saga_pb2.Saga.STATE_COMMITTED)
-        stage.verify(saga)
-        assert (len(stage.journal.begun("p")), stage.participant.ever("p")) == (called, 1)
+        system.participant.barrier.forget()
+        letter = await system.operator.open_letter("p")
+        assert await system.operator.retry_error(letter) == EXPIRED
+        await system.operator.resolve(letter, "HAPPENED")
+        saga = await system.once(lambda saga: saga.state == saga_pb2.Saga.STATE_COMMITTED)
+        system.verify(saga)
+        assert (len(system.journal.begun("p")), system.participant.ever("p")) == (called, 1)
 
 
 @pytest.mark.slow
 async def test_retry_with_expired_key_uses_lookup(timeline_ledger: str, tmp_path: Path) -> None:
     """S6."""
-    async with staged(timeline_ledger, tmp_path) as stage:
-        stage.network.does("p/action", Fate.LOST)
-        stage.network.does("p/lookup", Fate.DROPPED)
-        await stage.start(pivot_forgotten(findable=True))
-        saga = await stage.wait_at_rest()
-        called = len(stage.journal.begun("p"))
+    async with proxied_system(timeline_ledger, tmp_path) as system:
+        system.network.does("p/action", Fate.LOST)
+        system.network.does("p/lookup", Fate.DROPPED)
+        await system.start(pivot_forgotten(findable=True))
+        saga = await system.wait_at_rest()
+        called = len(system.journal.begun("p"))
         await once_the_window_is_over(saga, "p", "action")
-        stage.network.does("p/lookup", Fate.PASS)
-        await stage.operator.retry(await stage.operator.open_letter("p"))
-        saga = await stage.once(lambda saga: saga.state == saga_pb2.Saga.STATE_COMMITTED)
-        stage.verify(saga)
-        assert (len(stage.journal.begun("p")), stage.participant.ever("p")) == (called, 1)
+        system.network.does("p/lookup", Fate.PASS)
+        await system.operator.retry(await system.operator.open_letter("p"))
+        saga = await system.once(lambda saga: saga.state == saga_pb2.Saga.STATE_COMMITTED)
+        system.verify(saga)
+        assert (len(system.journal.begun("p")), system.participant.ever("p")) == (called, 1)

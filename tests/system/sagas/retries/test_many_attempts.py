@@ -19,7 +19,7 @@ from tests.support.scenarios.shared import Borrow, on_module_loop
 from tests.support.timelines.databases import sqlite_ledger
 from tests.support.timelines.participant import FAIL, OK, REFUSE
 from tests.support.timelines.sagas import GUARDED, Timeline, timeline, undoable
-from tests.support.timelines.stage import staged
+from tests.support.timelines.system import proxied_system
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -49,18 +49,18 @@ def definition() -> Timeline:
 @on_module_loop
 async def test_delays_and_history_stay_bounded(tmp_path: Path) -> None:
     """L1: the first 5 and the last 20 attempts are kept."""
-    async with staged(sqlite_ledger(tmp_path), tmp_path) as stage:
-        stage.participant.does("b/action", REFUSE)
-        stage.participant.does("a/compensation", *(FAIL for _ in range(MANY)), OK)
-        await stage.start(definition())
-        saga = await stage.wait_at_rest()
+    async with proxied_system(sqlite_ledger(tmp_path), tmp_path) as system:
+        system.participant.does("b/action", REFUSE)
+        system.participant.does("a/compensation", *(FAIL for _ in range(MANY)), OK)
+        await system.start(definition())
+        saga = await system.wait_at_rest()
         assert saga.state == saga_pb2.Saga.STATE_COMPENSATED
         undo = intent_of(saga, "a", "compensation")
         assert undo.attempt_count == MANY + 1
         numbers = [attempt.number for attempt in undo.attempts]
         assert numbers == [*range(1, 6), *range(MANY - 18, MANY + 2)]
         assert dict(undo.attempts_left_out) == {"UNAVAILABLE": MANY + 1 - 25}
-        begins = [entry.time_s for entry in stage.journal.begun("a", "compensation")]
+        begins = [entry.time_s for entry in system.journal.begun("a", "compensation")]
         assert max(later - earlier for earlier, later in pairwise(begins)) < CAP_S + SLACK_S
 
 

@@ -12,7 +12,7 @@ from amends.v1 import saga_pb2
 from tests.support.timelines.databases import sqlite_ledger
 from tests.support.timelines.participant import FAIL, OK, REFUSE
 from tests.support.timelines.sagas import ATTEMPT, GUARDED, LONG, Timeline, timeline, undoable
-from tests.support.timelines.stage import staged
+from tests.support.timelines.system import proxied_system
 from tests.support.waiting import pause
 
 if TYPE_CHECKING:
@@ -43,16 +43,16 @@ async def test_every_saga_ends(tmp_path: Path) -> None:
             gc.collect()
             await pause()
 
-    async with staged(sqlite_ledger(tmp_path), tmp_path) as stage:
-        stage.participant.does("a/action", FAIL, OK)
-        stage.participant.does("no/action", REFUSE)
+    async with proxied_system(sqlite_ledger(tmp_path), tmp_path) as system:
+        system.participant.does("a/action", FAIL, OK)
+        system.participant.does("no/action", REFUSE)
         collecting = asyncio.create_task(collect())
         ends = ["yes" if number % 2 else "no" for number in range(MANY)]
-        handles = await asyncio.gather(*(stage.start(definition(end), f"s-{n}") for n, end in enumerate(ends)))
+        handles = await asyncio.gather(*(system.start(definition(end), f"s-{n}") for n, end in enumerate(ends)))
         await asyncio.gather(*(handle.wait() for handle in handles))
         over.set()
         await collecting
         for number, end in enumerate(ends):
-            saga = await stage.wait_at_rest(f"s-{number}")
+            saga = await system.wait_at_rest(f"s-{number}")
             wanted = saga_pb2.Saga.STATE_COMMITTED if end == "yes" else saga_pb2.Saga.STATE_COMPENSATED
             assert saga.state == wanted

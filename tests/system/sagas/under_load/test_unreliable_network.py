@@ -15,10 +15,11 @@ import pytest
 from amends import CompensationFailurePolicy, PastPointOfNoReturnError, Retry, Saga
 from amends.v1 import saga_pb2
 from tests.support.api.refusals import refusal_of
+from tests.support.scenarios.raw import Reply
 from tests.support.timelines.network import Fate
-from tests.support.timelines.participant import FAIL, LOSE, OK, REFUSE, Turn
+from tests.support.timelines.participant import FAIL, LOSE, OK, REFUSE
 from tests.support.timelines.sagas import GUARDED, KEYED, Promise, Timeline
-from tests.support.timelines.stage import ENDED, Stage, at_rest, staged
+from tests.support.timelines.system import ENDED, ProxiedSystem, at_rest, proxied_system
 from tests.support.waiting import pause
 from timeline.v1.timeline_pb2 import DoResponse, TimelineInput
 
@@ -92,15 +93,15 @@ class RandomFaults:
         fates = (Fate.PASS, doubled, Fate.LATE, Fate.DROPPED, Fate.LOST, Fate.HELD, Fate.UNHEARD)
         return self.dice.choices(fates, (12, 2, 1, 1, 1, 1, 1))[0]
 
-    def turn(self, side: str) -> Turn:
+    def reply(self, side: str) -> Reply:
         """Choose the participant's behaviour."""
         refused = 1 if side.endswith("/action") else 4
-        turn = self.dice.choices((OK, REFUSE, FAIL, LOSE), (12, refused, 1, 1))[0]
+        reply = self.dice.choices((OK, REFUSE, FAIL, LOSE), (12, refused, 1, 1))[0]
         if self.dice.random() < 0.2:
             works = asyncio.Event()
             asyncio.get_running_loop().call_later(self.dice.random() * SLOW_S, works.set)
-            turn = replace(turn, before=works)
-        return turn
+            reply = replace(reply, until=works)
+        return reply
 
 
 @dataclass(slots=True)
@@ -111,18 +112,18 @@ class SagaRun:
     saga: Timeline
     aborted: bool | None = None
 
-    async def run(self, stage: Stage, dice: random.Random) -> saga_pb2.Saga.State.ValueType:
+    async def run(self, system: ProxiedSystem, dice: random.Random) -> saga_pb2.Saga.State.ValueType:
         """Start the saga, perhaps abort it, and return the state in which it ends or parks."""
-        handle = await stage.start(self.saga, self.saga_id)
+        handle = await system.start(self.saga, self.saga_id)
         if dice.random() < 0.3:
             for _ in range(dice.randrange(60)):
                 await pause()
             self.aborted = await _abort(handle)
-        return (await stage.once(at_rest, self.saga_id)).state
+        return (await system.once(at_rest, self.saga_id)).state
 
-    def check(self, stage: Stage, saga: saga_pb2.Saga) -> None:
+    def check(self, system: ProxiedSystem, saga: saga_pb2.Saga) -> None:
         """Verify the saga and its abort result against the journal."""
-        stage.verify(saga)
+        system.verify(saga)
         if self.aborted:
             assert saga.state != saga_pb2.Saga.STATE_COMMITTED, f"S10: {self.saga_id} was aborted"
         if "-b-" in self.saga.name:
@@ -149,18 +150,18 @@ async def test_network_faults_keep_every_promise(ledger_url: str, tmp_path: Path
         definition(shape, promise, policy) for shape in SHAPES for promise in (GUARDED, KEYED) for policy in POLICIES
     ]
     lives = [SagaRun(f"s-{number}", dice.choice(sagas)) for number in range(MANY)]
-    async with staged(ledger_url, tmp_path, abort_grace_s=0.2) as stage:
+    async with proxied_system(ledger_url, tmp_path, abort_grace_s=0.2) as system:
         chance = RandomFaults(dice)
-        stage.network.chance, stage.participant.chance = chance.fate, chance.turn
-        states = await asyncio.gather(*(life.run(stage, dice) for life in lives))
+        system.network.chance, system.participant.chance = chance.fate, chance.reply
+        states = await asyncio.gather(*(life.run(system, dice) for life in lives))
         # Which sagas park depends on timing.
         assert set(states) >= {saga_pb2.Saga.STATE_COMMITTED, saga_pb2.Saga.STATE_COMPENSATED}, f"too tame: {states}"
-        stage.network.chance = stage.participant.chance = None
-        for side in list(stage.network.held):
-            await stage.network.deliver(side)
+        system.network.chance = system.participant.chance = None
+        for side in list(system.network.held):
+            await system.network.deliver(side)
         for life in lives:
-            await settle(stage, life)
-            life.check(stage, await stage.once(lambda saga: saga.state in ENDED, life.saga_id))
+            await settle(system, life)
+            life.check(system, await system.once(lambda saga: saga.state in ENDED, life.saga_id))
 
 
 def is_still(saga: saga_pb2.Saga) -> bool:
@@ -168,26 +169,26 @@ def is_still(saga: saga_pb2.Saga) -> bool:
     return at_rest(saga) and all(intent.state != saga_pb2.Intent.STATE_PENDING for intent in saga.intents)
 
 
-async def settle(stage: Stage, life: SagaRun) -> None:
+async def settle(system: ProxiedSystem, life: SagaRun) -> None:
     """Retry the dead letters, newest first, or resolve them truthfully, until the saga ends."""
     while True:
-        saga = await stage.once(is_still, life.saga_id)
-        life.check(stage, saga)
+        saga = await system.once(is_still, life.saga_id)
+        life.check(system, saga)
         open_ones = [letter for letter in saga.dead_letters if not letter.HasField("close_time")]
         if not open_ones:
             return
         for letter in reversed(open_ones):
-            await _settle(stage, life.saga_id, letter)
+            await _settle(system, life.saga_id, letter)
         await pause()
 
 
-async def _settle(stage: Stage, saga_id: str, letter: saga_pb2.DeadLetter) -> None:
+async def _settle(system: ProxiedSystem, saga_id: str, letter: saga_pb2.DeadLetter) -> None:
     try:
-        await stage.operator.retry(letter.dead_letter_id)
+        await system.operator.retry(letter.dead_letter_id)
     except grpc.aio.AioRpcError as error:
         if refusal_of(error).reason != "NOTHING_TO_REPEAT":
-            return  # not its turn yet, or closed meanwhile
-        effects = stage.journal.effects()
+            return  # not its reply yet, or closed meanwhile
+        effects = system.journal.effects()
         happened = any((entry.saga_id, entry.step) == (saga_id, letter.step) for entry in effects)
         response = DoResponse(effect_id="by hand") if happened else None
-        await stage.operator.resolve(letter.dead_letter_id, "HAPPENED" if happened else "DID_NOT_HAPPEN", response)
+        await system.operator.resolve(letter.dead_letter_id, "HAPPENED" if happened else "DID_NOT_HAPPEN", response)

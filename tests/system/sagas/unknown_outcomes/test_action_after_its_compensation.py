@@ -41,12 +41,12 @@ def held_back(*, pivot: bool = False, findable: bool = False) -> Timeline:
 @pytest.mark.slow
 async def test_delayed_action_is_rejected(database: BarrierDatabase, tmp_path: Path) -> None:
     """S4: the null compensation sealed the key, so the handler never runs."""
-    async with barred(database, tmp_path) as scene:
-        scene.network.does("b/action", Fate.HELD)
-        saga = await scene.wait_at_rest(held_back())
+    async with barred(database, tmp_path) as system:
+        system.network.does("b/action", Fate.HELD)
+        saga = await system.wait_at_rest(held_back())
         assert (saga.state, saga.unproven, saga.attention_required) == (COMPENSATED, False, False)
-        assert set(await scene.network.deliver("b/action")) == {REFUSED}
-        assert scene.ran == ["a/action", "a/compensation"]
+        assert set(await system.network.deliver("b/action")) == {REFUSED}
+        assert system.ran == ["a/action", "a/compensation"]
         assert database.effects() == []
 
 
@@ -54,14 +54,14 @@ async def test_delayed_action_is_rejected(database: BarrierDatabase, tmp_path: P
 @pytest.mark.parametrize("pivot", [False, True], ids=["compensatable", "pivot"])
 async def test_sealed_lookup_settles_the_step(database: BarrierDatabase, tmp_path: Path, *, pivot: bool) -> None:
     """S4, S6: it needs no compensation, and a pivot needs no operator."""
-    async with barred(database, tmp_path) as scene:
-        scene.network.does("b/action", Fate.HELD)
-        saga = await scene.wait_at_rest(held_back(pivot=pivot, findable=True))
+    async with barred(database, tmp_path) as system:
+        system.network.does("b/action", Fate.HELD)
+        saga = await system.wait_at_rest(held_back(pivot=pivot, findable=True))
         assert (saga.state, saga.unproven, saga.attention_required) == (COMPENSATED, False, False)
         assert [row.direction for row in saga.intents if row.step == "b"] == [
             saga_pb2.DIRECTION_ACTION,
             saga_pb2.DIRECTION_LOOKUP,
         ]
-        assert set(await scene.network.deliver("b/action")) == {REFUSED}
-        assert scene.ran == ["a/action", "a/compensation"]
+        assert set(await system.network.deliver("b/action")) == {REFUSED}
+        assert system.ran == ["a/action", "a/compensation"]
         assert database.effects() == []

@@ -7,12 +7,12 @@ import asyncio
 import pytest
 
 from amends.v1 import saga_pb2
+from tests.support.scenarios.raw import Reply
 from tests.support.scenarios.shared import on_module_loop
 from tests.support.timelines.network import Fate
-from tests.support.timelines.participant import Turn
 from tests.support.timelines.sagas import ATTEMPT, GUARDED, KEYED, SHORT, SILENT, Promise, Timeline, timeline, undoable
-from tests.support.timelines.stage import NewStage
 from tests.support.timelines.stores import Code
+from tests.support.timelines.system import NewSystem
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.timeline, on_module_loop]
@@ -45,80 +45,80 @@ def pivot_late(promise: Promise) -> Timeline:
     return saga
 
 
-async def test_an_unsealed_not_found_proves_nothing(new_stage: NewStage) -> None:
+async def test_an_unsealed_not_found_proves_nothing(new_system: NewSystem) -> None:
     """S4: the step is compensated, and the barrier then rejects the late request."""
-    async with new_stage() as stage:
-        stage.participant.barrier.seals = False
-        stage.network.does("b/action", Fate.LATE)
-        await stage.start(undoable_late(GUARDED))
-        saga = await stage.wait_at_rest()
+    async with new_system() as system:
+        system.participant.barrier.seals = False
+        system.network.does("b/action", Fate.LATE)
+        await system.start(undoable_late(GUARDED))
+        saga = await system.wait_at_rest()
         assert saga.state == COMPENSATED
         assert not saga.unproven
-        assert [entry.step for entry in stage.journal.begun("b", "lookup")] == ["b"]
-        assert len(stage.journal.begun("b", "compensation")) == 1
-        assert set(await stage.network.deliver("b/action")) == {Code.FAILED_PRECONDITION}
-        assert (stage.participant.ever("b"), stage.participant.effects("a")) == (0, 0)
+        assert [entry.step for entry in system.journal.begun("b", "lookup")] == ["b"]
+        assert len(system.journal.begun("b", "compensation")) == 1
+        assert set(await system.network.deliver("b/action")) == {Code.FAILED_PRECONDITION}
+        assert (system.participant.ever("b"), system.participant.effects("a")) == (0, 0)
 
 
-async def test_sealed_not_found_rejects_late_request(new_stage: NewStage) -> None:
+async def test_sealed_not_found_rejects_late_request(new_system: NewSystem) -> None:
     """S4: no compensation is needed."""
-    async with new_stage() as stage:
-        stage.network.does("b/action", Fate.LATE)
-        await stage.start(undoable_late(GUARDED))
-        saga = await stage.wait_at_rest()
+    async with new_system() as system:
+        system.network.does("b/action", Fate.LATE)
+        await system.start(undoable_late(GUARDED))
+        saga = await system.wait_at_rest()
         assert (saga.state, saga.unproven) == (COMPENSATED, False)
-        assert not stage.journal.begun("b", "compensation")
-        assert set(await stage.network.deliver("b/action")) == {Code.FAILED_PRECONDITION}
-        assert stage.participant.ever("b") == 0
+        assert not system.journal.begun("b", "compensation")
+        assert set(await system.network.deliver("b/action")) == {Code.FAILED_PRECONDITION}
+        assert system.participant.ever("b") == 0
 
 
-async def test_without_a_barrier_the_end_is_unproven(new_stage: NewStage) -> None:
+async def test_without_a_barrier_the_end_is_unproven(new_system: NewSystem) -> None:
     """S4: a key-only participant accepts the late request."""
-    async with new_stage() as stage:
-        stage.network.does("b/action", Fate.LATE)
-        await stage.start(undoable_late(KEYED))
-        saga = await stage.wait_at_rest()
+    async with new_system() as system:
+        system.network.does("b/action", Fate.LATE)
+        await system.start(undoable_late(KEYED))
+        saga = await system.wait_at_rest()
         assert (saga.state, saga.unproven) == (COMPENSATED, True)
-        assert Code.OK in await stage.network.deliver("b/action")
-        assert stage.participant.effects("b") == 1
-        stage.verify(await stage.get())
+        assert Code.OK in await system.network.deliver("b/action")
+        assert system.participant.effects("b") == 1
+        system.verify(await system.get())
 
 
 @pytest.mark.parametrize("promise", [GUARDED, KEYED], ids=["barrier", "key"])
-async def test_a_pivot_is_not_rolled_back_on_an_unsealed_not_found(new_stage: NewStage, promise: Promise) -> None:
+async def test_a_pivot_is_not_rolled_back_on_an_unsealed_not_found(new_system: NewSystem, promise: Promise) -> None:
     """S6: the pivot's requests arrive after its lookup found nothing: it happened, and nothing before it was undone."""
-    async with new_stage() as stage:
-        stage.participant.barrier.seals = False
-        stage.network.does("p/action", Fate.LATE)
-        await stage.start(pivot_late(promise))
-        saga = await stage.wait_at_rest()
+    async with new_system() as system:
+        system.participant.barrier.seals = False
+        system.network.does("p/action", Fate.LATE)
+        await system.start(pivot_late(promise))
+        saga = await system.wait_at_rest()
         assert saga.state == RUNNING
         assert saga.attention_required
-        assert Code.OK in await stage.network.deliver("p/action")
-        stage.verify(await stage.get())
-        assert (stage.participant.effects("a"), stage.participant.effects("p")) == (1, 1)
+        assert Code.OK in await system.network.deliver("p/action")
+        system.verify(await system.get())
+        assert (system.participant.effects("a"), system.participant.effects("p")) == (1, 1)
 
 
-async def test_a_sealed_not_found_proves_that_the_pivot_never_will_happen(new_stage: NewStage) -> None:
+async def test_a_sealed_not_found_proves_that_the_pivot_never_will_happen(new_system: NewSystem) -> None:
     """S6: the point of no return is cleared by the proof, and the late requests are refused."""
-    async with new_stage() as stage:
-        stage.network.does("p/action", Fate.LATE)
-        await stage.start(pivot_late(GUARDED))
-        saga = await stage.wait_at_rest()
+    async with new_system() as system:
+        system.network.does("p/action", Fate.LATE)
+        await system.start(pivot_late(GUARDED))
+        saga = await system.wait_at_rest()
         assert (saga.state, saga.unproven, saga.point_of_no_return_passed) == (COMPENSATED, False, False)
-        assert set(await stage.network.deliver("p/action")) == {Code.FAILED_PRECONDITION}
-        assert (stage.participant.ever("p"), stage.participant.effects("a")) == (0, 0)
+        assert set(await system.network.deliver("p/action")) == {Code.FAILED_PRECONDITION}
+        assert (system.participant.ever("p"), system.participant.effects("a")) == (0, 0)
 
 
-async def test_compensation_waits_for_running_duplicate(new_stage: NewStage) -> None:
+async def test_compensation_waits_for_running_duplicate(new_system: NewSystem) -> None:
     """S4, S5: it gets ABORTED and is retried."""
-    async with new_stage() as stage:
+    async with new_system() as system:
         works = asyncio.Event()
-        stage.participant.does("b/action", Turn(before=works))
-        stage.network.does("b/action", Fate.UNHEARD)
-        await stage.start(running_late())
-        await eventually(lambda: len(stage.journal.begun("b", "compensation")) > 1, what="it is asked again")
+        system.participant.does("b/action", Reply(until=works))
+        system.network.does("b/action", Fate.UNHEARD)
+        await system.start(running_late())
+        await eventually(lambda: len(system.journal.begun("b", "compensation")) > 1, what="it is asked again")
         works.set()
-        saga = await stage.wait_at_rest()
+        saga = await system.wait_at_rest()
         assert (saga.state, saga.unproven) == (COMPENSATED, False)
-        assert (stage.participant.ever("b"), stage.participant.effects("b")) == (1, 0)
+        assert (system.participant.ever("b"), system.participant.effects("b")) == (1, 0)

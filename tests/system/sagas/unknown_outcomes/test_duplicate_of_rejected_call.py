@@ -9,8 +9,8 @@ from tests.support.scenarios.shared import on_module_loop
 from tests.support.timelines.network import Fate
 from tests.support.timelines.participant import OK, REFUSE
 from tests.support.timelines.sagas import ATTEMPT, GUARDED, LONG, Timeline, timeline, undoable
-from tests.support.timelines.stage import NewStage
 from tests.support.timelines.stores import Code
+from tests.support.timelines.system import NewSystem
 
 pytestmark = [pytest.mark.timeline, on_module_loop]
 
@@ -27,16 +27,16 @@ def definition(*, pivot: bool) -> Timeline:
 
 
 @pytest.mark.parametrize("pivot", [False, True], ids=["compensatable", "pivot"])
-async def test_duplicate_is_rejected_too(new_stage: NewStage, *, pivot: bool) -> None:
+async def test_duplicate_is_rejected_too(new_system: NewSystem, *, pivot: bool) -> None:
     """S4: the barrier sealed the rejection, although the request could now succeed."""
-    async with new_stage() as stage:
-        stage.participant.does("b/action", REFUSE, OK)
-        stage.network.does("b/action", Fate.DOUBLED)
-        await stage.start(definition(pivot=pivot))
-        saga = await stage.wait_at_rest()
+    async with new_system() as system:
+        system.participant.does("b/action", REFUSE, OK)
+        system.network.does("b/action", Fate.DOUBLED)
+        await system.start(definition(pivot=pivot))
+        saga = await system.wait_at_rest()
         assert (saga.state, saga.unproven) == (saga_pb2.Saga.STATE_COMPENSATED, False)
         outcomes = [each.outcome for intent in saga.intents if intent.step == "b" for each in intent.attempts]
         assert outcomes == [saga_pb2.OUTCOME_REJECTED_SEALED]
-        assert await stage.network.deliver("b/action") == [Code.FAILED_PRECONDITION]
-        assert (stage.participant.ever("b"), stage.participant.effects("a")) == (0, 0)
-        stage.verify(await stage.get())
+        assert await system.network.deliver("b/action") == [Code.FAILED_PRECONDITION]
+        assert (system.participant.ever("b"), system.participant.effects("a")) == (0, 0)
+        system.verify(await system.get())

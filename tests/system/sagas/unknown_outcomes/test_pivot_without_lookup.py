@@ -19,7 +19,7 @@ from tests.support.timelines.sagas import (
     timeline,
     undoable,
 )
-from tests.support.timelines.stage import NewStage
+from tests.support.timelines.system import NewSystem
 
 pytestmark = [pytest.mark.timeline, on_module_loop]
 
@@ -35,16 +35,16 @@ def definition(promise: Promise, fate: Fate) -> Timeline:
 @pytest.mark.slow
 @pytest.mark.parametrize("promise", [GUARDED, KEYED, UNPROMISED], ids=["barrier", "key", "none"])
 @pytest.mark.parametrize("fate", [Fate.DROPPED, Fate.UNHEARD])
-async def test_pivot_parks_and_nothing_is_compensated(new_stage: NewStage, promise: Promise, fate: Fate) -> None:
+async def test_pivot_parks_and_nothing_is_compensated(new_system: NewSystem, promise: Promise, fate: Fate) -> None:
     """S6: the saga stays RUNNING, whether or not the pivot ran."""
-    async with new_stage() as stage:
-        stage.network.does("p/action", fate)
-        await stage.start(definition(promise, fate))
-        saga = await stage.wait_at_rest()
+    async with new_system() as system:
+        system.network.does("p/action", fate)
+        await system.start(definition(promise, fate))
+        saga = await system.wait_at_rest()
         assert saga.state == saga_pb2.Saga.STATE_RUNNING
         assert saga.point_of_no_return_passed
         assert [(each.step, each.reason) for each in saga.dead_letters] == [
             ("p", saga_pb2.DeadLetter.REASON_OUTCOME_UNKNOWN)
         ]
-        assert stage.participant.effects("a") == 1
-        assert not stage.journal.begun("a", "compensation")
+        assert system.participant.effects("a") == 1
+        assert not system.journal.begun("a", "compensation")

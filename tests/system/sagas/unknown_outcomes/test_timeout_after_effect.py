@@ -12,7 +12,7 @@ from amends.v1 import saga_pb2
 from tests.support.timelines.databases import sqlite_ledger
 from tests.support.timelines.network import Fate
 from tests.support.timelines.sagas import GUARDED, KEYED, SILENT, Promise, Timeline, timeline, undoable
-from tests.support.timelines.stage import staged
+from tests.support.timelines.system import proxied_system
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -39,15 +39,15 @@ def definition(promise: Promise) -> Timeline:
 @pytest.mark.parametrize("promise", [GUARDED, KEYED], ids=["barrier", "key"])
 async def test_timed_out_step_is_compensated_first(tmp_path: Path, promise: Promise) -> None:
     """S2, S4, S5: its effect happens once. A step that never ran is not compensated."""
-    async with staged(sqlite_ledger(tmp_path), tmp_path) as stage:
-        stage.network.does("b/action", Fate.UNHEARD)
-        await stage.start(definition(promise))
-        saga = await stage.wait_at_rest()
+    async with proxied_system(sqlite_ledger(tmp_path), tmp_path) as system:
+        system.network.does("b/action", Fate.UNHEARD)
+        await system.start(definition(promise))
+        saga = await system.wait_at_rest()
         assert saga.state == saga_pb2.Saga.STATE_COMPENSATED
         assert saga.unproven is (promise is KEYED)
-        attempts = stage.journal.begun("b")
+        attempts = system.journal.begun("b")
         assert len(attempts) > 1
         assert {entry.key for entry in attempts} == {"s/b/action"}
-        assert stage.participant.ever("b") == 1
-        assert [entry.step for entry in stage.journal.effects("compensation")] == ["b", "a"]
-        assert not [entry for entry in stage.journal.read() if entry.step == "c"]
+        assert system.participant.ever("b") == 1
+        assert [entry.step for entry in system.journal.effects("compensation")] == ["b", "a"]
+        assert not [entry for entry in system.journal.read() if entry.step == "c"]

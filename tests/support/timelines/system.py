@@ -12,13 +12,15 @@ import grpc
 from amends import SagaClient
 from amends.v1 import registry_service_pb2, registry_service_pb2_grpc, saga_pb2
 from tests.support.api.samples import files_of
+from tests.support.scenarios import processes
 from tests.support.scenarios.coordinator import InProcessCoordinator, in_process_coordinator
 from tests.support.scenarios.journal import Journal
 from tests.support.scenarios.operator_client import OperatorClient
 from tests.support.scenarios.oracle import verify
-from tests.support.scenarios.processes import Process, coordinator
+from tests.support.scenarios.processes import Process
+from tests.support.scenarios.raw import served
 from tests.support.timelines.network import INSTANCE_ID, Network, between
-from tests.support.timelines.participant import BARRIER, KEY, PLAIN, Participant, participating
+from tests.support.timelines.participant import StatefulSteps
 from tests.support.waiting import pause
 from timeline.v1 import timeline_pb2
 
@@ -36,14 +38,14 @@ PARTICIPANT_LEASE_S = 600
 
 
 @dataclass(slots=True)
-class Stage:
-    """The running system. `saga_id` is the default of its methods."""
+class ProxiedSystem:
+    """A coordinator that calls a scripted participant through a faulty proxy. Methods default to `saga_id`."""
 
     client: SagaClient
-    participant: Participant
+    participant: StatefulSteps
     network: Network
     journal: Journal
-    here: InProcessCoordinator | None = None
+    coordinator: InProcessCoordinator | None = None
     saga_id: str = "s"
     definitions: dict[str, Saga[Any, Any]] = field(default_factory=dict[str, "Saga[Any, Any]"])  # their own types each
     _seen: dict[str, saga_pb2.Saga] = field(default_factory=dict[str, saga_pb2.Saga])
@@ -51,9 +53,9 @@ class Stage:
     @property
     def operator(self) -> OperatorClient:
         """An operator client. It needs an in-process coordinator."""
-        if self.here is None:
-            raise AssertionError("this stage's coordinator is a process of its own")
-        return OperatorClient(self.here, self.saga_id)
+        if self.coordinator is None:
+            raise AssertionError("this system's coordinator is a process of its own")
+        return OperatorClient(self.coordinator, self.saga_id)
 
     async def start(self, saga: Saga[timeline_pb2.TimelineInput, None], saga_id: str = "") -> SagaHandle[None]:
         """Start a saga."""
@@ -100,7 +102,7 @@ def at_rest(saga: saga_pb2.Saga) -> bool:
 
 async def announce(registry: registry_service_pb2_grpc.RegistryServiceStub, address: str) -> None:
     """Register each service as a separate participant."""
-    for service in (BARRIER, KEY, PLAIN):
+    for service in StatefulSteps.services:
         await registry.RegisterParticipant(
             registry_service_pb2.RegisterParticipantRequest(
                 name=service.rpartition(".")[2].removesuffix("Service").lower(),
@@ -112,64 +114,61 @@ async def announce(registry: registry_service_pb2_grpc.RegistryServiceStub, addr
 
 
 @asynccontextmanager
-async def staged(ledger_url: str, data: Path, **settings: object) -> AsyncGenerator[Stage]:
-    """A stage whose coordinator runs in the test's own process."""
-    async with AsyncExitStack() as stack:
-        journal = Journal(data / "journal.jsonl")
-        participant = await stack.enter_async_context(participating(journal))
-        network = await stack.enter_async_context(between(journal, participant.address))
-        given: dict[str, object] = {"ledger_url": ledger_url, "participant_lease_s": PARTICIPANT_LEASE_S}
-        here = await stack.enter_async_context(in_process_coordinator(data, **(given | settings)))
-        await announce(here.registry, network.address)
-        stage = Stage(here.client, participant, network, journal, here)
-        yield stage
-        await stage.verify_unchanged()
-
-
-NewStage: TypeAlias = "Callable[..., AbstractAsyncContextManager[Stage]]"
-"""`shared_stage` for one test. It takes the coordinator's settings."""
+async def _proxied_participant(data: Path) -> AsyncGenerator[tuple[StatefulSteps, Network]]:
+    participant = StatefulSteps(Journal(data / "journal.jsonl"))
+    async with served(participant), between(participant.journal, participant.address) as network:
+        yield participant, network
 
 
 @asynccontextmanager
-async def shared_stage(borrow: Borrow, data: Path, **settings: object) -> AsyncGenerator[Stage]:
-    """A stage with its own participant, network and saga id, whose coordinator the module shares."""
-    journal = Journal(data / "journal.jsonl")
+async def proxied_system(ledger_url: str, data: Path, **settings: object) -> AsyncGenerator[ProxiedSystem]:
+    """A system with a coordinator of its own, in the test's process."""
+    given: dict[str, object] = {"ledger_url": ledger_url, "participant_lease_s": PARTICIPANT_LEASE_S}
     async with (
-        participating(journal) as participant,
-        between(journal, participant.address) as network,
+        _proxied_participant(data) as (participant, network),
+        in_process_coordinator(data, **(given | settings)) as coordinator,
+    ):
+        await announce(coordinator.registry, network.address)
+        system = ProxiedSystem(coordinator.client, participant, network, participant.journal, coordinator)
+        yield system
+        await system.verify_unchanged()
+
+
+NewSystem: TypeAlias = "Callable[..., AbstractAsyncContextManager[ProxiedSystem]]"
+"""`shared_system` for one test. It takes the coordinator's settings."""
+
+
+@asynccontextmanager
+async def shared_system(borrow: Borrow, data: Path, **settings: object) -> AsyncGenerator[ProxiedSystem]:
+    """A system with its own participant, network and saga id, whose coordinator the module shares."""
+    async with (
+        _proxied_participant(data) as (participant, network),
         borrow(participant_lease_s=PARTICIPANT_LEASE_S, **settings) as operator,
     ):
-        here = operator.coordinator
-        await announce(here.registry, network.address)
-        stage = Stage(here.client, participant, network, journal, here, operator.saga_id)
-        yield stage
-        await stage.verify_unchanged()
-
-
-@dataclass(slots=True)
-class Killable:
-    """A stage whose coordinator is a process that can be killed."""
-
-    stage: Stage
-    process: Process
+        coordinator = operator.coordinator
+        await announce(coordinator.registry, network.address)
+        system = ProxiedSystem(
+            coordinator.client, participant, network, participant.journal, coordinator, operator.saga_id
+        )
+        yield system
+        await system.verify_unchanged()
 
 
 @asynccontextmanager
-async def killable(ledger_url: str, data: Path, **settings: str) -> AsyncGenerator[Killable]:
-    """Run the coordinator as a process with a short lease."""
-    process = coordinator(data, AMENDS_LEDGER_URL=ledger_url, **(SHORT_LEASE | settings))
-    async with AsyncExitStack() as stack:
-        journal = Journal(data / "journal.jsonl")
-        participant = await stack.enter_async_context(participating(journal))
-        network = await stack.enter_async_context(between(journal, participant.address))
+async def killable_system(
+    ledger_url: str, data: Path, **settings: str
+) -> AsyncGenerator[tuple[ProxiedSystem, Process]]:
+    """Yield a system and its coordinator, which is a process with a short lease."""
+    process = processes.coordinator(data, AMENDS_LEDGER_URL=ledger_url, **(SHORT_LEASE | settings))
+    async with _proxied_participant(data) as (participant, network), AsyncExitStack() as stack:
         stack.push_async_callback(process.stop)
         await process.start()
         async with grpc.aio.insecure_channel(process.address) as channel:
             await announce(registry_service_pb2_grpc.RegistryServiceStub(channel), network.address)
         client = await stack.enter_async_context(SagaClient(process.address, unavailable_timeout=BOUND))
-        stage = Stage(client, participant, network, journal)
-        yield Killable(stage, process)
-        await stage.verify_unchanged()
+        system = ProxiedSystem(client, participant, network, participant.journal)
+        yield system, process
+        await system.verify_unchanged()
     assert "Traceback" not in process.log_text(), process.log_text()
 
 
