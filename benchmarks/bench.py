@@ -76,7 +76,8 @@ def report(busy: Rounds, alone: Rounds, quiet: Rounds, in_flight: int) -> Figure
     }
     figures |= {f"latency_{name}_vs_bare_1": alone.ratio(name, "bare", "p50_ms") for name in alone if name != "bare"}
     figures["ratio_barrier_vs_plain"] = busy.ratio("barrier", "plain") if "barrier" in busy else "missing"
-    return figures | {"telemetry_cost": 1 - busy.ratio("telemetry", "stream")}
+    figures["ratio_telemetry_vs_stream"] = kept = busy.ratio("telemetry", "stream")
+    return figures | {"telemetry_cost": 1 - kept}
 
 
 def main() -> None:

@@ -43,7 +43,7 @@ class Growth:
         node = await self._node()
         rounds = await Rounds().run({str(n): node.load(steps=n) for n in (3, 30)}, 64, self._options.seconds, 3)
         figures = {f"steps_per_s_{name}_steps": rounds.median(name) * int(name) for name in rounds}
-        return figures | {"ratio_step_rate_30_vs_3": rounds.ratio("30", "3") * 10}
+        return figures | {"ratio_step_rate_30_vs_3": rounds.ratio("30", "3").map(lambda ratio: ratio * 10)}
 
     async def payloads(self) -> Figures:
         node = await self._node()

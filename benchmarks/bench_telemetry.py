@@ -70,7 +70,7 @@ def report(turns: Rounds, stop_s: Mapping[str, float]) -> Figures:
     return figures | {
         "telemetry_stop_delay_worst_s": max(stop_s[kind] for kind in bad) - stop_s[WITHOUT],
         "telemetry_cost_cpu": turns.cpu_us(GOOD, "coordinator") / turns.cpu_us(WITHOUT, "coordinator") - 1,
-        "telemetry_cost": 1 - turns.ratio(GOOD, WITHOUT),
+        "telemetry_cost": turns.ratio(GOOD, WITHOUT).map(lambda kept: 1 - kept),
         "telemetry_bad_backend_worst": min(turns.ratio(kind, GOOD) for kind in bad),
     }
 

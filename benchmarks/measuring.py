@@ -11,12 +11,12 @@ import statistics
 import sys
 import sysconfig
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from importlib.metadata import version
 from pathlib import Path
-from typing import TypeAlias
+from typing import Self, TypeAlias
 
 from benchmarks.scratch import scratch
 
@@ -72,16 +72,31 @@ def after_silence(order: OneOrder, silence_s: float) -> Load:
     return turn
 
 
+class Median(float):
+    """The median of a figure over rounds. `publish` also prints the range of its `values`."""
+
+    values: list[float]
+
+    def __new__(cls, values: Iterable[float]) -> Self:
+        values = list(values)
+        median = super().__new__(cls, statistics.median(values))
+        median.values = values
+        return median
+
+    def map(self, convert: Callable[[float], float]) -> Median:
+        return Median(map(convert, self.values))
+
+
 class Rounds(dict[str, list[Measured]]):
     """Turns by the name of their load. Turns at the same index belong to one round."""
 
-    def median(self, name: str, figure: str = "per_s") -> float:
-        return statistics.median(getattr(turn, figure) for turn in self[name])
+    def median(self, name: str, figure: str = "per_s") -> Median:
+        return Median(getattr(turn, figure) for turn in self[name])
 
-    def ratio(self, name: str, base: str, figure: str = "per_s") -> float:
+    def ratio(self, name: str, base: str, figure: str = "per_s") -> Median:
         """Return the median of the rounds' own ratios, which cancels slow changes in the machine's speed."""
         pairs = zip(self[name], self[base], strict=True)
-        return statistics.median(getattr(turn, figure) / getattr(other, figure) for turn, other in pairs)
+        return Median(getattr(turn, figure) / getattr(other, figure) for turn, other in pairs)
 
     def cpu_us(self, name: str, *groups: str) -> float:
         """Return the median CPU time per order of some groups of processes, or of all."""
@@ -146,9 +161,19 @@ def progress(message: str) -> None:
 
 def publish(benchmark: str, figures: Figures) -> None:
     """Print the figures, and save them for `make bench-report`."""
-    text = "".join(f"{key}={_format(value)}\n" for key, value in {"machine": _machine(), **figures}.items())
+    text = lines_of({"machine": _machine(), **figures})
     print(text, end="")
     (scratch() / f"{benchmark}.txt").write_text(text)
+
+
+def lines_of(figures: Figures) -> str:
+    """Return a `key_range` line for each figure that has several rounds, and then a `key=value` line for each."""
+    ranges = {
+        f"{key}_range": f"{_format(min(value.values))} to {_format(max(value.values))}"
+        for key, value in figures.items()
+        if isinstance(value, Median) and len(value.values) > 1
+    }
+    return "".join(f"{key}={_format(value)}\n" for key, value in (ranges | figures).items())
 
 
 def _machine() -> str:

@@ -29,6 +29,15 @@ PEERS = """`make bench-peers` ({method}; {machine}):
 | System | Orders/s, 64 in flight | Median ms, 1 in flight |
 |-|-:|-:|
 """
+RATIOS = """
+Round by round, amends on PostgreSQL has these multiples of a peer's throughput:
+
+| amends | Restate | DBOS |
+|-|-:|-:|
+| Call streams | {ratio_vs_restate} | {ratio_vs_dbos} |
+| Unary calls | {ratio_unary_vs_restate} | {ratio_unary_vs_dbos} |
+| Client-driven, call streams | {ratio_client_driven_vs_restate} | {ratio_client_driven_vs_dbos} |
+"""
 BENCH = """`make bench` ({method}; {machine}) gives throughput as a ratio to direct calls, with 64 in flight:
 
 * SQLite: {ratio_stream_vs_bare_64} with streams and {ratio_unary_vs_bare_64} with unary calls.
@@ -38,7 +47,7 @@ A lone saga takes {latency_postgres_vs_bare_1} times as long as its direct calls
 with unary calls.
 * Sagas that fail at the third step and compensate two: {ratio_compensated_vs_bare_64}. \
 Client-driven sagas: {ratio_client_driven_vs_bare_64}.
-* The cost of OTLP metrics with 1% of traces is {telemetry_cost}.
+* OTLP metrics with 1% of traces leave {ratio_telemetry_vs_stream} of the throughput.
 * Async handlers that insert one row into PostgreSQL behind the barrier reach {ratio_barrier_vs_plain} of the \
 throughput of a plain transaction.
 """
@@ -65,19 +74,14 @@ COST = """`make bench-cost` ({machine}) counts the work of one saga on SQLite, w
 | {client_driven_client_bytecodes} | {client_driven_statements} | {client_driven_messages} |
 | Embedded, all in one process | {embedded_application_bytecodes} | | | {embedded_statements} | {embedded_messages} |
 """
-NOISE = 0.03
-"""Paired rounds do not resolve a smaller share of the throughput."""
 
 
 def parse(output: str) -> dict[str, str]:
-    return defaultdict(lambda: MISSING, (line.split("=", 1) for line in output.splitlines()))
-
-
-def share(figure: str) -> str:
-    """Describe a share of the throughput."""
-    if figure == MISSING:
-        return figure
-    return "below measurement noise" if float(figure) < NOISE else f"{float(figure):.0%} of the throughput"
+    """Return each figure as the page shows it, with the range of its rounds if it has one."""
+    figures = defaultdict(lambda: MISSING, (line.split("=", 1) for line in output.splitlines()))
+    for key in [key for key in figures if f"{key}_range" in figures]:
+        figures[key] += f" ({figures.pop(f'{key}_range')})"
+    return figures
 
 
 def render(
@@ -87,8 +91,7 @@ def render(
     table = PEERS + "".join(
         f"| {label} | {{{key}_per_s_64}} | {{{key}_p50_ms_1}} |\n" for key, label in SYSTEMS.items()
     )
-    bench = bench | {"telemetry_cost": share(bench["telemetry_cost"])}
-    sections = ((table, peers), (BENCH, bench), (GROWTH, growth), (COST, cost))
+    sections = ((table + RATIOS, peers), (BENCH, bench), (GROWTH, growth), (COST, cost))
     results = "\n".join(template.format_map(figures) for template, figures in sections)
     return re.sub(r"(?s)(?<=## Results\n\n).*?(?=\n## )", lambda _: results, page, count=1)
 

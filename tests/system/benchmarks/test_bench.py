@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from benchmarks import bench, bench_growth, bench_peers, report
-from benchmarks.measuring import Measured, Rounds
+from benchmarks.measuring import Measured, Rounds, lines_of
 
 MAGNITUDE = 0.02
 """A saga that costs fifty times its calls is a fault on any machine."""
@@ -40,17 +40,18 @@ def test_missing_peer_is_reported_as_missing():
     assert (figures["ratio_vs_dbos"], figures["ratio_vs_restate"]) == (3, "missing")
     assert figures["ratio_client_driven_vs_dbos"] == 2
     assert figures["latency_client_driven_vs_dbos"] == pytest.approx(2 / 3)
-    saved = report.parse("".join(f"{key}={value}\n" for key, value in figures.items()))
+    saved = report.parse(lines_of(figures))
     page = report.render(report.PAGE.read_text(), saved, saved, saved, saved)
-    assert "| amends, PostgreSQL, call streams | 6 | 1 |" in page
-    assert "| amends, PostgreSQL, client-driven, call streams | 4 | 2 |" in page
+    assert "| amends, PostgreSQL, call streams | 6.00 | 1.00 |" in page
+    assert "| amends, PostgreSQL, client-driven, call streams | 4.00 | 2.00 |" in page
     assert "| Restate (missing), unary calls | (missing) | (missing) |" in page
     assert report.render(page, saved, saved, saved, saved) == page
 
 
-@pytest.mark.parametrize(
-    ("figure", "text"),
-    [("-0.01", "below measurement noise"), ("0.00", "below measurement noise"), ("0.07", "7% of the throughput")],
-)
-def test_share_within_noise_is_not_reported_as_a_figure(figure, text):
-    assert report.share(figure) == text
+def test_figure_is_published_with_the_range_of_its_rounds():
+    ours, theirs = ([Measured(1, per_s, 9.0) for per_s in rates] for rates in ((480, 540, 450), (400, 300, 300)))
+    rounds = Rounds(postgres_stream=ours, restate=theirs)
+    saved = report.parse(lines_of(bench_peers.report(rounds, rounds, 64)))
+    page = report.render(report.PAGE.read_text(), saved, saved, saved, saved)
+    assert "| amends, PostgreSQL, call streams | 480 (450 to 540) |" in page
+    assert "| Call streams | 1.50 (1.20 to 1.80) | missing |" in page
