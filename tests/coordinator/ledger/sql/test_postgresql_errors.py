@@ -16,7 +16,9 @@ from sqlalchemy.exc import DBAPIError
 from amends_coordinator.core.model.ids import NodeId, SagaId, StepName
 from amends_coordinator.core.model.saga import Failure, IndexedIntents, Saga
 from amends_coordinator.ledger.sql.ledger import SqlLedger
-from amends_coordinator.ledger.sql.postgresql.arrays import ColumnStatement
+from amends_coordinator.ledger.sql.postgresql import dialect as postgresql
+from amends_coordinator.ledger.sql.postgresql import multi_row
+from amends_coordinator.ledger.sql.postgresql.multi_row import Values
 from amends_coordinator.ports.ledger import (
     AuditEntry,
     LedgerUnavailableError,
@@ -25,7 +27,7 @@ from amends_coordinator.ports.ledger import (
     Write,
     WriteRefusedError,
 )
-from tests.support.ledger.sagas import advanced, after, new, plan_of, saga, stored, write
+from tests.support.ledger.sagas import advanced, after, full, new, plan_of, saga, stored, write
 from tests.support.ledger.servers import SHORT_LEASE_S, FaultyDialect, ask, lose_response, open_server, times
 from tests.support.postgres import PostgresServer
 from tests.support.waiting import eventually
@@ -169,6 +171,28 @@ async def test_invalid_data_fails_only_its_decision(postgres_ledger: str) -> Non
         assert "SQLSTATE" in str(error)
         assert "request" not in str(error)
         assert await ledger.load(SagaId(f"order-{number}")) == stored(values[number], 1)
+    await ledger.close()
+
+
+async def test_separate_statements_store_every_column(postgres_ledger, monkeypatch):
+    """Only decisions that the batch statement leaves out take this path, so few other tests write through it."""
+    monkeypatch.setattr(postgresql, "batch_statement", lambda *_: None)
+    monkeypatch.setattr(multi_row, "MAX_ROWS", 2)
+    ledger, _ = await open_server(postgres_ledger)
+    values = await started(ledger, 5)
+    changed = [full(value.id) for value in values[:3]] + [advanced(each, "ship", time=after(1)) for each in values[3:]]
+    writes = [
+        Write(saga=each, seen_version=1, intents=each.intents, dead_letters=each.dead_letters) for each in changed
+    ]
+    assert await asyncio.gather(*map(ledger.append, writes)) == [2] * 5
+    unchangeable = {"labels": {}, "traceparent": "", "tracestate": "", "baggage": ""}
+    assert [await ledger.load(each.id) for each in changed] == [
+        stored(replace(each, **unchangeable), 2) for each in changed
+    ]
+    await ledger.start(new(full("full")))
+    assert await ledger.load("full") == stored(full("full"), 1)
+    with pytest.raises(WriteRefusedError, match="22001"):
+        await ledger.append(write(replace(changed[0], failure=replace(changed[0].failure, step="s" * 65)), 2))
     await ledger.close()
 
 
@@ -333,10 +357,8 @@ async def test_cancelled_wait_for_the_standby_is_not_acknowledged(postgres_ledge
 
 async def test_duplicate_start_loses_although_the_server_counts_skipped_rows(postgres_ledger, monkeypatch):
     """S9: Citus counts the rows that ON CONFLICT DO NOTHING skipped."""
-    run = ColumnStatement.run
-    monkeypatch.setattr(
-        ColumnStatement, "run", lambda self, connection, rows: max(run(self, connection, rows), len(rows))
-    )
+    run = Values.run
+    monkeypatch.setattr(Values, "run", lambda self, connection, rows: max(run(self, connection, rows), len(rows)))
     ledger, _ = await open_server(postgres_ledger)
     (first,) = await started(ledger, 1)
     other = replace(first, input=b"other")
