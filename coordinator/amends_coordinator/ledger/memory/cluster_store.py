@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from amends_coordinator.ledger.memory.store import MemoryAccess
+from amends_coordinator.ledger.memory.store import MemoryAccess, outline
 from amends_coordinator.ports.ledger.cluster import ClusterView, Member, RegistryChanges
 from amends_coordinator.ports.ledger.waiting import CRASH_QUEUES
 
@@ -90,7 +90,7 @@ class MemoryClusterStore(MemoryAccess):
         is_movable = stored.owner != node and not record.is_suspect and stored.paused_time is None
         if is_movable and (self._is_unowned(stored) or not record.has_call_in_flight):
             record.stored = replace(stored, owner=node, version=stored.version + 1)
-        return self._readable(record.stored)
+        return outline(self._readable(record.stored))
 
     async def due_versions(self, now: Instant) -> dict[SagaId, int]:
         await self._reading()

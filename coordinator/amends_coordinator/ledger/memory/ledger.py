@@ -22,7 +22,7 @@ from amends_coordinator.core.model.states import DeadLetterReason, Outcome, Saga
 from amends_coordinator.ledger.claims import CRASH_LOOP_ERROR, ClaimSelector, resuming_write
 from amends_coordinator.ledger.memory.cluster_store import MemoryClusterStore
 from amends_coordinator.ledger.memory.operator_store import MemoryOperatorStore
-from amends_coordinator.ledger.memory.store import MemoryStore, Node, Record, goes_first, merged, purged
+from amends_coordinator.ledger.memory.store import MemoryStore, Node, Record, goes_first, merged, outline, purged
 from amends_coordinator.logger import get_logger
 from amends_coordinator.ports.ledger import (
     UNLIMITED_QUOTA,
@@ -131,7 +131,8 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
         return None if record is None else self._readable(replace(record.stored, waits_for=record.waits_for))
 
     async def load_outline(self, saga_id: SagaId) -> StoredSaga | None:
-        return await self.load(saga_id)
+        stored = await self.load(saga_id)
+        return None if stored is None else outline(stored)
 
     async def load_steps(
         self, saga_id: SagaId, steps: Sequence[StepName], *, limit_bytes: int = sys.maxsize

@@ -11,10 +11,10 @@ from msgspec.structs import replace
 from amends_coordinator.core import restore
 from amends_coordinator.core.abort import accept_abort
 from amends_coordinator.core.model.ids import DeadLetterId, Instant, SagaId, declared_name
-from amends_coordinator.core.model.saga import ACCEPTS_SIGNAL, DeadLetter, IndexedIntents
+from amends_coordinator.core.model.saga import ACCEPTS_SIGNAL, RECOVERY_FORMAT, DeadLetter, IndexedIntents
 from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ledger.letter_groups import merge_groups
-from amends_coordinator.ledger.memory.store import MemoryAccess, goes_first, merged
+from amends_coordinator.ledger.memory.store import MemoryAccess, goes_first, merged, outline
 from amends_coordinator.ports.ledger import (
     AbortResult,
     AuditPage,
@@ -65,13 +65,13 @@ class MemoryOperatorStore(MemoryAccess):
             return None
         saga = record.stored.saga
         if driver and (saga.client is None or saga.client.driver != driver):
-            return AbortResult(accepted=False, stored=self._readable(record.stored))
+            return AbortResult(accepted=False, stored=outline(self._readable(record.stored)))
         aborted = accept_abort(saga, failure)
         if aborted is not None and aborted is not saga:
             _change(record, aborted)
             record.goes_first, record.waits_for = True, None
             self.store.audit[audit.id] = audit
-        return AbortResult(accepted=aborted is not None, stored=self._readable(record.stored))
+        return AbortResult(accepted=aborted is not None, stored=outline(self._readable(record.stored)))
 
     async def put_dead_letter(
         self, saga_id: SagaId, *, reason: DeadLetterReason, last_error: str, now: Instant
@@ -169,7 +169,9 @@ class MemoryOperatorStore(MemoryAccess):
         records = self.store.records.values()
         running = [each for each in records if each.stored.paused_time is None and restore.must_pause(each.stored.saga)]
         for record in running:
-            record.stored = replace(record.stored, paused_time=max([*beats, record.stored.saga.updated_time]))
+            saga = record.stored.saga
+            saga = replace(saga, format=max(saga.format, RECOVERY_FORMAT))  # Older nodes do not know the pause.
+            record.stored = replace(record.stored, saga=saga, paused_time=max([*beats, saga.updated_time]))
         return bool(running)
 
     async def release_hold(self, key: HoldKey, audit: AuditEntry) -> bool:

@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 from dataclasses import dataclass, field
 from types import MappingProxyType
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from amends_coordinator.core.guards import may_have_been_sent
-from amends_coordinator.core.model.client import ClientPlan
+from amends_coordinator.core.model.client import AddedStep, ClientPlan
 from amends_coordinator.core.model.ids import DefinitionVersion, Instant, NodeId, SagaId
 from amends_coordinator.core.model.plan import StoredDefinition
-from amends_coordinator.core.model.saga import NO_INTENTS, IndexedDeadLetters, Saga
+from amends_coordinator.core.model.saga import NO_INTENTS, DeadLetter, IndexedDeadLetters, IndexedIntents, Intent, Saga
 from amends_coordinator.core.model.states import IntentState, SagaState
 from amends_coordinator.ports.ledger import (
     AuditEntry,
@@ -31,12 +33,21 @@ from amends_coordinator.ports.ledger.defaults import DefaultVersion
 from amends_coordinator.ports.ledger.deployments import Deployment
 from amends_coordinator.ports.ledger.holds import Hold, HoldKey
 from amends_coordinator.ports.ledger.waiting import WaitKind, WaitReason
+from amends_coordinator.sizes import INLINE_BYTES, SMALL_SAGA_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from amends_coordinator.core.model.plan import Plan
     from amends_coordinator.ports.ledger import LettersOpened
+
+Row = TypeVar("Row", bound=Struct)
+
+_PAYLOAD_FIELDS: dict[type[Struct], tuple[str, ...]] = {
+    Intent: ("request", "response"),
+    AddedStep: ("request", "compensation_request", "lookup_request"),
+    DeadLetter: ("report",),
+}
 
 
 @dataclass(slots=True, kw_only=True)
@@ -171,6 +182,34 @@ def _planned(make_plan: Callable[[StoredDefinition], Plan], definition: StoredDe
             f"definition {definition.name} {definition.version} cannot be compiled: {error}; "
             "run the release that stored it"
         ) from error
+
+
+def outline(stored: StoredSaga) -> StoredSaga:
+    """Empty the payloads that a SQL ledger would not read. See `Ledger.load_outline`."""
+    saga, plan = stored.saga, stored.saga.plan
+    steps = plan.added.values() if isinstance(plan, ClientPlan) else ()
+    omitted_bytes = sum(map(_omitted_bytes, (*saga.intents, *saga.dead_letters, *steps)))
+    if omitted_bytes <= SMALL_SAGA_BYTES:
+        return stored
+    if isinstance(plan, ClientPlan):
+        plan = dataclasses.replace(plan, added=plan.added.updated({step.name: _emptied(step) for step in steps}))
+    omitted_intents = {intent.key: size for intent in saga.intents if (size := _omitted_bytes(intent))}
+    intents, letters = tuple(map(_emptied, saga.intents)), tuple(map(_emptied, saga.dead_letters))
+    saga = replace(saga, plan=plan, intents=IndexedIntents.of(intents), dead_letters=IndexedDeadLetters.of(letters))
+    return replace(stored, saga=saga, omitted_bytes=omitted_bytes, omitted_intents=omitted_intents)
+
+
+def _payloads(row: Struct) -> dict[str, bytes]:
+    return {name: payload for name in _PAYLOAD_FIELDS[type(row)] if (payload := getattr(row, name))}
+
+
+def _omitted_bytes(row: Struct) -> int:
+    size = sum(map(len, _payloads(row).values()))
+    return size if size > INLINE_BYTES else 0
+
+
+def _emptied(row: Row) -> Row:
+    return replace(row, **dict.fromkeys(_payloads(row), b"")) if _omitted_bytes(row) else row
 
 
 def purged(record: Record) -> StoredSaga:

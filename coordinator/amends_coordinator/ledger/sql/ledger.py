@@ -21,7 +21,7 @@ from amends_coordinator.ledger.sql.key_rotation import register_key, require_key
 from amends_coordinator.ledger.sql.postgresql import frozen_sessions
 from amends_coordinator.ledger.sql.read import dead_letters, older_schema, reads
 from amends_coordinator.ledger.sql.read.outcomes import count_outcomes
-from amends_coordinator.ledger.sql.read.payloads import INLINE_BYTES, SMALL_SAGA_BYTES, LiveSagas
+from amends_coordinator.ledger.sql.read.payloads import LiveSagas
 from amends_coordinator.ledger.sql.read.pool import ReadPool
 from amends_coordinator.ledger.sql.read.progress import count_progress
 from amends_coordinator.ledger.sql.read.reads import PlanCache
@@ -46,7 +46,7 @@ from amends_coordinator.ports.ledger import (
     WriteRefusedError,
 )
 from amends_coordinator.ports.ledger.defaults import ANONYMOUS, DefaultVersion, Registrant
-from amends_coordinator.sizes import ROW_BYTES, state_bytes
+from amends_coordinator.sizes import INLINE_BYTES, ROW_BYTES, SMALL_SAGA_BYTES, state_bytes
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence

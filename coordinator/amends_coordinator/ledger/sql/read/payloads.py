@@ -20,6 +20,7 @@ from sqlalchemy import LargeBinary, case, func, literal, or_, select
 from amends_coordinator.core.model.states import Direction
 from amends_coordinator.ledger.sql import schema
 from amends_coordinator.ledger.sql.encryption import keyring_of
+from amends_coordinator.sizes import INLINE_BYTES, SMALL_SAGA_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -29,16 +30,10 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.ids import StepName
     from amends_coordinator.core.model.saga import Intent, Saga
 
-INLINE_BYTES = 4_096
-"""A row comes with its payloads if they total at most this."""
-
 BATCH_BYTES = 2 << 20
 
 SLICE_BYTES = 4 << 20
 """A larger payload is read alone, and from PostgreSQL in slices. A larger output is also read apart from its row."""
-
-SMALL_SAGA_BYTES = 128 << 10
-"""Payloads that total at most this are always loaded, and are not worth sharing."""
 
 _SIZE, _LARGE_OUTPUT = "payload_bytes", "has_large_output"
 _COLUMNS = {

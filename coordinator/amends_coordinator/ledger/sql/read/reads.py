@@ -24,7 +24,6 @@ from amends_coordinator.ledger.sql.instants import InstantType
 from amends_coordinator.ledger.sql.membership import IS_UNOWNED
 from amends_coordinator.ledger.sql.read import listing
 from amends_coordinator.ledger.sql.read.payloads import (
-    SMALL_SAGA_BYTES,
     ChildRows,
     LiveSagas,
     has_large_output,
@@ -47,7 +46,7 @@ from amends_coordinator.ports.ledger import (
 from amends_coordinator.ports.ledger.cluster import RegistryChanges
 from amends_coordinator.ports.ledger.defaults import DefaultVersion
 from amends_coordinator.ports.ledger.waiting import IN_LINE, ON_HOLD, WaitKind, WaitReason
-from amends_coordinator.sizes import LISTED_LETTER_BYTES
+from amends_coordinator.sizes import LISTED_LETTER_BYTES, SMALL_SAGA_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
