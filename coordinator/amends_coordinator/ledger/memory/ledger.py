@@ -499,5 +499,5 @@ def _is_stalled(wanted: SagaFilter, record: Record) -> bool:
 
 
 def _is_busy(record: Record, since: Instant) -> bool:
-    saga = record.stored.saga
-    return saga.progress_time > since or (record.waits(WaitKind.LINE) and saga.updated_time <= saga.progress_time)
+    """A sleeping saga counts as busy, because its `progress_time` is the end of its sleep."""
+    return record.stored.saga.progress_time > since or record.is_queued

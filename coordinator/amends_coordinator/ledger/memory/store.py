@@ -75,6 +75,12 @@ class Record:
         return (saga.due_time is not None or not saga.state.ended) and self.stored.paused_time is None
 
     @property
+    def is_queued(self) -> bool:
+        """Whether the saga has done nothing but wait in a line since its last progress. A retry has written since."""
+        saga = self.stored.saga
+        return self.waits(WaitKind.LINE) and saga.updated_time <= saga.progress_time
+
+    @property
     def has_call_in_flight(self) -> bool:
         return any(intent.in_flight and not intent.by_client for intent in self.stored.saga.pending)
 

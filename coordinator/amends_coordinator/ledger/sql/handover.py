@@ -33,7 +33,7 @@ from amends_coordinator.core.model.ids import Instant, NodeId
 from amends_coordinator.core.model.states import IntentState, SagaState
 from amends_coordinator.ledger.sql.instants import text_to_instant
 from amends_coordinator.ledger.sql.membership import IS_IN_FLIGHT, SLICE, lock_sagas, update_sagas
-from amends_coordinator.ledger.sql.schema import ACTIVE, PAUSED_TIME, UNFINISHED, intent, node, saga
+from amends_coordinator.ledger.sql.schema import ACTIVE, NODE_SEPARATOR, PAUSED_TIME, UNFINISHED, intent, node, saga
 from amends_coordinator.ports.ledger.waiting import CRASH_QUEUES
 
 if TYPE_CHECKING:
@@ -57,7 +57,7 @@ _GROUPS: Mapping[SagaState | None, ColumnElement[bool]] = {
 }
 """The sagas with work left. An index returns each state in the order of creation. None stands for corrupt states."""
 
-_IS_UNDECIDED = func.substr(saga.c.written_by, 1, func.length(saga.c.owner) + 1) != saga.c.owner + ":"
+_IS_UNDECIDED = func.substr(saga.c.written_by, 1, func.length(saga.c.owner) + 1) != saga.c.owner + NODE_SEPARATOR
 """The owner claimed the saga and wrote no decision. Loading or deciding it may have crashed the node."""
 
 _LAST_TIME = text_to_instant("9999-12-31 23:59:59.999999")

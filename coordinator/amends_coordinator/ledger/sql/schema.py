@@ -275,6 +275,9 @@ saga = Table(
     comment="One row per saga: where it stands, who drives it and when it is due. A saga's row is never removed.",
 )
 
+NODE_SEPARATOR = ":"
+"""Ends the node's id in `saga.written_by`. A release compares that id with the owner, and a resend the whole value."""
+
 saga_label = Table(
     "saga_label",
     metadata,
