@@ -131,17 +131,15 @@ async def test_second_application_keeps_its_ledger_when_the_path_becomes_the_def
     ("setup", "schema"),
     [("ALTER ROLE shop SET search_path = tenant", "tenant"), ("CREATE SCHEMA AUTHORIZATION shop", "shop")],
 )
-async def test_second_role_creates_no_ledger_beside_that_of_the_first(hosted, setup, schema):
-    """A password rotation causes this. The second role inherits the privileges, but not the path or `$user`."""
+async def test_role_with_the_default_path_stays_apart_from_a_ledger_that_it_can_read(hosted, setup, schema):
+    """Released programs keep two copies apart this way. A role that replaces another must name the schema."""
     hosted.run(f"{setup}; GRANT shop TO other")
     await asyncio.to_thread(bootstrap.migrate, hosted.url())
     await buy(hosted.url())
-    with pytest.raises(EmbeddedError, match=f"in {schema} is meant: set AMENDS_LEDGER_SCHEMA"):
-        await buy(hosted.url("other"))
-    with pytest.raises(bootstrap.LedgerError, match=f"in {schema} is meant"):
-        await asyncio.to_thread(bootstrap.migrate, hosted.url("other"))
     await buy(hosted.url("other"), ledger_schema=schema)
-    assert (calls, hosted.ledgers()) == (["default"], [schema])
+    assert (len(calls), hosted.ledgers()) == (1, [schema])
+    await buy(hosted.url("other"))
+    assert (len(calls), hosted.ledgers()) == (2, ["amends_ledger", schema])
 
 
 @pytest.fixture

@@ -177,25 +177,15 @@ def _choose(view: _View) -> str:
     if view.on_path or (len(view.matches) == 1 and view.matches <= view.related):
         return min(view.matches)
     chosen = _default_schema(view.session, view.histories.get(OWN_SCHEMA), view.application)
-    is_new = chosen not in view.histories
-    if unclear := view.maybe_used - {chosen} or view.matches or (is_new and _used_by_former_role(view)):
+    if unclear := view.maybe_used - {chosen} or view.matches:
         raise LedgerSchemaError(
             "the search_path holds no ledger of this application, and it is unclear whether the one in "
             f"{' or '.join(sorted(unclear))} is meant: set AMENDS_LEDGER_SCHEMA to that schema, or to a new one for "
             "another application"
         )
-    if is_new and (others := list(view.histories)[:10]):
+    if chosen not in view.histories and (others := list(view.histories)[:10]):
         _log.warning("the database has other ledgers; set AMENDS_LEDGER_SCHEMA to use one", schemas=others)
     return chosen
-
-
-def _used_by_former_role(view: _View) -> set[str]:
-    """Return the ledgers that a change of role may have hidden, because a role's path and `$user` are not inherited."""
-    session = view.session
-    if session.sets_path or session.chooses_schema or session.current_schema == session.role:
-        return set()
-    related = view.related - {OWN_SCHEMA}  # `_default_schema` has ruled that one out.
-    return {name for name in related if any(login.endswith("null]") for login in view.histories[name].logins)}
 
 
 def _choose_after_set(login: _View, current: _View) -> tuple[str, str]:
