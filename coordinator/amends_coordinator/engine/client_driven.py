@@ -123,7 +123,7 @@ class ClientRunner:
             self._supervisor.end_insert(saga.id)
         if started.started or not _is_large(started.stored):
             return started.stored
-        del started  # the response may wait for memory
+        del started  # the load below may wait for memory, so it must not hold a copy of the large saga
         return _found(saga.id, await self._context.ledger.load_outline(saga.id))
 
     def loaded_definition_name(self, saga_id: SagaId) -> str | None:
@@ -162,7 +162,7 @@ class ClientRunner:
         on_stored: Callable[[], None] = lambda: None,
     ) -> StoredSaga:
         stored = await self.submit(saga_id, request)
-        del request
+        del request  # it may be large, and the wait below may be long
         on_stored()
         if until(stored.saga) or timeout_s <= 0 or self._supervisor.stopping:
             return stored
@@ -171,7 +171,7 @@ class ClientRunner:
             subscription.offer(stored)
             if (driver := self._supervisor.driver(saga_id)) is not None and driver.stored.version > stored.version:
                 subscription.offer(driver.stored)
-            del stored, driver
+            del stored, driver  # a saga that leaves memory must not stay there for this wait
             await subscription.until(asyncio.get_running_loop().time() + timeout_s)
             if subscription.latest is not None:
                 return subscription.latest
@@ -212,7 +212,7 @@ class ClientRunner:
         if self._record_heartbeat(stored.saga, request, end_s):
             return stored, False
         size_bytes = saga_bytes(stored.saga) + stored.omitted_bytes
-        del stored
+        del stored  # the requests that wait for memory below must not hold their sagas meanwhile
         try:
             async with asyncio.timeout(end_s - self._context.clock.elapsed_s()):
                 async with self._queued_calls if _is_call(request) else nullcontext():

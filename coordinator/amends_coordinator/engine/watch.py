@@ -180,7 +180,8 @@ class WatchHub:
                 while True:
                     sent = _Sent.of(stored)
                     subscription.forget(sent.version)
-                    # A saga must not stay in memory for a watcher that is idle or waits for memory.
+                    # A saga must not stay in memory for a watcher that is idle or waits for memory. A suspended
+                    # generator keeps its variables, so the saga moves to a list that the `yield` empties.
                     unsent = [] if is_known else [stored]
                     del stored
                     if unsent:
@@ -280,12 +281,10 @@ class WatchHub:
                     await self._reload(saga_id)
 
     async def _reload(self, saga_id: SagaId) -> None:
-        ledger, needs_payloads = (
-            self._context.ledger,
-            not all(each.takes_outlines for each in self._subscriptions[saga_id]),
-        )
+        ledger = self._context.ledger
+        takes_outline = all(each.takes_outlines for each in self._subscriptions[saga_id])
         try:
-            if (stored := await (ledger.load if needs_payloads else ledger.load_outline)(saga_id)) is not None:
+            if (stored := await (ledger.load_outline if takes_outline else ledger.load)(saga_id)) is not None:
                 self.publish(stored)
         except LedgerUnavailableError:
             raise
