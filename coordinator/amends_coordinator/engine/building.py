@@ -15,26 +15,32 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING
 
 from google.protobuf.any_pb2 import Any
 from msgspec.structs import replace
 
 from amends._shared.builders import ANY_BUILDER_RPC, UNKNOWN_CLASS, builder_rpc
+from amends._shared.payloads.marks import ACCEPTED_LIMIT_BYTES
+from amends.v1.payload_marks_pb2 import MarkedPayload
 from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.ids import Instant, SagaId, StepName
 from amends_coordinator.core.model.saga import idempotency_key
 from amends_coordinator.core.model.states import ACTION, Direction, Outcome, StepKind
 from amends_coordinator.definitions.builders import uses_class
-from amends_coordinator.definitions.errors import PayloadError, listing
-from amends_coordinator.definitions.payloads.repeats import with_sent_digest
+from amends_coordinator.definitions.errors import PayloadError, UnbuiltPayloadError, listing
+from amends_coordinator.definitions.payloads.completion import Sender, unbuilt_fields
+from amends_coordinator.definitions.payloads.repeats import sent_digest, with_sent_digest
 from amends_coordinator.definitions.payloads.wire import request_to_send
 from amends_coordinator.definitions.validation.durations import CALL_TIMEOUT_US
 from amends_coordinator.definitions.validation.step_calls import annotation_of
 from amends_coordinator.definitions.validation.templates import TYPE_URL_PREFIX
 from amends_coordinator.engine.execution.lines import Ticket
 from amends_coordinator.engine.execution.quota_keys import QuotaKey, Reach
-from amends_coordinator.ports.engine import BuilderUnavailableError
+from amends_coordinator.ports.engine import BuilderUnavailableError, BuildRequest
+from amends_coordinator.ports.ledger import LedgerUnavailableError, UnreadableSagaError
 from amends_coordinator.ports.ledger.deployments import CODE_MISMATCH
 from amends_coordinator.ports.participants import CallRequest, Line, service_of
 
@@ -43,17 +49,94 @@ if TYPE_CHECKING:
 
     from google.protobuf.descriptor import Descriptor
 
+    from amends_coordinator.core.model.plan import ChildPlan, StoredDefinition
+    from amends_coordinator.core.model.saga import Saga
+    from amends_coordinator.definitions.catalog import Catalog
     from amends_coordinator.definitions.compiled import CompiledDefinition
     from amends_coordinator.engine.execution.context import DriverContext
-    from amends_coordinator.ports.engine import BuildRequest
+    from amends_coordinator.ports.clock import Ids
+    from amends_coordinator.ports.engine import StartRequest
 
 _REJECTED = Outcome.REJECTED, Outcome.REJECTED_SEALED
 
 
-async def build_payload(
+class PayloadBuilder:
+    """Has the payloads built that come from clients, or that pass between sagas or steps."""
+
+    def __init__(self, context: DriverContext, catalog: Catalog, ids: Ids) -> None:
+        self._context, self._catalog, self._ids = context, catalog, ids
+
+    async def build(self, definition: StoredDefinition, request: BuildRequest) -> bytes | None:
+        """See `SagaRunner.build`."""
+        family = self._catalog.family(definition) + (self._catalog.family(request.parent) if request.parent else [])
+        return await _build_payload(self._context, [*map(self._catalog.compiled, family)], request, self._ids.saga_id())
+
+    async def child_input(self, parent: Saga, request: StartRequest, plan: ChildPlan) -> bytes:
+        """Check an input as `StartSaga` does. A message that bindings have built is like one sent as JSON."""
+        compiled = self._catalog.compiled(request.definition)
+        unbuilt = "" in compiled.payload_builders and not plan.forwards_input
+        try:
+            return compiled.canonical_input(compiled.input_type, request.input, sender=Sender.PYTHON, unbuilt=unbuilt)
+        except UnbuiltPayloadError as error:
+            sent = BuildRequest(
+                saga_id=request.saga_id or "",
+                type_name=compiled.input_type,
+                payload=error.payload,
+                parent=await self._definition(parent),
+                metadata=request.metadata,
+                traceparent=request.traceparent,
+            )
+            if (built := await self.build(request.definition, sent)) is None:
+                raise
+        return compiled.canonical_input(compiled.input_type, built)
+
+    async def child_response(self, child: Saga, output: bytes) -> bytes:
+        """Return a child's output as a function step would: built, and with its request if that has changed."""
+        if (compiled := await self._compiled(child)) is None:
+            return output
+        schema, output_type = compiled.schema, compiled.output_type or ""
+        unbuilt = unbuilt_fields(schema.message(output_type), output) if output_type else set[str]()
+        if unbuilt and await self._parent_reads(child, unbuilt):  # Only such a parent waits for a service.
+            with suppress(PayloadError):  # The child has committed. Whoever reads its whole output gets the error.
+                output = await self._build_for(child, "output", output_type, output) or output
+        if len(child.input) <= ACCEPTED_LIMIT_BYTES and sent_digest(schema.message(compiled.input_type), child.input):
+            output += MarkedPayload(accepted_request=child.input).SerializeToString()
+        return output
+
+    async def _parent_reads(self, child: Saga, fields: set[str]) -> bool:
+        """Whether a binding or a condition of the parent reads one of these fields of the child's output."""
+        if child.links is None or (link := child.links.parent) is None or link.direction is not ACTION:
+            return False
+        parent = await self._context.ledger.load_steps(link.saga_id, ())
+        compiled = None if parent is None else await self._compiled(parent.saga)
+        return compiled is not None and any(path[0].name in fields for path in compiled.response_reads(link.step))
+
+    async def build_request(self, saga: Saga, step: StepName) -> bytes | None:
+        """See `OtherSagas.build_request`."""
+        with suppress(LedgerUnavailableError, UnreadableSagaError, BuilderUnavailableError, PayloadError):
+            if (action := saga.intent(step, ACTION)) and action.request and (compiled := await self._compiled(saga)):
+                build = partial(self._build_for, saga, step, compiled.request_type(step, ACTION), action.request)
+                # A constructor that makes an id or reads the clock cannot tell what the action got.
+                return built if (built := await build()) == await build() else None
+        return None
+
+    async def _build_for(self, saga: Saga, step: str, type_name: str, payload: bytes) -> bytes | None:
+        sent = BuildRequest(saga_id=saga.id, step=step, type_name=type_name, payload=payload, metadata=saga.metadata)
+        return None if (definition := await self._definition(saga)) is None else await self.build(definition, sent)
+
+    async def _compiled(self, saga: Saga) -> CompiledDefinition | None:
+        if found := self._catalog.find(saga.plan.name, saga.plan.version):
+            return found
+        return None if (stored := await self._definition(saga)) is None else self._catalog.compiled(stored)
+
+    async def _definition(self, saga: Saga) -> StoredDefinition | None:
+        return await self._context.ledger.get_definition(saga.plan.name, saga.plan.version)
+
+
+async def _build_payload(
     context: DriverContext, family: Sequence[CompiledDefinition], request: BuildRequest, call_id: SagaId
 ) -> bytes | None:
-    """See `SagaRunner.build`. `family` has the payload's definition, then the others whose services may build it.
+    """Call a builder. `family` has the payload's definition, then the others whose services may build it.
 
     `call_id` makes the key unique, because a corrected payload has the same saga id.
     """

@@ -1,7 +1,6 @@
 """Does what one saga asks of another: starts and aborts children, reports to parents, and starts dead letter handlers.
 
 All of it is idempotent, and `core.children` keeps the asking saga due until it is done. So nothing here is retried.
-A payload that passes between sagas or steps may need its constructor first, so this module also has those built.
 """
 
 from __future__ import annotations
@@ -9,33 +8,27 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 from contextlib import suppress
-from functools import partial
 from itertools import count
 from typing import TYPE_CHECKING
 
 from cachetools import LRUCache
 from msgspec.structs import replace
 
-from amends._shared.payloads.marks import ACCEPTED_LIMIT_BYTES
-from amends.v1.payload_marks_pb2 import MarkedPayload
 from amends_coordinator.core import children, guards
 from amends_coordinator.core.abort import abort_failure
 from amends_coordinator.core.commands import ChildReport, CommandRefusedError
 from amends_coordinator.core.index.view import SagaView
 from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.links import Links, Parent, derived_id
-from amends_coordinator.core.model.states import ACTION, Outcome
+from amends_coordinator.core.model.states import Outcome
 from amends_coordinator.core.text import clean_text
 from amends_coordinator.core.tracing import attempt_span_id, saga_span_id, trace_of
 from amends_coordinator.definitions.catalog import DEFAULT_CAPACITY
-from amends_coordinator.definitions.errors import PayloadError, UnbuiltPayloadError
-from amends_coordinator.definitions.payloads.completion import Sender, unbuilt_fields
+from amends_coordinator.definitions.errors import PayloadError
 from amends_coordinator.definitions.payloads.notice import notice_of
-from amends_coordinator.definitions.payloads.repeats import sent_digest
 from amends_coordinator.engine.commands import parent_actor
 from amends_coordinator.ports.engine import (
     BuilderUnavailableError,
-    BuildRequest,
     SagaBusyError,
     StartRequest,
     StoppingError,
@@ -44,11 +37,11 @@ from amends_coordinator.ports.ledger import LedgerUnavailableError, NodeFencedEr
 from amends_coordinator.ports.ledger.defaults import Registrant
 
 if TYPE_CHECKING:
-    from amends_coordinator.core.model.ids import DefinitionVersion, SagaId, StepName
-    from amends_coordinator.core.model.plan import ChildPlan, StoredDefinition
+    from amends_coordinator.core.model.ids import DefinitionVersion, SagaId
+    from amends_coordinator.core.model.plan import StoredDefinition
     from amends_coordinator.core.model.saga import Intent, Saga
     from amends_coordinator.definitions.catalog import Catalog
-    from amends_coordinator.definitions.compiled import CompiledDefinition
+    from amends_coordinator.engine.building import PayloadBuilder
     from amends_coordinator.engine.commands import CommandRunner
     from amends_coordinator.engine.execution.context import DriverContext
     from amends_coordinator.ports.engine import SagaRunner
@@ -67,7 +60,16 @@ class _Reports:
 class Relatives:
     """Implements `OtherSagas`."""
 
-    def __init__(self, context: DriverContext, catalog: Catalog, runner: SagaRunner, commands: CommandRunner) -> None:
+    def __init__(
+        self,
+        context: DriverContext,
+        catalog: Catalog,
+        runner: SagaRunner,
+        commands: CommandRunner,
+        builder: PayloadBuilder,
+    ) -> None:
+        self.build_request = builder.build_request
+        self._builder = builder
         self._context = context
         self._catalog = catalog
         self._runner = runner
@@ -99,7 +101,7 @@ class Relatives:
             request = self._request(parent, link, call.child_id, plan.definition, call.request, span_id=span_id)
             request = replace(
                 request,
-                input=await self._complete_input(parent, request, plan),
+                input=await self._builder.child_input(parent, request, plan),
                 handler=children.handler_of(parent),
                 ancestors=(*parent.ancestors, parent.plan.name),
             )
@@ -122,66 +124,12 @@ class Relatives:
         except BuilderUnavailableError as error:  # The child has committed, so the call must not count as unsent.
             return AttemptResult(outcome=Outcome.UNKNOWN, message=clean_text(str(error)))
 
-    async def _complete_input(self, parent: Saga, request: StartRequest, plan: ChildPlan) -> bytes:
-        """Check a request as `StartSaga` does. A message that bindings have built is like one sent as JSON."""
-        compiled = self._catalog.compiled(request.definition)
-        unbuilt = "" in compiled.payload_builders and not plan.forwards_input
-        try:
-            return compiled.canonical_input(compiled.input_type, request.input, sender=Sender.PYTHON, unbuilt=unbuilt)
-        except UnbuiltPayloadError as error:
-            sent = BuildRequest(
-                saga_id=request.saga_id or "",
-                type_name=compiled.input_type,
-                payload=error.payload,
-                parent=await self._context.ledger.get_definition(parent.plan.name, parent.plan.version),
-                metadata=request.metadata,
-                traceparent=request.traceparent,
-            )
-            if (built := await self._runner.build(request.definition, sent)) is None:
-                raise
-        return compiled.canonical_input(compiled.input_type, built)
-
     async def _result_of(self, child: Saga) -> AttemptResult:
-        """Describe a child as a function step would answer: with a built response, and its request if that changed."""
+        """Describe a child as a function step would answer."""
         result = children.result_of(child)
-        if result.response is None or (compiled := await self._compiled(child)) is None:
+        if result.response is None:
             return result
-        response, schema = result.response, compiled.schema
-        output_type = compiled.output_type or ""
-        unbuilt = unbuilt_fields(schema.message(output_type), response) if output_type else set[str]()
-        if unbuilt and await self._parent_reads(child, unbuilt):  # Only such a parent waits for a service.
-            with suppress(PayloadError):  # The child has committed. Whoever reads its whole output gets the error.
-                response = await self._build(child, "output", output_type, response) or response
-        if len(child.input) <= ACCEPTED_LIMIT_BYTES and sent_digest(schema.message(compiled.input_type), child.input):
-            response += MarkedPayload(accepted_request=child.input).SerializeToString()
-        return dataclasses.replace(result, response=response)
-
-    async def _parent_reads(self, child: Saga, fields: set[str]) -> bool:
-        """Whether a binding or a condition of the parent reads one of these fields of the child's output."""
-        if child.links is None or (link := child.links.parent) is None or link.direction is not ACTION:
-            return False
-        parent = await self._context.ledger.load_steps(link.saga_id, ())
-        compiled = None if parent is None else await self._compiled(parent.saga)
-        return compiled is not None and any(path[0].name in fields for path in compiled.response_reads(link.step))
-
-    async def build_request(self, saga: Saga, step: StepName) -> bytes | None:
-        with suppress(*_TEMPORARY, BuilderUnavailableError, PayloadError):
-            if (action := saga.intent(step, ACTION)) and action.request and (compiled := await self._compiled(saga)):
-                build = partial(self._build, saga, step, compiled.request_type(step, ACTION), action.request)
-                # A constructor that makes an id or reads the clock cannot tell what the action got.
-                return built if (built := await build()) == await build() else None
-        return None
-
-    async def _build(self, saga: Saga, step: str, type_name: str, payload: bytes) -> bytes | None:
-        definition = await self._context.ledger.get_definition(saga.plan.name, saga.plan.version)
-        sent = BuildRequest(saga_id=saga.id, step=step, type_name=type_name, payload=payload, metadata=saga.metadata)
-        return None if definition is None else await self._runner.build(definition, sent)
-
-    async def _compiled(self, saga: Saga) -> CompiledDefinition | None:
-        if found := self._catalog.find(saga.plan.name, saga.plan.version):
-            return found
-        stored = await self._context.ledger.get_definition(saga.plan.name, saga.plan.version)
-        return None if stored is None else self._catalog.compiled(stored)
+        return dataclasses.replace(result, response=await self._builder.child_response(child, result.response))
 
     def _check_participants(self, request: StartRequest) -> None:
         """Refuse an input that selects another team's participant. No caller's grants are known here to allow one."""
