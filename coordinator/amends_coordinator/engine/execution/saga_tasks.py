@@ -37,9 +37,11 @@ class SagaTasks:
         self._main, self.is_active = asyncio.current_task(), True
 
     async def __aexit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
-        self.is_active, failure = False, None
-        if isinstance(error, asyncio.CancelledError) and self._failure and self._main and not self._main.uncancel():
-            failure = self._failure  # only the child's failure has cancelled the main task
+        assert self._main is not None
+        self.is_active = False
+        # A cancellation from outside, such as the node's stop, wins over a child's failure.
+        has_failed = isinstance(error, asyncio.CancelledError) and self._failure is not None
+        failure = self._failure if has_failed and not self._main.uncancel() else None
         if children := tuple(self._children):
             for child in children:
                 child.cancel()
