@@ -258,6 +258,13 @@ def unmanaged_processes(source: str) -> Iterator[str]:
             yield f"line {number}: use spawn or spawn_async from tests/support/processes.py"
 
 
+def imports_of_test_modules(source: str) -> Iterator[str]:
+    """Imports from a `test_*.py` of this project, also in a script that a string holds."""
+    for number, line in enumerate(source.splitlines(), start=1):
+        if re.match(r"\s*(from|import) tests[\w.]*(\.| import )test_", line):
+            yield f"line {number}: imports from a test module; move what it needs to a support module"
+
+
 CHECKS = (
     Check(
         "managed-processes", lambda path: is_test(path) and not path.startswith("tests/support/"), unmanaged_processes
@@ -273,6 +280,7 @@ CHECKS = (
     Check("machine-paths", lambda _: True, machine_paths),
     Check("lock-names-no-host", is_lock, named_hosts),
     Check("reasoned-ignores", is_code, unreasoned_ignores),
+    Check("no-imports-of-tests", is_code, imports_of_test_modules),
 )
 
 
@@ -303,6 +311,7 @@ def test_checkout_is_tidy(check: Check) -> None:
 
 SLASH = "/"
 PLANTED = [
+    (imports_of_test_modules, "from tests.sdk.test_version import a\n", "from tests.support.ports import a\n"),
     (unmanaged_processes, "subprocess.Po" + "pen(command)\n", "with spawn(command): ...\n"),
     (long_functions, "def f():\n" + "    x = 1\n" * 70, "def f():\n" + "    x = 1\n" * 69),
     (long_functions, "async def f():\n" + "    x = 1\n" * 70, "async def f():\n    x = 1\n"),
