@@ -24,5 +24,5 @@ The audit prints the first failing sagas, but does not shrink them. It counts:
 
 `test_availability` uses the same load and audit for a rolling restart, and for a failover while commits wait for a
 frozen standby. tests/coordinator/ledger/sql/test_replication.py covers switchovers, a promotion beside a running
-primary and a missing standby. `test_database_recovery.py` covers point-in-time recovery.
+primary and a missing standby. `test_restore_and_failover.py` covers point-in-time recovery.
 """
