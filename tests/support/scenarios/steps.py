@@ -1,4 +1,4 @@
-"""An idempotent participant that follows a script and writes a journal.
+"""The scripted participant on the SDK. It is idempotent, writes a journal, and can run as a process.
 
 The script is a JSON file that may change while the process runs. It maps "name/direction" to one behaviour per attempt.
 The last behaviour repeats, and the default is "ok".

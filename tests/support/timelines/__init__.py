@@ -1,1 +1,1 @@
-"""A faulty network and a scripted participant for tests that control the order of events."""
+"""A faulty network and idempotency guarantees, for tests that control the order of events."""
