@@ -207,3 +207,10 @@ async def run(client: SagaClient) -> None:
     async with client.open(on_dead_letter=page) as saga:
         assert_type(await saga.call("room", book, Stay("Oslo")), Booking)
         await saga.call("wrong", book, Booking(1))  # M14 another request type
+
+
+async def log_responses(client: SagaClient) -> None:
+    """mypy infers a type variable from the parameter that receives the result, which is `object` here."""
+    handle = await client.start(trip, Stay("Oslo"))
+    assert_type(await handle.step_response(room), Booking)
+    print(await handle.step_response(room))  # noqa: T201 - the line under test
