@@ -68,6 +68,17 @@ def test_repeated_error_is_abbreviated(capsys: pytest.CaptureFixture[str]) -> No
     ]
 
 
+def test_wait_and_sleep_show_no_method(capsys: pytest.CaptureFixture[str]) -> None:
+    wait = replace(FAILED_CALL, method="", state=IntentState.WAITING, outcome=None, duration_us=0)
+    wait = replace(wait, step="approval", status_code="", error="")
+    printer = EventPrinter(ledger="kept")
+    printer.ready("127.0.0.1:7070")
+    printer.print_event(wait)
+    printer.print_event(replace(wait, step="pause", is_sleep=True))
+    _, *lines = capsys.readouterr().out.splitlines()
+    assert lines == ["t-1  approval  waiting  timeout in 50 ms", "t-1  pause  sleeping for 50 ms"]
+
+
 def test_repair_commands_include_the_address(capsys: pytest.CaptureFixture[str]) -> None:
     letter = feed.DeadLetterOpened(
         saga_id="t-1",

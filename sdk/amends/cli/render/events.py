@@ -125,8 +125,10 @@ def _saga_prefix(saga_id: str) -> Text:
 
 
 def _call_prefix(saga_id: str, step: str, direction: str, method: str) -> Text:
+    """A sleep or a wait for a signal calls no method, so it gets no arrow."""
     name = method.rpartition("/")[2]
-    return _saga_prefix(saga_id).append(f"{cut(step, LONGEST_NAME)} {ARROWS[direction]} {cut(name, LONGEST_NAME)}  ")
+    call = f" {ARROWS[direction]} {cut(name, LONGEST_NAME)}" if name else ""
+    return _saga_prefix(saga_id).append(f"{cut(step, LONGEST_NAME)}{call}  ")
 
 
 def _call_line(call: feed.CallEnded, error: str) -> Text:
