@@ -1,4 +1,10 @@
-"""The participant server of an embedded node."""
+"""The participant server of an embedded node.
+
+The node calls its steps directly, and no other node learns the server's address. The socket still has two uses:
+
+* The coordinator pings it to pace a burst of calls, and its channel tells whether the server is up.
+* `amends participant list` shows its address, at which a script can call a servicer's methods or check its health.
+"""
 
 from __future__ import annotations
 

@@ -20,11 +20,11 @@ from amends._client.notices import Notices
 from amends._console.config import Config
 from amends._console.server import serve_console
 from amends.cli.app import app
-from amends.v1.registry_service_pb2 import ParticipantInstance, RegisterParticipantRequest
+from amends.v1.registry_service_pb2 import ListParticipantsRequest, ParticipantInstance, RegisterParticipantRequest
 from amends.v1.registry_service_pb2_grpc import RegistryServiceStub
 from amends_coordinator.node import Coordinator
 from points.v1.points_pb2 import GiveBackResponse, SpendRequest, SpendResponse
-from points.v1.points_pb2_grpc import PointsServiceServicer
+from points.v1.points_pb2_grpc import PointsServiceServicer, PointsServiceStub
 from tests.sdk.embedded.shop import (
     BOUND,
     SERVICES,
@@ -142,6 +142,22 @@ async def test_cli_and_console_find_the_application_by_its_ledger_url(url, tmp_p
             assert "approval" in (await http.get(f"{console.rstrip('/')}/sagas/waiting")).text
             assert (await cli("saga", "abort", "waiting", "--reason", "test")).exit_code == 0
             assert isinstance(await client.handle(approve, "waiting").wait(BOUND), Compensated)
+
+
+async def test_servicer_answers_at_the_address_that_the_registry_lists(url):
+    """A script can call an embedded servicer without a saga."""
+
+    class Points(PointsServiceServicer):
+        async def Spend(self, request, context):
+            return SpendResponse(spend_id="1")
+
+        GiveBack = FindSpend = Spend
+
+    async with amends.embedded(url, services=[Points()]) as client:
+        async with grpc.aio.insecure_channel(client.target) as channel:
+            listed = await RegistryServiceStub(channel).ListParticipants(ListParticipantsRequest())
+        async with grpc.aio.insecure_channel(listed.participants[0].instances[0].address) as channel:
+            assert (await PointsServiceStub(channel).Spend(SpendRequest())).spend_id == "1"
 
 
 async def test_participant_cannot_register_a_unix_address(url):
