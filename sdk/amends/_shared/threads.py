@@ -99,7 +99,7 @@ def _worker(jobs: _Jobs, idle: threading.Semaphore) -> None:
     while (job := jobs.get()) is not None:
         with suppress(InvalidStateError):  # The job was abandoned.
             _run(*job)
-        del job
+        del job  # An idle thread must not keep its last job's arguments and result alive.
         idle.release()
     jobs.put(None)  # for the next thread
 
