@@ -39,12 +39,11 @@ from amends._client.handle import (
     wait_for_outcome,
     watch_saga,
 )
-from amends._client.listing import matching_sagas
 from amends._client.open_saga import OpenSaga
 from amends._client.session import Session
 from amends._client.start_requests import StoredStart, start_request
 from amends._client.step_requests import StepRequests, handler_fields
-from amends._client.transport import BUSY_LIMIT_S, LARGE_INPUT_BYTES, Timeouts, Transport
+from amends._client.transport import BUSY_LIMIT_S, LARGE_INPUT_BYTES, Timeouts, Transport, matching_sagas
 from amends._connection.channel import AnyCredentials, check_target
 from amends._connection.credentials import Credentials
 from amends._definition.methods import Compensation

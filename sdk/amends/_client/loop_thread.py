@@ -18,7 +18,7 @@ from typing import TypeVar
 from weakref import WeakSet
 
 from amends._connection.failover import FailoverChannel
-from amends._connection.green_threads import refuse_green_threads
+from amends._connection.patched_runtimes import refuse_green_threads
 from amends._connection.poller import handle_loop_error
 from amends._shared import django_pools
 from amends._shared.threads import ThreadPool, running_loop

@@ -16,7 +16,6 @@ from google.protobuf.empty_pb2 import Empty
 
 from amends._client.arguments import build_request, either, pack
 from amends._definition.conditions import Condition
-from amends._definition.dead_letters import handler_step
 from amends._definition.definition import build_handler, build_steps, files_of
 from amends._definition.descriptors import descriptor_set
 from amends._definition.methods import (
@@ -36,6 +35,7 @@ from amends._definition.references import FailureReference, Scope, message_refer
 from amends._definition.saga import Saga
 from amends._definition.steps import SideCalls, StepKind, StepOptions, can_be_undone
 from amends._definition.templates import template_of
+from amends._definition.validation import handler_step
 from amends._shared.batching import DescriptorSet
 from amends.errors import DefinitionError, UnknownFieldError
 from amends.v1.saga_definition_pb2 import Step

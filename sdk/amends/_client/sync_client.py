@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from datetime import timedelta
@@ -14,16 +15,15 @@ from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, cast, ov
 from uuid import UUID
 
 from amends._client.client import In, Out, SagaClient
-from amends._client.django_transactions import refuse_sqlite_transaction
 from amends._client.handle import SagaHandle
-from amends._client.loop_thread import CHANNELS, Runner, process_loop
+from amends._client.loop_thread import CHANNELS, EMBEDDED_NODES, Runner, process_loop
 from amends._client.sync_sagas import Driven, SyncAttachedSaga, SyncOpenSaga
 from amends._client.transport import Transport
 from amends._connection.channel import AnyCredentials
 from amends._connection.poller import hide_spurious_wakeups
 from amends._definition.saga import Saga
 from amends._definition.steps import Step
-from amends.errors import ClientClosedError
+from amends.errors import ClientClosedError, EmbeddedError
 from amends.results import Committed, Compensated, CompensationFailed
 from amends.v1 import saga_pb2
 
@@ -491,3 +491,22 @@ class SyncSagaHandle(Generic[Out]):
     """Deliver the signal of a `wait_for` step. See `SagaClient.signal`."""
     watch = _iterating(SagaHandle[Any].watch)
     """Yield the saga now and after each change. See `SagaClient.watch`."""
+
+
+def refuse_sqlite_transaction() -> None:
+    """Refuse a wait for a saga whose steps would wait for the caller's own Django transaction.
+
+    SQLite has one writer, so no embedded step can write while this thread's transaction is open.
+    """
+    if not EMBEDDED_NODES or "django.db" not in sys.modules:
+        return
+    from django.conf import settings
+    from django.db import connections
+
+    for connection in connections.all(initialized_only=True) if settings.configured else ():
+        if connection.vendor == "sqlite" and connection.in_atomic_block:
+            raise EmbeddedError(
+                f"cannot wait for a saga inside a transaction on the SQLite database {connection.alias!r}, because its "
+                "steps would wait for that transaction. Wait after the block, or use amends.django.start_saga. Under "
+                "ATOMIC_REQUESTS add @transaction.non_atomic_requests, and in a test use TransactionTestCase"
+            )

@@ -23,20 +23,21 @@ from amends._client.notices import Notices
 from amends._client.omitted import with_omitted_payloads
 from amends._client.send_window import WINDOW_SIZE, SendWindow
 from amends._client.starts import DrivenAttempt, StartBatcher, allows_batching
-from amends._connection.channel import AnyCredentials, Backoff, ChannelOptions, open_channel, uses_tls
+from amends._connection.channel import AnyCredentials, Backoff, ChannelOptions, open_channel, require_response, uses_tls
 from amends._connection.credentials import Credentials
 from amends._connection.failover import FailoverChannel
-from amends._connection.fake_clocks import blaming_fake_clock, refuse_frozen_retry
-from amends._connection.responses import require_response
+from amends._connection.patched_runtimes import blaming_fake_clock, refuse_frozen_retry
 from amends._shared import django_pools, headers
 from amends._shared.batching import SMALL_REQUEST_BYTES
 from amends._shared.tls.errors import tls_cause
 from amends._shared.tracing import untraced
-from amends.errors import CoordinatorError, CoordinatorUnavailableError
+from amends.errors import CoordinatorError, CoordinatorUnavailableError, NotYetError
 from amends.v1.saga_pb2 import Saga
 from amends.v1.saga_service_pb2 import (
     ExecuteStepRequest,
     GetSagaRequest,
+    ListSagasRequest,
+    ListSagasResponse,
     OpenSagaRequest,
     StartSagaRequest,
     StartSagaResponse,
@@ -475,3 +476,22 @@ def _details(error: grpc.aio.AioRpcError, kind: type[Detail]) -> Iterator[Detail
                 for packed in Status.FromString(value).details:
                     if packed.Unpack(detail := kind()):
                         yield detail
+
+
+async def matching_sagas(transport: Transport, request: ListSagasRequest) -> AsyncGenerator[Saga]:
+    """Yield the sagas of every page. Raises `NotYetError` if an older coordinator has ignored a filter."""
+    async for page in transport.pages(transport.sagas.ListSagas, request, doing="listing sagas"):
+        require_filtered(request, page)
+        for saga in page.sagas:
+            yield saga
+
+
+def require_filtered(request: ListSagasRequest, page: ListSagasResponse) -> None:
+    """Refuse a page that has a saga with the wrong parent. Check each page, because each may come from another node."""
+    is_asked = request.without_parent or request.parent_saga_id
+    if is_asked and any(saga.parent_saga_id != request.parent_saga_id for saga in page.sagas):
+        raise NotYetError(
+            "the coordinator is too old to filter sagas by parent; upgrade it",
+            reason="NOT_YET",
+            status_code=grpc.StatusCode.UNIMPLEMENTED,
+        )

@@ -1,4 +1,7 @@
-"""Opens gRPC channels to the coordinator. The client, the CLI and participant registration all connect through here."""
+"""Opens gRPC channels to the coordinator, and has what their callers share: backoff and the check of a response.
+
+The client, the CLI and participant registration all connect through here.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +10,7 @@ import random
 import re
 from collections.abc import Iterable
 from datetime import timedelta
-from typing import Any, TypeAlias, cast
+from typing import Any, TypeAlias, TypeVar, cast
 
 import grpc
 
@@ -37,6 +40,7 @@ INITIAL_BACKOFF_S, MAX_BACKOFF_S = 0.1, 2.0
 HOST_AND_PORT = re.compile(r"(?P<host>\[[0-9A-Za-z:.%]+\]|[^\s:/\[\]]+):(?P<port>[0-9]{1,5})")
 _LOCAL_SCHEMES = ("unix:", "unix-abstract:", "vsock:")
 _GRPC_SCHEMES = ("dns:", "ipv4:", "ipv6:", "xds:", *_LOCAL_SCHEMES)
+Response = TypeVar("Response")
 
 
 def check_target(target: object) -> None:
@@ -117,3 +121,15 @@ class Backoff:
         delay_s = self._next_s * (0.5 + random.random() / 2)
         self._next_s = min(self._next_s * 2, MAX_BACKOFF_S)
         return min(max(delay_s, requested.total_seconds() if requested else 0.0), MAX_BACKOFF_S)
+
+
+def require_response(response: Response | None) -> Response:
+    """Raise `AioRpcError` if a call has returned None. The request may have taken effect.
+
+    grpcio returns None if the status is OK, but the message is missing or does not parse. A broken proxy can cause
+    that, and so can a call with a very short deadline on a busy machine.
+    """
+    if response is None:
+        details = "the status was OK, but the response is missing"
+        raise grpc.aio.AioRpcError(grpc.StatusCode.INTERNAL, grpc.aio.Metadata(), grpc.aio.Metadata(), details)
+    return response

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import secrets
 from contextvars import ContextVar
-from typing import TYPE_CHECKING
 from urllib.parse import urlencode
 
 from cachetools import LRUCache
@@ -17,14 +16,12 @@ from amends._connection.credentials import Credentials
 from amends._console.config import Config
 from amends._console.rendering import environment
 from amends._console.security import Sessions
+from amends._operator.bulk import Job
 from amends._operator.connection import Connection
 from amends.errors import CoordinatorUnavailableError, UnauthenticatedError
 from amends.v1.operator_service_pb2 import GetCallerRequest, GetCallerResponse
 from amends.v1.saga_definition_pb2 import SagaDefinition
 from amends.v1.saga_service_pb2 import GetSagaDefinitionRequest
-
-if TYPE_CHECKING:
-    from amends._console.jobs import Job
 
 MAX_FORM_BYTES = 4 << 20
 _token: ContextVar[str] = ContextVar("console_token")

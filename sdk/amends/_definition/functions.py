@@ -14,9 +14,8 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, NamedTuple, ParamSpec, 
 
 from amends._definition.builders import builder_of, built_class
 from amends._definition.descriptors import descriptor_of, descriptor_set
-from amends._definition.limits import Limit, declared_limits
 from amends._definition.methods import Call, Method, declarations
-from amends._definition.options import Guarantee, check_duration, check_type
+from amends._definition.options import Guarantee, Limit, check_duration, check_type, declared_limits
 from amends._definition.payloads import codec_of, message_class
 from amends._definition.payloads.classes import type_hints, without_none
 from amends._definition.proto_files import camel_case, new_file, proto_sources, register_service

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Collection
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from enum import Enum
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import grpc
 
@@ -171,3 +172,25 @@ def check_instant(name: str, instant: datetime | None) -> None:
     # A caller without a type checker may pass seconds, which have no zone.
     if getattr(instant, "tzinfo", None) is None:
         raise DefinitionError(f"{name} is {instant!r}: pass a datetime with its time zone, such as datetime.now(UTC)")
+
+
+class Limit(NamedTuple):
+    """What one process may run of a service or a step, which `name` gives in full. `rate` is in calls per second.
+
+    A limit is no part of a definition.
+    """
+
+    name: str
+    concurrency: float = math.inf
+    rate: float = math.inf
+
+
+def declared_limits(name: str, concurrency: int | None, rate: float | None) -> tuple[Limit, ...]:
+    """Check `concurrency=` and `rate=`, and return their limit if either is set."""
+    if concurrency is not None and not (type(concurrency) is int and concurrency > 0):
+        raise DefinitionError(f"{name}: concurrency must be an int of at least 1, or None, got {concurrency!r}")
+    if rate is not None and not (type(rate) in (int, float) and 0 < rate < math.inf):
+        raise DefinitionError(
+            f"{name}: rate must be a positive number of calls per second, such as 5 or 100 / 60, got {rate!r}"
+        )
+    return (Limit(name, concurrency or math.inf, rate or math.inf),) if concurrency or rate else ()

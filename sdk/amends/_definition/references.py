@@ -9,17 +9,19 @@ from __future__ import annotations
 import dataclasses
 import difflib
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, NoReturn, cast
+from functools import lru_cache
+from types import NoneType, UnionType
+from typing import TYPE_CHECKING, Annotated, Any, NoReturn, Union, cast, get_args, get_origin
 
 from google.protobuf.descriptor import FieldDescriptor
 
-from amends._definition.payloads.type_names import python_types
+from amends._definition.payloads.derive import known_codecs
 from amends._shared.payloads.rules import BOX, DATACLASS, MODEL, UNION, is_repeated, payload_form
 from amends.errors import NotAValueError, UnknownFieldError
 from amends.v1 import saga_definition_pb2
 
 if TYPE_CHECKING:
-    from google.protobuf.descriptor import Descriptor, EnumDescriptor, FieldDescriptor
+    from google.protobuf.descriptor import Descriptor, EnumDescriptor
 
 
 @dataclass(eq=False, slots=True)
@@ -265,7 +267,7 @@ def shape_of_message(descriptor: Descriptor) -> Shape:
 
 def shape_of_field(field: FieldDescriptor) -> Shape:
     """The shape of a field's value."""
-    entry, (python, element) = field.message_type, python_types(field)
+    entry, (python, element) = field.message_type, _python_types(field)
     if entry is not None and entry.GetOptions().map_entry:
         key, value = entry.fields_by_name["key"], entry.fields_by_name["value"]
         return Shape(f"map from {_single(key).text} to {_single(value).text}", python=python)
@@ -281,3 +283,27 @@ def _single(field: FieldDescriptor) -> Shape:
     if field.type in _FLOATS:
         return Shape("floating-point number")
     return Shape(_PLAIN.get(field.type, "integer"))
+
+
+@lru_cache(maxsize=2048)
+def _python_types(field: FieldDescriptor) -> tuple[str, str]:
+    """Return the annotation of a field, and that of its elements. Both are "" unless a class declares the field."""
+    for codec in known_codecs():
+        if codec.message.DESCRIPTOR is field.containing_type:
+            hint = inner = codec.fields[field.name].declared.hint
+            while get_origin(inner) in (Annotated, Union, UnionType):
+                inner = next(each for each in get_args(inner) if each is not NoneType)
+            elements = [each for each in get_args(inner) if each is not ...]
+            return _hint_text(hint), _hint_text(elements[-1]) if elements else ""
+    return "", ""
+
+
+def _hint_text(hint: Any) -> str:
+    origin, arguments = get_origin(hint), get_args(hint)
+    if origin is Annotated:
+        return _hint_text(arguments[0])
+    if origin in (Union, UnionType):
+        return " | ".join(map(_hint_text, arguments))
+    if arguments:
+        return f"{_hint_text(origin)}[{', '.join(map(_hint_text, arguments))}]"
+    return "None" if hint is NoneType else "..." if hint is ... else getattr(hint, "__name__", repr(hint))

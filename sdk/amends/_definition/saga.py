@@ -13,10 +13,8 @@ from google.protobuf.message import Message
 from amends._definition.builders import warn_of_skipped_code
 from amends._definition.children import NO_INPUT, ChildCalls
 from amends._definition.conditions import data_source, response_condition
-from amends._definition.dead_letters import handler_step
 from amends._definition.definition import SagaSpec, build_definition, duration_message
 from amends._definition.descriptors import descriptor_of
-from amends._definition.fan_out import check_concurrency, check_fan_out, fan_out_form
 from amends._definition.functions import Service
 from amends._definition.methods import Child, check_call, declarations
 from amends._definition.options import CompensationFailurePolicy, Retry, check_duration, check_identifier, check_type
@@ -35,7 +33,14 @@ from amends._definition.steps import (
     has_child,
 )
 from amends._definition.templates import Template, make_template
-from amends._definition.validation import check_output, checked_step
+from amends._definition.validation import (
+    check_concurrency,
+    check_fan_out,
+    check_output,
+    checked_step,
+    fan_out_form,
+    handler_step,
+)
 from amends._definition.waits import OnTimeout, check_timers, declaring_sagas, sleep_form, wait_form
 from amends._shared.child_sagas import default_timeout_us
 from amends.errors import DefinitionError

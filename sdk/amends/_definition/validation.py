@@ -1,17 +1,20 @@
-"""Checks a new step or the output against the saga's earlier steps, on the line that adds it."""
+"""Builds a new step, and checks it or the output against the saga's earlier steps, on the line that adds it."""
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
 from amends._definition.children import check_child
 from amends._definition.conditions import condition_of, response_condition
-from amends._definition.methods import check_call
+from amends._definition.descriptors import descriptor_of
+from amends._definition.methods import Compensation, check_call
 from amends._definition.order import AnyStep, NewStep, check_name, check_order, followed_by
-from amends._definition.references import Scope, Source
+from amends._definition.references import Scope, Shape, Source, message_reference
 from amends._definition.steps import (
+    CallOptions,
     ForEach,
     Readable,
     Step,
@@ -19,11 +22,16 @@ from amends._definition.steps import (
     StepKind,
     StepOptions,
     ancestors_of,
+    call_of,
     check_sources,
     participant_of,
 )
 from amends._definition.templates import Template
+from amends._shared.child_sagas import DEAD_LETTER_PREFIX
+from amends._shared.step_forms import MAX_CONCURRENCY, MAX_ITEMS
 from amends.errors import DefinitionError
+from amends.v1 import saga_definition_pb2
+from amends.v1.dead_letter_notice_pb2 import DeadLetterNotice
 
 
 def checked_step(
@@ -117,3 +125,54 @@ def _readable(steps: Sequence[AnyStep], new: NewStep, dependencies: Sequence[Any
         return Readable(steps=ancestors_of(dependencies), own=new.name)
     before = frozenset(step.name for step in steps if not step.begins_once_compensated)
     return Readable(steps=before | ancestors_of(dependencies), failure=True)
+
+
+def check_concurrency(where: str, concurrency: object, *, has_child: bool) -> None:
+    """Reject a `for_each` concurrency that is out of range."""
+    limit = MAX_ITEMS if has_child else MAX_CONCURRENCY
+    if not (type(concurrency) is int and 1 <= concurrency <= limit):
+        raise DefinitionError(f"{where}: concurrency must be from 1 to {limit:,}, got {concurrency!r}")
+
+
+def check_fan_out(where: str, items: Source, kind: str, *, best_effort: bool) -> Shape:
+    """Validate the arguments of `for_each`, and return the shape of one item."""
+    if items.shape.item is None:
+        raise DefinitionError(f"{where}: {items} is of type {items.shape}, but items must be a list")
+    if kind not in ("compensatable", "read_only", "retriable"):
+        raise DefinitionError(f'{where}: kind must be "compensatable", "read_only" or "retriable", got {kind!r}')
+    if best_effort and kind == "compensatable":
+        raise DefinitionError(f'{where}: best_effort needs kind="read_only" or kind="retriable"')
+    return items.shape.item
+
+
+def fan_out_form(items: Source) -> saga_definition_pb2.Step:
+    """Return the fields that make a step run once per item."""
+    form = saga_definition_pb2.Step()
+    if items.root == "input":
+        form.for_each.input = ".".join(items.path)
+    else:
+        form.for_each.step_response.CopyFrom(items.binding("").step_response)
+    return form
+
+
+def handler_step(
+    saga: str, handler: Compensation[Any], options: CallOptions | None = None, participant: str = ""
+) -> AnyStep:
+    """Return the step that a saga of either style calls for each of its dead letters, or raise `DefinitionError`.
+
+    It is the only step of a separate saga, whose input is the notice.
+    """
+    scope, where = Scope(DEAD_LETTER_PREFIX + saga), f"on_dead_letter of saga {saga!r}"
+    if inspect.isfunction(handler) and (
+        inspect.iscoroutinefunction(handler) or inspect.signature(handler).return_annotation in (None, "None")
+    ):  # Any other function may describe a call, as a lambda does.
+        raise DefinitionError(
+            f"{where} is the plain function {handler.__name__}, which the coordinator cannot call: decorate it with a"
+            " service's step"
+        )
+    call = call_of(handler, lambda: message_reference(scope, "input", "", descriptor_of(DeadLetterNotice)), where)
+    if call.method.child is not None:
+        raise DefinitionError(f"{where} must be a method or a function step, not a saga")
+    new, action = NewStep(scope.saga, "on_dead_letter", StepKind.RETRIABLE), StepCall(call, options or CallOptions())
+    own = StepOptions(participant=participant)
+    return checked_step(scope, (), new, action, after=None, options=own, rejected_if=None, reads=())

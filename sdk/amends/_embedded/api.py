@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 from amends._client.client import SagaClient
 from amends._client.loop_thread import process_loop
 from amends._client.sync_client import SyncSagaClient
-from amends._connection.green_threads import refuse_green_threads
+from amends._connection.patched_runtimes import refuse_green_threads
 from amends._embedded.node import Node, Options, identify
 from amends._embedded.sockets import address_of, link_path
 from amends._shared.batching import SMALL_REQUEST_BYTES

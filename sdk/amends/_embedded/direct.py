@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 import grpc
 
 from amends._shared import headers
-from amends.participant._dispatch.local_dispatch import UnaryContext, header_of
+from amends.participant._dispatch.local_calls import UnaryContext, header_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping

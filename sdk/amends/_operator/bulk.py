@@ -215,3 +215,29 @@ def _is_unfiltered(group: DeadLetterGroup, request: ListDeadLettersRequest) -> b
         or (request.without_method and bool(group.method))
         or request.error_reason not in ("", group.error_reason)
     )
+
+
+class Job:
+    """A run in the console's background, which outlives the browser tab.
+
+    It covers the dead letters of its dry run, and none that opened later. It continues after the user signs out, and
+    ends early if the user stops it, the token expires or the console stops.
+    """
+
+    def __init__(self, run: BulkRun, *, verb: str, reason: str) -> None:
+        self.progress, self.verb, self.reason = run.progress, verb, reason
+        self.state, self.error = "RUNNING", ""
+        self._task = asyncio.create_task(run.apply(), name=f"bulk {verb}")
+        self._task.add_done_callback(self._record_end)
+
+    async def stop(self) -> None:
+        self._task.cancel()
+        await asyncio.wait([self._task])
+
+    def _record_end(self, _: object) -> None:
+        if self._task.cancelled():
+            self.state = "STOPPED"
+        elif (error := self._task.exception()) is not None:
+            self.state, self.error = "FAILED", str(error)
+        else:
+            self.state = "FINISHED"

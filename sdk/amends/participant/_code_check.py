@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import grpc
 
-from amends._connection.responses import require_response
+from amends._connection.channel import require_response
 from amends._definition.descriptors import descriptor_of, descriptor_set
 from amends._definition.saga import declared_outputs
 from amends._definition.waits import declaring_sagas

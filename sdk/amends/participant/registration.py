@@ -21,11 +21,10 @@ import grpc
 from google.protobuf import descriptor_pb2, descriptor_pool
 from google.protobuf.descriptor import ServiceDescriptor
 
-from amends._connection.channel import AnyCredentials, Backoff, is_local, open_channel, uses_tls
+from amends._connection.channel import AnyCredentials, Backoff, is_local, open_channel, require_response, uses_tls
 from amends._connection.failover import FailoverChannel
-from amends._connection.green_threads import refuse_green_threads
+from amends._connection.patched_runtimes import refuse_green_threads
 from amends._connection.poller import hide_spurious_wakeups
-from amends._connection.responses import require_response
 from amends._definition.payloads.declarations import payload_classes
 from amends._shared.tls.errors import tls_cause
 from amends._shared.tracing import untraced

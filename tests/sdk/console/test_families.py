@@ -10,8 +10,8 @@ import pytest
 import pytest_asyncio
 
 from amends import ParticipantServer, Rejected, Retry, Saga, Service
-from amends._console import children
 from amends._console.config import Config
+from amends._console.pages import sagas as saga_pages
 from amends._console.server import serve_console
 from tests.sdk.console.site import MARKUP
 from tests.support.scenarios.coordinator import in_process_coordinator
@@ -106,7 +106,7 @@ async def test_an_unrelated_saga_with_a_derived_id_is_no_child(family):
 
 
 async def test_large_children_end_the_nesting(family, monkeypatch):
-    monkeypatch.setattr(children, "MAX_BYTES", 1)
+    monkeypatch.setattr(saga_pages, "MAX_CHILD_BYTES", 1)
     page = await shown(family, "/sagas/tour")
     assert nested(page) == ["tour~order"]
     assert 'Child saga</span> <a class="id" href="/sagas/tour~survey">' in page
@@ -131,7 +131,7 @@ async def test_a_wide_parent_has_small_pages(family, count):
     assert nested(summary) == [f"{name}~ship.{count - 1}"]
     assert f'href="/sagas?parent={name}"' in summary
     calls = await shown(family, f"/sagas/{name}?show=ship&offset={count - 30}")
-    assert len(nested(calls)) == children.MAX_CHILDREN
+    assert len(nested(calls)) == saga_pages.MAX_CHILDREN
     assert f"{name}~ship.{count - 1}" in nested(calls)
     for page in (summary, calls):
         assert len(page) < 150_000

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from amends._definition.limits import Limit
+from amends._definition.options import Limit
 from amends.participant import _wire as wire
 from amends.participant._dispatch.limiter import MAX_WAIT_S, RATE_MARGIN, Limiter, LimitReachedError
 from amends.participant.context import Direction

@@ -8,9 +8,8 @@ from starlette.exceptions import HTTPException
 from starlette.responses import Response
 
 from amends._console.forms import ACTOR, confirm
-from amends._console.jobs import Job
 from amends._console.visit import Visit
-from amends._operator.bulk import DEFAULT_RATE_PER_S, BulkRun, Command, OutdatedCoordinatorError
+from amends._operator.bulk import DEFAULT_RATE_PER_S, BulkRun, Command, Job, OutdatedCoordinatorError
 from amends._operator.errors import CommandError
 from amends._operator.filters import complete_method, letter_filters, read_enum
 from amends._operator.letter_groups import by_cause

@@ -11,33 +11,36 @@ from urllib.parse import quote
 
 from starlette.responses import Response
 
-from amends._client.listing import require_filtered
-from amends._console.children import nested_children
+from amends._client.transport import require_filtered
 from amends._console.forms import describe_error
 from amends._console.graph import layout
 from amends._console.pages.holds import active_holds, covers
 from amends._console.pages.registry import offline_participants
 from amends._console.visit import Visit
+from amends._operator.connection import Connection
 from amends._operator.errors import CommandError
 from amends._operator.filters import saga_filters
 from amends._operator.labels import awaits_child
 from amends._operator.payloads import SagaEncoder
-from amends._operator.summary import Summary, excerpt, selected_steps, summarize
+from amends._operator.summary import Summary, excerpt, has_failed, selected_steps, summarize
 from amends._operator.timeline import Timeline, timeline
 from amends._shared.child_sagas import child_calls
 from amends._shared.formats import some_of, trace_id_of
 from amends._shared.inputs import clean
 from amends._shared.step_forms import Form, form_of
-from amends.errors import CoordinatorError, InvalidRequestError
+from amends.errors import CoordinatorError, CoordinatorUnavailableError, InvalidRequestError
 from amends.v1.operator_service_pb2 import ListAuditEntriesRequest
 from amends.v1.saga_definition_pb2 import SagaDefinition
 from amends.v1.saga_pb2 import Intent, Saga
-from amends.v1.saga_service_pb2 import ListSagasResponse
+from amends.v1.saga_service_pb2 import GetSagaRequest, ListSagasResponse
 
 PAGE_SIZE = 25
 CALLS_PER_PAGE = 50
 TEXT_FILTERS = ("definition", "definition_version", "participant", "since", "until", "stalled_for")
 OPEN_STATES = (Intent.STATE_PENDING, Intent.STATE_WAITING, Intent.STATE_PARKED)
+MAX_CHILDREN = 10
+MAX_CHILD_BYTES = 256 << 10
+"""No further child is read once those before it have this size."""
 
 
 async def saga_list(visit: Visit) -> Response:
@@ -154,3 +157,31 @@ def _positions(*timelines: Timeline) -> dict[int, float]:
     for moment, gap in gaps.items():
         offsets[moment] = total = total + min(gap, cap)
     return {moment: round(99 * offset / max(total, 1), 2) for moment, offset in offsets.items()}
+
+
+class Child(NamedTuple):
+    saga: Saga
+    timeline: Timeline
+
+
+async def nested_children(api: Connection, parent: Saga, summary: Summary, now: int) -> dict[str, Child]:
+    """Return the children of the first calls that are shown, by id. Failed calls go first.
+
+    The cost is bounded however many children there are.
+    """
+    calls = sorted((each for each in summary.intents if each.child_saga_id), key=has_failed, reverse=True)
+    children: dict[str, Child] = {}
+    bytes_left = MAX_CHILD_BYTES
+    for call in calls[:MAX_CHILDREN]:
+        request = GetSagaRequest(saga_id=call.child_saga_id, allow_outline=True)
+        try:
+            saga = (await api.call(api.sagas.GetSaga, request)).saga
+        except CoordinatorUnavailableError:
+            raise
+        except CoordinatorError:
+            continue  # a child that has not started or is unreadable must not hide its parent
+        if saga.parent_saga_id == parent.saga_id:  # an unrelated saga may have the id
+            children[saga.saga_id] = Child(saga, timeline(saga, now, summarize(saga)))
+        if (bytes_left := bytes_left - saga.ByteSize()) <= 0:
+            break
+    return children

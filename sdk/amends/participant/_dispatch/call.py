@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from google.protobuf.message import DecodeError, Message
 
-from amends._definition.limits import Limit
+from amends._definition.options import Limit
 from amends._definition.proto_files import method_messages
 from amends._shared import headers
 from amends.participant import _wire as wire

@@ -13,14 +13,13 @@ import grpc
 from google.protobuf.message import DecodeError
 
 from amends._shared.batching import CAPACITY, FRAME_BYTES, ServerStream
+from amends._shared.grpc_handlers import as_async_generator
 from amends._shared.headers import CALL_STREAM
-from amends._shared.stream_handlers import as_async_generator
 from amends._shared.tracing import outside_trace
 from amends.internal.v1alpha1 import call_stream_service_pb2 as pb
 from amends.internal.v1alpha1.start_service_pb2 import FRAME_VERSION_1
 from amends.participant import _wire as wire
-from amends.participant._dispatch.local_calls import Pairs, pairs_of
-from amends.participant._dispatch.local_dispatch import Header, UnaryContext, handler_selector, header_of
+from amends.participant._dispatch.local_calls import Header, Pairs, UnaryContext, handler_selector, header_of, pairs_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -13,7 +13,7 @@ from typing import Any
 
 import grpc
 
-from amends._shared.generic_handlers import generic_handlers
+from amends._shared.grpc_handlers import generic_handlers
 
 # grpcio-health-checking ships no types, hence Any and the import by name.
 _messages: Any = importlib.import_module("grpc_health.v1.health_pb2")

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from itertools import count
 from typing import TYPE_CHECKING
 
-from amends._definition.limits import Limit
+from amends._definition.options import Limit
 from amends.errors import UnsupportedRuntimeError
 from amends.participant.context import Direction
 

@@ -16,7 +16,7 @@ from google.protobuf.descriptor import FileDescriptor, MethodDescriptor, Service
 
 from amends._definition.descriptors import unknown_methods
 from amends._definition.functions import FunctionStep, MethodStep, Service
-from amends._shared.generic_handlers import Register, generic_handlers
+from amends._shared.grpc_handlers import Register, generic_handlers
 from amends.participant._dispatch.functions import ServiceHandler, service_handler, services_in
 from amends.participant.errors import InvalidParticipantError
 

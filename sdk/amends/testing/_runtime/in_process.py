@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar, cast
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import grpc
 import grpc.aio
@@ -19,10 +19,8 @@ from amends.testing._runtime.virtual_time import handling
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterable, Mapping, Sequence
 
-    # Any: one channel carries the messages of all methods.
-    Handler: TypeAlias = grpc.RpcMethodHandler[Any, Any]
-    Serve: TypeAlias = Callable[[grpc.HandlerCallDetails], Handler | None]
-    Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
+    from amends.participant._dispatch.error_masking import Handler
+    from amends.participant._dispatch.local_calls import Serve
 
 
 T = TypeVar("T")

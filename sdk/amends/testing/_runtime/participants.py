@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from amends._connection.green_threads import refuse_green_threads
+from amends._connection.patched_runtimes import refuse_green_threads
 from amends.errors import AmendsError
 from amends.participant._arguments import check_name
 from amends.participant._dispatch.aio_server import ServedCalls

@@ -1,10 +1,11 @@
-"""Detects freezegun and time-machine, under which gRPC's deadlines expire early if the clock is set back.
+"""Raises `UnsupportedRuntimeError` where a library has patched the clock or the threads that gRPC needs.
 
-gRPC adds a timeout to `time.time()`, and its core compares the sum with the real clock.
+Under gevent and eventlet, `grpc.aio` hangs.
 
-A client raises `UnsupportedRuntimeError` if a call expires before half of its timeout. It also raises that error
-instead of retrying a call if the event loop's clock is frozen, as under freezegun. A clock that is set forward only
-extends each deadline by that much.
+Under freezegun and time-machine, gRPC's deadlines expire early if the clock is set back. gRPC adds a timeout to
+`time.time()`, and its core compares the sum with the real clock. A client raises the error if a call expires before
+half of its timeout. It also raises it instead of retrying a call if the event loop's clock is frozen, as under
+freezegun. A clock that is set forward only extends each deadline by that much.
 """
 
 from __future__ import annotations
@@ -19,6 +20,10 @@ import grpc
 from amends.errors import UnsupportedRuntimeError
 
 T = TypeVar("T")
+_PATCHERS = (
+    ("gevent.monkey", "is_module_patched", ("threading", "selectors")),
+    ("eventlet.patcher", "is_monkey_patched", ("thread", "select")),
+)
 
 
 def blaming_fake_clock(call: Awaitable[T], timeout_s: float) -> Awaitable[T]:
@@ -50,3 +55,15 @@ def _clock_library() -> str:
     if (time_machine := sys.modules.get("time_machine")) is not None and time_machine.escape_hatch.is_travelling():
         return "time-machine"
     return "freezegun" if str(getattr(time.time, "__module__", "")).startswith("freezegun") else ""
+
+
+def refuse_green_threads() -> None:
+    """Raise `UnsupportedRuntimeError` if threads or selectors are green, because the event loop would then hang."""
+    for module, function, names in _PATCHERS:
+        is_patched = getattr(sys.modules.get(module), function, None)
+        if is_patched is not None and (patched := next(filter(is_patched, names), None)):
+            library = module.partition(".")[0]
+            raise UnsupportedRuntimeError(
+                f"{library} has monkey-patched {patched}, but grpc.aio needs real threads and selectors. Use a "
+                f"threaded server, such as `gunicorn --worker-class gthread`, or run this process without {library}"
+            )
