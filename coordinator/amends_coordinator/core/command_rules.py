@@ -39,7 +39,7 @@ from amends_coordinator.core.model.states import (
     SagaState,
     StepKind,
 )
-from amends_coordinator.core.model.step_sets import descending
+from amends_coordinator.core.model.step_sets import below, contains, descending
 from amends_coordinator.core.restore import awaits_operator, reports_missing_client, restart_saga_timeout
 from amends_coordinator.core.settle import new_intent, schedule_lookup
 from amends_coordinator.core.transitions import IntentMove, SagaMove
@@ -180,8 +180,9 @@ def _retry_action(draft: Draft, step: StepPlan, parked: Intent, *, forced: bool)
 def _require_predecessors(draft: Draft, step: StepPlan) -> None:
     """Check all ancestors, because an operator may have resolved the direct predecessors out of order."""
     position, graph = draft.plan.position(declared_name(step.name)), draft.plan.graph
-    for at in descending(graph.members & ~draft.index.done & (1 << position) - 1):
-        if graph.nodes[at].later >> position & 1:
+    unfinished = graph.members & ~draft.index.done
+    for at in descending(unfinished & below(position)):
+        if contains(graph.nodes[at].later, position):
             name = graph.nodes[at].step.name
             raise CommandRefusedError(Refusal.OUT_OF_ORDER, f"{step.name} comes after {name}; settle that one first")
 

@@ -307,7 +307,8 @@ class Draft(SagaView):
         if self.saga.state is not RUNNING or self.saga.abort_requested or self.dead_letters.open_count:
             return None
         index, times = self.index, list[Instant]()
-        for position in ascending(index.created & ~index.done):
+        unfinished = index.created & ~index.done
+        for position in ascending(unfinished):
             action = self._row((self.plan.step_at(position).name, ACTION))
             if action.step in self.plan.sleeps and action.next_attempt_time is not None:
                 times.append(action.next_attempt_time)

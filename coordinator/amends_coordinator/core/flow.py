@@ -50,16 +50,17 @@ QUEUED, WAITING = IntentState.QUEUED, IntentState.WAITING
 
 def advance_flow(draft: Draft, graph: StepGraph) -> Failure | None:
     """Start, skip or finish the declared steps that need these rules. A failure asks the caller to roll back."""
-    active = graph.flow and graph.flow & ~draft.index.idle
-    while active:
-        first, index = active & -active, draft.index
-        step, after, later = graph.nodes[first.bit_length() - 1]
-        active ^= first
-        if index.done & after == after:
+    to_visit = graph.flow and graph.flow & ~draft.index.idle
+    while to_visit:
+        first, index = to_visit & -to_visit, draft.index
+        step, predecessors, later = graph.nodes[first.bit_length() - 1]
+        to_visit &= ~first
+        unfinished_predecessors = predecessors & ~index.done
+        if not unfinished_predecessors:
             if (failure := _advance_step(draft, step)) is not None:
                 return failure
-        elif not index.created & first:
-            active &= ~later
+        elif not index.created & first:  # the step has not started, so no later one can be ready
+            to_visit &= ~later
     return None
 
 

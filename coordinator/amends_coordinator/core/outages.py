@@ -117,4 +117,5 @@ def _delays_older_steps(saga: Saga) -> bool:
     is_awaited = Calls.AWAITED in rollback.calls.lists and guards.stalled_is_skipped(saga.plan.failure_policy)
     if not is_awaited and Timer.BEST_EFFORT not in view.index.timers.lists:
         return False
-    return not saga.plan.fan_outs or bool(rollback.steps.undoable & ~rollback.steps.begun)
+    not_begun = rollback.steps.undoable & ~rollback.steps.begun
+    return not saga.plan.fan_outs or bool(not_begun)

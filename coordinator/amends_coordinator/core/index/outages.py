@@ -56,7 +56,8 @@ class OutageIndex:
             self._update_compensation(view, step, (group,) if group else (), call)
         elif call.direction is ACTION:
             known, targets = self.by_targets.get(group, {}), targets_of(step, call)
-            if not known.get(targets, 0) & member:
+            is_listed = known.get(targets, 0) & member
+            if not is_listed:  # the step is new, or its action went to another participant
                 moved = {each: rest for each, steps in known.items() if (rest := steps & ~member)}
                 moved[targets] = moved.get(targets, 0) | member
                 self.by_targets = {**self.by_targets, group: moved}

@@ -14,7 +14,7 @@ from amends_coordinator.core.index.timelines import Timelines
 from amends_coordinator.core.model.ids import StepName
 from amends_coordinator.core.model.plan import ForEachPlan
 from amends_coordinator.core.model.states import ACTION, PENDING, Direction, FastStrEnum, IntentState, Resolution
-from amends_coordinator.core.model.step_sets import StepSet, with_member
+from amends_coordinator.core.model.step_sets import StepSet, below, with_member
 
 if TYPE_CHECKING:
     from amends_coordinator.core.index.source import SagaRows
@@ -64,7 +64,7 @@ class ItemProgress(Struct, frozen=True):
     silent_us: int = 0
 
     def queued(self, count: int) -> StepSet:
-        return ((1 << count) - 1) & ~self.started
+        return below(count) & ~self.started
 
 
 NO_ITEMS = ItemProgress()
@@ -115,7 +115,7 @@ class SagaIndex(Struct):
         if action.state is not PENDING and is_done(view.plan, action):  # no transition leaves such a state
             self.done |= member
         if view.saga.client is not None:
-            self.settled = self.settled | member if guards.has_outcome(action) else self.settled & ~member
+            self.settled = with_member(self.settled, member, guards.has_outcome(action))
         elif view.plan.has_flow:
             self.idle = with_member(self.idle, member, self._is_idle(step, action))
 

@@ -58,6 +58,7 @@ class UndoSets(Struct, frozen=True):
 
     Attributes:
         left: Those whose status is not `DONE`.
+        owed: Those that need a compensation which has not begun.
         undoable: Those that have a compensation and whose action may have happened.
         begun: Those that have a compensation intent.
         stuck: Those that are stalled or parked.
@@ -120,6 +121,11 @@ class RollbackIndex:
         self.outages: OutageIndex | None = (
             None if original is None or original.outages is None else OutageIndex(original.outages)
         )
+
+    @property
+    def startable(self) -> StepSet:
+        """The steps that are owed, without the fan-outs that are full."""
+        return self.steps.owed & ~self.full
 
     def update(self, view: SagaRows, step: StepPlan, call: Intent) -> None:
         """Replace what the index knows of a call."""

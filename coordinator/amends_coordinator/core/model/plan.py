@@ -18,7 +18,7 @@ from amends_coordinator.core.model.states import (
     OnUnknown,
     StepKind,
 )
-from amends_coordinator.core.model.step_sets import StepSet
+from amends_coordinator.core.model.step_sets import StepSet, is_subset, set_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -401,13 +401,11 @@ class StepGraph(NamedTuple):
     def of(cls, steps: tuple[StepPlan, ...], position: Callable[[StepName], int]) -> StepGraph:
         nodes, later = dict[int, StepNode](), dict[StepName, StepSet]()
         for step in reversed(steps):
-            at, own = position(step.name), later.get(step.name, 0)
+            at, followers = position(step.name), later.get(step.name, 0)
             for name in step.after:
-                later[name] = later.get(name, 0) | own | 1 << at
-            nodes[at] = StepNode(step, sum({1 << position(name) for name in step.after}), own)
-        return cls(
-            nodes, sum(1 << at for at in nodes), sum(1 << at for at, node in nodes.items() if node.step.has_flow)
-        )
+                later[name] = later.get(name, 0) | followers | 1 << at
+            nodes[at] = StepNode(step, set_of(map(position, step.after)), followers)
+        return cls(nodes, set_of(nodes), set_of(at for at, node in nodes.items() if node.step.has_flow))
 
 
 @dataclass(frozen=True)
@@ -486,7 +484,7 @@ class Plan:
             for at in map(self.position, step.after):
                 own |= found[at] | 1 << at
             found.append(own)
-        return [(own, sum(1 << at for at, other in enumerate(found) if not other & ~own)) for own in found]
+        return [(own, set_of(at for at, other in enumerate(found) if is_subset(other, own))) for own in found]
 
     @cached_property
     def graph(self) -> StepGraph:

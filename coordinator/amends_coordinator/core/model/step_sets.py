@@ -1,6 +1,8 @@
 """Sets of steps, or of a fan-out's items, as the bits of an int. Bit n stands for position n.
 
-An int is immutable, and its union, difference and size take no loop in Python.
+An int is immutable, and its union, difference and size take no loop in Python. `1 << n` is the set of one step,
+`a | b` the union, `a & b` the intersection and `a & ~b` the difference. `a & -a` is the set of the lowest member, and
+`a.bit_length() - 1` the position of the highest.
 """
 
 from __future__ import annotations
@@ -9,9 +11,29 @@ from bisect import bisect_right
 from typing import TYPE_CHECKING, TypeAlias
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterable, Iterator
 
 StepSet: TypeAlias = int
+
+
+def set_of(positions: Iterable[int]) -> StepSet:
+    """Return the set that has these positions."""
+    return sum({1 << position for position in positions})
+
+
+def is_subset(steps: StepSet, others: StepSet) -> bool:
+    """Whether every member of the first set is in the second."""
+    return not steps & ~others
+
+
+def contains(steps: StepSet, position: int) -> bool:
+    """Whether the step at a position is a member."""
+    return bool(steps >> position & 1)
+
+
+def below(position: int) -> StepSet:
+    """Return the set of all lower positions."""
+    return (1 << position) - 1
 
 
 def with_member(steps: StepSet, member: StepSet, is_member: object) -> StepSet:
@@ -21,7 +43,7 @@ def with_member(steps: StepSet, member: StepSet, is_member: object) -> StepSet:
 
 def nth(steps: StepSet, number: int) -> int:
     """Return the position of a member, counting from 0 at the lowest."""
-    return bisect_right(range(steps.bit_length()), number, key=lambda at: (steps & (2 << at) - 1).bit_count())
+    return bisect_right(range(steps.bit_length()), number, key=lambda at: (steps & below(at + 1)).bit_count())
 
 
 def ascending(steps: StepSet) -> Iterator[int]:
