@@ -57,7 +57,7 @@ def settle_child(draft: Draft, call: Intent, answer: AttemptResult) -> Failure |
         recall(draft, call)
     elif call.state is not IntentState.WAITING:
         draft.move(call, IntentMove.WAIT, unsettled=True, last_error=answer.message)
-    elif call.last_error != answer.message:
+    elif call.child_problem != answer.message:
         draft.put(call, last_error=answer.message)
     return None
 
@@ -219,7 +219,7 @@ def status(view: SagaView) -> str:
         letter = next(filter(guards.letter_is_open, view.dead_letters))
         return f"child saga {saga.id} needs an operator: dead letter {letter.id} ({letter.reason})"
     blocked = view.rows(view.index.timers.entries(Timer.BLOCKED_CHILD))
-    return next((call.last_error for call in blocked), "")
+    return next((call.child_problem for call in blocked), "")
 
 
 def result_of(child: Saga) -> AttemptResult:

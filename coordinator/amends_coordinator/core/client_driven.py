@@ -391,10 +391,10 @@ def _settle_effect(draft: Draft, action: Intent, report: Report) -> None:
 def _is_new_report(draft: Draft, action: Intent, report: Report) -> bool:
     """Whether a report differs from the recorded outcome and from earlier late reports."""
     request, undo = report.compensation_request, draft.plan.by_name[report.step].call(Direction.COMPENSATION)
-    if request is None or action.response is None:
-        is_recorded = request == action.response and action.resolution is not Resolution.HAPPENED
+    if request is None or action.effect_report is None:
+        is_recorded = request == action.effect_report and action.resolution is not Resolution.HAPPENED
     else:
-        is_recorded = undo.is_repeat(action.response, request)
+        is_recorded = undo.is_repeat(action.effect_report, request)
     if is_recorded:
         return False
     late = (DeadLetterReason.LATE_REPORT, report.step, request)

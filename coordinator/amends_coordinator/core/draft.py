@@ -184,7 +184,7 @@ class Draft(SagaView):
         if len(intent.attempts) >= _ATTEMPTS_KEPT:
             intent = _trim_attempts(intent)
         row = self.put(intent, attempt=number, attempts=(*intent.attempts, attempt), next_attempt_time=None)
-        if intent.method:  # the client performs an effect
+        if not intent.by_client:
             self._announced[intent.step, intent.direction] = row
             self._effects.append(CALL_OF[intent.direction](intent.step, number, deadline_time))
 
@@ -286,9 +286,7 @@ class Draft(SagaView):
             return Decision(self._before, Records(), tuple(self._effects), changed=False)
         now = max(self.at.now, saga.created_time)  # list queries and durations rely on this order
         progress_time = now if self._progressed else saga.progress_time
-        if self.plan.sleeps:
-            # A saga that only sleeps stores the sleep's end here, so that it does not count as stalled. No column marks
-            # it: `Saga.sleep_end_time` and the ledger test `progress_time > updated_time`. `min` clears that mark.
+        if self.plan.sleeps:  # store `Saga.sleep_end_time`, or clear it
             progress_time = max(now, end) if (end := self._sleep_end_time()) is not None else min(progress_time, now)
         letters: tuple[DeadLetter, ...] = ()
         if self.dead_letters is not NO_LETTERS:
@@ -310,8 +308,8 @@ class Draft(SagaView):
         unfinished = index.created & ~index.done
         for position in ascending(unfinished):
             action = self._row((self.plan.step_at(position).name, ACTION))
-            if action.step in self.plan.sleeps and action.next_attempt_time is not None:
-                times.append(action.next_attempt_time)
+            if action.step in self.plan.sleeps and action.wait_end_time is not None:
+                times.append(action.wait_end_time)
             elif action.state is not IntentState.QUEUED:  # a step with an early signal has not started
                 return None
         return min(times, default=None)

@@ -3,8 +3,8 @@
 These rules make no call. They run before a decision announces anything and only mark actions as due, so a failure here
 can roll the saga back without withdrawing a call.
 
-Each such step has an action intent, even if it has no method. A signal is that intent's response. A fan-out's intent
-stores the item count, and the plan derives one ordinary step per item.
+Each such step has an action intent, even if it has no method. That intent stores a wait's `signal` and `wait_end_time`,
+or a fan-out's `item_count`. The plan derives one ordinary step per item.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from amends_coordinator.core.model.plan import (
     UndoOnlyPlan,
     UnreadableResponseError,
 )
-from amends_coordinator.core.model.saga import ACCEPTS_SIGNAL, LONG_SLEEP_FORMAT
+from amends_coordinator.core.model.saga import ACCEPTS_SIGNAL, LONG_SLEEP_FORMAT, as_item_count
 from amends_coordinator.core.model.states import ACTION, RUNNING, DeadLetterReason, IntentState
 from amends_coordinator.core.model.step_sets import ascending
 from amends_coordinator.core.outages import items_meet_an_outage
@@ -105,9 +105,9 @@ def record_signal(draft: Draft, signal: Signal) -> bool:
     if not isinstance(step.form, SignalPlan):
         raise CommandRefusedError(Refusal.SIGNAL_NOT_EXPECTED, f"step {step.name} takes no signal")
     action = draft.intent(step.name, ACTION) or new_intent(draft, step, ACTION, QUEUED)
-    if action.response == signal.payload:
+    if action.signal == signal.payload:
         return False
-    if action.response is not None:
+    if action.signal is not None:
         raise CommandRefusedError(Refusal.SIGNAL_CONFLICT, f"step {step.name} already has a different signal")
     if saga.state is not RUNNING or saga.abort_requested:
         state = "aborted" if saga.state is RUNNING else saga.state
@@ -124,7 +124,7 @@ def record_signal(draft: Draft, signal: Signal) -> bool:
 
 def _has_timed_out(draft: Draft, step: StepPlan, action: Intent, time: Instant) -> bool:
     """The driver may notice a timeout much later. A timeout that only opens a dead letter leaves the wait open."""
-    is_late = action.state is WAITING and action.next_attempt_time is not None and action.next_attempt_time <= time
+    is_late = action.wait_end_time is not None and action.wait_end_time <= time
     continues = isinstance(step.form, SignalPlan) and step.form.continues_on_timeout
     return is_late and (continues or step.best_effort or not draft.plan.is_forward_only(step.name))
 
@@ -171,7 +171,7 @@ def _start_wait(draft: Draft, step: StepPlan, action: Intent, delay_us: int) -> 
         draft.require_format(LONG_SLEEP_FORMAT)
     draft.move(action, IntentMove.WAIT, last_error="")
     deadline = draft.saga.deadline_time
-    if delay_us and action.response is None and is_forward_only and draft.at.now < deadline:
+    if delay_us and action.signal is None and is_forward_only and draft.at.now < deadline:
         # Past the point of no return, the saga's timeout only calls an operator, whom a planned delay does not need.
         draft.change(deadline_time=Instant(deadline + delay_us))
     return None
@@ -184,7 +184,7 @@ def _start_fan_out(draft: Draft, step: StepPlan, action: Intent, count: int) -> 
     if step.declared.has_child and count > (room := room_of(draft.saga)):
         message = f"the list has {count} items; the limit on descendants leaves room for {room}"
         return fail_step(draft, step, action, "TOO_MANY_CHILDREN", message)
-    draft.move(action, IntentMove.WAIT, request=b"%d" % count)
+    draft.move(action, IntentMove.WAIT, request=as_item_count(count))
     return None
 
 
@@ -200,17 +200,17 @@ def _length_us(draft: Draft, sleep: SleepPlan) -> int:
 
 
 def _start_timer(draft: Draft, action: Intent, duration_us: int) -> Instant:
-    """Return when a wait ends. The time is stored if the wait is new, or if a clock that was ahead set it."""
+    """Return a wait's `wait_end_time`. It is stored if the wait is new, or if a clock that was ahead set it."""
     latest = Instant(draft.at.now + duration_us)
-    if action.next_attempt_time is not None and action.next_attempt_time <= latest:
-        return action.next_attempt_time
+    if action.wait_end_time is not None and action.wait_end_time <= latest:
+        return action.wait_end_time
     draft.put(action, next_attempt_time=latest)
     return latest
 
 
 def _advance_sleep(draft: Draft, sleep: SleepPlan, action: Intent) -> None:
     length_us = _length_us(draft, sleep)
-    if sleep.is_until and length_us and action.next_attempt_time != draft.at.now + length_us:
+    if sleep.is_until and length_us and action.wait_end_time != draft.at.now + length_us:
         action = replace(action, next_attempt_time=None)  # a time from the data does not move with a clock or a restore
     if guards.sleep_has_ended(_start_timer(draft, action, length_us), draft.at.now):
         draft.move(action, IntentMove.COMPLETE)
@@ -218,8 +218,8 @@ def _advance_sleep(draft: Draft, sleep: SleepPlan, action: Intent) -> None:
 
 def _advance_wait(draft: Draft, step: StepPlan, signal: SignalPlan, action: Intent) -> Failure | None:
     """A stored signal was in time, so it wins over the timeout, however late the driver sees it (S12)."""
-    if action.response is not None:
-        if signal.rejects is not None and signal.rejects(action.response):
+    if action.signal is not None:
+        if signal.rejects is not None and signal.rejects(action.signal):
             return fail_step(draft, step, action, "SIGNAL_REJECTED", "the signal matches rejected_if")
         draft.move(action, IntentMove.COMPLETE)
     elif _start_timer(draft, action, signal.timeout_us) <= draft.at.now:

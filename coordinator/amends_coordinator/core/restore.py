@@ -39,7 +39,7 @@ CLIENT_MISSING = (
 def must_pause(saga: Saga) -> bool:
     """Whether a restored saga can still make a call. A compensated one can when an operator retries a dead letter."""
     is_parked = saga.state is SagaState.COMPENSATED and saga.attention_required
-    return not saga.state.ended or saga.due_time is not None or is_parked
+    return not saga.finished or is_parked
 
 
 def resume_paused(saga: Saga, paused_time: Instant, at: EventContext) -> Decision:

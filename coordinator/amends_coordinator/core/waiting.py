@@ -26,7 +26,7 @@ EARLY_ATTEMPTS = 5
 def take_back(draft: Draft, call: Intent, place: Instant) -> Intent:
     """Remove the attempt in flight, which did not run. The call is due again from `place` on."""
     if call.attempt == 1:
-        draft.mark_progress()  # lists tell a first attempt that waits from a retry by this
+        draft.mark_progress()  # lists tell it from a waiting retry by `Saga.written_since_progress`
     return draft.put(
         call,
         attempt=call.attempt - 1,
@@ -43,8 +43,8 @@ def place_in_line(before: Saga, call: Intent, now: Instant) -> Instant:
     ends after `EARLY_ATTEMPTS`, because endless polls or requests to try later would starve the rest of the line.
     """
     stored = before.intent(*call.key)
-    if stored is not None and stored.waits_for and stored.next_attempt_time is not None:
-        return stored.next_attempt_time
+    if stored is not None and stored.queue_place is not None:
+        return stored.queue_place
     is_new = call.attempt == 1 and before.begun
     is_endless = call.attempt > EARLY_ATTEMPTS and bool(call.attempts[-2].status_code)
     return now if is_new or is_endless else before.created_time

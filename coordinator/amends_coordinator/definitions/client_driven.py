@@ -226,8 +226,8 @@ class ClientDefinition(CompiledDefinition):
 
     def bind(self, saga: Saga, step: StepName, direction: Direction, *, is_large: bool = False) -> bytes:
         added, action = self._added[step], saga.intent(step, ACTION)
-        if action is not None and action.by_client and action.response is not None:
-            return action.response
+        if action is not None and (report := action.effect_report) is not None:
+            return report
         template, name = self._template(step)
         if direction is ACTION and _is_whole_request(template, name, added.request):
             return added.request

@@ -310,6 +310,4 @@ def _has_result(step: StepName, saga: Saga) -> bool:
 
 def _is_finished(saga: Saga) -> bool:
     """Whether the saga has ended with no call pending or parked."""
-    if not saga.state.ended or saga.due_time is not None:
-        return False
-    return not any(intent.state is IntentState.PARKED for intent in saga.intents)
+    return saga.finished and not any(intent.state is IntentState.PARKED for intent in saga.intents)

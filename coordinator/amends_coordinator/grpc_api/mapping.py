@@ -137,10 +137,8 @@ def _write_times(message: saga_pb2.Saga, stored: StoredSaga) -> None:
         _write_time(message.due_time, saga.due_time)
     _write_time(message.create_time, saga.created_time)
     _write_time(message.update_time, saga.updated_time)
-    if (sleep_end_time := saga.sleep_end_time) is None:
-        _write_time(message.progress_time, saga.progress_time)
-    else:
-        _write_time(message.progress_time, saga.updated_time)
+    _write_time(message.progress_time, saga.last_progress_time)
+    if (sleep_end_time := saga.sleep_end_time) is not None:
         _write_time(message.sleep_end_time, sleep_end_time)
     if saga.ended_time is not None:
         _write_time(message.end_time, saga.ended_time)
@@ -246,7 +244,7 @@ def intent_message(
     if isinstance(stored.saga.plan, ClientPlan):
         message.template_version = stored.saga.plan.added[intent.step].template.version
     elif isinstance(form := stored.saga.plan.by_name[intent.step].form, SleepPlan):
-        elapsed_us = (intent.next_attempt_time or intent.updated_time) - intent.created_time
+        elapsed_us = (intent.wait_end_time or intent.updated_time) - intent.created_time
         message.sleep_duration.FromMicroseconds(form.duration_us or max(0, elapsed_us))
     if (intent.attempt or intent.waits_for) and not intent.by_client:  # otherwise the request was not built
         request_type = definition.request_type(intent.step, intent.direction)

@@ -154,14 +154,14 @@ def is_done(plan: Plan, action: Intent) -> bool:
 
 
 def _timers(step: StepPlan, intent: Intent) -> list[tuple[Timer, int]]:
-    retry_time = intent.next_attempt_time
     if intent.state is _WAITING:
         if intent.is_child:
-            return [(Timer.CHILD, 0), (Timer.BLOCKED_CHILD, 0)] if intent.last_error else [(Timer.CHILD, 0)]
-        return [] if retry_time is None else [(SIGNAL, retry_time)]
+            return [(Timer.CHILD, 0), (Timer.BLOCKED_CHILD, 0)] if intent.child_problem else [(Timer.CHILD, 0)]
+        return [] if (end_time := intent.wait_end_time) is None else [(SIGNAL, end_time)]
+    retry_time = intent.next_attempt_time
     timers: list[tuple[Timer, int]] = [(Timer.BEST_EFFORT, 0)] if step.best_effort else []
     call = step.action if intent.direction is ACTION else step.call(intent.direction)
-    if not intent.method:
+    if intent.by_client:
         is_closed = bool(intent.attempts) and intent.attempts[-1].end_time is not None
         timers.append((EFFECT, _BEFORE_ALL if is_closed else intent.attempt_start_time + call.timeout_us))
     elif retry_time is None:

@@ -84,6 +84,11 @@ def idempotency_key(saga_id: SagaId, step: StepName, direction: Direction) -> Id
     return IdempotencyKey(f"{saga_id}/{step}/{direction.lower()}")
 
 
+def as_item_count(count: int) -> bytes:
+    """Return the `request` of a fan-out's intent that stores this `Intent.item_count`."""
+    return b"%d" % count
+
+
 class Failure(Struct, frozen=True, kw_only=True):
     """The first cause of a rollback. `step` is None if no single step caused it."""
 
@@ -121,11 +126,13 @@ class Attempt(Struct, frozen=True, kw_only=True):
 class Intent(Struct, frozen=True, kw_only=True):
     """The ledger's record of a call.
 
+    A wait, a fan-out, an effect, a queued call and a call to a child saga give some columns another meaning. Read those
+    through `by_client`, `item_count`, `signal`, `effect_report`, `wait_end_time`, `queue_place` and `child_problem`.
+
     Attributes:
         participant: The target of the latest attempt, or "" if none or several serve the method.
         attempt: The latest attempt's number, from 1. It is 0 if none was announced or the request could not be built.
-        next_attempt_time: The end of the backoff. A `PENDING` intent without it is in flight. For a `WAITING` intent,
-            when the wait times out or the sleep ends. For a queued call, a past time that gives its place in line.
+        next_attempt_time: The end of the backoff. A `PENDING` intent without it is in flight.
         waits_for: What a queued call waits for, such as a rate limit. Empty for any other intent.
         created_time: A call that was queued before its first attempt gets that attempt's time, because its key is new.
         unsettled: An attempt had an unknown outcome that nothing has since proven, or its child may be running.
@@ -168,7 +175,7 @@ class Intent(Struct, frozen=True, kw_only=True):
 
     @property
     def by_client(self) -> bool:
-        """Whether this is an effect that the client performs, rather than a call."""
+        """Whether a pending intent is an effect that the client performs, rather than a call. It has no `method`."""
         return not self.method
 
     @property
@@ -193,8 +200,33 @@ class Intent(Struct, frozen=True, kw_only=True):
 
     @property
     def item_count(self) -> int:
-        """The number of items of a fan-out, which its intent stores in place of a request."""
+        """The number of items of a fan-out. Its intent makes no call, so `request` stores it: see `as_item_count`."""
         return int(self.request or 0)
+
+    @property
+    def signal(self) -> bytes | None:
+        """The payload of the signal that a wait has received, if any. `response` stores it, so bindings can read it."""
+        return self.response
+
+    @property
+    def effect_report(self) -> bytes | None:
+        """The compensation request that a client reported for its effect, if any. `response` stores it."""
+        return self.response if self.by_client else None
+
+    @property
+    def wait_end_time(self) -> Instant | None:
+        """When a sleep ends or a wait times out. Neither has attempts, so `next_attempt_time` stores it."""
+        return self.next_attempt_time if self.state is IntentState.WAITING else None
+
+    @property
+    def queue_place(self) -> Instant | None:
+        """The past time that orders a queued call in its line. `next_attempt_time` stores it, so the call stays due."""
+        return self.next_attempt_time if self.waits_for else None
+
+    @property
+    def child_problem(self) -> str:
+        """Why the child saga that this call waits for needs an operator, or "". `last_error` stores it."""
+        return self.last_error if self.state is IntentState.WAITING else ""
 
     @property
     def attempt_start_time(self) -> Instant:
@@ -336,7 +368,7 @@ class Saga(Struct, frozen=True, kw_only=True, weakref=True):
     """A saga. `intents` are in the order of their creation.
 
     `progress_time` advances on a first attempt, a state change or an operator command, but not on a retry.
-    While the saga does nothing but sleep, it is the end of the next sleep, so that the saga is not stalled.
+    It also stores `sleep_end_time`, so report `last_progress_time` to users.
     """
 
     id: SagaId
@@ -416,9 +448,32 @@ class Saga(Struct, frozen=True, kw_only=True, weakref=True):
 
     @property
     def sleep_end_time(self) -> Instant | None:
-        """When the next sleep ends, if the saga does nothing but sleep. It needs no intents."""
+        """When the next sleep ends, if the saga does nothing but sleep. It needs no intents.
+
+        `progress_time` stores it, so that a sleeping saga does not count as stalled. No column marks such a saga, but
+        only its `progress_time` can be later than its `updated_time`. The SQL ledger makes the same comparison.
+        """
         sleeps = self.progress_time > self.updated_time and self.state is RUNNING and self.plan.sleeps
         return self.progress_time if sleeps else None
+
+    @property
+    def last_progress_time(self) -> Instant:
+        """When the saga last made progress. For a sleeping saga, that is its last write."""
+        return self.progress_time if self.sleep_end_time is None else self.updated_time
+
+    @property
+    def written_since_progress(self) -> bool:
+        """Whether the saga's last write made no progress, as that of a retry does."""
+        return self.updated_time > self.progress_time
+
+    @property
+    def finished(self) -> bool:
+        """Whether the saga has ended, and a node has nothing more to do for it.
+
+        An ended saga keeps a `due_time` while it runs `on_compensated` steps, waits for a child, or owes a report or a
+        notice.
+        """
+        return self.state.ended and self.due_time is None
 
     @property
     def steps_done(self) -> frozenset[StepName]:

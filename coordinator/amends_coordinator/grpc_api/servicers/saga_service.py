@@ -173,7 +173,7 @@ class SagaService:
             raise SagaNotFoundError(saga_id)
         definition = await self._definitions.of(stored)
         action = stored.saga.intent(StepName(request.step), ACTION)
-        earlier = None if action is None else action.response
+        earlier = None if action is None else action.signal
         is_own_class = definition.name in request.declaring_definitions  # the sender's constructor has run
         unbuilt = request.step in definition.payload_builders and not is_own_class
         try:

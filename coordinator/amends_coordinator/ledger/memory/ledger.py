@@ -365,9 +365,7 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
     async def count_progress(self, times: Sequence[Instant]) -> Mapping[SagaProgress, int]:
         await self._reading()
         sagas = (record.stored.saga for record in self.store.records.values())
-        unfinished = (
-            each for each in sagas if not each.state.ended or each.due_time is not None or each.attention_required
-        )
+        unfinished = (each for each in sagas if not each.finished or each.attention_required)
         return Counter(progress_of(each, bisect_right(times, each.created_time)) for each in unfinished)
 
     async def remove_instance(self, participant: str, instance_id: str, audit: AuditEntry | None = None) -> None:
@@ -412,7 +410,7 @@ def _definition_position(stored: StoredDefinition) -> tuple[Instant, str, Defini
 
 def _is_purgeable(stored: StoredSaga) -> bool:
     saga = stored.saga
-    return stored.purged is None and saga.state.ended and saga.due_time is None and not saga.attention_required
+    return stored.purged is None and saga.finished and not saga.attention_required
 
 
 def _has_expired(record: Record | None, written_before: Instant) -> bool:
@@ -494,8 +492,7 @@ def _is_stalled(wanted: SagaFilter, record: Record) -> bool:
     saga = record.stored.saga
     if wanted.stalled_since is None:
         return True
-    unfinished = not saga.state.ended or saga.due_time is not None
-    return unfinished and not _is_busy(record, wanted.stalled_since)
+    return not saga.finished and not _is_busy(record, wanted.stalled_since)
 
 
 def _is_busy(record: Record, since: Instant) -> bool:

@@ -78,7 +78,7 @@ class Record:
     def is_queued(self) -> bool:
         """Whether the saga has done nothing but wait in a line since its last progress. A retry has written since."""
         saga = self.stored.saga
-        return self.waits(WaitKind.LINE) and saga.updated_time <= saga.progress_time
+        return self.waits(WaitKind.LINE) and not saga.written_since_progress
 
     @property
     def has_call_in_flight(self) -> bool:
