@@ -31,6 +31,9 @@ class Catalog:
     """Thread-safe cache of compiled definitions, keyed by name and version.
 
     Definitions are immutable, so no entry goes stale. Definitions with equal descriptors share one pool.
+
+    An entry does not prove that the ledger has the definition. A registration is compiled before it is authorized, and
+    a child's definition before it is stored. Look up a name that a client sent in `KnownDefinitions` instead.
     """
 
     def __init__(self, *, ledger_name: str = DEFAULT_LEDGER_NAME, capacity: int = DEFAULT_CAPACITY) -> None:

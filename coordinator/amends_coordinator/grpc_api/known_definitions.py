@@ -1,4 +1,4 @@
-"""Caches saga definitions by name and version.
+"""Caches the saga definitions that the ledger has, by name and version.
 
 A version is immutable, so it cannot go stale. The default version changes only on registration, which invalidates it.
 On a shared ledger another node may take the registration, so the default version is read every time.
@@ -67,7 +67,9 @@ class KnownDefinitions:
 
     async def of(self, saga: StoredSaga) -> CompiledDefinition:
         """Return the compiled definition that a saga started with."""
-        return self.compiled(await self.get(saga.saga.plan.name, saga.saga.plan.version)).for_saga(saga.saga)
+        name, version = saga.saga.plan.name, saga.saga.plan.version
+        compiled = self._catalog.find(name, version) or self.compiled(await self.get(name, version))
+        return compiled.for_saga(saga.saga)
 
     def compiled(self, stored: StoredDefinition) -> CompiledDefinition:
         """Compile a definition, or raise `UnreadableDefinitionError`."""

@@ -1,4 +1,4 @@
-"""The cache of default versions never serves a version from before a registration."""
+"""The cache serves only definitions that the ledger has, and no default version from before a registration."""
 
 from __future__ import annotations
 
@@ -9,13 +9,23 @@ from dataclasses import replace
 import pytest
 
 from amends_coordinator.definitions.catalog import Catalog
+from amends_coordinator.grpc_api.errors import DefinitionNotFoundError
 from amends_coordinator.grpc_api.known_definitions import KnownDefinitions
 from amends_coordinator.ports.ledger import NodeFencedError
+from tests.support.api.samples import stored_errand
 from tests.support.ledger.sagas import DEFINITION
 from tests.support.ledger.storage import MemoryStorage, opened
 from tests.support.waiting import pause
 
 pytestmark = pytest.mark.unit
+
+
+async def test_definition_that_was_only_compiled_is_not_found():
+    """A registration is compiled before it is authorized. A refused one must not become startable."""
+    cache, refused = KnownDefinitions(ledger=await opened(MemoryStorage()), catalog=Catalog()), stored_errand()
+    cache.plans(refused)
+    with pytest.raises(DefinitionNotFoundError):
+        await cache.get(refused.name, refused.version)
 
 
 async def test_slow_read_does_not_cache_a_stale_default(monkeypatch):
