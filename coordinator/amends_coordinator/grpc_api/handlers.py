@@ -182,7 +182,7 @@ def _stream(name: str, implementation: Streaming, method: MethodDescriptor, boun
                 async for message in messages:
                     # This blocks while the client is not reading. The servicer decides what to buffer.
                     await write(context, serialize_response(message, context, boundary.unstated_limit_bytes))
-                    del message  # the next one may be hours away
+                    del message  # an idle stream must not keep its last message in memory
         except grpc.aio.AbortError:
             raise
         except Exception as error:  # noqa: BLE001 - as in `_unary`

@@ -51,7 +51,7 @@ class ReadQueue:
             return await self._budget.reserve(size_bytes), stored
         saga_id, key = stored.saga.id, version_key(stored)
         kept = self._keep(key, stored)
-        del stored
+        del stored  # only `_kept`, which has a size limit, may hold a saga while its read waits
         if kept is None:
             return await self._reserve_and_reload(saga_id, size_bytes, retries=retries)
         kept.read_count += 1

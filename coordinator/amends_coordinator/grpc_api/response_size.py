@@ -72,7 +72,7 @@ def serialize_response(
     if len(data) <= limit_bytes:
         return data
     excess, response = len(data) - limit_bytes, type(response).FromString(data)
-    del data
+    del data  # otherwise the oversized bytes would stay in memory beside their shrunk copy
     for field, value in response.ListFields():
         if field.name in {"saga", "sagas"}:
             _shrink_sagas([value] if field.name == "saga" else value, excess, limit_bytes)

@@ -111,7 +111,7 @@ class SagaEncoder:
             data = _framed((piece for row in (None, *saga.intents) for piece in self._part(row).serialized()), rest)
             if len(data) <= limit_bytes:
                 return data
-            del data
+            del data  # otherwise the oversized bytes would stay in memory beside their shrunk copy
         if saga.payload_bytes > payload_limit_bytes:  # The client must fetch some anyway, and the saga is in memory.
             payload_limit_bytes //= 8
         return _framed(self._shrunk(room_bytes, payload_limit_bytes, keeps_responses=keeps_responses), rest)

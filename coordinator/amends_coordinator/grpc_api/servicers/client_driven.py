@@ -227,7 +227,7 @@ class ClientDrivenService:
         role = StepRole.ON_COMPENSATED if request.on_compensated else StepRole.CALL
         added = list(await self._steps(RequestedSteps(role, [step]), request, context))
         driver = request.driver
-        del request, step  # The step may wait for long, so this frame keeps no copy of it.
+        del request, step  # The step may wait for long, so this frame keeps no copy of it. `pop` empties the list.
         if role is StepRole.ON_COMPENSATED:
             stored = await self._sagas.submit(saga_id, AddStep(driver, added.pop()))
             return pb.ExecuteStepResponse(saga_failure=_saga_failure(stored.saga))
@@ -298,11 +298,9 @@ class ClientDrivenService:
         checks.raise_if_any()
         steps: tuple[AddedStep, ...] = ()
         if request.steps:
-            requested = RequestedSteps(StepRole.COMMIT, request.steps)
-            steps = await self._steps(requested, request, context)
-            del requested
+            steps = await self._steps(RequestedSteps(StepRole.COMMIT, request.steps), request, context)
         commit = [Commit(request.driver, steps, request.unproven)]
-        del request, steps  # as in `ExecuteStep`
+        del request, steps  # The commit may wait for long, so this frame keeps no copy of it. `pop` empties the list.
         stored = await self._sagas.submit_and_wait(
             saga_id,
             commit.pop(),

@@ -76,7 +76,7 @@ class SagaReader:
         saga_id = _saga_id(request.saga_id)
         stored = _found(saga_id, await self._ledger.load_outline(saga_id))
         queued = self._queue.reserve(stored, _whole_bytes(stored))
-        del stored
+        del stored  # the read may wait for memory, and must not hold the saga meanwhile
         reservation, stored = await queued
         definition = await self._definitions.of(stored)
         _, data = await self._encode(stored, definition, self._limit_bytes(context), request.allow_outline)
@@ -120,7 +120,7 @@ class SagaReader:
             await self._check_awaited_step(saga_id, step)
         stored = _found(saga_id, await self._runner.wait(saga_id, timeout_s=timeout_s, step=step))
         queued = self._queue.reserve(stored, summary_bytes(stored.saga) + _step_bytes(stored, step))
-        del stored
+        del stored  # the read may wait for memory, and must not hold the saga meanwhile
         reservation, stored = await queued
         definition, response = await self._definitions.of(stored), pb.WaitSagaResponse()
         if step is not None:
@@ -167,7 +167,7 @@ class SagaReader:
                 async for stored in changes:
                     if definition is None or stored.version > sent_version:  # `_encode` may have been ahead
                         queued = self._queue.reserve(stored, _whole_bytes(stored), retries=True)
-                        del stored
+                        del stored  # the read may wait for memory, and must not hold the saga meanwhile
                         reservation, stored = await queued  # noqa: PLW2901 - a later version replaces it
                         # Loaded once: it never changes, and a ledger outage must not end the stream.
                         definition = definition or await self._definitions.of(stored)
@@ -177,7 +177,7 @@ class SagaReader:
                         reservation.start_sending()
                         yield data
                         reservation.end()
-                        del data
+                        del data  # an idle watch must not keep its last message in memory
                     del stored  # an idle watch must not keep a large saga in memory
             except UnknownSagaError:
                 raise SagaNotFoundError(saga_id) from None
@@ -227,7 +227,7 @@ class SagaReader:
             return stored, encoder.encode(limit_bytes, payload_limit_bytes=self._saga_limit_bytes)
         if len(data := encoder.outline()) <= limit_bytes:
             return stored, data
-        del data
+        del data  # the outline is too large, and must not stay in memory while the whole saga loads
         return await self._encode(stored, definition, limit_bytes, False)
 
     def _limit_bytes(self, context: Context) -> int:
