@@ -15,20 +15,19 @@ from sqlalchemy.orm import Session
 
 from amends._storage.barrier.errors import BarrierUseError, log, translate_driver_error, unreachable
 from amends._storage.barrier.replication import CancelledWaits
-from amends._storage.barrier.store import Row, Store, Values, check_database
+from amends._storage.barrier.store import Store, check_database
 from amends.barrier import statements
-from amends.barrier.tables import BARRIER
+from amends.barrier.tables import BARRIER, TABLES
 from amends.participant._dispatch.concurrency import run_to_completion
 from amends.participant.errors import TryLater
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator
     from contextlib import AbstractContextManager
-    from datetime import datetime
 
     from sqlalchemy import Connection
 
-    from amends._storage.barrier.rules import RowState
+    from amends._storage.sql import Result
 
 T = TypeVar("T")
 
@@ -154,33 +153,9 @@ class SessionStore(Store):
     def flush(self) -> None:
         self.session.flush()
 
-    def read(self, ledger: str, key: str) -> Row | None:
-        return statements.read(self._connection, ledger, key)
-
-    def insert(self, values: Values) -> bool:
-        return statements.insert(self._connection, values)
-
-    def transition(self, ledger: str, key: str, *, was: RowState, values: Values, unless_resumed: bool = False) -> bool:
-        connection = self._connection
-        return statements.transition(connection, ledger, key, was=was, values=values, unless_resumed=unless_resumed)
-
-    def reopen(self, ledger: str, row: Row) -> bool:
-        return statements.reopen(self._connection, ledger, row)
-
-    def rewrite(self, ledger: str, key: str) -> bool:
-        return statements.rewrite(self._connection, ledger, key)
-
-    def forgotten_before(self) -> datetime | None:
-        return statements.forgotten_before(self._connection)
-
-    def move_horizon(self, to: datetime) -> None:
-        statements.move_horizon(self._connection, to)
-
-    def delete_forgotten(self, *, before: datetime, limit: int) -> int:
-        return statements.delete_forgotten(self._connection, before=before, limit=limit)
-
-    def set_lock_timeout(self, limit: str) -> None:
-        statements.set_lock_timeout(self._connection, limit)
+    def _execute(self, sql: str, **values: object) -> Result:
+        run = partial(statements.run_compiled, self._connection)
+        return statements.execute(run, TABLES, sql, values, on_postgresql=self.on_postgresql)
 
 
 class AsyncSessionStore:

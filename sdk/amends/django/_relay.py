@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import json
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, TypeVar
+from functools import partial
+from typing import TYPE_CHECKING, TypeVar
 
 from django.db import Error, connections
 
@@ -14,29 +14,19 @@ from amends._shared.tracing import untraced
 from amends._storage.barrier.errors import UNDEFINED_TABLE, sqlstate_of
 from amends._storage.barrier.store import DATABASES
 from amends._storage.outbox.errors import OutboxUseError
-from amends._storage.outbox.event import Event
 from amends._storage.outbox.relay import DEFAULTS, BaseRelay
-from amends._storage.outbox.store import LEASE_NAME, WaitingEvent
-from amends.django._transactions import CREATE_TABLES, Result, Transaction, alias_for, execute, parse_time, time_sql
+from amends._storage.outbox.store import RelayStore
+from amends.django._transactions import CREATE_TABLES, Transaction, alias_for, execute
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
-
-    from django.db.backends.base.base import BaseDatabaseWrapper
+    from collections.abc import Callable
 
     from amends._client.client import SagaClient
     from amends._client.sync_client import SyncSagaClient
     from amends._storage.outbox.options import RelayOptions
     from amends._storage.outbox.publisher import Publisher
-    from amends._storage.outbox.store import RelayStore
 
 T = TypeVar("T")
-
-_NOW = {
-    "postgresql": "CAST(extract(epoch FROM clock_timestamp()) AS FLOAT)",
-    "sqlite": "((julianday('now') - 2440587.5) * 86400.0)",
-}
-_EVENT_COLUMNS = ("event_id", "topic", "key", "payload", "content_type", "type_name", "saga_id", "step")
 
 
 class Relay(BaseRelay):
@@ -117,7 +107,7 @@ class _Database:
                 connection.set_autocommit(True)
             transaction = Transaction(connection)
             try:
-                result = work(_Statements(connection))
+                result = work(RelayStore(partial(execute, connection), on_postgresql=connection.vendor == "postgresql"))
             except BaseException:
                 transaction.rollback()
                 raise
@@ -128,69 +118,3 @@ class _Database:
             if not keep:
                 with suppress(Error):
                     connection.close()
-
-
-class _Statements:
-    """A `RelayStore` on a connection."""
-
-    def __init__(self, connection: BaseDatabaseWrapper) -> None:
-        self._connection, self._now = connection, _NOW[connection.vendor]
-
-    def _execute(self, sql: str, **values: object) -> Result:
-        return execute(self._connection, sql, {"name": LEASE_NAME, **values})
-
-    def can_deliver(self, holder: str) -> bool:
-        if not self._execute("SELECT 1 FROM amends_outbox LIMIT 1").rows:
-            return False
-        taken = f"SELECT 1 FROM amends_outbox_relay WHERE holder <> %(holder)s AND expire_s >= {self._now}"
-        return not self._execute(taken, holder=holder).rows
-
-    def acquire_lease(self, holder: str, lease_s: float) -> bool:
-        self._execute(
-            "INSERT INTO amends_outbox_relay (name, holder, expire_s) VALUES (%(name)s, '', 0) ON CONFLICT DO NOTHING"
-        )
-        taking = (
-            f"UPDATE amends_outbox_relay SET holder = %(holder)s, expire_s = {self._now} + %(lease_s)s "
-            f"WHERE name = %(name)s AND (holder = %(holder)s OR expire_s < {self._now})"
-        )
-        return self._execute(taking, holder=holder, lease_s=lease_s).written == 1
-
-    def release_lease(self, holder: str) -> None:
-        sql = "UPDATE amends_outbox_relay SET expire_s = 0 WHERE name = %(name)s AND holder = %(holder)s"
-        self._execute(sql, holder=holder)
-
-    def next_events(self, without: Collection[str], limit: int, *, refused: bool) -> list[WaitingEvent]:
-        keys, values = _listed(without)
-        conditions = ["1 = 1", *([f'"key" NOT IN ({keys})'] if values else [])]
-        if not refused:
-            conditions.append('"key" NOT IN (SELECT "key" FROM amends_outbox WHERE attempt_count > 0)')
-        columns = ", ".join(f'"{name}"' for name in _EVENT_COLUMNS)
-        rows = self._execute(
-            f"SELECT id, attempt_count, CAST(headers AS TEXT), {time_sql(self._connection, 'create_time')}, {columns} "
-            f"FROM amends_outbox WHERE {' AND '.join(conditions)} ORDER BY id LIMIT %(limit)s",
-            limit=int(limit),
-            **values,
-        ).rows
-        if rows and self._connection.vendor == "postgresql":
-            self._execute("UPDATE amends_outbox_relay SET holder = holder WHERE name = %(name)s")
-        return [_waiting(*row) for row in rows]
-
-    def delete_events(self, numbers: Collection[int]) -> None:
-        parameters, values = _listed(numbers)
-        self._execute(f"DELETE FROM amends_outbox WHERE id IN ({parameters})", **values)
-
-    def record_failure(self, number: int, error: str) -> None:
-        sql = "UPDATE amends_outbox SET attempt_count = attempt_count + 1, last_error = %(error)s WHERE id = %(id)s"
-        self._execute(sql, id=number, error=error)
-
-
-def _listed(items: Collection[object]) -> tuple[str, dict[str, object]]:
-    """Return the placeholders and parameters of an IN list."""
-    values = {f"item{number}": each for number, each in enumerate(items)}
-    return ", ".join(f"%({name})s" for name in values), values
-
-
-def _waiting(number: int, attempt_count: int, headers: str, created: object, *columns: Any) -> WaitingEvent:
-    values = dict(zip(_EVENT_COLUMNS, columns, strict=True))
-    event = Event(headers=json.loads(headers), create_time=parse_time(created), **values)
-    return WaitingEvent(number=number, attempt_count=attempt_count, event=event)

@@ -14,9 +14,10 @@ from amends._storage.barrier.guards import current_block
 from amends._storage.outbox.errors import OutboxUseError
 from amends._storage.outbox.starts import start_row
 from amends._storage.outbox.store import wake_relays
+from amends._storage.sql import insert_sql
 from amends.django._blocks import AsyncDjangoBlock, SyncDjangoBlock
 from amends.django._relay import explain, outbox_alias
-from amends.django._transactions import execute, insert_sql
+from amends.django._transactions import execute
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -103,7 +104,7 @@ def _insert(alias: str, row: Row) -> None:
     """Starts of one id need no order, so this takes none of the key locks that events need."""
     connection, values = connections[alias], {**row, "headers": json.dumps(row["headers"]), "attempt_count": 0}
     try:
-        execute(connection, insert_sql("amends_outbox", values), values)
+        execute(connection, insert_sql("amends_outbox", *values), values)
     except Error as problem:
         if (meaning := explain(problem, alias)) is problem:
             raise

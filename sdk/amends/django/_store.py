@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from contextlib import closing, contextmanager
-from dataclasses import fields
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from asgiref.sync import sync_to_async
@@ -18,21 +17,19 @@ from amends._storage.barrier.errors import (
     translate_driver_error,
     unreachable,
 )
-from amends._storage.barrier.rules import RowState
-from amends._storage.barrier.store import SET_LOCK_TIMEOUT, Row, Store, Values
-from amends.django._transactions import CREATE_TABLES, Result, Transaction, execute, insert_sql, parse_time, time_sql
+from amends._storage.barrier.store import Store
+from amends.django._transactions import CREATE_TABLES, Transaction, execute
 from amends.participant._dispatch.concurrency import run_to_completion
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Generator
-    from datetime import datetime
 
     from django.db.backends.base.base import BaseDatabaseWrapper
 
+    from amends._storage.sql import Result
+
 T = TypeVar("T")
 
-_COLUMNS = [field.name for field in fields(Row)]
-_OF_KEY = 'ledger = %(of_ledger)s AND "key" = %(of_key)s'
 _CONNECTION_LOST = ("08", "57P")  # the SQLSTATE classes of connection errors and server shutdown
 
 _END = re.compile(rf"{STATEMENT_START}(?:COMMIT|END|ABORT|ROLLBACK(?!\s+(?:\w+\s+)?TO\b))\b", re.IGNORECASE)
@@ -140,58 +137,6 @@ class DjangoStore(Store):
 
     def flush(self) -> None:
         """Do nothing, because Django sends each write at once."""
-
-    def read(self, ledger: str, key: str) -> Row | None:
-        columns = ", ".join(f'"{name}"' for name in _COLUMNS)
-        found = self._execute(f"SELECT {columns} FROM amends_barrier WHERE {_OF_KEY}", of_ledger=ledger, of_key=key)
-        if not found.rows:
-            return None
-        values: dict[str, Any] = dict(zip(_COLUMNS, found.rows[0], strict=True))
-        return Row(state=RowState(values.pop("state")), **values)
-
-    def insert(self, values: Values) -> bool:
-        return self._execute(f"{insert_sql('amends_barrier', values)} ON CONFLICT DO NOTHING", **values).written == 1
-
-    def transition(self, ledger: str, key: str, *, was: RowState, values: Values, unless_resumed: bool = False) -> bool:
-        changes = ", ".join(f'"{name}" = %({name})s' for name in values)
-        condition = "state = %(was)s AND message IS NULL" if unless_resumed else "state = %(was)s"
-        return self._update(ledger, key, changes, condition, was=was.value, **values)
-
-    def reopen(self, ledger: str, row: Row) -> bool:
-        changes, condition = "state = 'running', response = NULL", "state = 'done' AND response = %(response)s"
-        return self._update(ledger, row.key, changes, condition, response=row.response)
-
-    def rewrite(self, ledger: str, key: str) -> bool:
-        return self._update(ledger, key, "state = state", "1 = 1")
-
-    def _update(self, ledger: str, key: str, changes: str, condition: str, /, **values: object) -> bool:
-        sql = f"UPDATE amends_barrier SET {changes} WHERE {_OF_KEY} AND {condition}"
-        return self._execute(sql, of_ledger=ledger, of_key=key, **values).written == 1
-
-    def forgotten_before(self) -> datetime | None:
-        column = time_sql(connections[self.alias], "forgotten_before")
-        rows = self._execute(f"SELECT {column} FROM amends_barrier_horizon").rows
-        return parse_time(rows[0][0]) if rows else None
-
-    def move_horizon(self, to: datetime) -> None:
-        self._execute(
-            "INSERT INTO amends_barrier_horizon (id, forgotten_before) VALUES (1, %(to)s) "
-            "ON CONFLICT (id) DO UPDATE SET forgotten_before = excluded.forgotten_before "
-            "WHERE amends_barrier_horizon.forgotten_before < excluded.forgotten_before",
-            to=to,
-        )
-
-    def delete_forgotten(self, *, before: datetime, limit: int) -> int:
-        lock = "FOR UPDATE SKIP LOCKED" if self.on_postgresql else ""
-        return self._execute(
-            'DELETE FROM amends_barrier WHERE (ledger, "key") IN (SELECT ledger, "key" FROM amends_barrier '
-            f"WHERE step_time < %(before)s ORDER BY step_time LIMIT %(limit)s {lock})",
-            before=before,
-            limit=int(limit),
-        ).written
-
-    def set_lock_timeout(self, limit: str) -> None:
-        self._execute(SET_LOCK_TIMEOUT.format(limit="%(limit)s"), limit=limit)
 
 
 class AsyncDjangoStore:

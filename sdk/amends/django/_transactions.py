@@ -1,10 +1,9 @@
-"""Transactions on Django's connections that amends begins and commits itself, and the SQL that both databases share."""
+"""Runs statements on Django's connections, and the transactions that amends begins and commits itself."""
 
 from __future__ import annotations
 
 from contextlib import suppress
-from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
 from django.apps import apps
@@ -14,6 +13,7 @@ from amends._shared.failure_points import Point, reach
 from amends._storage.barrier.errors import BarrierUseError, UndecidedError, log
 from amends._storage.barrier.replication import CancelledWaits
 from amends._storage.barrier.store import check_database
+from amends._storage.sql import Result, convert_rows, parameters_sql, sqlite_parameters
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -24,13 +24,6 @@ CREATE_TABLES = 'add "amends.django" to INSTALLED_APPS and run `manage.py migrat
 
 _WAITS: WeakKeyDictionary[object, CancelledWaits] = WeakKeyDictionary()
 """By driver connection, because a pool lends one to many threads."""
-
-
-class Result(NamedTuple):
-    """The rows that a statement returned, and the number that it wrote."""
-
-    rows: list[tuple[Any, ...]]
-    written: int
 
 
 def alias_for(model: str, using: object, error: type[Exception]) -> str:
@@ -44,41 +37,17 @@ def alias_for(model: str, using: object, error: type[Exception]) -> str:
 
 
 def execute(connection: BaseDatabaseWrapper, sql: str, values: Mapping[str, object] | None = None) -> Result:
-    """Run a statement with `%(name)s` parameters."""
-    given: Any = values
-    if values is not None and connection.vendor == "sqlite":
-        given = {name: _sqlite_time(each) if isinstance(each, datetime) else each for name, each in values.items()}
+    """Run a statement as `amends._storage.sql` describes."""
+    given: dict[str, Any] = dict(values or {})
+    for name in [name for name, each in given.items() if isinstance(each, list)]:
+        items = {f"{name}{number}": each for number, each in enumerate(given.pop(name))}
+        sql = sql.replace(f"%({name})s", f"({parameters_sql(items)})")
+        given |= items
+    if connection.vendor == "sqlite":
+        given = sqlite_parameters(given)
     with connection.cursor() as cursor:
-        cursor.execute(sql, given)
-        rows: list[tuple[Any, ...]] = cursor.fetchall() if cursor.description else []
-        return Result([tuple(map(_without_view, row)) for row in rows], cursor.rowcount)
-
-
-def insert_sql(table: str, values: Mapping[str, object]) -> str:
-    """Return an INSERT of these columns."""
-    columns, parameters = ", ".join(f'"{name}"' for name in values), ", ".join(f"%({name})s" for name in values)
-    return f"INSERT INTO {table} ({columns}) VALUES ({parameters})"
-
-
-def time_sql(connection: BaseDatabaseWrapper, column: str) -> str:
-    """Return an expression for `parse_time` that depends on no time zone or date setting."""
-    return f"extract(epoch FROM {column})" if connection.vendor == "postgresql" else f"CAST({column} AS TEXT)"
-
-
-def parse_time(value: Any) -> datetime:
-    """Convert the result of `time_sql`."""
-    if isinstance(value, str):
-        return datetime.fromisoformat(value).replace(tzinfo=UTC)
-    return datetime.fromtimestamp(float(value), UTC)
-
-
-def _sqlite_time(time: datetime) -> str:
-    """SQLite compares times as text, so this is exactly SQLAlchemy's format."""
-    return time.astimezone(UTC).replace(tzinfo=None).isoformat(" ", "microseconds")
-
-
-def _without_view(value: object) -> object:
-    return value.tobytes() if isinstance(value, memoryview) else value  # psycopg2 returns views
+        cursor.execute(sql, given or None)
+        return Result(convert_rows(cursor.fetchall()) if cursor.description else [], cursor.rowcount)
 
 
 class Transaction:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
@@ -10,19 +11,21 @@ from sqlalchemy.orm import Session, sessionmaker
 
 from amends._shared.threads import ThreadPool
 from amends._shared.tracing import untraced
+from amends._storage.outbox.store import RelayStore
+from amends.barrier import statements
 from amends.barrier.databases import commit_replicated
-from amends.outbox.statements import SessionRelayStore
-from amends.outbox.tables import OUTBOX
+from amends.outbox.tables import OUTBOX, TABLES
 from amends.outbox.writing import check_database, translate_error
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from amends._storage.outbox.store import RelayStore
-
 T = TypeVar("T")
 
 Sessions: TypeAlias = "sessionmaker[Any] | async_sessionmaker[Any]"  # Any: the session class
+
+_ROUTING = {"clause": OUTBOX.delete()}
+"""Selects the engine for writes to the outbox. Text tells `Session.get_bind` neither its table nor that it writes."""
 
 
 class Database:
@@ -64,6 +67,10 @@ class Database:
 
 def _transact(session: Session, work: Callable[[RelayStore], T]) -> T:
     session.begin()
-    result = work(SessionRelayStore(session))
-    commit_replicated(session, session.connection(bind_arguments={"clause": OUTBOX}))
+    connection = session.connection(bind_arguments=dict(_ROUTING))
+    on_postgresql = connection.dialect.name == "postgresql"
+    run = partial(session.execute, bind_arguments=_ROUTING)  # The session's listeners may choose a schema.
+    execute = partial(statements.execute, run, TABLES, on_postgresql=on_postgresql)
+    result = work(RelayStore(execute, on_postgresql=on_postgresql))
+    commit_replicated(session, connection)
     return result

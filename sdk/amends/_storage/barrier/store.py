@@ -1,21 +1,21 @@
-"""The port between the barrier and a database library.
+"""The barrier's SQL, and the port through which a database library runs it.
 
 A claim is the first write of its transaction. On PostgreSQL it waits for a duplicate that claimed the same row, and on
 SQLite for any other writer. A row that it then reads holds the duplicate's final result.
 
-The application owns the connection, which may go through a pooler. No statement changes a session setting. None returns
-a PostgreSQL timestamp, because psycopg parses those only in the ISO `DateStyle`.
+The application owns the connection, which may go through a pooler. No statement changes a session setting.
 """
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, ClassVar, Final, Protocol, TypeVar
+from dataclasses import dataclass, fields
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol, TypeVar
 
 from amends._storage.barrier.errors import BarrierUseError, UndecidedError
 from amends._storage.barrier.rules import RowState
+from amends._storage.sql import Result, columns_sql, insert_sql, parse_time, time_sql, update_sql
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -29,12 +29,7 @@ DATABASES: Final = frozenset({"postgresql", "sqlite"})
 MAX_CLAIM_ATTEMPTS = 5
 RESUMED = "its body was run again"
 
-SET_LOCK_TIMEOUT = (
-    "SELECT set_config('lock_timeout', CASE WHEN current_setting('lock_timeout')::interval "
-    "BETWEEN interval '1 ms' AND CAST(CAST({limit} AS text) AS interval) THEN current_setting('lock_timeout') "
-    "ELSE CAST({limit} AS text) END, true)"
-)
-"""`limit` is the library's placeholder for a parameter."""
+_OF_KEY = 'ledger = %(of_ledger)s AND "key" = %(of_key)s'
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -50,6 +45,10 @@ class Row:
     code: str | None
     message: str | None
     reason: str | None
+
+
+_COLUMNS = [field.name for field in fields(Row)]
+_READ = f"SELECT {columns_sql(_COLUMNS)} FROM amends_barrier WHERE {_OF_KEY}"
 
 
 def check_database(name: str) -> None:
@@ -112,40 +111,68 @@ class Store(ABC):
         """Send the handler's pending writes."""
 
     @abstractmethod
+    def _execute(self, sql: str, **values: object) -> Result:
+        """Run a statement as `amends._storage.sql` describes."""
+
     def read(self, ledger: str, key: str) -> Row | None:
         """Return a key's row, or None."""
+        rows = self._execute(_READ, of_ledger=ledger, of_key=key).rows
+        if not rows:
+            return None
+        values: dict[str, Any] = dict(zip(_COLUMNS, rows[0], strict=True))
+        return Row(state=RowState(values.pop("state")), **values)
 
-    @abstractmethod
     def insert(self, values: Values) -> bool:
         """Insert a row unless its key has one. Return whether it was inserted."""
+        return self._execute(f"{insert_sql('amends_barrier', *values)} ON CONFLICT DO NOTHING", **values).written == 1
 
-    @abstractmethod
     def transition(self, ledger: str, key: str, *, was: RowState, values: Values, unless_resumed: bool = False) -> bool:
         """Update a key's row if its state is `was`. Return whether it was updated."""
+        condition = "state = %(was)s AND message IS NULL" if unless_resumed else "state = %(was)s"
+        sql = f"{update_sql('amends_barrier', *values)} WHERE {_OF_KEY} AND {condition}"
+        return self._execute(sql, of_ledger=ledger, of_key=key, was=was.value, **values).written == 1
 
-    @abstractmethod
     def reopen(self, ledger: str, row: Row) -> bool:
         """Claim a `done` row again. Return False if a duplicate has replaced its response."""
+        sql = (
+            "UPDATE amends_barrier SET state = 'running', response = NULL "
+            f"WHERE {_OF_KEY} AND state = 'done' AND response = %(response)s"
+        )
+        return self._execute(sql, of_ledger=ledger, of_key=row.key, response=row.response).written == 1
 
-    @abstractmethod
-    def rewrite(self, ledger: str, key: str) -> bool:
-        """Update a row without changing it. Return whether it exists."""
-
-    @abstractmethod
     def forgotten_before(self) -> datetime | None:
         """Return the horizon, before which rows may have been purged. None if no purge has run."""
+        column = time_sql("forgotten_before", on_postgresql=self.on_postgresql)
+        rows = self._execute(f"SELECT {column} FROM amends_barrier_horizon").rows
+        return parse_time(rows[0][0]) if rows else None
 
-    @abstractmethod
     def move_horizon(self, to: datetime) -> None:
         """Advance the horizon. It never moves back."""
+        self._execute(
+            "INSERT INTO amends_barrier_horizon AS horizon (id, forgotten_before) VALUES (1, %(to)s) "
+            "ON CONFLICT (id) DO UPDATE SET forgotten_before = excluded.forgotten_before "
+            "WHERE horizon.forgotten_before < excluded.forgotten_before",
+            to=to,
+        )
 
-    @abstractmethod
     def delete_forgotten(self, *, before: datetime, limit: int) -> int:
         """Delete up to `limit` rows of steps older than `before`, oldest first. Return the count."""
+        lock = "FOR UPDATE SKIP LOCKED" if self.on_postgresql else ""  # SQLite has a single writer.
+        return self._execute(
+            'DELETE FROM amends_barrier WHERE (ledger, "key") IN (SELECT ledger, "key" FROM amends_barrier '
+            f"WHERE step_time < %(before)s ORDER BY step_time LIMIT %(limit)s {lock})",
+            before=before,
+            limit=int(limit),
+        ).written
 
-    @abstractmethod
     def set_lock_timeout(self, limit: str) -> None:
-        """Run `SET_LOCK_TIMEOUT`, which lowers PostgreSQL's `lock_timeout` for this transaction."""
+        """Lower PostgreSQL's `lock_timeout` for this transaction. A lower setting stays."""
+        self._execute(
+            "SELECT set_config('lock_timeout', CASE WHEN current_setting('lock_timeout')::interval "
+            "BETWEEN interval '1 ms' AND CAST(CAST(%(limit)s AS text) AS interval) "
+            "THEN current_setting('lock_timeout') ELSE CAST(%(limit)s AS text) END, true)",
+            limit=limit,
+        )
 
     def claim_or_read(self, values: Values) -> Row | None:
         """Insert a row and return None, or return the existing row. Raises `UndecidedError` if it keeps vanishing."""
@@ -163,7 +190,8 @@ class Store(ABC):
         PostgreSQL shows a row that no standby received if the primary restarted, or the wait was cancelled, during the
         row's commit. A commit that wrote nothing does not wait. Raises `UndecidedError` if the row is gone.
         """
-        if self.on_postgresql and not self.rewrite(ledger, key):
+        sql = f"UPDATE amends_barrier SET state = state WHERE {_OF_KEY}"
+        if self.on_postgresql and self._execute(sql, of_ledger=ledger, of_key=key).written != 1:
             raise UndecidedError(f"the row of key {key} has just been deleted; retry later")
 
     def mark_resumed(self, ledger: str, key: str) -> bool:

@@ -1,29 +1,32 @@
-"""The ports between the relay and a database library.
+"""The relay's SQL, and the port through which a database library runs it.
 
-The lease in `amends_outbox_relay` uses the database clock, so clock skew between hosts does not matter. The relay holds
-no lock while it publishes.
+The lease is the only row of `amends_outbox_relay`. It uses the database clock, so clock skew between hosts does not
+matter. The relay holds no lock while it publishes.
 """
 
 from __future__ import annotations
 
+import json
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+
+from amends._storage.outbox.event import Event
+from amends._storage.sql import Result, columns_sql, parse_time, time_sql
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
-
-    from amends._storage.outbox.event import Event
+    from collections.abc import Callable, Collection, Mapping
 
 T = TypeVar("T")
 
 commit_listeners: set[Callable[[], None]] = set()
 """Called from the committing thread after events commit, so that local relays need not poll."""
 
-LEASE_NAME = "relay"
-"""The primary key of the only row in `amends_outbox_relay`."""
-
 ERROR_LIMIT = 500
 """The longest stored error, in characters."""
+
+_POSTGRESQL_NOW_S = "CAST(extract(epoch FROM clock_timestamp()) AS FLOAT)"
+_SQLITE_NOW_S = "((julianday('now') - 2440587.5) * 86400.0)"
+_EVENT_COLUMNS = ("event_id", "topic", "key", "payload", "content_type", "type_name", "saga_id", "step")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -35,20 +38,41 @@ class WaitingEvent:
     event: Event
 
 
-class RelayStore(Protocol):
-    """The relay's statements in one open transaction. Every method blocks."""
+class RelayStore:
+    """The relay's statements in one open transaction. Every method blocks.
+
+    Args:
+        execute: Runs a statement as `amends._storage.sql` describes.
+        on_postgresql: Whether the database is PostgreSQL.
+    """
+
+    def __init__(self, execute: Callable[[str, Mapping[str, object]], Result], *, on_postgresql: bool) -> None:
+        self._execute, self._on_postgresql = execute, on_postgresql
+        self._now_s = _POSTGRESQL_NOW_S if on_postgresql else _SQLITE_NOW_S
 
     def can_deliver(self, holder: str) -> bool:
         """Return whether events are waiting and the lease is available. Read-only, because relays poll it."""
-        ...
+        if not self._execute("SELECT 1 FROM amends_outbox LIMIT 1", {}).rows:
+            return False
+        taken = f"SELECT 1 FROM amends_outbox_relay WHERE holder <> %(holder)s AND expire_s >= {self._now_s}"
+        return not self._execute(taken, {"holder": holder}).rows
 
     def acquire_lease(self, holder: str, lease_s: float) -> bool:
         """Acquire or renew the lease. Return False if another relay holds it."""
-        ...
+        self._execute(
+            "INSERT INTO amends_outbox_relay (name, holder, expire_s) VALUES ('relay', '', 0) ON CONFLICT DO NOTHING",
+            {},
+        )
+        sql = (
+            f"UPDATE amends_outbox_relay SET holder = %(holder)s, expire_s = {self._now_s} + %(lease_s)s "
+            f"WHERE name = 'relay' AND (holder = %(holder)s OR expire_s < {self._now_s})"
+        )
+        return self._execute(sql, {"holder": holder, "lease_s": lease_s}).written == 1
 
     def release_lease(self, holder: str) -> None:
         """Release the lease so that another relay need not wait."""
-        ...
+        sql = "UPDATE amends_outbox_relay SET expire_s = 0 WHERE name = 'relay' AND holder = %(holder)s"
+        self._execute(sql, {"holder": holder})
 
     def next_events(self, without: Collection[str], limit: int, *, refused: bool) -> list[WaitingEvent]:
         """Return the oldest events, skipping the keys in `without`. Include keys with failures only if `refused`.
@@ -56,15 +80,33 @@ class RelayStore(Protocol):
         PostgreSQL may show an event that a failover would lose. Only a commit that writes waits for the standby, so
         this also rewrites the lease if it finds any.
         """
-        ...
+        condition = '"key" NOT IN %(without)s' if without else "1 = 1"
+        if not refused:
+            condition += ' AND "key" NOT IN (SELECT "key" FROM amends_outbox WHERE attempt_count > 0)'
+        create_time = time_sql("create_time", on_postgresql=self._on_postgresql)
+        rows = self._execute(
+            f"SELECT id, attempt_count, CAST(headers AS TEXT), {create_time}, {columns_sql(_EVENT_COLUMNS)} "
+            f"FROM amends_outbox WHERE {condition} ORDER BY id LIMIT %(limit)s",
+            {"without": list(without), "limit": int(limit)},
+        ).rows
+        if rows and self._on_postgresql:
+            self._execute("UPDATE amends_outbox_relay SET holder = holder WHERE name = 'relay'", {})
+        return [_waiting_event(*row) for row in rows]
 
     def delete_events(self, numbers: Collection[int]) -> None:
-        """Delete events that were delivered."""
-        ...
+        """Delete one or more events that were delivered."""
+        self._execute("DELETE FROM amends_outbox WHERE id IN %(ids)s", {"ids": list(numbers)})
 
     def record_failure(self, number: int, error: str) -> None:
         """Record a failed attempt."""
-        ...
+        sql = "UPDATE amends_outbox SET attempt_count = attempt_count + 1, last_error = %(error)s WHERE id = %(id)s"
+        self._execute(sql, {"id": number, "error": error})
+
+
+def _waiting_event(number: int, attempt_count: int, headers: str, create_time: object, *columns: Any) -> WaitingEvent:
+    values = dict(zip(_EVENT_COLUMNS, columns, strict=True))
+    event = Event(headers=json.loads(headers), create_time=parse_time(create_time), **values)
+    return WaitingEvent(number=number, attempt_count=attempt_count, event=event)
 
 
 class RelayDatabase(Protocol):

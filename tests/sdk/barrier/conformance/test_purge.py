@@ -8,9 +8,10 @@ from datetime import UTC, datetime, timedelta
 import grpc
 import pytest
 from sqlalchemy import event
+from sqlalchemy.orm import Session
 
 from amends import barrier
-from amends.barrier import statements
+from amends.barrier.databases import SessionStore
 from tests.support.barrier.participant import BarrierDatabase, BarrierParticipant, Step
 
 pytestmark = pytest.mark.conformance
@@ -59,10 +60,12 @@ async def test_a_purge_between_the_two_claims_of_a_compensation(participant: Bar
     def purge_after_horizon_query(*asked: object) -> None:
         if deleted or "amends_barrier_horizon" not in str(asked[2]):
             return
-        with participant.database.outside.begin() as connection:
-            statements.move_horizon(connection, forgotten)
-        with participant.database.outside.begin() as connection:
-            deleted.append(statements.delete_forgotten(connection, before=forgotten, limit=10))
+        with Session(participant.database.outside) as session:
+            store = SessionStore(session)
+            store.move_horizon(forgotten)
+            store.commit()
+            deleted.append(store.delete_forgotten(before=forgotten, limit=10))
+            store.commit()
 
     event.listen(participant.database.engine, "after_cursor_execute", purge_after_horizon_query)
     assert (await participant.undo(step)).code is ABORTED

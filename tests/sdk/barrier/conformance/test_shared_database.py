@@ -10,6 +10,7 @@ import psycopg
 import pytest
 from sqlalchemy.schema import CreateSchema
 
+from amends import barrier
 from tests.support.barrier.participant import Held, Step, database_at, make_tables, running_participant
 from tests.support.pgbouncer import pgbouncer
 from tests.support.waiting import eventually
@@ -93,11 +94,24 @@ async def test_duplicate_under_serializable_isolation_runs_once(empty_postgres):
 
 @BOTH_KINDS
 async def test_schema_translate_map_moves_every_statement(postgres, sync):
+    """The schema's name needs quotes, and looks like a parameter."""
     url = postgres.url(postgres.create_database()).replace("postgresql:", "postgresql+psycopg:")
-    moved = {"schema_translate_map": {None: "tenant"}}
+    schema = 'Tenant "a" :key 100%'
+    moved = {"schema_translate_map": {None: schema}}
     async with database_at(url, plain=sync, execution_options=moved) as database:
         with database.outside.begin() as connection:
-            connection.execute(CreateSchema("tenant"))
+            connection.execute(CreateSchema(schema))
         database.outside.update_execution_options(**moved)
+        make_tables(database.outside)
+        await check_every_statement(database)
+
+
+async def test_schema_of_the_table_objects_moves_every_statement(postgres, monkeypatch):
+    url = postgres.url(postgres.create_database()).replace("postgresql:", "postgresql+psycopg:")
+    for table in barrier.TABLES.tables.values():
+        monkeypatch.setattr(table, "schema", "sagas")
+    async with database_at(url, plain=True) as database:
+        with database.outside.begin() as connection:
+            connection.execute(CreateSchema("sagas"))
         make_tables(database.outside)
         await check_every_statement(database)

@@ -1,0 +1,70 @@
+"""Converts values and results for the SQL that SQLAlchemy and Django both run, on PostgreSQL and SQLite.
+
+A statement is text with plain table names and `%(name)s` parameters. Only constants are formatted into that text.
+The parameter of `IN %(name)s` is a list with at least one value.
+"""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from functools import cache
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
+
+class Result(NamedTuple):
+    """The rows that a statement returned, and the number that it wrote."""
+
+    rows: list[tuple[Any, ...]]
+    written: int
+
+
+def convert_rows(rows: Iterable[Iterable[Any]]) -> list[tuple[Any, ...]]:
+    """Return a driver's rows as tuples. psycopg2 returns a `memoryview` where other drivers return bytes."""
+    return [tuple(each.tobytes() if isinstance(each, memoryview) else each for each in row) for row in rows]
+
+
+def columns_sql(names: Iterable[str]) -> str:
+    """Return a list of quoted column names."""
+    return ", ".join(f'"{name}"' for name in names)
+
+
+def parameters_sql(names: Iterable[str]) -> str:
+    """Return a list of placeholders."""
+    return ", ".join(f"%({name})s" for name in names)
+
+
+@cache
+def insert_sql(table: str, *columns: str) -> str:
+    """Return an INSERT with a parameter for each column."""
+    return f"INSERT INTO {table} ({columns_sql(columns)}) VALUES ({parameters_sql(columns)})"
+
+
+@cache
+def update_sql(table: str, *columns: str) -> str:
+    """Return an UPDATE with a parameter for each column, to which the caller adds a WHERE clause."""
+    return f"UPDATE {table} SET " + ", ".join(f'"{name}" = %({name})s' for name in columns)
+
+
+def time_sql(column: str, *, on_postgresql: bool) -> str:
+    """Return an expression for `parse_time`. psycopg parses a `timestamptz` only in the ISO `DateStyle`."""
+    return f"extract(epoch FROM {column})" if on_postgresql else f"CAST({column} AS TEXT)"
+
+
+def parse_time(value: Any) -> datetime:
+    """Convert the result of `time_sql`."""
+    if isinstance(value, str):
+        return datetime.fromisoformat(value).replace(tzinfo=UTC)
+    return datetime.fromtimestamp(float(value), UTC)
+
+
+def sqlite_parameters(values: Mapping[str, object]) -> dict[str, object]:
+    """Convert times to text. SQLite compares that text, so it has exactly the format of SQLAlchemy's `DateTime`."""
+    return {
+        name: each.astimezone(UTC).replace(tzinfo=None).isoformat(" ", "microseconds")
+        if isinstance(each, datetime)
+        else each
+        for name, each in values.items()
+    }
