@@ -8,7 +8,7 @@ from typing import Any, TypeVar, cast, overload
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
 from sqlalchemy.orm import Session, sessionmaker
 
-from amends._storage.barrier.lookup import guarded_lookup
+from amends._storage.barrier.transaction import guarded_lookup
 from amends.barrier.blocks import AsyncSessionBlock, SyncSessionBlock
 from amends.barrier.databases import is_async
 

@@ -15,9 +15,8 @@ from amends._storage.barrier.claims import GuardedCall
 from amends._storage.barrier.effect import Effect, GuardedEffect
 from amends._storage.barrier.errors import BarrierUseError
 from amends._storage.barrier.guards import AsyncBlock, SyncBlock, WorkT
-from amends._storage.barrier.lookup import guarded_lookup
 from amends._storage.barrier.purging import DEFAULT_AGE, DEFAULT_BATCH_SIZE, purge_work
-from amends._storage.barrier.transaction import GuardedTransaction
+from amends._storage.barrier.transaction import GuardedTransaction, guarded_lookup
 from amends.django._store import AsyncDjangoStore, DjangoStore
 from amends.django._transactions import alias_for
 from amends.participant._guards import ActionReader

@@ -23,8 +23,8 @@ if TYPE_CHECKING:
 
     from amends._client.client import SagaClient
     from amends._client.sync_client import SyncSagaClient
+    from amends._storage.outbox.event import Publisher
     from amends._storage.outbox.options import RelayOptions
-    from amends._storage.outbox.publisher import Publisher
 
 T = TypeVar("T")
 

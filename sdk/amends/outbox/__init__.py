@@ -16,9 +16,8 @@ except ImportError as error:
     ) from error
 
 from amends._storage.outbox.errors import OutboxUseError, PublishError, PublisherUnavailableError
-from amends._storage.outbox.event import Event
+from amends._storage.outbox.event import Event, Publisher
 from amends._storage.outbox.options import RelayOptions
-from amends._storage.outbox.publisher import Publisher
 from amends._storage.outbox.rows import PAYLOAD_LIMIT_BYTES
 from amends.outbox.memory import MemoryPublisher
 from amends.outbox.publishing import publish

@@ -31,8 +31,8 @@ from amends._storage.outbox.store import storable_error
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from amends._storage.outbox.event import Publisher
     from amends._storage.outbox.options import RelayOptions
-    from amends._storage.outbox.publisher import Publisher
     from amends._storage.outbox.store import RelayDatabase, WaitingEvent
 
 log = logging.getLogger("amends.outbox")

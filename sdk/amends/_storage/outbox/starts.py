@@ -25,8 +25,7 @@ if TYPE_CHECKING:
 
     from amends._client.sync_client import SyncSagaClient
     from amends._definition.saga import Saga
-    from amends._storage.outbox.event import Event
-    from amends._storage.outbox.publisher import Publisher
+    from amends._storage.outbox.event import Event, Publisher
     from amends.v1.saga_service_pb2 import StartSagaRequest
 
 In = TypeVar("In")
