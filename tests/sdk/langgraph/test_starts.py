@@ -16,6 +16,7 @@ from amends.langgraph._resumes import lease
 from amends.langgraph._resumes.invocation import Invocation
 from amends.langgraph._saga import GraphSaga
 from tests.sdk.langgraph.nodes import YES, State, asks, buy, buys
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
@@ -154,6 +155,29 @@ async def test_slow_start_renews_its_lease_before_the_first_checkpoint(shop, mon
             await shop.start(graph, wait_timeout=timedelta(seconds=0.1))
     gate.opened.set()
     assert ((await first).status, shop.log) == ("committed", ["tea"])
+
+
+async def test_start_renews_only_the_lease_on_its_input_checkpoint_once_that_exists(shop, monkeypatch):
+    async def slow(state):
+        await go_on.wait()
+
+    async def watched(config, writes, *rest):
+        await write(config, writes, *rest)
+        if writes[0][0] == lease.TURN_NOTE and writes[0][1][-1] == later:
+            places.append("mark" if is_mark(config) else "input")
+
+    monkeypatch.setattr(lease, "RENEW_S", 0.01)
+    go_on, places, later, write = asyncio.Event(), [], time.time() + 2 * lease.LEASE_S, shop.saver.aput_writes
+    graph = shop.chain(slow)
+    with patch.object(lease, "time", wraps=time) as clock, patch.object(shop.saver, "aput_writes", watched):
+        clock.time.return_value = later
+        first = asyncio.create_task(shop.start(graph))
+        await eventually(lambda: places.count("input") >= 3, what="three renewals", bound_s=BOUND_S)
+        with pytest.raises(WaitTimeoutError, match="still running"):
+            await shop.start(graph, wait_timeout=timedelta(seconds=0.1))
+    go_on.set()
+    assert (await first).status == "committed"
+    assert "mark" not in places[places.index("input") :]
 
 
 async def test_start_that_has_waited_does_not_take_the_thread_from_another_saga(shop, monkeypatch):

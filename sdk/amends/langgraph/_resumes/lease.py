@@ -104,8 +104,10 @@ class Turn:
         while True:
             await asyncio.sleep(RENEW_S)
             with suppress(Exception):  # the next renewal may succeed
-                for place, claim in (await self._held()).items():
-                    await place.note(TURN_NOTE, uuid4().hex, [*claim, time.time()])
+                held = await self._held()
+                # A run that finds the input checkpoint never reads the mark.
+                place = self._thread if self._thread in held else self._thread.start_mark
+                await place.note(TURN_NOTE, uuid4().hex, [*held[place], time.time()])
 
     async def _release(self) -> None:
         """Release the last claims. That has no effect if another run has won their turns."""
