@@ -8,7 +8,7 @@ from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import aclosing
 from datetime import timedelta
 from types import NoneType
-from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Protocol, TypeVar, cast, overload
 
 import grpc
 from google.protobuf import any_pb2
@@ -43,6 +43,7 @@ if TYPE_CHECKING:
 Out = TypeVar("Out")
 Signal = TypeVar("Signal")
 Res = TypeVar("Res")
+Res_co = TypeVar("Res_co", covariant=True)
 
 POLL_MARGIN_S = 5.0
 """Added to the deadline of a long poll to allow for network delay."""
@@ -56,6 +57,18 @@ class SagaName(NamedTuple):
 
     name: str
     output_class: type | None
+
+
+class _StepWithResponse(Protocol[Res_co]):
+    """A `Step`, but covariant. Otherwise mypy wants a `Step[Any, object]` in `print(await handle.step_response(step))`.
+
+    `Step` itself is invariant, so that `signal` refuses a message of another type.
+    """
+
+    @property
+    def has_action(self) -> bool: ...
+    @property
+    def response(self) -> Res_co: ...
 
 
 class SagaHandle(Generic[Out]):
@@ -108,14 +121,12 @@ class SagaHandle(Generic[Out]):
         return end.output
 
     @overload
-    async def step_response(self, step: Step[Any, Res], *, timeout: timedelta | None = None) -> Res: ...
+    async def step_response(self, step: _StepWithResponse[Res], *, timeout: timedelta | None = None) -> Res: ...
     @overload
     async def step_response(self, step: str, response: type[Res], *, timeout: timedelta | None = None) -> Res: ...
     @overload
     async def step_response(self, step: str, *, timeout: timedelta | None = None) -> Any: ...
-    async def step_response(
-        self, step: Step[Any, Any] | str, response: type | None = None, *, timeout: timedelta | None = None
-    ) -> Any:
+    async def step_response(self, step: Any, response: type | None = None, *, timeout: timedelta | None = None) -> Any:
         """Wait for one step's response while the saga goes on. A later failure can still undo the step.
 
         This never returns a response that a rollback has begun to undo. It waits for that rollback to end, and raises.

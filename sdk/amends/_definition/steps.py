@@ -39,8 +39,6 @@ if TYPE_CHECKING:
 
 Req = TypeVar("Req")
 Res = TypeVar("Res")
-# Covariant, or mypy would require a `Step[Any, object]` in `print(await handle.step_response(step))`.
-Res_co = TypeVar("Res_co", covariant=True)
 Item = TypeVar("Item")
 T = TypeVar("T")
 # Any below: callers never need the message types of other steps or of a compensation.
@@ -179,7 +177,7 @@ class Readable:
     own: str = ""
 
 
-class Step(Generic[Req, Res_co]):
+class Step(Generic[Req, Res]):
     """A step, as returned by `Saga.step` and the other methods that add one.
 
     Later steps read its `request` and `response`, or wait for it with `after=`.
@@ -262,13 +260,13 @@ class Step(Generic[Req, Res_co]):
         return cast("Req", self._reference("request", descriptor))
 
     @property
-    def response(self) -> Res_co:
+    def response(self) -> Res:
         """A reference to the action's response or the step's signal, for later steps and the compensation."""
         if self.is_sleep:
             raise DefinitionError(f"step {self.name!r} is a sleep, which has no response")
         signal = self.options.signal_class
         descriptor = descriptor_of(message_class(signal)) if signal else self.action.call.method.descriptor.output_type
-        return cast("Res_co", self._reference("response", descriptor))
+        return cast("Res", self._reference("response", descriptor))
 
     def _reference(self, root: str, descriptor: Descriptor) -> Reference:
         per_item = self.options.item is not None
@@ -284,7 +282,7 @@ class Step(Generic[Req, Res_co]):
         guarantee: Guarantee | None = None,
         idempotency_window: timedelta | None = None,
         nothing_to_undo_codes: Collection[grpc.StatusCode] | None = None,
-    ) -> Step[Req, Res_co]:
+    ) -> Step[Req, Res]:
         """Set the call that undoes this step, and return the step.
 
         Prefer the step's `compensate` decorator, or its method's annotation. For a gRPC service that you cannot change,
@@ -323,12 +321,12 @@ class Step(Generic[Req, Res_co]):
 
     def looked_up_by(
         self,
-        call: Call[AnyReq, Res_co],
+        call: Call[AnyReq, Res],
         *,
         timeout: timedelta | None = None,
         retry: Retry | None = None,
         guarantee: Guarantee | None = None,
-    ) -> Step[Req, Res_co]:
+    ) -> Step[Req, Res]:
         """Set the call that looks up an action whose outcome is unknown, and return the step.
 
         Prefer the step's `lookup` decorator, or its method's annotation. For a gRPC service that you cannot change,
