@@ -110,7 +110,7 @@ class Proxy(grpc.GenericRpcHandler):
         return await context.abort(grpc.StatusCode.UNAVAILABLE, fault)
 
 
-class Scene:
+class ProxiedPoints:
     unproven = None
     """The flag of the last saga."""
 
@@ -159,12 +159,12 @@ def database(postgres):
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def scene(tmp_path_factory, database):
+async def proxied(tmp_path_factory, database):
     proxy, place = Proxy(), coordinator(tmp_path_factory.mktemp("coordinator"), AMENDS_PARTICIPANT_LEASE_S="300")
     server = grpc.aio.server(handlers=[proxy])
     port = server.add_insecure_port("127.0.0.1:0")
     await asyncio.gather(server.start(), place.start())
-    yield Scene(place.address, proxy, port, database)
+    yield ProxiedPoints(place.address, proxy, port, database)
     await asyncio.gather(server.stop(None), place.stop())
     assert "Traceback" not in place.log_text(), place.log_text()
 
@@ -179,7 +179,7 @@ async def scene(tmp_path_factory, database):
     ],
     ids="-".join,
 )
-async def is_early_release(request, scene, database, tmp_path_factory):
+async def is_early_release(request, proxied, database, tmp_path_factory):
     """Put one version of the participant behind the proxy. Yield whether it predates conditional compensations."""
     (language, version), folder = request.param, tmp_path_factory.mktemp("participant")
     release = None if version == CURRENT else release_tree(version)
@@ -190,7 +190,7 @@ async def is_early_release(request, scene, database, tmp_path_factory):
         process = Process(["tests.sdk.barrier.points_service", database], environment, folder / "log")
     await process.start()
     try:
-        async with grpc.aio.insecure_channel(process.address) as scene.proxy.channel:
+        async with grpc.aio.insecure_channel(process.address) as proxied.proxy.channel:
             yield version in (FIRST_RELEASE, SECOND_RELEASE)
     finally:
         await process.kill()
@@ -205,14 +205,14 @@ async def is_early_release(request, scene, database, tmp_path_factory):
     ],
     ids=["declined", "accepted", "never arrived"],
 )
-async def test_replay_settles_an_unanswered_action(scene, is_early_release, count, first, left):
-    end, points = await scene.play(definition(), count, first)
+async def test_replay_settles_an_unanswered_action(proxied, is_early_release, count, first, left):
+    end, points = await proxied.play(definition(), count, first)
     assert (type(end), end.unproven, points) == (Compensated, False, left)
 
 
 @pytest.mark.parametrize(("count", "left"), [(INITIAL_POINTS, 0), (5, INITIAL_POINTS)], ids=["declined", "accepted"])
-async def test_conditional_compensation_is_tested_or_refused(scene, is_early_release, count, left):
-    end, points = await scene.play(definition(at_most_once=True), count, "lose the reply")
+async def test_conditional_compensation_is_tested_or_refused(proxied, is_early_release, count, left):
+    end, points = await proxied.play(definition(at_most_once=True), count, "lose the reply")
     if is_early_release:
         assert (type(end), points) == (CompensationFailed, INITIAL_POINTS - count)
         assert "upgrade the participant" in end.dead_letters[0].last_error
@@ -220,11 +220,11 @@ async def test_conditional_compensation_is_tested_or_refused(scene, is_early_rel
         assert (type(end), points) == (Compensated, left)
 
 
-async def test_barrier_added_later_runs_the_compensation(scene, is_early_release):
+async def test_barrier_added_later_runs_the_compensation(proxied, is_early_release):
     """This compensation needs the stored response, so it rejects the call."""
     saga = definition(barrier=False)
     saga.steps[0].compensation.retry.maximum_refusal_count = 1
-    end, _ = await scene.play(saga, 5, "run without the barrier")
+    end, _ = await proxied.play(saga, 5, "run without the barrier")
     assert isinstance(end, CompensationFailed)
     assert "not made here" in end.dead_letters[0].last_error
 
@@ -244,51 +244,51 @@ def undeclared(**options):
     ],
     ids=["restart", "behind a load balancer", "before the lookup"],
 )
-async def test_undeclared_barrier_added_later_runs_the_compensation(scene, is_early_release, first, deployment):
+async def test_undeclared_barrier_added_later_runs_the_compensation(proxied, is_early_release, first, deployment):
     """The handler runs, and rejects the call because no row holds the action's response."""
-    end, _ = await scene.play(undeclared(lookup=True), 5, first, barrier=False, **{deployment: True})
+    end, _ = await proxied.play(undeclared(lookup=True), 5, first, barrier=False, **{deployment: True})
     assert isinstance(end, CompensationFailed)
     assert "not made here" in end.dead_letters[0].last_error
 
 
-async def test_annotated_action_keeps_its_row_in_a_weaker_step(scene, is_early_release):
+async def test_annotated_action_keeps_its_row_in_a_weaker_step(proxied, is_early_release):
     saga = definition(lookup=True)
     saga.steps[0].lookup.method = f"{SERVICE}/FindSpend"
     saga.steps[0].lookup.guarantee = annotations_pb2.GUARANTEE_KEY
     saga.steps[0].compensation.retry.maximum_refusal_count = 1
-    end, points = await scene.play(saga, 5, "roll back", restarts=True)
-    assert (type(end), scene.unproven, points) == (Compensated, False, INITIAL_POINTS)
+    end, points = await proxied.play(saga, 5, "roll back", restarts=True)
+    assert (type(end), proxied.unproven, points) == (Compensated, False, INITIAL_POINTS)
 
 
-async def test_healthy_undeclared_barrier_supplies_the_stored_response(scene, is_early_release):
-    end, points = await scene.play(undeclared(), 5, "roll back", barrier=False)
-    assert (type(end), scene.unproven, points) == (Compensated, False, INITIAL_POINTS)
+async def test_healthy_undeclared_barrier_supplies_the_stored_response(proxied, is_early_release):
+    end, points = await proxied.play(undeclared(), 5, "roll back", barrier=False)
+    assert (type(end), proxied.unproven, points) == (Compensated, False, INITIAL_POINTS)
 
 
-async def test_undo_by_key_after_a_restart_is_proven(scene, is_early_release):
+async def test_undo_by_key_after_a_restart_is_proven(proxied, is_early_release):
     saga = undeclared()
     saga.steps[0].compensation.by_key = True
-    end, _ = await scene.play(saga, 5, "roll back", barrier=False, restarts=True, forgiving=True)
+    end, _ = await proxied.play(saga, 5, "roll back", barrier=False, restarts=True, forgiving=True)
     assert (type(end), end.unproven) == (Compensated, False)
 
 
-async def test_undo_without_the_stored_response_is_unproven(scene, is_early_release):
-    end, points = await scene.play(undeclared(), 5, "roll back", barrier=False, restarts=True, forgiving=True)
+async def test_undo_without_the_stored_response_is_unproven(proxied, is_early_release):
+    end, points = await proxied.play(undeclared(), 5, "roll back", barrier=False, restarts=True, forgiving=True)
     assert (type(end), end.unproven, points) == (Compensated, is_early_release, INITIAL_POINTS - 5 * is_early_release)
 
 
-async def test_action_at_an_instance_without_the_declared_barrier_is_not_skipped(scene, is_early_release):
+async def test_action_at_an_instance_without_the_declared_barrier_is_not_skipped(proxied, is_early_release):
     saga = definition()
     saga.steps[0].compensation.retry.maximum_refusal_count = 1
-    end, _ = await scene.play(saga, 5, "run without the barrier", barrier=False)
+    end, _ = await proxied.play(saga, 5, "run without the barrier", barrier=False)
     assert isinstance(end, CompensationFailed)
     assert ("not made here" if is_early_release else "no record") in end.dead_letters[0].last_error
 
 
-async def test_declared_barrier_without_the_row_refuses(scene, is_early_release):
+async def test_declared_barrier_without_the_row_refuses(proxied, is_early_release):
     if is_early_release:
         pytest.skip("a released barrier cannot be told that the action happened")
-    end, _ = await scene.play(definition(), 5, "run without the barrier")
+    end, _ = await proxied.play(definition(), 5, "run without the barrier")
     assert "no record" in end.dead_letters[0].last_error
 
 
@@ -302,7 +302,7 @@ async def test_declared_barrier_without_the_row_refuses(scene, is_early_release)
     ids=["added before the retry", "added before the lookup", "removed"],
 )
 async def test_changed_barrier_proves_nothing_about_an_unknown_attempt(
-    scene, is_early_release, saga, barrier, expected
+    proxied, is_early_release, saga, barrier, expected
 ):
-    end, _ = await scene.play(definition(**saga), 5, "lose the request", barrier=barrier)
-    assert (type(end), scene.unproven) == (expected, True)
+    end, _ = await proxied.play(definition(**saga), 5, "lose the request", barrier=barrier)
+    assert (type(end), proxied.unproven) == (expected, True)
