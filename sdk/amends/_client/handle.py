@@ -126,7 +126,9 @@ class SagaHandle(Generic[Out]):
     async def step_response(self, step: str, response: type[Res], *, timeout: timedelta | None = None) -> Res: ...
     @overload
     async def step_response(self, step: str, *, timeout: timedelta | None = None) -> Any: ...
-    async def step_response(self, step: Any, response: type | None = None, *, timeout: timedelta | None = None) -> Any:
+    async def step_response(
+        self, step: object, response: type | None = None, *, timeout: timedelta | None = None
+    ) -> Any:
         """Wait for one step's response while the saga goes on. A later failure can still undo the step.
 
         This never returns a response that a rollback has begun to undo. It waits for that rollback to end, and raises.
@@ -145,6 +147,7 @@ class SagaHandle(Generic[Out]):
             InvalidRequestError: The saga has no such step.
             PermissionDeniedError: The response can hold sensitive fields, and the caller may not call its service.
         """
+        step = cast("Step[Any, Any] | str", step)
         name = step.name if isinstance(step, Step) else step
         if not name:
             raise errors.DefinitionError("step_response needs a step or its name")
