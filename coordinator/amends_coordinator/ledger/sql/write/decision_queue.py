@@ -124,9 +124,12 @@ class DecisionQueue:
         return max(0.0, min(map(_not_before_s, self._waiting)) - now_s) if self._waiting else None
 
     def remove(self, chosen: Callable[[QueuedWrite], bool]) -> list[QueuedWrite]:
-        removed = [decision for decision in self._waiting if chosen(decision)]
-        if removed:
-            self._waiting = deque(decision for decision in self._waiting if not chosen(decision))
+        """Remove and return the chosen decisions. `chosen` is called once for each, because it may read the clock."""
+        removed: list[QueuedWrite] = []
+        kept: deque[QueuedWrite] = deque()
+        for decision in self._waiting:
+            (removed if chosen(decision) else kept).append(decision)
+        self._waiting = kept
         return removed
 
 
