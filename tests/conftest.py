@@ -159,12 +159,15 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
         terminalreporter.write_line(f"explore: states={sum(map(int, map(str, counts)))} in this slice")
 
 
-@pytest.hookimpl(trylast=True)
-def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> None:
-    """Exclude what a module leaves in caches from garbage collection, so that later tests do not scan it."""
-    if nextitem is not None and nextitem.path != item.path:
-        gc.collect()
-        gc.freeze()
+@pytest.fixture(autouse=True, scope="module")
+def _collect_garbage() -> Iterator[None]:
+    """Collect a module's garbage, and freeze what it leaves in caches, so that later tests do not scan it.
+
+    A finalizer's error or `ResourceWarning` fails this module. From a teardown hook, it would fail the next one.
+    """
+    yield
+    gc.collect()
+    gc.freeze()
 
 
 def pytest_collection_finish() -> None:

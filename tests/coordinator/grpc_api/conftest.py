@@ -134,7 +134,8 @@ async def served(tmp_path: Path) -> AsyncIterator[Served]:
     server = ApiServer(settings)
     port = server.bind()
     await server.attach(api)
-    async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
+    # In the global pool, an earlier test's channel to this port may be in backoff, which fails calls at once.
+    async with grpc.aio.insecure_channel(f"127.0.0.1:{port}", [("grpc.use_local_subchannel_pool", 1)]) as channel:
         yield Served(
             api=server,
             dependencies=dependencies,

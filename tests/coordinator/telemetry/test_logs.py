@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import errno
+import gc
 import io
 import json
 import logging
+import threading
 from typing import TYPE_CHECKING
 
 import pytest
 import structlog
 from msgspec.structs import replace
 
-from amends._connection.poller import hide_spurious_wakeups
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.saga import IndexedIntents
 from amends_coordinator.core.model.states import SagaState
@@ -39,12 +40,25 @@ def saga() -> Saga:
     )
 
 
+class OwnThreadStream(io.StringIO):
+    """Drops what other threads write."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._thread = threading.current_thread()
+
+    def write(self, text: str) -> int:
+        return super().write(text) if threading.current_thread() is self._thread else len(text)
+
+
 @pytest.fixture
 def out() -> Iterator[io.StringIO]:
-    hide_spurious_wakeups()  # An event loop of an earlier test may still run in another thread.
+    """The test's own log lines. Logging is global, and the threads and finalizers of earlier tests log too."""
     root = logging.getLogger()
     handlers, level = root.handlers[:], root.level
-    yield io.StringIO()
+    gc.disable()
+    yield OwnThreadStream()
+    gc.enable()
     structlog.reset_defaults()
     root.handlers[:] = handlers
     root.setLevel(level)
