@@ -11,6 +11,9 @@ from collections.abc import Callable
 
 PAUSE_S = 0.01
 
+GROWING_TIMEOUTS_S = (0.5, 2.0, 8.0)
+"""For a timeout that must expire, but only after some event. Try the next one if it expired before that event."""
+
 
 async def eventually(condition: Callable[[], bool], *, what: str, bound_s: float = 30.0) -> None:
     """Wait until `condition()` is true. Fail after `bound_s` seconds, naming `what` was expected."""

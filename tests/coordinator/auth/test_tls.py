@@ -13,6 +13,7 @@ from amends import CoordinatorUnavailableError, Credentials, SagaClient, SyncReq
 from amends._connection.channel import open_channel
 from amends_coordinator.calls.call_stream import CallStream
 from tests.support.participant.serving import as_step
+from tests.support.participant.transports import keep_streams_fresh
 from tests.support.processes import free_port
 from tests.support.security import INPUT, RECEIPT, Site, store
 from tests.support.waiting import eventually
@@ -89,7 +90,8 @@ async def test_participant_denies_other_certificates_of_the_same_ca(secured):
         assert (await HealthStub(channel).Check(HealthCheckRequest())).status == HealthCheckResponse.SERVING
 
 
-async def test_participant_checks_the_caller_of_each_streamed_call(secured):
+async def test_participant_checks_the_caller_of_each_streamed_call(secured, monkeypatch):
+    keep_streams_fresh(monkeypatch)
     service = INPUT.DESCRIPTOR.file.services_by_name["VaultService"].full_name
 
     async def store(server, credentials):

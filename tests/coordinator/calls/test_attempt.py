@@ -15,6 +15,7 @@ from amends_coordinator.calls.channels import channel_options
 from amends_coordinator.core.model.states import Outcome
 from tests.support.participant.attempts import compensation
 from tests.support.scenarios.frames import RawResponse, message, raw_response_server
+from tests.support.waiting import GROWING_TIMEOUTS_S
 
 TIMEOUT_S = 30.0
 OK, REJECTED, INVALID = ((b"grpc-status", b"0"),), ((b"grpc-status", b"9"),), ((b"grpc-status", b"99"),)
@@ -90,9 +91,12 @@ async def test_rejection(channel):
 
 async def test_timeout_cancels_the_handler_and_names_the_cause(channel, handler):
     """gRPC's "Stream removed" does not help anyone find the slow service."""
-    answer = await attempt(channel, b"wait", timeout_s=0.5)
+    for timeout_s in GROWING_TIMEOUTS_S:
+        answer = await attempt(channel, b"wait", timeout_s=timeout_s)
+        if handler.started.is_set():
+            break
     assert (answer.outcome, answer.status_code) == (Outcome.UNKNOWN, "DEADLINE_EXCEEDED")
-    assert answer.message == "no answer within 0.5 s"
+    assert answer.message == f"no answer within {timeout_s:g} s"
     await asyncio.wait_for(handler.cancelled.wait(), TIMEOUT_S)
 
 

@@ -59,6 +59,11 @@ class Cluster(AsyncExitStack):
         return [name for name, node in self.store.nodes.items() if node.fenced]
 
 
+def on_virtual_time(test):
+    """Run an async test without parameters in virtual time. Its engine needs `clock=clock()`."""
+    return wraps(test)(lambda: run(test))
+
+
 def in_cluster(test):
     """Run an async test in virtual time, with a new `Cluster` in place of the `cluster` fixture."""
 

@@ -17,7 +17,7 @@ from amends_coordinator.engine.execution.driver import Driver
 from amends_coordinator.ledger.memory.ledger import MemoryLedger
 from amends_coordinator.ports.engine import StartRequest
 from amends_coordinator.ports.ledger import LedgerUnavailableError, NodeFencedError
-from amends_coordinator.system import SystemClock
+from tests.coordinator.engine.cluster import clock, on_virtual_time
 from tests.coordinator.engine.ledgers import Every, FaultyLedger, Once, Plan, SlowLedger
 from tests.support.engine.running import LOST, NODE, NOT_SENT, REFUSED, RunningEngine, running_engine, stored, succeed
 from tests.support.scenarios.sagas import steps
@@ -170,6 +170,7 @@ async def test_ledger_outage_suspends_calls_and_keeps_answers() -> None:
         assert node.participants.sides("s") == ["a/action#1", "b/action#1"]
 
 
+@on_virtual_time
 async def test_ledger_outage_is_not_charged_to_the_budget() -> None:
     """S12."""
     retry = Retry(
@@ -181,7 +182,7 @@ async def test_ledger_outage_is_not_charged_to_the_budget() -> None:
     async def answer(request: CallRequest) -> AttemptResult:
         return LOST if (request.step, request.attempt) == ("b", 1) else await succeed(request)
 
-    async with running_engine(FaultyLedger(Plan(after=Once("append"))), answer=answer) as node:
+    async with running_engine(FaultyLedger(Plan(after=Once("append"))), answer=answer, clock=clock()) as node:
         request = StartRequest(saga_id=SagaId("s"), definition=stored(steps("a", "b", retry=retry)), input=b"")
         await node.ledger.put_definition(request.definition)
         await node.engine.start(request)
@@ -204,16 +205,17 @@ async def test_start_with_a_lost_acknowledgement_runs_once() -> None:
         assert again.stored.saga.id == "s"
 
 
+@on_virtual_time
 async def test_attempt_timeout_starts_after_a_slow_write() -> None:
     """L1."""
-    clock = SystemClock()
+    virtual = clock()
     left_us: list[int] = []
 
     async def answer(request: CallRequest) -> AttemptResult:
-        left_us.append(request.deadline_time - clock.now())
+        left_us.append(request.deadline_time - virtual.now())
         return await refuse_b(request)
 
-    async with running_engine(SlowLedger(), answer=answer) as node:
+    async with running_engine(SlowLedger(), answer=answer, clock=virtual) as node:
         request = StartRequest(saga_id=SagaId("s"), definition=short_timeouts(), input=b"")
         await node.ledger.put_definition(request.definition)
         await node.engine.start(request)

@@ -15,6 +15,7 @@ from amends_coordinator.ledger.memory.ledger import MemoryLedger
 from amends_coordinator.ports.engine import StartRequest
 from amends_coordinator.ports.ledger import UNLIMITED_QUOTA
 from scenario.v1.scenario_pb2 import ScenarioInput, ScenarioOutput
+from tests.coordinator.engine.cluster import clock, on_virtual_time
 from tests.support.engine.running import NOT_SENT, RunningEngine, running_engine, stored, succeed
 from tests.support.scenarios.sagas import Do
 from tests.support.waiting import eventually, pause
@@ -51,6 +52,7 @@ async def wait_for_dead_letters(node: RunningEngine) -> list[DeadLetterReason]:
     return [letter.reason for letter in found.saga.dead_letters]
 
 
+@on_virtual_time
 async def test_timeout_is_reported_during_a_call() -> None:
     """L1."""
     released = asyncio.Event()
@@ -59,7 +61,7 @@ async def test_timeout_is_reported_during_a_call() -> None:
         await released.wait()
         return await succeed(request)
 
-    async with running_engine(MemoryLedger(), answer=answer) as node:
+    async with running_engine(MemoryLedger(), answer=answer, clock=clock()) as node:
         await start_late(node)
         assert await wait_for_dead_letters(node) == [DeadLetterReason.TIMED_OUT]
         released.set()

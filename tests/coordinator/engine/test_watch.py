@@ -27,6 +27,7 @@ from amends_coordinator.ports.engine import (
 )
 from amends_coordinator.ports.ledger import LedgerUnavailableError, StoredSaga, UnreadableSagaError
 from scenario.v1.scenario_pb2 import ScenarioInput, ScenarioOutput
+from tests.coordinator.engine.cluster import clock, on_virtual_time
 from tests.support.engine.running import REFUSED, RunningEngine, running_engine, stored, succeed
 from tests.support.ledger.storage import lose_definition_of
 from tests.support.scenarios.sagas import Do, Undo
@@ -239,9 +240,10 @@ async def _passed(ledger: CountingLedger, questions: int) -> None:
     await eventually(lambda: ledger.asked["write_counts"] >= before + questions, what="the ledger is asked")
 
 
+@on_virtual_time
 async def test_timed_out_wait_returns_the_latest_version() -> None:
     ledger = CountingLedger()
-    async with running_engine(ledger) as node:
+    async with running_engine(ledger, clock=clock()) as node:
         await elsewhere(node, ledger, SAGA)
         wait = asyncio.create_task(node.engine.wait(SAGA, timeout_s=1.5))
         await _passed(ledger, 1)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import grpc
@@ -14,7 +15,7 @@ from amends_coordinator.ports.engine import StoppingError, TooManyWatchersError
 from amends_coordinator.ports.ledger import LedgerUnavailableError
 from tests.coordinator.grpc_api.conftest import start_request
 from tests.support.api.refusals import refused
-from tests.support.waiting import eventually, pause
+from tests.support.waiting import GROWING_TIMEOUTS_S, eventually, pause
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -56,12 +57,17 @@ async def test_cancelled_stream_is_cleaned_up(served: Served) -> None:
     await started(served)
     stream = watch(served)
     await stream.read()
-    short = served.sagas.WatchSaga(pb.WatchSagaRequest(saga_id="s-1"), timeout=1)
-    await short.read()
+    for timeout_s in GROWING_TIMEOUTS_S:
+        short = served.sagas.WatchSaga(pb.WatchSagaRequest(saga_id="s-1"), timeout=timeout_s)
+        with suppress(grpc.aio.AioRpcError):
+            await short.read()
+            if served.runner.watching == 2:
+                break
     assert served.runner.watching == 2
+    assert await short.code() is Code.DEADLINE_EXCEEDED
+    await eventually(lambda: served.runner.watching == 1, what="the short one is gone with its deadline")
     stream.cancel()
-    await eventually(lambda: served.runner.watching == 1, what="the cancelled one is gone")
-    await eventually(lambda: served.runner.watching == 0, what="the other one is gone with its deadline")
+    await eventually(lambda: served.runner.watching == 0, what="the cancelled one is gone", bound_s=BOUND_S / 2)
 
 
 async def test_slow_reader_gets_backpressure(served: Served) -> None:

@@ -46,11 +46,13 @@ from amends import (
     WaitTimeoutError,
     WrongMessageError,
 )
+from amends._client import notices
 from amends.v1 import saga_pb2
 from amends.v1 import saga_service_pb2 as api
 from tests.support.client.batching import BatchingClient, FakeStartService, UnaryClient
 from tests.support.client.coordinator import FakeCoordinator, Refusal, error_info, serving
 from tests.support.client.travel import Quote, whole_saga
+from tests.support.waiting import eventually
 from typed.v1.typed_pb2 import BookRequest, PlanTrip, TripPlanned
 
 pytestmark = pytest.mark.version_matrix
@@ -299,7 +301,8 @@ async def test_wait_survives_a_restart(coordinator: FakeCoordinator) -> None:
         await client.close()
 
 
-async def test_wait_timeout(client: SagaClient, coordinator: FakeCoordinator, dead_address: str) -> None:
+async def test_wait_timeout(client: SagaClient, coordinator: FakeCoordinator, dead_address: str, monkeypatch) -> None:
+    monkeypatch.setattr(notices, "ADVICE_TIMEOUT_S", SOON.total_seconds())
     handle = await client.start(whole_saga(), PlanTrip(), saga_id="trip-1")
     with pytest.raises(WaitTimeoutError, match=r"saga 'trip-1' is still running after 0:00:00.100000; wait again"):
         await handle.wait(timedelta(milliseconds=100))
@@ -319,9 +322,13 @@ async def test_wait_does_not_poll_in_a_tight_loop(client: SagaClient, coordinato
     """Guards L2."""
     handle = await client.start(whole_saga(), PlanTrip(), saga_id="trip-1")
     await coordinator.end(ended(State.STATE_COMPENSATING))
+    now = asyncio.get_running_loop().time
+    began_s, waiting = now(), asyncio.create_task(handle.wait())
+    await eventually(lambda: coordinator.methods().count("WaitSaga") >= 4, what="four polls")
+    assert now() - began_s > 0.29
+    waiting.cancel()
     with pytest.raises(WaitTimeoutError):
-        await handle.wait(timedelta(milliseconds=350))
-    assert 2 <= coordinator.methods().count("WaitSaga") <= 5
+        await handle.wait(timedelta(milliseconds=1))
 
 
 async def test_wait_for_unknown_saga_fails(client: SagaClient) -> None:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import re
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, contextmanager
+from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, cast
 
@@ -68,6 +69,15 @@ async def batching_client(
     ):
         await client.start(TRIP, PlanTrip(), saga_id=FIRST)
         yield cast("BatchingClient", client)
+
+
+@contextmanager
+def short_timeout(client: SagaClient, timeout_s: float):
+    """Shorten the timeout of the calls that begin in this block. The others must not expire on a busy machine."""
+    usual = client._transport.timeouts
+    client._transport.timeouts = replace(usual, call_s=timeout_s)
+    yield
+    client._transport.timeouts = usual
 
 
 async def start_all(client: SagaClient, *saga_ids: str, wanted: PlanTrip | None = None) -> list[str]:
@@ -137,10 +147,12 @@ async def test_unsupported_batching_is_disabled_permanently(
 
 async def test_each_start_has_its_own_deadline_and_cancellation(coordinator: HoldingCoordinator) -> None:
     start_service = FakeStartService(coordinator)
-    async with batching_client(coordinator, start_service, call_timeout=timedelta(seconds=1)) as client:
-        late = asyncio.create_task(start_all(client, "held-1"))
+    async with batching_client(coordinator, start_service) as client:
         cancelled = asyncio.create_task(start_all(client, "held-2"))
-        await eventually(lambda: len(coordinator.held) == 2, what="both are under way")
+        await eventually(lambda: "held-2" in coordinator.held, what="the first is under way")
+        with short_timeout(client, 1):
+            late = asyncio.create_task(start_all(client, "held-1"))
+            await eventually(lambda: len(start_service.started) == 3, what="the second has arrived")
         assert await start_all(client, "trip-1", "trip-2") == ["trip-1", "trip-2"]
         cancelled.cancel()
         with pytest.raises(asyncio.CancelledError):
@@ -160,19 +172,26 @@ async def test_each_start_has_its_own_deadline_and_cancellation(coordinator: Hol
 
 async def test_deadlines_expire_in_order(coordinator: HoldingCoordinator) -> None:
     """Guards L2."""
-    async with batching_client(
-        coordinator, FakeStartService(coordinator), call_timeout=timedelta(milliseconds=200)
-    ) as client:
-        wait = timedelta(milliseconds=300)
-        later = asyncio.create_task(client.run(TRIP, PlanTrip(), saga_id="held-1", timeout=wait))
-        await eventually(lambda: len(coordinator.held) == 1, what="it is under way")
-        for name in ("held-2", "held-3"):
-            with pytest.raises(CoordinatorUnavailableError, match=f"{name}.*did not answer in time"):
-                await start_all(client, name)
-            if name == "held-2":
-                assert not later.done()
+    now = asyncio.get_running_loop().time
+
+    async def time_run_s():
+        began_s = now()
         with pytest.raises(CoordinatorUnavailableError, match=r"held-1.*did not answer in time"):
-            await later
+            await client.run(TRIP, PlanTrip(), saga_id="held-1", timeout=timedelta(milliseconds=300))
+        return now() - began_s
+
+    async with batching_client(coordinator, FakeStartService(coordinator)) as client:
+        last = asyncio.create_task(start_all(client, "held-0"))
+        await eventually(lambda: len(coordinator.held) == 1, what="it is under way")
+        with short_timeout(client, 0.2):
+            later = asyncio.create_task(time_run_s())
+            for name in ("held-2", "held-3"):
+                with pytest.raises(CoordinatorUnavailableError, match=f"{name}.*did not answer in time"):
+                    await start_all(client, name)
+            assert await later > 0.45
+        assert not last.done()
+        coordinator.gate.set()
+        assert await last == ["held-0"]
 
 
 async def test_cancelled_queued_start_is_not_sent(

@@ -21,7 +21,7 @@ from amends_coordinator.calls import participants
 from amends_coordinator.embedding import Embedding
 from amends_coordinator.grpc_api.server import ApiServer
 from amends_coordinator.grpc_api.servicers.starting import StartHandler
-from tests.support.waiting import eventually
+from tests.support.waiting import GROWING_TIMEOUTS_S, eventually
 
 tenant = ContextVar("tenant", default="none")
 seen: list[object] = []
@@ -175,12 +175,15 @@ async def test_step_errors(url, path, answers):
 async def test_deadline_cancels_a_waiting_step_and_fails_one_that_blocks_the_loop(url, path, answers):
     async with amends.embedded(url, services=[desk]) as client:
         await client.run(saga_of(work), Job())
-        hung = await answer_to(client, answers, Job("hang"), timeout_s=1)
+        for timeout_s in GROWING_TIMEOUTS_S:
+            hung = await answer_to(client, answers, Job("hang"), timeout_s=timeout_s)
+            if left_s := [each for each in seen if each and each != "cancelled"]:
+                break
         await eventually(lambda: "cancelled" in seen, what="the step is cancelled")
         blocked = await answer_to(client, answers, Job("block", "1"), timeout_s=0.5)
     assert [(each.outcome, each.status_code) for each in (hung, blocked)] == [("UNKNOWN", "DEADLINE_EXCEEDED")] * 2
     assert hung.message.startswith("no answer within")
-    assert 0 < seen[0] < 1.1
+    assert 0 < left_s[0] < 1.1 * timeout_s
 
 
 async def test_shutdown_cancels_the_step_and_ends_the_waiting_start(url, path):

@@ -242,13 +242,14 @@ async def test_dead_relay_is_replaced_after_its_lease(database: OutboxDatabase) 
         await publisher.received(1)
 
 
-async def test_relay_stops_when_it_loses_the_lease(database: OutboxDatabase) -> None:
+async def test_relay_stops_when_it_loses_the_lease(database: OutboxDatabase, caplog) -> None:
     publisher = Hanging("a")
     await database.publish("a", "a1", "a2")
     options = replace(QUICK, lease=timedelta(milliseconds=300), publish_timeout=timedelta(milliseconds=250))
     async with database.relay(publisher, options):
         await publisher.hangs.wait()
         await database.alter(update(RELAY).values(holder="another", expire_s=4e9))
+        await eventually(lambda: "another relay took over" in caplog.text, what="the relay notices")
         await publisher.cancelled.wait()
         publisher.released.set()
         await database.publish("b", "b1")

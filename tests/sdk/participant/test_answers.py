@@ -23,6 +23,7 @@ from tests.support.participant.calls import (
     as_step,
     reserve_at_once,
 )
+from tests.support.waiting import GROWING_TIMEOUTS_S
 
 SECRET = "4111-1111-1111-1111"
 
@@ -175,12 +176,10 @@ async def test_context_abort_and_set_code_pass_through() -> None:
 
 async def test_a_deadline_cancels_the_handler() -> None:
     """S4."""
-    cancelled = asyncio.Event()
+    cancelled, left_s = asyncio.Event(), []
 
     async def behaviour(request: ReserveRequest, context: ReserveContext) -> ReserveResponse:
-        left_s = current_step().time_remaining()
-        assert left_s is not None
-        assert 0 < left_s < 1  # gRPC rounds it up on the wire
+        left_s.append(current_step().time_remaining())
         try:
             await asyncio.Event().wait()
         except asyncio.CancelledError:
@@ -189,9 +188,13 @@ async def test_a_deadline_cancels_the_handler() -> None:
         raise AssertionError
 
     async with serving(behaviour) as channel:
-        answer = await reserve(channel, as_step(), timeout_s=0.5)
+        for timeout_s in GROWING_TIMEOUTS_S:
+            answer = await reserve(channel, as_step(), timeout_s=timeout_s)
+            if any(left_s):
+                break
         async with asyncio.timeout(10):
             await cancelled.wait()
+    assert 0 < max(left_s) < timeout_s + 0.5  # gRPC rounds it up on the wire
     assert answer.code is grpc.StatusCode.DEADLINE_EXCEEDED
 
 

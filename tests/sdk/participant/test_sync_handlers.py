@@ -45,7 +45,7 @@ from tests.support.participant.calls import (
     SyncInventory,
     as_step,
 )
-from tests.support.waiting import eventually
+from tests.support.waiting import GROWING_TIMEOUTS_S, eventually
 
 
 @pytest.mark.parametrize("end", ENDS, ids=lambda end: end.__name__)
@@ -216,7 +216,10 @@ async def test_call_without_a_free_thread_is_turned_away() -> None:
     async with server, grpc.aio.insecure_channel(server.address) as channel:
         first = asyncio.create_task(reserve(channel, as_step(), sku="first"))
         assert await asyncio.to_thread(began.wait, LONG_S)
-        never_begun = await reserve(channel, as_step("order-2"), sku="never begun", timeout_s=0.2)
+        for timeout_s in (0.2, *GROWING_TIMEOUTS_S):
+            never_begun = await reserve(channel, as_step("order-2"), sku="never begun", timeout_s=timeout_s)
+            if never_begun.code is not grpc.StatusCode.DEADLINE_EXCEEDED:
+                break
         running = server._running  # pyright: ignore[reportPrivateUsage] # only it knows when the call is over there
         assert running is not None
         await eventually(lambda: running.in_flight.count == 1, what="the end of the call that was given up")

@@ -26,16 +26,25 @@ SHORT = Retry(
 )
 """Two refusals, or less than a second."""
 
+COUNTED = Retry(initial_delay=SOON, maximum_delay=SOON, maximum_refusal_count=2, maximum_attempts=4)
+"""Two refusals or four attempts, even on a busy machine."""
+
 ATTEMPT = timedelta(seconds=1)
 
 
-def one_step(name: str, *, participant: str = "raw", refused_after: bool = False) -> Saga[ScenarioInput, None]:
-    """Build a one-step saga. `refused_after` adds a second step named "no"."""
+def one_step(
+    name: str, *, participant: str = "raw", refused_after: bool = False, counted: bool = False
+) -> Saga[ScenarioInput, None]:
+    """Build a one-step saga. `refused_after` adds a second step named "no".
+
+    With `counted`, the attempts are limited by their number, and their timeout outlasts a stall.
+    """
+    timeout, retry = (BOUND, COUNTED) if counted else (ATTEMPT, SHORT)
     saga = Saga(f"saga-{name}".replace("_", "-"), input=ScenarioInput, timeout=timedelta(seconds=20))
-    step = saga.step(name, Do(name=name), timeout=ATTEMPT, retry=SHORT, participant=participant)
-    step.compensated_by(Undo(name=name), by_key=True, timeout=ATTEMPT, retry=SHORT)
+    step = saga.step(name, Do(name=name), timeout=timeout, retry=retry, participant=participant)
+    step.compensated_by(Undo(name=name), by_key=True, timeout=timeout, retry=retry)
     if refused_after:
-        last = saga.step("no", Do(name="no"), timeout=ATTEMPT, retry=SHORT, participant=participant)
+        last = saga.step("no", Do(name="no"), timeout=timeout, retry=retry, participant=participant)
         last.compensated_by(Undo(name="no"), by_key=True)
     return saga
 

@@ -9,7 +9,7 @@ import grpc
 import pytest
 
 from tests.support.barrier.participant import BarrierParticipant, Held, Step, running_participant
-from tests.support.waiting import eventually
+from tests.support.waiting import GROWING_TIMEOUTS_S, eventually
 
 pytestmark = [pytest.mark.conformance, pytest.mark.version_matrix]
 
@@ -101,9 +101,10 @@ async def test_duplicate_gives_up_at_its_deadline(participant: BarrierParticipan
     async with running_participant(participant.database) as other:
         first = asyncio.create_task(participant.do(step))
         await held.reached.wait()
-        copy = await other.do(step, timeout_s=0.6)
-        if participant.database.on_postgres and copy.code is grpc.StatusCode.DEADLINE_EXCEEDED:
-            copy = await other.do(step, timeout_s=0.6)  # one reply may be late on a busy machine
+        for timeout_s in GROWING_TIMEOUTS_S:
+            copy = await other.do(step, timeout_s=timeout_s)
+            if not participant.database.on_postgres or copy.code is not grpc.StatusCode.DEADLINE_EXCEEDED:
+                break
         if participant.database.on_postgres:
             assert (copy.code, copy.sealed) == (ABORTED, False), copy
             await eventually(lambda: not participant.database.has_lock_waiter(), what="nobody waits any more")

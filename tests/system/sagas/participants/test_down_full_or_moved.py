@@ -21,7 +21,7 @@ from tests.support.scenarios.oracle import verify
 from tests.support.scenarios.raw import Reply, raw_steps
 from tests.support.scenarios.sagas import QUICK, Do, Undo, steps
 from tests.support.scenarios.steps import ScriptedSteps
-from tests.support.waiting import eventually, pause
+from tests.support.waiting import GROWING_TIMEOUTS_S, eventually, pause
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -75,14 +75,17 @@ async def test_saga_times_out_when_participant_never_starts(tmp_path: Path) -> N
     async with raw_steps() as participant, in_process_coordinator(tmp_path) as coordinator:
         await coordinator.announce("raw", participant.address)
         await coordinator.announce("gone", f"127.0.0.1:{await closed_port()}")
-        saga = Saga("partly", input=ScenarioInput, timeout=timedelta(seconds=1))
-        saga.step("a", Do(name="a"), participant="raw").compensated_by(Undo(name="a"))
-        saga.step("b", Do(name="b"), participant="gone", retry=QUICK).compensated_by(Undo(name="b"))
-        handle = await coordinator.client.start(saga, ScenarioInput(), saga_id="s")
-        end = await handle.wait(BOUND)
-        assert isinstance(end, Compensated)
-        assert not end.unproven
-        found = await handle.get()
+        for timeout_s in GROWING_TIMEOUTS_S:
+            saga = Saga("partly", input=ScenarioInput, timeout=timedelta(seconds=timeout_s))
+            saga.step("a", Do(name="a"), participant="raw").compensated_by(Undo(name="a"))
+            saga.step("b", Do(name="b"), participant="gone", retry=QUICK).compensated_by(Undo(name="b"))
+            handle = await coordinator.client.start(saga, ScenarioInput())
+            end = await handle.wait(BOUND)
+            found = await handle.get()
+            if any(each.step == "b" for each in found.intents):
+                break
+    assert isinstance(end, Compensated)
+    assert not end.unproven
     assert found.failure.reason == "TIMED_OUT"
     assert [(each.step, each.direction) for each in found.intents] == [
         ("a", saga_pb2.DIRECTION_ACTION),

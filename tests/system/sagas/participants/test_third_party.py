@@ -32,12 +32,15 @@ if TYPE_CHECKING:
 
 pytestmark = pytest.mark.scenario
 
+PATIENT = Retry(initial_delay=timedelta(milliseconds=20), total_timeout=BOUND)
+
 
 async def test_registration_by_reflection(tmp_path: Path) -> None:
     """S2: the service deduplicates on the key in its own field."""
     async with acme(tmp_path) as company, in_process_coordinator(tmp_path) as coordinator:
         known = await register_acme(coordinator, company.process.address)
-        handle = await coordinator.client.start(charging("paid", "good", "good"), ScenarioInput(), saga_id="s")
+        paid = charging("paid", "good", "good", retry=PATIENT)
+        handle = await coordinator.client.start(paid, ScenarioInput(), saga_id="s")
         assert isinstance(await handle.wait(BOUND), Committed)
         assert all(company.charge("s", step) is not None for step in ("charge1", "charge2"))
     assert known.services == ["acme.v1.ChargeService"]
@@ -68,8 +71,7 @@ async def test_lost_response_is_looked_up(tmp_path: Path) -> None:
     """S3: the retry gets ALREADY_EXISTS, and the account is charged once."""
     async with acme(tmp_path) as company, in_process_coordinator(tmp_path) as coordinator:
         await register_acme(coordinator, company.process.address)
-        patient = Retry(initial_delay=timedelta(milliseconds=20), total_timeout=BOUND)
-        lost = charging("lost", "lost-answer", retry=patient)
+        lost = charging("lost", "lost-answer", retry=PATIENT)
         handle = await coordinator.client.start(lost, ScenarioInput(), saga_id="s")
         assert isinstance(await handle.wait(BOUND), Committed)
         saga = await handle.get()

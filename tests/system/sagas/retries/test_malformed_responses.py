@@ -21,6 +21,7 @@ from tests.support.scenarios.frames import RawResponse, message, raw_response_se
 from tests.support.scenarios.raw import Reply, raw_steps
 from tests.support.scenarios.sagas import Do, Undo
 from tests.support.scenarios.shared import Borrow, on_module_loop
+from tests.support.waiting import GROWING_TIMEOUTS_S
 from tests.system.sagas.one_step import BOUND, SHORT, SOON, ends, one_step, outcomes, short
 
 if TYPE_CHECKING:
@@ -170,12 +171,15 @@ async def test_malformed_http2_is_unknown_unless_rejected(tmp_path: Path) -> Non
 
 async def test_non_grpc_server_receives_no_calls(tmp_path: Path) -> None:
     """L1: the saga times out without a dead letter."""
-    saga: Saga[ScenarioInput, None] = Saga("astray", input=ScenarioInput, timeout=timedelta(seconds=1))
-    saga.step("a", Do(name="a"), retry=SHORT).compensated_by(Undo(name="a"))
     async with tcp_server(respond_with_http1) as address, in_process_coordinator(tmp_path) as coordinator:
         await coordinator.announce("raw", address)
-        end = await (await coordinator.client.start(saga, ScenarioInput(), saga_id="s")).wait(BOUND)
-        found = await coordinator.client.get("s")
+        for timeout_s in GROWING_TIMEOUTS_S:
+            saga = Saga("astray", input=ScenarioInput, timeout=timedelta(seconds=timeout_s))
+            saga.step("a", Do(name="a"), retry=SHORT).compensated_by(Undo(name="a"))
+            handle = await coordinator.client.start(saga, ScenarioInput())
+            end, found = await handle.wait(BOUND), await handle.get()
+            if outcomes(found):
+                break
     assert isinstance(end, Compensated)
     assert outcomes(found) == {"NOT_SENT"}
     assert found.failure.reason == "TIMED_OUT"

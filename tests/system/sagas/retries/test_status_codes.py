@@ -13,7 +13,7 @@ from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.support.scenarios.coordinator import in_process_coordinator
 from tests.support.scenarios.raw import Reply, raw_steps
 from tests.support.scenarios.sagas import Do, Undo
-from tests.system.sagas.one_step import BOUND, SHORT, ends, one_step, outcomes, reasons, short
+from tests.system.sagas.one_step import BOUND, COUNTED, ends, one_step, outcomes, reasons, short
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -33,7 +33,7 @@ REFUSALS = (
 WIRING = (Code.UNIMPLEMENTED, Code.PERMISSION_DENIED, Code.UNAUTHENTICATED)
 PROVES_NOTHING = tuple(code for code in Code if code not in (Code.OK, *REFUSALS, *WIRING))
 IMPATIENT = timedelta(milliseconds=100)
-"""Far less than the slow step takes."""
+"""The timeout of a step that never responds."""
 
 NEXT_IS_REFUSED = {"no": [Reply(code=Code.FAILED_PRECONDITION)]}
 
@@ -44,7 +44,7 @@ async def test_every_status_code_from_an_action(tmp_path: Path) -> None:
     plan = {code.name.lower(): [Reply(code=code, text=NO)] for code in Code if code is not Code.OK}
     async with raw_steps(plan) as steps, in_process_coordinator(tmp_path) as coordinator:
         await coordinator.announce("raw", steps.address)
-        found = await ends(coordinator, {name: one_step(name) for name in plan})
+        found = await ends(coordinator, {name: one_step(name, counted=True) for name in plan})
     rejected, unknown = ("COMPENSATED", "REJECTED", ""), ("COMPENSATED", "UNKNOWN", "SUCCEEDED")
     expected = {code.name.lower(): (rejected, {"REJECTED"}, 1) for code in REFUSALS}
     expected |= {code.name.lower(): (rejected, {"WIRING_FAULT"}, 2) for code in WIRING}
@@ -66,7 +66,7 @@ async def test_every_status_code_from_a_compensation(tmp_path: Path) -> None:
     async with raw_steps(plan | NEXT_IS_REFUSED) as steps, in_process_coordinator(tmp_path) as coordinator:
         await coordinator.announce("raw", steps.address)
         names = [code.name.lower() for code in codes]
-        found = await ends(coordinator, {name: one_step(name, refused_after=True) for name in names})
+        found = await ends(coordinator, {name: one_step(name, refused_after=True, counted=True) for name in names})
     expected = {code.name.lower(): ["REFUSED"] for code in REFUSALS}
     expected |= {code.name.lower(): ["NO_HANDLER"] for code in WIRING}
     expected |= {code.name.lower(): ["BUDGET_SPENT"] for code in PROVES_NOTHING}
@@ -78,11 +78,11 @@ async def test_every_status_code_from_a_compensation(tmp_path: Path) -> None:
 
 async def test_timed_out_action_is_compensated_by_key(tmp_path: Path) -> None:
     """S4: the later step never ran and is not compensated."""
-    slow = Reply(delay_s=0.4)
+    slow = Reply(delay_s=60)
     saga = Saga("slow", input=ScenarioInput)
     for name in ("a", "b", "c"):
-        saga.step(name, Do(name=name), timeout=IMPATIENT if name == "b" else None, retry=SHORT).compensated_by(
-            Undo(name=name), by_key=True, retry=SHORT
+        saga.step(name, Do(name=name), timeout=IMPATIENT if name == "b" else None, retry=COUNTED).compensated_by(
+            Undo(name=name), by_key=True, retry=COUNTED
         )
     async with raw_steps({"b": [slow]}) as steps, in_process_coordinator(tmp_path) as coordinator:
         await coordinator.announce("raw", steps.address)
@@ -100,9 +100,9 @@ async def test_timed_out_action_parks_if_compensation_needs_its_response(tmp_pat
     """S4: the other steps are still compensated."""
     saga = Saga("slow", input=ScenarioInput)
     for name in ("a", "b"):
-        step = saga.step(name, Do(name=name), timeout=IMPATIENT if name == "b" else None, retry=SHORT)
-        step.compensated_by(Undo(effect_id=step.response.effect_id, name=name), retry=SHORT)
-    async with raw_steps({"b": [Reply(delay_s=0.4)]}) as steps, in_process_coordinator(tmp_path) as coordinator:
+        step = saga.step(name, Do(name=name), timeout=IMPATIENT if name == "b" else None, retry=COUNTED)
+        step.compensated_by(Undo(effect_id=step.response.effect_id, name=name), retry=COUNTED)
+    async with raw_steps({"b": [Reply(delay_s=60)]}) as steps, in_process_coordinator(tmp_path) as coordinator:
         await coordinator.announce("raw", steps.address)
         end = await (await coordinator.client.start(saga, ScenarioInput(), saga_id="s")).wait(BOUND)
         found = await coordinator.client.get("s")
@@ -120,7 +120,7 @@ async def test_only_sealed_rejection_settles_unknown_attempt(tmp_path: Path) -> 
     plan = {"sealed": [lost, sealed], "unsealed": [lost, no], "sealed_later": [lost, no, sealed]}
     async with raw_steps(plan) as steps, in_process_coordinator(tmp_path) as coordinator:
         await coordinator.announce("raw", steps.address)
-        sagas = {name: one_step(name) for name in plan}
+        sagas = {name: one_step(name, counted=True) for name in plan}
         found = await ends(coordinator, sagas)
     assert short(found["sealed"]) == ("COMPENSATED", "REJECTED", "")
     assert not found["sealed"].unproven
@@ -136,7 +136,10 @@ async def test_not_found_by_a_compensation(tmp_path: Path) -> None:
     plan = {"unknown": [Reply(code=Code.INTERNAL)], "undo_unknown": [missing], "undo_known": [missing]}
     async with raw_steps(plan | NEXT_IS_REFUSED) as steps, in_process_coordinator(tmp_path) as coordinator:
         await coordinator.announce("raw", steps.address)
-        sagas = {"unknown": one_step("unknown"), "known": one_step("known", refused_after=True)}
+        sagas = {
+            "unknown": one_step("unknown", counted=True),
+            "known": one_step("known", refused_after=True, counted=True),
+        }
         found = await ends(coordinator, sagas)
     assert short(found["unknown"]) == ("COMPENSATED", "UNKNOWN", "NOTHING_TO_UNDO")
     assert short(found["known"]) == ("COMPENSATION_FAILED", "SUCCEEDED", "PARKED")

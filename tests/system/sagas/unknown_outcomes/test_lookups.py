@@ -30,8 +30,8 @@ BOUND = timedelta(seconds=30)
 SHORT = Retry(
     initial_delay=timedelta(milliseconds=10),
     maximum_delay=timedelta(milliseconds=20),
-    total_timeout=timedelta(milliseconds=150),
     maximum_refusal_count=2,
+    maximum_attempts=3,
 )
 LOST = Reply(code=grpc.StatusCode.UNAVAILABLE, text="the answer is lost")
 MISSING = Reply(code=grpc.StatusCode.NOT_FOUND, text="never heard of it")
