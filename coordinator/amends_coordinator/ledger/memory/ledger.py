@@ -116,12 +116,12 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
             raise WriteRefusedError(f"saga {write.saga.id} was not changed: the ledger has no saga with this id")
         stored = record.stored
         if stored.version != write.seen_version or stored.owner != node:
-            if record.last_write == write:
+            if record.write_number == write.number:
                 return write.seen_version + 1
             raise SupersededError(self._readable(stored))
         record.stored = replace(stored, saga=merged(stored.saga, write), version=stored.version + 1)
         record.goes_first, record.waits_for = goes_first(write.saga), write.waits_for
-        record.last_write, record.written_by = write, node
+        record.write_number, record.written_by = write.number, node
         record.participants = record.participants.union(write.client_participants)
         return record.stored.version
 
@@ -215,7 +215,7 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
         )
         for _, saga_id in over[:limit]:
             record = self.store.records[saga_id]
-            record.stored, record.last_write = purged(record), None
+            record.stored, record.write_number = purged(record), None
             record.participants = frozenset()
         return len(over[:limit])
 

@@ -61,7 +61,7 @@ class Record:
     goes_first: bool = False
     waits_for: WaitReason | None = None
     written_by: NodeId | None = None
-    last_write: Write | None = None
+    write_number: int | None = None
     crash_progress_time: Instant | None = None
 
     @property

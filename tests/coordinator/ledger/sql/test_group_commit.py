@@ -17,7 +17,7 @@ from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ledger.sql.ledger import SqlLedger
 from amends_coordinator.ledger.sql.write.writer import EARLY_FLUSH_COUNT
 from amends_coordinator.ports.ledger import Write
-from tests.support.ledger.databases import make_file, open_file, query
+from tests.support.ledger.databases import make_file, open_file
 from tests.support.ledger.sagas import advanced, after, new, saga, succeeded, write
 from tests.support.waiting import eventually_blocking
 
@@ -106,8 +106,7 @@ async def test_late_decisions_join_the_open_batch(tmp_path: Path) -> None:
     assert [(await other).started for other in others] == [True, True]
     assert await too_late == 3
     assert ledger.statistics.batches - before.batches == 2
-    (last,), *joined = query(path, "SELECT written_by FROM saga ORDER BY id")
-    assert joined[0] == joined[1] != (last,)
+    assert ledger.statistics.largest_batch == 3
     await ledger.close()
 
 

@@ -102,9 +102,10 @@ async def test_lost_commit_response_then_abort(postgres_ledger: str) -> None:
     ledger, dialect = await open_server(postgres_ledger, retry_timeout_s=0.3)
     (value,) = await started(ledger, 1)
     changed = advanced(value, "authorize", time=after(1))
+    decision = write(changed, 1)
     dialect.committed = lose_response
     with pytest.raises(LedgerUnavailableError):
-        await ledger.append(write(changed, 1))
+        await ledger.append(decision)
     dialect.committed = None
     failure = Failure(step=None, reason="ABORTED", status_code="", message="a person asked", time=after(2))
     audit = AuditEntry(
@@ -114,7 +115,7 @@ async def test_lost_commit_response_then_abort(postgres_ledger: str) -> None:
     answer = await ledger.request_abort(value.id, failure=failure, audit=audit)
     assert answer is not None
     assert answer.accepted
-    assert await ledger.append(write(changed, 1)) == 2
+    assert await ledger.append(decision) == 2
     with pytest.raises(SupersededError) as superseded:
         await ledger.append(write(advanced(changed, "ship", time=after(3)), 2))
     assert superseded.value.current.version == 3

@@ -32,8 +32,8 @@ class MultiRow:
         self._compiler = compiler
 
     def insert(self, kind: RowKind) -> Values:
-        names = ", ".join(f'"{name}"' for name in (*kind.columns, *kind.constants))
-        row = ["%s"] * len(kind.columns) + [*kind.constants.values()]
+        names = ", ".join(f'"{name}"' for name in kind.columns)
+        row = ["%s"] * len(kind.columns)
         return Values(f"INSERT INTO {kind.table.name} ({names}) VALUES", row, kind.on_conflict)
 
     def update(self, kind: RowKind) -> Values:
