@@ -51,7 +51,7 @@ def run_compiled(connection: Connection, statement: TextClause, values: Mapping[
 class _Statement(TextClause):
     """Text whose table names SQLAlchemy renders. A plain `text()` would ignore schemas and `schema_translate_map`."""
 
-    inherit_cache = True  # The text is enough for a cache key, because it names the tables.
+    inherit_cache: bool | None = True  # The text is enough for a cache key, because it names the tables.
     tables: MetaData
 
 

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from amends_coordinator.core.model.ids import SagaId
+    from amends_coordinator.core.model.saga import Intent
     from amends_coordinator.ledger.sql.write.batch import QueuedWrite
     from amends_coordinator.ports.ledger import Write
 
@@ -136,6 +137,7 @@ class DecisionQueue:
 def large_payload_bytes(content: NewSaga | Write) -> int:
     """Return the size of the payloads that a decision writes, or 0 if they are small."""
     saga = content.saga
+    intents: Sequence[Intent]
     if isinstance(content, NewSaga):
         size, intents = len(saga.input), saga.intents
     else:
