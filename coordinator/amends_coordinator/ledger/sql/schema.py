@@ -276,7 +276,10 @@ saga = Table(
 )
 
 NODE_SEPARATOR = ":"
-"""Ends the node's id in `saga.written_by`. A release compares that id with the owner, and a resend the whole value."""
+"""`saga.written_by` is a node's id, this separator and a `Write.number`, which the column's comment calls a batch.
+
+`handover` compares the id with the saga's owner. The writer compares the whole value to recognize a resend.
+"""
 
 saga_label = Table(
     "saga_label",

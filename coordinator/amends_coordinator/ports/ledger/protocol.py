@@ -163,6 +163,9 @@ class Ledger(DeploymentStore, ClusterStore, HoldStore, OperatorStore, Protocol):
     async def append(self, write: Write) -> int:
         """Apply a decision and return the saga's new version.
 
+        After `LedgerUnavailableError`, resend the same `Write`. A new one has another `number`, even if it is equal
+        otherwise, and is superseded if the first was stored.
+
         Raises:
             SupersededError: The saga's version or owner has changed. Nothing was applied.
         """

@@ -152,6 +152,16 @@ async def test_resent_decision_is_recognised(ledger: Ledger) -> None:
     assert await ledger.load(SAGA) == stored(decision.saga, 2)
 
 
+async def test_equal_decision_with_another_number_is_no_resend(ledger: Ledger) -> None:
+    """Otherwise both writers would send the calls that the decision announces."""
+    value = saga("order-1")
+    await ledger.start(new(value))
+    changed = advanced(value, "authorize", time=after(1))
+    assert await ledger.append(write(changed, 1)) == 2
+    with pytest.raises(SupersededError):
+        await ledger.append(write(changed, 1))
+
+
 @pytest.mark.timeline
 async def test_one_nul_among_64_sagas(ledger: Ledger) -> None:
     """Unstorable text fails no saga in the batch."""
