@@ -7,10 +7,12 @@ import asyncio
 from datetime import timedelta
 
 import pytest
+from msgspec.structs import replace
 
 from amends import Guarantee, Retry, Saga, is_set
 from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.client import Commit, KeepAlive, Report, Resume, StepRole
+from amends_coordinator.core.model.saga import RECOVERY_FORMAT
 from amends_coordinator.core.model.states import DeadLetterReason, Outcome, Resolution, SagaState
 from amends_coordinator.ports.engine import SagaBusyError
 from amends_coordinator.ports.ledger import LedgerUnavailableError
@@ -39,7 +41,8 @@ async def restore(cluster, node, *, held_s=100, **settings):
     before = cluster.store.records["s"].stored
     node = await cluster.add(start_held=True, **settings)
     await asyncio.sleep(held_s)
-    assert cluster.store.records["s"].stored.saga == before.saga
+    paused = replace(before.saga, format=max(before.saga.format, RECOVERY_FORMAT))  # that keeps older nodes away
+    assert cluster.store.records["s"].stored.saga == paused
     assert (cluster.store.records["s"].stored.version, node.participants.calls) == (before.version, [])
     return node
 
