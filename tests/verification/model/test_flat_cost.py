@@ -41,7 +41,7 @@ class Run:
         decision = decide_command(before, cause) if isinstance(cause, Command) else decide(before, cause)
         records, self.saga = decision.records, decision.saga
         write = Write(saga=self.saga, seen_version=1, intents=records.intents, dead_letters=records.dead_letters)
-        write_rows(write, "batch", str, before)
+        write_rows(write, "node:1", str)
         pending_keys(self.saga, Directory(), False)
         waits_only_for_calls(self.saga)
         self._calls += records.announced
