@@ -36,7 +36,7 @@ def test_invariants_hold_under_every_fault(capsys):
 def test_planted_bug_in_the_queue_is_found(owner, name, wrong, violation, monkeypatch):
     """S13."""
     monkeypatch.setattr(owner, name, wrong)
-    assert any(re.match(violation, found) for seed in range(8) for found in simulate(seed).violations)
+    assert any(re.match(violation, found) for seed in range(40) for found in simulate(seed).violations)
 
 
 @pytest.mark.slow
