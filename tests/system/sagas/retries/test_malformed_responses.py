@@ -160,7 +160,7 @@ async def test_malformed_http2_is_unknown_unless_rejected(tmp_path: Path) -> Non
         "not_found": (RawResponse(headers=((b":status", b"404"),)), unknown),
     }
     async with AsyncExitStack() as stack:
-        coordinator = await stack.enter_async_context(in_process_coordinator(tmp_path))
+        coordinator = await stack.enter_async_context(in_process_coordinator(tmp_path, participant_lease_s=300))
         for name, (wire, _) in cases.items():
             address = await stack.enter_async_context(raw_response_server(wire))
             await coordinator.announce(name.replace("_", "-"), address)
