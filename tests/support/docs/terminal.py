@@ -99,18 +99,21 @@ class Terminal(ExitStack):
 
     def serve(self, command):
         """Start the coordinator or a participant, and wait until it is ready."""
-        job = self.start(command)
         if command.startswith("amends"):
+            job = self.start(command)
             job.wait_for("listening on ")
         else:
-            job.wait_until(self.instances, "a registered participant")
+            earlier, job = self.instances(), self.start(command)
+            job.wait_until(lambda: self.instances().keys() - earlier.keys(), "a new participant instance")
         return job
 
     def instances(self):
-        """Return the addresses of the registered participant instances."""
+        """Return the address of each registered participant instance, by its id."""
         with grpc.insecure_channel(self.address(7070)) as channel:
             response = RegistryServiceStub(channel).ListParticipants(ListParticipantsRequest(), timeout=TIMEOUT_S)
-        return [instance.address for participant in response.participants for instance in participant.instances]
+        return {
+            each.instance_id: each.address for participant in response.participants for each in participant.instances
+        }
 
     def follow(self, page):
         """Write the page's files, run its commands and check their output. Return the jobs by command."""

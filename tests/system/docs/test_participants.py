@@ -65,8 +65,8 @@ def test_other_servers_register_serve_and_deregister(terminal, server):
     terminal.environment["POD_IP"] = "localhost"
     for name, host in {"aio_server": "127.0.0.1", "own_server": "127.0.0.1", "remote": "localhost"}.items():
         other = terminal.serve(f"python -W error {name}.py")
-        assert terminal.instances() == [f"{host}:{terminal.ports[7101]}"]
+        assert [*terminal.instances().values()] == [f"{host}:{terminal.ports[7101]}"]
         assert [call(terminal, "Hold", name), call(terminal, "Hold", f"{name}-late")] == [OK, REJECTED]
         assert call(terminal, "Release", name) is OK
         assert other.stop() == ""
-        assert terminal.instances() == []
+        assert not terminal.instances()
