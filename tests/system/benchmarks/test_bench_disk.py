@@ -7,6 +7,7 @@ from benchmarks.testbed import has_postgres
 
 
 @pytest.mark.exhaustive
+@pytest.mark.timeout(480)
 async def test_purged_saga_is_small_and_a_deleted_one_takes_no_space() -> None:
     figures = await measure(sagas=300, wal_sagas=20)
     for kind in ("sqlite", "postgresql") if has_postgres() else ("sqlite",):

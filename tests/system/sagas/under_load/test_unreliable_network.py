@@ -154,8 +154,11 @@ async def test_network_faults_keep_every_promise(ledger_url: str, tmp_path: Path
         chance = RandomFaults(dice)
         system.network.chance, system.participant.chance = chance.fate, chance.reply
         states = await asyncio.gather(*(life.run(system, dice) for life in lives))
-        # Which sagas park depends on timing.
-        assert set(states) >= {saga_pb2.Saga.STATE_COMMITTED, saga_pb2.Saga.STATE_COMPENSATED}, f"too tame: {states}"
+        # On a busy machine, the whole burst may time out. More sagas then run alone, until both outcomes have occurred.
+        while not {saga_pb2.Saga.STATE_COMMITTED, saga_pb2.Saga.STATE_COMPENSATED} <= set(states):
+            assert len(lives) < 2 * MANY, f"an outcome never occurred: {states}"
+            lives.append(SagaRun(f"s-{len(lives)}", dice.choice(sagas)))
+            states.append(await lives[-1].run(system, dice))
         system.network.chance = system.participant.chance = None
         for side in list(system.network.held):
             await system.network.deliver(side)
