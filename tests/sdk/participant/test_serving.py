@@ -213,20 +213,17 @@ async def _release(channel: grpc.aio.Channel) -> ReleaseResponse:
     return await InventoryServiceStub(channel).Release(ReleaseRequest(), metadata=metadata, timeout=30)
 
 
-def assert_unavailable(error: grpc.aio.AioRpcError) -> None:
-    assert error.code() is grpc.StatusCode.UNAVAILABLE
-
-
 async def _refused(channel: grpc.aio.Channel) -> None:
     """Returns once new calls are refused because the port is closed."""
     while True:
         try:
-            await health_of(channel, "")
+            await channel.unary_unary("/grpc.health.v1.Health/Check")(b"", timeout=1)
         except grpc.aio.AioRpcError as error:
-            # A call that arrives in the very moment of closing is CANCELLED by gRPC without being run.
-            if error.code() is not grpc.StatusCode.CANCELLED:
-                assert_unavailable(error)
+            if error.code() is grpc.StatusCode.UNAVAILABLE:
                 return
+            # grpcio cancels a call that arrives just as the server stops, or never answers it. It does not run.
+            if error.code() not in (grpc.StatusCode.CANCELLED, grpc.StatusCode.DEADLINE_EXCEEDED):
+                raise
 
 
 @pytest.mark.parametrize("path", [PING, "/grpc.health.v1.Health/Check"])
