@@ -70,8 +70,11 @@ class Load:
 
 
 @asynccontextmanager
-async def running_load(system, *, rate, seed=0):
-    """Start `rate` sagas per second during the block, then wait for them."""
+async def running_load(system, *, rate, seed=0, unavailable_timeout=None):
+    """Start `rate` sagas per second during the block, then wait for them.
+
+    `unavailable_timeout` is that of the clients which start and read sagas.
+    """
     async with AsyncExitStack() as cleanup:
         databases = {name: Database(name, time.time, system.data / f"{name}.db") for name in PARTICIPANTS}
         for database in databases.values():
@@ -89,8 +92,9 @@ async def running_load(system, *, rate, seed=0):
 
         async def new_host():
             driver = await cleanup.enter_async_context(new_driver())
+            client = SagaClient(system.target, unavailable_timeout=unavailable_timeout)
             host = Host(
-                client=await cleanup.enter_async_context(SagaClient(system.target)),
+                client=await cleanup.enter_async_context(client),
                 connect=lambda own: new_driver() if own else nullcontext(driver),
                 operator=lambda: next(operators),
                 databases=databases,

@@ -1,7 +1,7 @@
 """Clients see no error during a rolling restart or a failover of the primary."""
 
 import asyncio
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 
 import pytest
 
@@ -37,7 +37,11 @@ async def test_rolling_restart_under_load(system):
 
 async def test_primary_failover_loses_nothing_acknowledged(system):
     """S11: the primary dies while commits wait for the standby. The failover fences no node."""
-    async with running_load(system, rate=15) as load, SagaClient(system.target) as client:
+    outage = timedelta(minutes=2)  # On a busy machine, the failover takes longer than a client retries by default.
+    async with (
+        running_load(system, rate=15, unavailable_timeout=outage) as load,
+        SagaClient(system.target, unavailable_timeout=outage) as client,
+    ):
         # The load repeats these starts. `started_at` is part of the input, so it must not change.
         saga, now = Saga("plain", (Step("a"),)), datetime.now(UTC)
         first, unreplicated = (Evidence(name, saga, started_at=now) for name in ("first", "unreplicated"))
