@@ -22,10 +22,12 @@ async def audit(system, load):
     states = dict(await system.query("SELECT id, state FROM saga"))
     told = {each.saga_id: each.summary.state for each in evidences.values() if each.summary is not None}
     running = {each.saga_id for each in evidences.values() if not each.finished}
+    # The oracle has reported each client that gave up. What such a client read last may be out of date.
+    gave_up = {each.saga_id for each in load.evidences if "CoordinatorUnavailableError" in dict(each.errors)}
     findings += [
         ("inconsistent", f"{saga_id} is {states.get(saga_id)} in the ledger, but GetSaga said {told.get(saga_id)}")
         for saga_id in sorted({*states, *told} - running)
-        if states.get(saga_id) != told.get(saga_id)
+        if states.get(saga_id) != told.get(saga_id) and saga_id.partition("~")[0] not in gave_up
     ]
     for name, node in system.nodes.items():
         if not node.running or "Traceback" in node.log_text():
