@@ -34,6 +34,8 @@ WRITES = "SELECT sum(version) FROM saga WHERE definition_name = 'parent'"
 
 async def children(trial: Trial, count: int) -> None:
     """The children end all at once, are aborted, or end one after another."""
+    # A call that waits for its slot costs one more decision. Without a capacity, only the larger size would wait.
+    await trial.serve(worker, capacity=16)
     await run_both_ways(trial, hasty, Job(items(count)), count)
     await until(trial, UNFINISHED, 0)
     for operation in ("abort", "end one by one"):

@@ -143,13 +143,15 @@ class Trial:
             node.clients = [await self.testbed.stack.enter_async_context(client)]
         return node
 
-    async def serve(self, service: Service) -> None:
+    async def serve(self, service: Service, *, capacity: int = 0) -> None:
         """Serve function steps from this process until the case ends. Safe to repeat."""
         if service not in self._served:
             self._served.add(service)
             name = f"limits-{len(self._served)}"
             address = self.node.process.address
-            server = ParticipantServer(name, coordinator=address, stop_grace_s=0.1, credentials=self.credentials)
+            server = ParticipantServer(
+                name, coordinator=address, capacity=capacity, stop_grace_s=0.1, credentials=self.credentials
+            )
             server.add(service)
             await self.testbed.stack.enter_async_context(server)
 
