@@ -15,6 +15,7 @@ FIRST_RELEASE = "3eac61c"
 SECOND_RELEASE = "bc7ef4f"
 THIRD_RELEASE = "d712eba2"
 FOURTH_RELEASE = "3f679160"
+FIFTH_RELEASE = "8a070b83"
 CHECKOUT = Path(__file__).resolve().parents[2]
 TREES = CHECKOUT / ".pytest_tmp" / "releases"
 

@@ -24,6 +24,7 @@ from tests.support.barrier.go_points import SOURCES, built, points_process
 from tests.support.barrier.points_calls import INITIAL_POINTS, PointsDatabase
 from tests.support.ports import CLOSED_ADDRESS
 from tests.support.release import (
+    FIFTH_RELEASE,
     FIRST_RELEASE,
     FOURTH_RELEASE,
     SECOND_RELEASE,
@@ -175,7 +176,7 @@ async def proxied(tmp_path_factory, database):
     params=[
         (language, each)
         for language in ("python", "go")
-        for each in (CURRENT, FIRST_RELEASE, SECOND_RELEASE, THIRD_RELEASE, FOURTH_RELEASE)
+        for each in (CURRENT, FIRST_RELEASE, SECOND_RELEASE, THIRD_RELEASE, FOURTH_RELEASE, FIFTH_RELEASE)
     ],
     ids="-".join,
 )

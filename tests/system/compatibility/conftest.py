@@ -2,7 +2,14 @@
 
 import pytest
 
-from tests.support.release import FIRST_RELEASE, FOURTH_RELEASE, SECOND_RELEASE, THIRD_RELEASE, release_tree
+from tests.support.release import (
+    FIFTH_RELEASE,
+    FIRST_RELEASE,
+    FOURTH_RELEASE,
+    SECOND_RELEASE,
+    THIRD_RELEASE,
+    release_tree,
+)
 
 
 def pytest_collectstart(collector):
@@ -29,18 +36,23 @@ def fourth_release():
     return release_tree(FOURTH_RELEASE)
 
 
-@pytest.fixture(params=["release", "second_release", "third_release", "fourth_release"])
+@pytest.fixture(scope="session")
+def fifth_release():
+    return release_tree(FIFTH_RELEASE)
+
+
+@pytest.fixture(params=["release", "second_release", "third_release", "fourth_release", "fifth_release"])
 def each_release(request):
     return request.getfixturevalue(request.param)
 
 
-@pytest.fixture(params=["second_release", "third_release", "fourth_release"])
+@pytest.fixture(params=["second_release", "third_release", "fourth_release", "fifth_release"])
 def later_release(request):
     """Each release that has function steps, client-driven sagas and the ADK adapter."""
     return request.getfixturevalue(request.param)
 
 
-@pytest.fixture(params=["third_release", "fourth_release"])
+@pytest.fixture(params=["third_release", "fourth_release", "fifth_release"])
 def recent_release(request):
     """Each release that also has Pydantic payloads, embedded mode and the LangGraph adapter."""
     return request.getfixturevalue(request.param)
