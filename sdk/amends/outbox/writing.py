@@ -16,6 +16,7 @@ from sqlalchemy import BigInteger, bindparam, event, func, insert, select
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
+from amends._storage.barrier.errors import UNDEFINED_TABLE, sqlstate_of
 from amends._storage.outbox.errors import OutboxUseError
 from amends._storage.outbox.store import wake_relays
 from amends.outbox.tables import OUTBOX, RELAY
@@ -28,7 +29,6 @@ if TYPE_CHECKING:
     from amends._storage.outbox.rows import Row
 
 DATABASES = ("postgresql", "sqlite")
-UNDEFINED_TABLE = "42P01"  # SQLSTATE
 
 _INFO = "amends_outbox"
 
@@ -70,8 +70,10 @@ def write(session: Session, rows: Iterable[Row]) -> None:
 
 def translate_error(problem: Exception) -> Exception:
     """Translate a missing-table error into an `OutboxUseError`. Return other errors unchanged."""
-    text = str(problem.orig) if isinstance(problem, DBAPIError) else ""
-    undefined = getattr(getattr(problem, "orig", None), "sqlstate", None) == UNDEFINED_TABLE or "no such table" in text
+    if not isinstance(problem, DBAPIError):
+        return problem
+    text = str(problem.orig)
+    undefined = sqlstate_of(problem.orig) == UNDEFINED_TABLE or "no such table" in text
     if not (undefined and OUTBOX.name in text):
         return problem
     return OutboxUseError(
