@@ -1,4 +1,4 @@
-"""Runs each test that uses `database` on both backends. `make conformance` crosses them with both session kinds."""
+"""Runs each test that uses `database` on both backends. `make conformance` adds the session kinds and drivers."""
 
 from __future__ import annotations
 
@@ -9,7 +9,12 @@ import pytest
 import pytest_asyncio
 
 from tests.sdk.outbox.databases import KINDS, OutboxDatabase, database_for
+from tests.support.barrier.drivers import assign_driver_tiers
 from tests.support.postgres import PostgresServer
+
+
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    assign_driver_tiers(items)
 
 
 @pytest.fixture(scope="session")

@@ -16,6 +16,7 @@ from sqlalchemy.orm import Session, sessionmaker
 import amends.django
 from amends import outbox
 from amends.outbox.tables import OUTBOX
+from tests.support.barrier.drivers import ASYNCPG, PSYCOPG, PSYCOPG2, other_drivers, url_for_case, with_scheme
 from tests.support.combinations import combinations
 from tests.support.django_app import django_database
 from tests.support.engines import closed, skip_fsync, sqlite_file
@@ -31,25 +32,33 @@ T = TypeVar("T")
 
 Sessions: TypeAlias = "sessionmaker[Session] | async_sessionmaker[AsyncSession]"
 
-KINDS = combinations(
-    ("sqlite-sync", "sqlite-async", "postgresql-sync", "postgresql-async"), short=("sqlite-sync", "postgresql-async")
-)
+KINDS = [
+    *combinations(
+        ("sqlite-sync", "sqlite-async", "postgresql-sync", "postgresql-async"),
+        short=("sqlite-sync", "postgresql-async"),
+    ),
+    *other_drivers(psycopg2="sync", asyncpg="async"),
+]
 
 
 class OutboxDatabase:
     """A database with the outbox's tables in it.
 
     Args:
-        url: the database, as SQLAlchemy names it.
+        url: the database, as SQLAlchemy names it. With psycopg2 or asyncpg, the engine of the other kind uses psycopg.
         threaded: whether its sessions are plain ones, for threads.
     """
 
     def __init__(self, url: str, *, threaded: bool) -> None:
         self.url = url
-        self.sync_engine: Engine = create_engine(url)
-        self.async_engine: AsyncEngine = create_async_engine(url.replace("sqlite:", "sqlite+aiosqlite:"))
+        self.threaded = threaded
+        sync_url = with_scheme(url, PSYCOPG) if url.startswith(ASYNCPG) else url
+        async_url = with_scheme(url, PSYCOPG) if url.startswith(PSYCOPG2) else url
+        self.sync_engine: Engine = create_engine(sync_url)
+        self.async_engine: AsyncEngine = create_async_engine(async_url.replace("sqlite:", "sqlite+aiosqlite:"))
         self.sync_sessions = sessionmaker(self.sync_engine)
         self.async_sessions = async_sessionmaker(self.async_engine)
+        self.engine: Engine | AsyncEngine = self.sync_engine if threaded else self.async_engine
         self.sessions: Sessions = self.sync_sessions if threaded else self.async_sessions
         self.alias: str | None = None
         self.statements: list[str] = []
@@ -130,7 +139,7 @@ async def database_for(request: pytest.FixtureRequest, folder: Path) -> AsyncGen
     if backend == "sqlite":
         url = sqlite_file(folder / "participant.db", outbox.TABLES.create_all)
     else:
-        url = request.getfixturevalue("shared_database")
+        url = url_for_case(request.getfixturevalue("shared_database"), request.param)
     database = OutboxDatabase(url, threaded=kind != "async")
     async with django_database(url) if kind == "django" else nullcontext() as database.alias:
         connection_created.connect(database.watch_django)

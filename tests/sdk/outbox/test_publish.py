@@ -21,6 +21,7 @@ from tests.support.waiting import eventually, eventually_blocking
 pytestmark = pytest.mark.conformance
 
 
+@pytest.mark.every_driver
 async def test_an_event_is_written_with_its_transaction(database: OutboxDatabase) -> None:
     """O1: once the transaction is committed its events are in the outbox, complete and in order."""
     event_id = await database.run(
@@ -123,6 +124,7 @@ async def test_retried_commit_writes_events_once(database: OutboxDatabase) -> No
     assert database.written() == [("a", "once")]
 
 
+@pytest.mark.every_driver
 async def test_missing_tables_give_a_clear_error(database: OutboxDatabase, caplog: pytest.LogCaptureFixture) -> None:
     await database.alter(text("ALTER TABLE amends_outbox RENAME TO elsewhere"))
     try:
@@ -148,6 +150,7 @@ async def test_numbers_of_one_key_grow_in_the_order_of_commits(database: OutboxD
     ]
 
 
+@pytest.mark.every_driver
 async def test_concurrent_writers_do_not_deadlock(database: OutboxDatabase) -> None:
 
     def write(number: int) -> None:

@@ -42,6 +42,7 @@ async def test_events_are_delivered_in_order_and_deleted(database: OutboxDatabas
     assert len(publisher.deliveries) == 90
 
 
+@pytest.mark.every_driver
 async def test_an_event_arrives_as_it_was_published(database: OutboxDatabase) -> None:
     """O2: nothing of an event changes on its way through the database."""
     publisher = MemoryPublisher()
@@ -94,6 +95,7 @@ async def test_failing_key_blocks_no_other(database: OutboxDatabase) -> None:
     assert texts(publisher.events, "a") == ["a1", "a2"]
 
 
+@pytest.mark.every_driver
 async def test_failure_is_recorded_on_the_event(database: OutboxDatabase) -> None:
     publisher = MemoryPublisher()
     publisher.faults["a"] = PublishError("no such topic")
@@ -213,6 +215,7 @@ async def test_broker_outage_counts_no_attempts(database: OutboxDatabase, caplog
 
 
 @pytest.mark.slow
+@pytest.mark.every_driver
 async def test_only_one_relay_delivers(database: OutboxDatabase) -> None:
     """O3: of several relays one delivers, so nothing is delivered twice and no order is broken."""
     publisher = MemoryPublisher()
@@ -271,6 +274,7 @@ async def test_stop_waits_for_events_in_flight(database: OutboxDatabase) -> None
         await publisher.received(2)
 
 
+@pytest.mark.every_driver
 async def test_relay_survives_database_errors(database: OutboxDatabase, caplog: pytest.LogCaptureFixture) -> None:
     publisher = Hanging("a")
     await database.publish("a", "a1", "a2")

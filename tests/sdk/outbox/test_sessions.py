@@ -4,21 +4,30 @@ from __future__ import annotations
 
 import pytest
 from sqlalchemy import UpdateBase, create_engine, event
+from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import Session, sessionmaker
 from sqlalchemy.schema import CreateSchema
 
 from amends import outbox
-from tests.sdk.outbox.databases import QUICK, publish_text, texts
-from tests.support.engines import outside_engine, sqlite_file
+from tests.sdk.outbox.databases import QUICK, OutboxDatabase, texts
+from tests.support.barrier.drivers import other_drivers, url_for_case
+from tests.support.engines import closed
 
-pytestmark = pytest.mark.conformance
+pytestmark = [pytest.mark.conformance, pytest.mark.every_driver]
 
 
-async def check_delivery(sessions):
+def sessions_of(database, session_class=Session, **options):
+    """Return a session factory of the database's kind, sync or async."""
+    if database.threaded:
+        return sessionmaker(class_=session_class, **options)
+    return async_sessionmaker(sync_session_class=session_class, **options)
+
+
+async def check_delivery(database, sessions):
     """The event that fails makes the relay run each of its statements."""
-    with sessions.begin() as session:
-        publish_text(session, "a", "delayed")
-        publish_text(session, "b", "prompt")
+    database.sessions = sessions
+    await database.publish("a", "delayed")
+    await database.publish("b", "prompt")
     publisher = outbox.MemoryPublisher()
     publisher.faults["a"] = outbox.PublishError("not now")
     async with outbox.Relay(sessions, publisher, QUICK):
@@ -28,41 +37,53 @@ async def check_delivery(sessions):
     assert texts(publisher.events) == ["prompt", "delayed"]
 
 
+def forbid_sqlite_writes(connection, _record):
+    connection.cursor().execute("PRAGMA query_only = ON")
+
+
 @pytest.fixture
-def engines(tmp_path):
-    """Two engines for one database with the outbox. The second cannot write."""
-    url = sqlite_file(tmp_path / "participant.db", outbox.TABLES.create_all)
-    primary, replica = create_engine(url), create_engine(url)
-    event.listen(replica, "connect", lambda connection, _: connection.execute("PRAGMA query_only = ON"))
-    yield primary, replica
-    primary.dispose()
-    replica.dispose()
+async def replica(database):
+    """A second engine for the database. It cannot write."""
+    create = create_engine if database.threaded else create_async_engine
+    if database.engine.dialect.name == "sqlite":
+        engine = create(database.engine.url)
+        event.listen(engine if database.threaded else engine.sync_engine, "connect", forbid_sqlite_writes)
+    else:
+        engine = create(database.engine.url, execution_options={"postgresql_readonly": True})
+    yield engine
+    await closed(engine)
 
 
-async def test_outbox_in_an_engine_that_is_bound_to_its_tables(engines):
-    primary, other = engines
-    await check_delivery(sessionmaker(other, binds=dict.fromkeys(outbox.TABLES.sorted_tables, primary)))
+async def test_outbox_in_an_engine_that_is_bound_to_its_tables(database, replica):
+    binds = dict.fromkeys(outbox.TABLES.sorted_tables, database.engine)
+    await check_delivery(database, sessions_of(database, bind=replica, binds=binds))
 
 
-async def test_session_that_routes_reads_to_a_replica(engines):
-    primary, replica = engines
-
+async def test_session_that_routes_reads_to_a_replica(database, replica):
     class RoutingSession(Session):
         def get_bind(self, mapper=None, *, clause=None, **_):
-            return primary if isinstance(clause, UpdateBase) else replica
+            engine = database.engine if isinstance(clause, UpdateBase) else replica
+            return engine if database.threaded else engine.sync_engine
 
-    await check_delivery(sessionmaker(class_=RoutingSession))
+    await check_delivery(database, sessions_of(database, RoutingSession))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("chosen_by", ["engine", "session listener"])
-async def test_schema_translate_map_moves_every_statement(postgres_database, chosen_by):
+@pytest.mark.parametrize("case", ["postgresql-sync", *other_drivers(psycopg2="sync", asyncpg="async")])
+async def test_schema_translate_map_moves_every_statement(postgres_database, case, chosen_by):
+    class TenantSession(Session):
+        pass
+
     moved = {"schema_translate_map": {None: "Tenant a"}}
-    with outside_engine(postgres_database.replace("postgresql:", "postgresql+psycopg:")) as engine:
-        with engine.begin() as connection:
-            connection.execute(CreateSchema("Tenant a"))
-        outbox.TABLES.create_all(engine.execution_options(**moved))
-        sessions = sessionmaker(engine.execution_options(**moved) if chosen_by == "engine" else engine)
-        if chosen_by == "session listener":
-            event.listen(sessions, "do_orm_execute", lambda state: state.update_execution_options(**moved))
-        await check_delivery(sessions)
+    database = OutboxDatabase(url_for_case(postgres_database, case), threaded=case.endswith("-sync"))
+    outbox.TABLES.drop_all(database.sync_engine)
+    await database.alter(CreateSchema("Tenant a"))
+    outbox.TABLES.create_all(database.sync_engine.execution_options(**moved))
+    engine = database.engine
+    if chosen_by == "engine":
+        engine = engine.execution_options(**moved)
+    else:
+        event.listen(TenantSession, "do_orm_execute", lambda state: state.update_execution_options(**moved))
+    await check_delivery(database, sessions_of(database, TenantSession, bind=engine))
+    await database.close()

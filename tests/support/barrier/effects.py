@@ -28,6 +28,7 @@ from shop.payments.v1.payments_pb2 import (
     VoidResponse,
 )
 from shop.payments.v1.payments_pb2_grpc import PaymentsServiceServicer, PaymentsServiceStub
+from tests.support.barrier.drivers import PSYCOPG, with_scheme
 from tests.support.engines import closed, outside_engine, skip_fsync
 from tests.support.ports import CLOSED_ADDRESS
 
@@ -240,14 +241,14 @@ class PaymentsParticipant:
     @asynccontextmanager
     async def sessions(self) -> AsyncGenerator[async_sessionmaker[Any] | sessionmaker[Any]]:  # Any: any kind
         if self.threaded:
-            engine = create_engine(with_driver(self.url))
+            engine = create_engine(self.url)
             skip_fsync(engine)
             try:
                 yield sessionmaker(engine)
             finally:
                 await closed(engine)
         else:
-            async_engine = create_async_engine(with_driver(self.url, asynchronous=True))
+            async_engine = create_async_engine(self.url.replace("sqlite:", "sqlite+aiosqlite:"))
             skip_fsync(async_engine)
             try:
                 yield async_sessionmaker(async_engine)
@@ -269,9 +270,6 @@ class PaymentsParticipant:
             return {row.direction: row.state for row in connection.execute(asked, {"saga": self.saga_id})}
 
 
-def with_driver(url: str, *, asynchronous: bool = False) -> str:
-    """The database's URL as SQLAlchemy takes it."""
-    database = url.partition("://")[2]
-    if url.startswith("sqlite"):
-        return f"sqlite{'+aiosqlite' if asynchronous else ''}://{database}"
-    return f"postgresql+psycopg://{database}"
+def with_driver(url: str) -> str:
+    """The database's URL for a synchronous engine that sets it up or inspects it."""
+    return with_scheme(url, PSYCOPG)

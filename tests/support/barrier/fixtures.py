@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterator
+from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 
 import pytest
 import pytest_asyncio
 from sqlalchemy import text
 
+from tests.support.barrier.drivers import url_for_case
 from tests.support.barrier.participant import (
     BarrierDatabase,
     BarrierParticipant,
@@ -49,18 +51,28 @@ def sqlite_url(tmp_path: Path) -> str:
     return sqlite_file(tmp_path / "barred.sqlite3", make_tables)
 
 
-@pytest_asyncio.fixture(params=DATABASES)
-async def database(request: pytest.FixtureRequest) -> AsyncIterator[BarrierDatabase]:
-    """A database with its tables, empty, and one kind of session or Django."""
+def database_url(request: pytest.FixtureRequest) -> str:
+    """Return the URL of an empty database with the tables. The fixture's parameter names the database and driver."""
     name: str = request.param
     url: str = request.getfixturevalue("empty_postgres" if name.startswith("postgresql") else "sqlite_url")
+    return url_for_case(url, name)
+
+
+def open_database(request: pytest.FixtureRequest) -> AbstractAsyncContextManager[BarrierDatabase]:
+    """Open that database with the kind of session that ends the parameter, or with Django."""
+    name: str = request.param
+    url = database_url(request)
     if name.endswith("django"):
         from tests.support.barrier.django_participant import django_database_at
 
-        opened = django_database_at(url)
-    else:
-        opened = database_at(url, plain=name.endswith("plain"))
-    async with opened as database:
+        return django_database_at(url)
+    return database_at(url, plain=name.endswith("plain"))
+
+
+@pytest_asyncio.fixture(params=DATABASES)
+async def database(request: pytest.FixtureRequest) -> AsyncIterator[BarrierDatabase]:
+    """A database with its tables, empty, and one kind of session or Django."""
+    async with open_database(request) as database:
         yield database
 
 

@@ -21,6 +21,7 @@ from sqlalchemy.orm import Session, sessionmaker
 
 from amends import ParticipantServer, barrier, current_step
 from amends_coordinator.calls.call_stream import CallStream, unary_call
+from tests.support.barrier.drivers import PSYCOPG, with_scheme
 from tests.support.engines import closed, outside_engine, skip_fsync
 from tests.support.ports import CLOSED_ADDRESS
 from tests.support.waiting import eventually
@@ -232,6 +233,11 @@ class BarrierDatabase:
         """The sessions' engine, as a synchronous engine."""
         return self.bound if isinstance(self.bound, Engine) else self.bound.sync_engine
 
+    @property
+    def url(self) -> str:
+        """The URL with which `database_at` opens this database again, on the same driver."""
+        return self.engine.url.render_as_string(hide_password=False).replace("+aiosqlite", "")
+
     def autocommitting(self) -> Engine | AsyncEngine:
         """The sessions' engine, in AUTOCOMMIT."""
         return self.bound.execution_options(isolation_level="AUTOCOMMIT")
@@ -288,7 +294,7 @@ class BarrierDatabase:
 async def database_at(
     url: str, *, plain: bool, **pool: Any
 ) -> AsyncGenerator[BarrierDatabase]:  # Any: whatever an engine takes
-    """Open a database that has its tables; `url` is for SQLAlchemy's synchronous engines."""
+    """Open a database that has its tables; `url` names the driver, except aiosqlite."""
     bound = (
         create_engine(url, **pool)
         if plain
@@ -297,7 +303,7 @@ async def database_at(
     sessions = sessionmaker(bound) if isinstance(bound, Engine) else async_sessionmaker(bound)
     skip_fsync(bound)
     try:
-        with outside_engine(url) as outside:
+        with outside_engine(with_scheme(url, PSYCOPG)) as outside:
             yield BarrierDatabase(bound=bound, outside=outside, sessions=sessions)
     finally:
         await closed(bound)

@@ -16,6 +16,7 @@ OK, ABORTED = grpc.StatusCode.OK, grpc.StatusCode.ABORTED
 NOT_FOUND, FAILED_PRECONDITION = grpc.StatusCode.NOT_FOUND, grpc.StatusCode.FAILED_PRECONDITION
 
 
+@pytest.mark.every_driver
 async def test_a_compensation_is_given_the_actions_response(participant: BarrierParticipant) -> None:
     """S4."""
     step = Step(saga_id="s-1")
@@ -25,6 +26,7 @@ async def test_a_compensation_is_given_the_actions_response(participant: Barrier
     assert participant.database.rows() == {"s-1/do/action": "done", "s-1/do/compensation": "done"}
 
 
+@pytest.mark.every_driver
 async def test_compensation_without_action_leaves_tombstone(participant: BarrierParticipant) -> None:
     """S4."""
     step = Step(saga_id="s-1")
@@ -53,6 +55,7 @@ async def test_a_refused_action_has_nothing_to_undo(participant: BarrierParticip
     assert participant.database.effects() == []
 
 
+@pytest.mark.every_driver
 async def test_a_lookup_seals_what_it_does_not_find(participant: BarrierParticipant) -> None:
     """S4: the delayed action is then rejected."""
     step = Step(saga_id="s-1")
@@ -111,6 +114,7 @@ async def test_rejection_is_final(participant: BarrierParticipant, kind: str) ->
     assert participant.database.rows() == {"s-1/do/action": "rejected"}
 
 
+@pytest.mark.every_driver
 async def test_rejection_with_unstorable_text_is_recorded(participant: BarrierParticipant) -> None:
     """S4."""
 

@@ -26,7 +26,7 @@ from tests.support.barrier.participant import (
 )
 from timeline.v1 import timeline_pb2 as pb
 
-pytestmark = pytest.mark.conformance
+pytestmark = [pytest.mark.conformance, pytest.mark.every_driver]
 
 OK, ABORTED, UNKNOWN = grpc.StatusCode.OK, grpc.StatusCode.ABORTED, grpc.StatusCode.UNKNOWN
 STEP = Step(saga_id="s-1")
@@ -153,9 +153,11 @@ async def test_unwrapped_connect_error_is_not_executed(database: BarrierDatabase
     async def connect_on_loop() -> NoReturn:
         raise problem
 
-    url = database.outside.url.render_as_string(hide_password=False)
     creator = {"creator": connect} if database.plain else {"async_creator": connect_on_loop}
-    async with database_at(url, plain=database.plain, **creator) as gone, running_participant(gone) as participant:
+    async with (
+        database_at(database.url, plain=database.plain, **creator) as gone,
+        running_participant(gone) as participant,
+    ):
         answers = [await call(STEP) for call in (participant.do, participant.undo, participant.find)]
     assert {answer.code for answer in answers} == {grpc.StatusCode.UNAVAILABLE}
     assert {answer.trailers.get("amends-executed") for answer in answers} == {"no"}
@@ -189,9 +191,8 @@ async def test_autocommit_is_refused(participant: BarrierParticipant, caplog: py
 
 @pytest.mark.sqlalchemy
 async def test_exhausted_pool_is_not_executed(database: BarrierDatabase) -> None:
-    url = database.outside.url.render_as_string(hide_password=False)
     async with (
-        database_at(url, plain=database.plain, pool_size=1, max_overflow=0, pool_timeout=0.1) as narrow,
+        database_at(database.url, plain=database.plain, pool_size=1, max_overflow=0, pool_timeout=0.1) as narrow,
         running_participant(narrow) as participant,
     ):
         held = participant.handlers.pause = Held()

@@ -18,6 +18,8 @@ from amends.participant import service_handler
 from amends.participant._dispatch import stored_responses
 from amends.testing import Rehearsal, run
 from tests.support.barrier.django_participant import django_database_at
+from tests.support.barrier.drivers import other_drivers
+from tests.support.barrier.fixtures import database_url
 from tests.support.barrier.function_steps import STEP, Held, Seat, process
 from tests.support.barrier.participant import Step, database_at, make_tables
 
@@ -51,11 +53,12 @@ def sessions(sqlite_url):
             pytest.param(f"postgresql-{each}", marks=pytest.mark.slow)
             for each in ("transaction-async", "atomic-sync-django")
         ),
+        *other_drivers(psycopg2="transaction-sync", asyncpg="transaction-async"),
     ]
 )
 async def case(request):
-    database, form, kind, *django = request.param.split("-")
-    url = request.getfixturevalue("sqlite_url" if database == "sqlite" else "empty_postgres")
+    _, form, kind, *django = request.param.split("-")
+    url = database_url(request)
     async with django_database_at(url) if django else database_at(url, plain=kind == "sync") as opened:
         yield SimpleNamespace(
             block=partial(getattr(amends.django if django else barrier, form), opened.sessions),

@@ -9,7 +9,9 @@ from amends import Rejected, TryLater
 from amends.barrier import EffectState
 from shop.payments.v1.payments_pb2 import AuthorizeResponse, VoidResponse
 from tests.support.barrier.django_participant import DjangoEffects
+from tests.support.barrier.drivers import other_drivers
 from tests.support.barrier.effects import PaymentsParticipant
+from tests.support.barrier.fixtures import database_url
 
 pytestmark = pytest.mark.conformance
 
@@ -26,16 +28,18 @@ def declined() -> Rejected:
 
 
 DJANGO = [pytest.param(name, marks=pytest.mark.slow) for name in ("sqlite-loop-django", "postgresql-threads-django")]
+DRIVERS = other_drivers(psycopg2="threads", asyncpg="loop")
 
 
-@pytest.fixture(params=["sqlite-loop", "sqlite-threads", "postgresql-loop", *DJANGO])
+@pytest.fixture(params=["sqlite-loop", "sqlite-threads", "postgresql-loop", *DJANGO, *DRIVERS])
 def payments(request: pytest.FixtureRequest) -> PaymentsParticipant:
     """A database with the barrier's tables, and handlers of each kind."""
-    name, handlers, *django = request.param.split("-")
-    url: str = request.getfixturevalue("sqlite_url" if name == "sqlite" else "empty_postgres")
+    _, handlers, *django = request.param.split("-")
+    url = database_url(request)
     return (DjangoEffects if django else PaymentsParticipant)(url, threaded=handlers == "threads")
 
 
+@pytest.mark.every_driver
 async def test_a_known_key_is_answered_from_its_row(payments: PaymentsParticipant) -> None:
     """S2: the provider is called once, and the abort reason is replayed."""
     payments.provider.abort_reason = "fraud suspected"

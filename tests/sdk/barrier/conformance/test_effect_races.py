@@ -15,7 +15,9 @@ from sqlalchemy.ext.asyncio import async_sessionmaker
 from amends import Rejected, barrier
 from amends.barrier import EffectState
 from shop.payments.v1.payments_pb2 import AuthorizeRequest, AuthorizeResponse
+from tests.support.barrier.drivers import OTHER_DRIVER
 from tests.support.barrier.effects import AsyncPayments, Context, Ended, PaymentsParticipant, with_driver
+from tests.support.barrier.fixtures import database_url
 
 pytestmark = pytest.mark.conformance
 
@@ -25,11 +27,10 @@ MADE = AuthorizeResponse(authorization_id="auth-1")
 GoOn = Callable[[], Awaitable[Ended]]
 
 
-@pytest.fixture(params=["sqlite", "postgresql"])
+@pytest.fixture(params=["sqlite", "postgresql", pytest.param("postgresql+asyncpg", marks=OTHER_DRIVER)])
 def payments(request: pytest.FixtureRequest) -> PaymentsParticipant:
     """A database with the barrier's tables, and handlers on the loop."""
-    url: str = request.getfixturevalue("sqlite_url" if request.param == "sqlite" else "empty_postgres")
-    return PaymentsParticipant(url, threaded=False)
+    return PaymentsParticipant(database_url(request), threaded=False)
 
 
 class HeldPayments(AsyncPayments):
@@ -71,6 +72,7 @@ async def acting(payments: PaymentsParticipant) -> AsyncGenerator[GoOn]:
             await go_on()
 
 
+@pytest.mark.every_driver
 async def test_concurrent_duplicates_get_same_response(payments: PaymentsParticipant) -> None:
     """S2."""
     async with acting(payments) as go_on, payments.serving() as caller:

@@ -11,7 +11,7 @@ from amends import Rejected, TryLater, barrier
 from tests.support.barrier.participant import EFFECTS, BarrierParticipant, Step, write_effect
 from timeline.v1 import timeline_pb2 as pb
 
-pytestmark = pytest.mark.conformance
+pytestmark = [pytest.mark.conformance, pytest.mark.every_driver]
 
 OK, UNKNOWN = grpc.StatusCode.OK, grpc.StatusCode.UNKNOWN
 STEP = Step(saga_id="s-1")

@@ -24,6 +24,8 @@ STEP = Step(saga_id="s-1")
         ("sqlite-plain", "committed"),
         ("postgresql-async", "committed"),
         ("postgresql-plain", "commits"),
+        pytest.param("postgresql+psycopg2-plain", "committed", marks=pytest.mark.other_driver),
+        pytest.param("postgresql+asyncpg-async", "commits", marks=pytest.mark.other_driver),
     ],
     indirect=["database"],
 )
@@ -31,8 +33,7 @@ async def test_killed_between_the_return_and_the_answer(database: BarrierDatabas
     """S2: the next process does the work or replays the response, leaving one effect."""
     reached = tmp_path / "reached"
     kind = "plain" if database.plain else "async"
-    url = database.outside.url.render_as_string(hide_password=False)
-    arguments = ["tests.sdk.barrier.conformance.process", url, kind, point, str(reached)]
+    arguments = ["tests.sdk.barrier.conformance.process", database.url, kind, point, str(reached)]
     process = Process(arguments, {}, tmp_path / "process.log", forked=True)
     await process.start()
     async with grpc.aio.insecure_channel(process.address) as channel:

@@ -11,7 +11,7 @@ import pytest
 from tests.support.barrier.participant import BarrierParticipant, Held, Step, running_participant
 from tests.support.waiting import GROWING_TIMEOUTS_S, eventually
 
-pytestmark = [pytest.mark.conformance, pytest.mark.version_matrix]
+pytestmark = [pytest.mark.conformance, pytest.mark.version_matrix, pytest.mark.every_driver]
 
 OK, ABORTED = grpc.StatusCode.OK, grpc.StatusCode.ABORTED
 

@@ -26,6 +26,7 @@ def step_of_age(age: timedelta, saga_id: str = "s-old", *, kind: str = "compensa
     return Step(saga_id=saga_id, kind=kind, target=target, step_time=datetime.now(UTC) - age)
 
 
+@pytest.mark.every_driver
 async def test_purged_step_is_unknown(participant: BarrierParticipant) -> None:
     """S4."""
     old, young = step_of_age(3 * DAY), step_of_age(DAY, "s-young")
@@ -99,6 +100,7 @@ async def test_batched_purge_does_not_block_calls(participant: BarrierParticipan
     assert participant.database.rows() == {"s-new/do/action": "done"}
 
 
+@pytest.mark.every_driver
 async def test_two_purges_at_once(participant: BarrierParticipant) -> None:
     """L2: together they delete everything once."""
     fill(participant.database, count=100)
@@ -117,6 +119,7 @@ async def test_invalid_purge_arguments(database, name, value):
         await database.purge(**{"older_than": DAY, name: value})
 
 
+@pytest.mark.every_driver
 async def test_maximum_age_purges_nothing(database):
     fill(database, count=1)
     assert await database.purge(older_than=timedelta.max) == 0

@@ -11,15 +11,29 @@ import pytest
 from sqlalchemy.schema import CreateSchema
 
 from amends import barrier
+from tests.support.barrier.drivers import ASYNCPG, other_drivers, url_for_case
 from tests.support.barrier.participant import Held, Step, database_at, make_tables, running_participant
 from tests.support.pgbouncer import pgbouncer
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.infrastructure, pytest.mark.conformance]
+pytestmark = [pytest.mark.infrastructure, pytest.mark.conformance, pytest.mark.every_driver]
 
 OK, ABORTED = grpc.StatusCode.OK, grpc.StatusCode.ABORTED
 STEP = Step(saga_id="s-1")
 BOTH_KINDS = pytest.mark.parametrize("sync", [False, True], ids=["async", "sync"])
+DRIVERS = pytest.mark.parametrize(
+    "case", ["postgresql-async", "postgresql-plain", *other_drivers(psycopg2="plain", asyncpg="async")]
+)
+
+
+def open_case(url, case, *, settings=None, **engine_options):
+    """Open a database on the driver of a case. Its connections start with the PostgreSQL `settings`."""
+    if settings and case.startswith(ASYNCPG):
+        engine_options["connect_args"] = {"server_settings": settings}
+    elif settings:
+        flags = [f"-c {name}={value}" for name, value in settings.items()]
+        engine_options["connect_args"] = {"options": " ".join(flags)}
+    return database_at(url_for_case(url, case), plain=case.endswith("plain"), **engine_options)
 
 
 async def check_every_statement(database):
@@ -33,11 +47,16 @@ async def check_every_statement(database):
     assert database.effects() == ["s-130", "s-110", f"undone {effect_id}"]
 
 
-@BOTH_KINDS
-async def test_output_formats_and_time_zone(empty_postgres, sync):
+@DRIVERS
+async def test_output_formats_and_time_zone(empty_postgres, case):
     """S2: psycopg cannot parse a timestamptz in this DateStyle."""
-    options = "-c DateStyle=SQL,DMY -c TimeZone=Asia/Kathmandu -c IntervalStyle=sql_standard -c bytea_output=escape"
-    async with database_at(empty_postgres, plain=sync, connect_args={"options": options}) as database:
+    settings = {
+        "DateStyle": "SQL,DMY",
+        "TimeZone": "Asia/Kathmandu",
+        "IntervalStyle": "sql_standard",
+        "bytea_output": "escape",
+    }
+    async with open_case(empty_postgres, case, settings=settings) as database:
         await check_every_statement(database)
 
 
@@ -65,20 +84,21 @@ async def test_prepared_statement_clash_names_the_fix(empty_postgres, caplog):
     assert "prepare_threshold" in caplog.text
 
 
-async def test_read_only_database_is_not_executed(empty_postgres):
+@DRIVERS
+async def test_read_only_database_is_not_executed(empty_postgres, case):
     """L1: a failover must not spend the step's retry budget."""
-    options = {"options": "-c default_transaction_read_only=on"}
     async with (
-        database_at(empty_postgres, plain=False, connect_args=options) as database,
+        open_case(empty_postgres, case, settings={"default_transaction_read_only": "on"}) as database,
         running_participant(database) as participant,
     ):
         assert (await participant.do(STEP)).trailers["amends-executed"] == "no"
 
 
-async def test_duplicate_under_serializable_isolation_runs_once(empty_postgres):
+@DRIVERS
+async def test_duplicate_under_serializable_isolation_runs_once(empty_postgres, case):
     """S2."""
     async with (
-        database_at(empty_postgres, plain=False, isolation_level="SERIALIZABLE") as database,
+        open_case(empty_postgres, case, isolation_level="SERIALIZABLE") as database,
         running_participant(database) as participant,
         running_participant(database) as other,
     ):
@@ -92,13 +112,13 @@ async def test_duplicate_under_serializable_isolation_runs_once(empty_postgres):
         assert (await other.do(STEP)).effect_id == (await first).effect_id
 
 
-@BOTH_KINDS
-async def test_schema_translate_map_moves_every_statement(postgres, sync):
+@DRIVERS
+async def test_schema_translate_map_moves_every_statement(postgres, case):
     """The schema's name needs quotes, and looks like a parameter."""
-    url = postgres.url(postgres.create_database()).replace("postgresql:", "postgresql+psycopg:")
+    url = postgres.url(postgres.create_database())
     schema = 'Tenant "a" :key 100%'
     moved = {"schema_translate_map": {None: schema}}
-    async with database_at(url, plain=sync, execution_options=moved) as database:
+    async with open_case(url, case, execution_options=moved) as database:
         with database.outside.begin() as connection:
             connection.execute(CreateSchema(schema))
         database.outside.update_execution_options(**moved)

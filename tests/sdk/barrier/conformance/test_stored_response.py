@@ -19,6 +19,8 @@ from amends import Compensated, Guarantee, Rejected, Saga, Service, barrier, cur
 from amends.participant._dispatch import functions, stored_responses
 from amends.testing import Rehearsal, run
 from tests.support.barrier.django_participant import django_database_at
+from tests.support.barrier.drivers import other_drivers
+from tests.support.barrier.fixtures import database_url
 from tests.support.barrier.function_steps import Held, Seat, process
 from tests.support.barrier.participant import Step, database_at
 
@@ -33,11 +35,12 @@ pytestmark = pytest.mark.conformance
             pytest.param(f"postgresql-{each}", marks=pytest.mark.slow)
             for each in ("transaction-async", "atomic-sync-django")
         ),
+        *other_drivers(psycopg2="transaction-sync", asyncpg="transaction-async"),
     ]
 )
 async def case(request):
-    database, form, kind, *django = request.param.split("-")
-    url = request.getfixturevalue("sqlite_url" if database == "sqlite" else "empty_postgres")
+    _, form, kind, *django = request.param.split("-")
+    url = database_url(request)
     async with django_database_at(url) if django else database_at(url, plain=kind == "sync") as opened:
         block = partial(getattr(amends.django if django else barrier, form), opened.sessions)
         yield SimpleNamespace(opened=opened, block=block, sync=kind == "sync", undone=[])

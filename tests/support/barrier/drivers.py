@@ -1,0 +1,43 @@
+"""Repeats the barrier's and the outbox's tests on psycopg2 and asyncpg. All other PostgreSQL cases use psycopg.
+
+The name of such a case starts with its URL scheme, as in `postgresql+asyncpg-async`. These cases are `exhaustive`.
+If a test can depend on the driver, mark it or its module with `pytest.mark.every_driver`, and CI runs them as `slow`.
+"""
+
+from __future__ import annotations
+
+import pytest
+
+PSYCOPG = "postgresql+psycopg"
+PSYCOPG2 = "postgresql+psycopg2"
+ASYNCPG = "postgresql+asyncpg"
+OTHER_DRIVER = [pytest.mark.slow, pytest.mark.other_driver]
+"""The marks of a case on psycopg2 or asyncpg."""
+
+
+def other_drivers(*, psycopg2: str, asyncpg: str) -> list:
+    """Return a fixture parameter for each driver. The arguments end the names: psycopg2 is sync, asyncpg async."""
+    return [pytest.param(name, marks=OTHER_DRIVER) for name in (f"{PSYCOPG2}-{psycopg2}", f"{ASYNCPG}-{asyncpg}")]
+
+
+def assign_driver_tiers(items: list[pytest.Item]) -> None:
+    """Mark the cases on psycopg2 and asyncpg as exhaustive, unless their test asks for every driver."""
+    for item in items:
+        if item.get_closest_marker("other_driver") and not item.get_closest_marker("every_driver"):
+            item.add_marker(pytest.mark.exhaustive)
+
+
+def with_scheme(url: str, scheme: str) -> str:
+    """Return a PostgreSQL URL with another scheme. A SQLite URL stays as it is."""
+    if url.startswith("sqlite"):
+        return url
+    return f"{scheme}://{url.partition('://')[2]}"
+
+
+def url_for_case(url: str, case: str) -> str:
+    """Return the URL with the driver that a case names. The test skips if that driver is not installed."""
+    scheme = case.partition("-")[0]
+    if scheme not in {PSYCOPG2, ASYNCPG}:
+        return with_scheme(url, PSYCOPG)
+    pytest.importorskip(scheme.removeprefix("postgresql+"))
+    return with_scheme(url, scheme)
