@@ -106,6 +106,7 @@ nav:
       - concepts/alternatives.md
       - concepts/glossary.md
   - Reference:
+      - reference/compatibility.md
       - reference/sdk.md
       - reference/cli.md
       - reference/api.md
