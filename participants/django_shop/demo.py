@@ -8,12 +8,12 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Callable
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing
 from http.client import HTTPConnection
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from amends import AmendsError, SagaNotFoundError, SyncSagaClient, embedded_address
+from amends import AmendsError, SyncSagaClient, embedded_address
 from amends.v1.saga_pb2 import Intent, Saga
 from django_shop.audit import CENTS, audit, read_shop
 from django_shop.payment_api import DECLINED_CARD, LOST_REPLY_CARD, PaymentApi, payment_api
@@ -56,8 +56,8 @@ class Application(ExitStack):
 
     def saga(self, order: str) -> Saga:
         """Return an order's saga, which is empty until the relay has delivered its start."""
-        with suppress(SagaNotFoundError):
-            return self.sagas.get(order)
+        for listed in self.sagas.list(labels={"order": order}):
+            return self.sagas.get(listed.saga_id)
         return Saga()
 
     def wait_until(self, condition: Callable[[], bool], what: str) -> None:
@@ -79,7 +79,7 @@ def has_reached_sleep(saga: Saga) -> bool:
 
 
 def run_orders(data: Path, api: PaymentApi) -> dict[str, str]:
-    """Return the state of every saga in the ledger."""
+    """Return the state of every saga in the ledger, by its order."""
     with Application(data, api) as shop:
         shop.place("success", "reserve, charge, sleep, confirm")
         shop.place("declined", "the payment API answers 402", card=DECLINED_CARD)
@@ -94,8 +94,8 @@ def run_orders(data: Path, api: PaymentApi) -> dict[str, str]:
     with Application(data, api) as shop:
         shop.url()
         shop.wait_for_end("sigkill")
-        sagas = sorted(shop.sagas.list(), key=lambda saga: saga.saga_id)
-    return {saga.saga_id: Saga.State.Name(saga.state).removeprefix("STATE_") for saga in sagas}
+        sagas = sorted(shop.sagas.list(), key=lambda saga: saga.labels["order"])
+    return {saga.labels["order"]: Saga.State.Name(saga.state).removeprefix("STATE_") for saga in sagas}
 
 
 def main() -> int:

@@ -17,7 +17,7 @@ def place_order(request: HttpRequest) -> JsonResponse:
     cart = Cart(**json.loads(request.body))
     with transaction.atomic():
         Order.objects.create(name=cart.order)
-        saga_id = amends.django.start_saga(checkout, cart, saga_id=cart.order)
+        saga_id = amends.django.start_saga(checkout, cart, labels={"order": cart.order})
     return JsonResponse({"saga_id": saga_id}, status=202)
 
 

@@ -1,29 +1,61 @@
 """Runs the web guide under real servers."""
 
+import re
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import httpx
 import pytest
 
-from tests.support.docs.pages import DOCS, blocks
+from amends import SyncSagaClient, embedded_address
+from amends.v1.saga_pb2 import Saga
+from tests.support.docs.pages import DOCS, apply_diff, blocks
 from tests.support.docs.terminal import TIMEOUT_S
 
 GUIDES = DOCS / "guides"
 WEB = GUIDES / "web-frameworks.md"
+COSTLY_ITEMS = """\
+         connection.execute(text("CREATE TABLE stock AS SELECT 'tea' AS sku, 40 AS free, 500 AS cents"))
++        connection.execute(text("INSERT INTO stock VALUES ('gold', 1, 99999), ('glass', 1, 99999)"))
+"""
+FAILING_RELEASE = """\
+ def release(order: Order, payment: Payment | None, session: Session) -> None:
++    if order.sku == "glass":
++        raise Rejected("it broke")
+"""
+
+
+def give_up_after_one_refusal(file):
+    """Change the file's step `reserve`, whose compensation would be retried for minutes."""
+    code = file.read_text("utf-8")
+    code, count = re.subn(
+        r'("reserve", reserve\(.*\))\)', r"\1, compensation_retry=Retry(maximum_refusal_count=1))", code
+    )
+    assert count == 1
+    file.write_text(f"from amends import Retry\n{code}", "utf-8")
 
 
 @pytest.mark.parametrize("index", range(3), ids=["fastapi", "flask", "django"])
 def test_web_server(terminal, index, request):
-    """S9: concurrent orders succeed, and a repeated request gets the same response."""
+    """S9: concurrent orders succeed, and a repeated request gets the same response.
+
+    A rollback is a 409 and a failed one a 500. The saga's id names the customer.
+    """
     terminal.copy(GUIDES / "function-steps.md", WEB)
     terminal.environment["HOME"] = terminal.environment["XDG_RUNTIME_DIR"] = str(terminal.folder)  # for gunicorn
+    apply_diff(terminal.folder / "shop.py", COSTLY_ITEMS)
+    apply_diff(terminal.folder / "shop.py", FAILING_RELEASE)
+    give_up_after_one_refusal(terminal.folder / "shop.py")
+    give_up_after_one_refusal(terminal.folder / "flask_app.py")
     terminal.run("python shop.py")
+    coordinator = embedded_address(f"sqlite:///{terminal.folder}/sagas.db")
     if "flask" in blocks(WEB, "sh")[index]:
         terminal.serve("amends dev")
         terminal.serve("python serve.py")
+        coordinator = terminal.address(7070)
     if "django" in blocks(WEB, "sh")[index]:
         terminal.environment["DATABASE_URL"] = request.getfixturevalue("postgres_database")
+        coordinator = embedded_address(terminal.environment["DATABASE_URL"])
     server = terminal.start(blocks(WEB, "sh")[index].strip())
     terminal.callback(server.process.wait, TIMEOUT_S)
     terminal.callback(server.process.terminate)  # SIGKILL would leave the workers behind
@@ -39,6 +71,10 @@ def test_web_server(terminal, index, request):
             responses = pool.map(http.put, (f"/orders/1{index}{n}/tea" for n in range(6)))
             assert [response.json() for response in responses] == [{"cents": 500}] * 6
             assert http.put(f"/orders/2{index}/unicorn").status_code == 409
+            assert http.put(f"/orders/3{index}/gold").status_code == 409
+            assert http.put(f"/orders/4{index}/glass").status_code == 500
+    with SyncSagaClient(coordinator) as client:
+        assert client.get(f"ann-order-4{index}").state == Saga.STATE_COMPENSATION_FAILED
     server.process.terminate()
     server.process.wait(TIMEOUT_S)
     assert "Traceback" not in server.output
