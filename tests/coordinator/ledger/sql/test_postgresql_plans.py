@@ -3,28 +3,21 @@
 from __future__ import annotations
 
 import asyncio
-import re
 import sys
 from collections.abc import Callable
-from functools import partial
 from typing import Any
 
 import pytest
 from msgspec.structs import replace
 from sqlalchemy import Connection, event
 
-from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ledger.factory import upgrade
-from amends_coordinator.ledger.sql import expiry, handover
 from amends_coordinator.ledger.sql.ledger import SqlLedger
 from amends_coordinator.ledger.sql.postgresql import dialect as postgresql
 from amends_coordinator.ledger.sql.postgresql import pipeline
-from amends_coordinator.ledger.sql.read import list_statements, reads
-from amends_coordinator.ledger.sql.read.reads import PlanCache
-from amends_coordinator.ledger.sql.write import tasks
+from amends_coordinator.ledger.sql.read import list_statements
 from amends_coordinator.ports.ledger import Write
-from amends_coordinator.ports.ledger.filters import SagaFilter
-from tests.support.ledger.sagas import NODE, advanced, after, full, new, plan_of, saga, write
+from tests.support.ledger.sagas import advanced, after, full, new, plan_of, saga, write
 from tests.support.ledger.servers import FaultyDialect, ask, open_server
 
 
@@ -152,47 +145,7 @@ def explain(url: str, run_query: Callable[[Connection], object]) -> str:
         engine.dispose()
 
 
-def test_claims_use_the_index_of_due_sagas(postgres_ledger: str) -> None:
-    """L1: ended sagas slow neither claims nor restarts."""
-    found = explain(
-        postgres_ledger, lambda connection: tasks.claim(connection, NODE, now=after(1), limit=5, held=frozenset())
-    )
-    assert "Index Scan using ix_saga_due" in found
-    for state in (SagaState.RUNNING, SagaState.COMMITTED):
-        release = handover.Release([NODE], crashed=False, last_ids={state: "order-1"})
-        found = explain(postgres_ledger, partial(handover.release_page, release=release))
-        assert re.search(f"using ix_saga_{'(unfinished|due)' if state.ended else '(state|due)'} on saga", found), found
-
-
-def test_draining_node_does_not_sort_its_backlog(postgres_ledger: str) -> None:
-    """L2: the answers of its calls in flight wait behind each batch."""
-    found = explain(postgres_ledger, lambda connection: handover.release_due(connection, NODE, after(1), limit=5))
-    assert "Index Scan using ix_saga_due" in found
-    assert "Sort" not in found
-
-
-def test_retention_uses_its_index(postgres_ledger: str) -> None:
-    """L2: recent and purged sagas are not scanned."""
-    found = explain(postgres_ledger, lambda connection: tasks.purge(connection, ended_before=after(1), limit=5))
-    assert "Index Scan using ix_saga_retention" in found
-    assert "Sort" not in found
-    found = explain(postgres_ledger, partial(expiry.find_expired, written_before=after(1), after=0, limit=5))
-    assert "Scan using ix_saga_updated" in found
-    assert "Sort" not in found
-
-
-@pytest.mark.parametrize("states", [frozenset[SagaState](), frozenset({SagaState.COMMITTED})])
-def test_lists_use_an_index_and_sort_nothing(postgres_ledger: str, states: frozenset[SagaState]) -> None:
-
-    def first_page(connection: Connection) -> object:
-        before = (after(1), saga("x").id)
-        return reads.list_sagas(connection, PlanCache(plan_of), SagaFilter(states=states), limit=5, before=before)
-
-    found = explain(postgres_ledger, first_page)
-    assert "Scan Backward using ix_saga_state" in found
-    assert "Sort" not in found
-
-
+@pytest.mark.slow  # It reads the output of EXPLAIN.
 def test_a_slice_of_labels_looks_each_saga_up(postgres_ledger: str) -> None:
     """With a join, the planner may hash the slice and scan every saga."""
     shapes = (("unproven", 0, 0),)

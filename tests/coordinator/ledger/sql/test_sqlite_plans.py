@@ -1,30 +1,24 @@
-"""Readable rows, index use and query counts on SQLite."""
+"""Readable rows and query counts on SQLite."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from functools import partial
-from itertools import product
 from pathlib import Path
 from typing import Any
 
 import pytest
 from msgspec.structs import replace
-from sqlalchemy import Connection, event
+from sqlalchemy import event
 
-from amends_coordinator.core.model.ids import NodeId
 from amends_coordinator.core.model.states import SagaState
-from amends_coordinator.ledger.sql import encode, expiry, handover, schema
-from amends_coordinator.ledger.sql.ledger import SqlLedger
+from amends_coordinator.ledger.sql import schema
 from amends_coordinator.ledger.sql.read import reads
 from amends_coordinator.ledger.sql.read.reads import PlanCache
-from amends_coordinator.ledger.sql.sqlite import direct
 from amends_coordinator.ledger.sql.write import tasks
-from amends_coordinator.ports.ledger import UNLIMITED_QUOTA, ClaimQuota
+from amends_coordinator.ports.ledger import ClaimQuota
 from amends_coordinator.ports.ledger.filters import SagaFilter
 from amends_coordinator.ports.ledger.waiting import from_column
-from tests.support.docs.pages import CHECKOUT
 from tests.support.ledger.databases import dialect, make_file, open_file, query
 from tests.support.ledger.sagas import NODE, advanced, after, full, new, plan_of, saga, write
 
@@ -49,13 +43,9 @@ async def test_rows_are_readable_with_plain_sql(tmp_path: Path) -> None:
     await ledger.close()
 
 
-def plan_for(path: Path, run_query: Callable[[Connection], object]) -> str:
-    """Return the plan of a query's first statement."""
-    return "\n".join(str(row[3]) for row in explained(path, run_query, "EXPLAIN QUERY PLAN"))
-
-
-def explained(path, run_query, keyword, *, is_read=False):
-    engine = dialect(path).reader_engine(1) if is_read else dialect(path).writer_engine()
+def bytecode(path, run_query):
+    """Return the program of a query's first statement."""
+    engine = dialect(path).writer_engine()
     asked: list[tuple[str, Any]] = []
 
     def note(connection: object, cursor: object, statement: str, values: object, *rest: object) -> None:
@@ -67,96 +57,22 @@ def explained(path, run_query, keyword, *, is_read=False):
             run_query(connection)
             event.remove(engine, "before_cursor_execute", note)
             statement, values = next(each for each in asked if not each[0].startswith(("PRAGMA", "BEGIN")))
-            return connection.exec_driver_sql(f"{keyword} {statement}", values).fetchall()
+            return connection.exec_driver_sql(f"EXPLAIN {statement}", values).fetchall()
     finally:
         engine.dispose()
 
 
-@pytest.mark.parametrize("analysed_rows", [0, 1, 5, 50])
-async def test_multi_row_updates_never_scan(tmp_path, analysed_rows):
-    path = make_file(tmp_path)
-    ledger = await open_file(path)
-    await asyncio.gather(*(ledger.start(new(full(f"order-{number}"))) for number in range(analysed_rows)))
-    await ledger.close()
-    query(path, "ANALYZE")
-    restarted = SqlLedger(dialect(path))
-    await restarted.open(NodeId("node-2"), plans=plan_of)
-    await restarted.close()
-    for table, key in (("saga", ("id",)), ("intent", encode.INTENT_KEY)):
-        for count in (2, direct.MAX_ROWS):
-            statement = direct._update_text(table, ("state",), key, count).replace("?", "'x'")
-            plan = [row[3] for row in query(path, f"EXPLAIN QUERY PLAN {statement}")]
-            assert not any(step.startswith((f"SCAN {table}", "BLOOM")) or "AUTOMATIC" in step for step in plan), plan
-
-
-def test_claims_use_the_index_of_due_sagas(tmp_path: Path) -> None:
-    path = make_file(tmp_path)
-    for room in (UNLIMITED_QUOTA, ClaimQuota(each=5, left={from_column("bank"): 0, from_column("shop"): 0})):
-
-        def claim(connection: Connection, room: ClaimQuota = room) -> object:
-            return tasks.claim(connection, NODE, now=after(1), limit=5, held=frozenset(), room=room)
-
-        found = plan_for(path, claim)
-        assert found.startswith("SEARCH saga USING INDEX ix_saga_due (goes_first=? AND due_time<?)")
-
-
+@pytest.mark.slow  # It reads the output of EXPLAIN.
 @pytest.mark.parametrize("left", [{}, {from_column("bank"): 0}])
 def test_claims_read_no_column_behind_the_input(tmp_path, left):
     """SQLite reads a whole input to reach a later column, so each claim would read the inputs of the whole backlog."""
     path, room = make_file(tmp_path), ClaimQuota(each=5, left=left)
     claim = partial(tasks.claim, node_id=NODE, now=after(1), limit=5, held=frozenset(), room=room)
-    program = [row[1:4] for row in explained(path, claim, "EXPLAIN")]
+    program = [row[1:4] for row in bytecode(path, claim)]
     [(page,)] = query(path, "SELECT rootpage FROM sqlite_master WHERE name = 'saga'")
     cursors = {cursor for opcode, cursor, root in program if (opcode, root) == ("OpenRead", page)}
     read = {column for opcode, cursor, column in program if opcode == "Column" and cursor in cursors}
     assert max(read) < [row[1] for row in query(path, "PRAGMA table_info(saga)")].index("input")
-
-
-def test_retention_uses_its_index(tmp_path: Path) -> None:
-    found = plan_for(make_file(tmp_path), lambda connection: tasks.purge(connection, ended_before=after(1), limit=5))
-    assert found == "SEARCH saga USING INDEX ix_saga_retention (ended_time<?)"
-
-
-def test_search_for_expired_sagas_uses_an_index(tmp_path: Path) -> None:
-    find = partial(expiry.find_expired, written_before=after(1), after=0, limit=5)
-    [(*_, found)] = explained(make_file(tmp_path), find, "EXPLAIN QUERY PLAN", is_read=True)
-    assert found == "SEARCH saga USING COVERING INDEX ix_saga_updated (updated_time>? AND updated_time<?)"
-
-
-def test_documented_retention_query_uses_its_index(tmp_path: Path) -> None:
-    page = (CHECKOUT / "docs" / "reference" / "operations.md").read_text("utf-8").partition("\n### Retention\n")[2]
-    statement = page.partition("```sql\n")[2].partition("```")[0]
-    found = plan_for(make_file(tmp_path), lambda connection: connection.exec_driver_sql(statement))
-    assert found == "SCAN saga USING INDEX ix_saga_retention"
-
-
-def test_releasing_looks_at_active_sagas_only(tmp_path: Path) -> None:
-    path = make_file(tmp_path)
-    for state, last_id in product(SagaState, ("", "order-1")):
-        release = handover.Release([NODE], crashed=False, last_ids={state: last_id})
-        found = plan_for(path, partial(handover.release_page, release=release))
-        assert f"SEARCH saga USING INDEX {'ix_saga_unfinished' if state.ended else 'ix_saga_state'}" in found
-        assert ("created_time,id)<" in found, "B-TREE" in found) == (bool(last_id), False)
-
-
-def test_finding_corrupt_states_scans_nothing(tmp_path: Path) -> None:
-    """The first query reads all groups. It scans only their pages, which are anonymous subqueries."""
-    release = handover.Release([NODE], crashed=True)
-    found = plan_for(make_file(tmp_path), partial(handover.release_page, release=release))
-    assert "SCAN" not in found.replace("SCAN node", "").replace("SCAN anon_", "")
-
-
-def test_lists_use_an_index_and_sort_nothing(tmp_path: Path) -> None:
-    path = make_file(tmp_path)
-    for states in (frozenset[SagaState](), frozenset({SagaState.COMMITTED})):
-
-        def first_page(connection: Connection, states: frozenset[SagaState] = states) -> object:
-            before = (after(1), saga("x").id)
-            return reads.list_sagas(connection, PlanCache(plan_of), SagaFilter(states=states), limit=5, before=before)
-
-        found = plan_for(path, first_page)
-        assert "INDEX ix_saga_state" in found
-        assert "TEMP B-TREE" not in found
 
 
 async def test_loading_many_costs_as_many_queries_as_loading_one(tmp_path: Path) -> None:

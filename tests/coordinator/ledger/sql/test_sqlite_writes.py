@@ -10,12 +10,11 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from amends_coordinator.ledger.sql import encode, schema
+from amends_coordinator.ledger.sql import encode
 from amends_coordinator.ledger.sql.instants import optional_text
-from amends_coordinator.ledger.sql.sqlite.direct import Guard
 from amends_coordinator.ports.ledger import LedgerUnavailableError
 from tests.support.ledger.databases import Fault, dialect, faulty, make_file, open_file
-from tests.support.ledger.sagas import NODE, advanced, after, new, saga, stored, write
+from tests.support.ledger.sagas import advanced, after, new, saga, stored, write
 from tests.support.waiting import eventually
 
 
@@ -39,6 +38,7 @@ async def test_write_after_a_failed_commit_is_whole(tmp_path: Path) -> None:
     await ledger.close()
 
 
+@pytest.mark.slow  # It reads the output of EXPLAIN.
 def test_index_conditions_need_no_temporary_table(tmp_path: Path) -> None:
     sqlite = dialect(make_file(tmp_path))
     engine = sqlite.writer_engine()
@@ -71,20 +71,3 @@ async def test_batch_mixes_new_and_existing_ids(tmp_path: Path) -> None:
     for start in begun:
         assert await ledger.load(start.result().stored.saga.id) == start.result().stored
     await ledger.close()
-
-
-def test_guard_uses_primary_key(tmp_path: Path) -> None:
-    engine = dialect(make_file(tmp_path)).writer_engine()
-    asked: list[str] = []
-    with engine.connect() as connection:
-        driver = connection.connection.driver_connection
-        assert isinstance(driver, sqlite3.Connection)
-        driver.set_trace_callback(asked.append)
-        guard = Guard(schema.saga)
-        assert guard.fetch(connection, [("order-1", 1, NODE), ("order-2", 1, NODE)]) == {
-            "order-1": None,
-            "order-2": None,
-        }
-        found = [row[3] for row in driver.execute(f"EXPLAIN QUERY PLAN {asked[0]}")]
-    engine.dispose()
-    assert "SEARCH saga USING INDEX sqlite_autoindex_saga_1 (id=?) LEFT-JOIN" in found

@@ -1,0 +1,215 @@
+"""The ledger's frequent queries cost about the same when it holds ten times as many sagas.
+
+The tests count work, because the text of a plan changes between versions of a database. SQLite's work is the steps of
+its virtual machine. PostgreSQL's is the rows and index entries that it reads from the table `saga`.
+"""
+
+import asyncio
+from contextlib import contextmanager
+from functools import partial
+from itertools import count
+
+import pytest
+from sqlalchemy import insert, select
+
+from amends_coordinator.core.model.ids import NodeId
+from amends_coordinator.core.model.states import SagaState
+from amends_coordinator.ledger.factory import dialect_of, upgrade
+from amends_coordinator.ledger.sql import encode, expiry, handover, schema
+from amends_coordinator.ledger.sql.ledger import SqlLedger
+from amends_coordinator.ledger.sql.read import reads
+from amends_coordinator.ledger.sql.sqlite import direct
+from amends_coordinator.ledger.sql.write import tasks
+from amends_coordinator.ports.ledger import UNLIMITED_QUOTA, ClaimQuota
+from amends_coordinator.ports.ledger.filters import SagaFilter
+from amends_coordinator.ports.ledger.waiting import from_column
+from tests.support.docs.pages import CHECKOUT
+from tests.support.ledger.databases import make_file, open_file, query
+from tests.support.ledger.sagas import DEFINITION, NODE, after, full, new, plan_of, saga
+
+FEW = 20
+MANY = 200
+PAGE = 5
+NOW = after(1_000_000)
+
+KINDS = {
+    **{state.value: {"state": state.value} for state in SagaState},
+    "unpurged": {"state": "COMMITTED", "due_time": None},
+    "purged": {"state": "COMMITTED", "due_time": None, "purged": True},
+    "rolled-back": {"state": "COMPENSATED", "due_time": None, "purged": True},
+}
+"""The sagas of a ledger, from the oldest to the newest. The kinds that are named after a state have work left."""
+
+POSTGRESQL_READS = """
+    SELECT sum(pg_stat_get_xact_tuples_returned(oid)) FROM pg_class
+    WHERE oid = 'saga'::regclass OR oid IN (SELECT indexrelid FROM pg_index WHERE indrelid = 'saga'::regclass)
+"""
+
+
+@pytest.fixture(params=["sqlite", "postgresql"])
+async def dialect(request, tmp_path):
+    """A ledger with one saga, which `add_sagas` copies."""
+    if request.param == "sqlite":
+        url = f"sqlite:///{make_file(tmp_path)}"
+    else:
+        url = request.getfixturevalue("postgres_database")  # A pooled ledger has dead rows, which would count.
+        upgrade(url)
+    ledger = SqlLedger(dialect_of(url))
+    await ledger.open(NODE, plans=plan_of)
+    await ledger.put_definition(DEFINITION)
+    await ledger.start(new(saga("original")))
+    await ledger.close()
+    return dialect_of(url)
+
+
+@contextmanager
+def connected(engine):
+    try:
+        with engine.connect() as connection:
+            yield connection
+    finally:
+        engine.dispose()
+
+
+def time_of(kind, number):
+    """Each kind grows in both directions from its saga 0, so a page that starts there has ever more on either side."""
+    middle = list(KINDS).index(kind) * 2 * MANY
+    return after(middle + number if number % 2 else middle - number)
+
+
+def add_sagas(dialect, kinds, numbers):
+    with connected(dialect.writer_engine()) as connection:
+        dialect.begin_write(connection)
+        original = connection.execute(select(schema.saga).where(schema.saga.c.id == "original")).mappings().one()
+        rows = []
+        for kind in kinds:
+            for number in numbers:
+                times = dict.fromkeys(("created_time", "updated_time", "ended_time", "due_time"), time_of(kind, number))
+                rows.append({**original, **times, "id": f"{kind}-{number}", "owner": NODE, **KINDS[kind]})
+        connection.execute(insert(schema.saga), rows)
+        if connection.dialect.name == "postgresql":
+            connection.exec_driver_sql("ANALYZE saga")  # as autovacuum would
+        dialect.commit(connection)
+
+
+def sqlite_steps(connection, run_query):
+    steps = count()
+
+    def count_step():
+        next(steps)
+
+    driver = connection.connection.driver_connection
+    driver.set_progress_handler(count_step, 1)
+    run_query(connection)
+    driver.set_progress_handler(None, 0)
+    return next(steps)
+
+
+def postgresql_reads(connection, run_query):
+    for method in ("seqscan", "bitmapscan", "sort"):  # For tables as small as these, any plan would do.
+        connection.exec_driver_sql(f"SET LOCAL enable_{method} = off")
+    before = connection.exec_driver_sql(POSTGRESQL_READS).scalar_one()
+    run_query(connection)
+    return int(connection.exec_driver_sql(POSTGRESQL_READS).scalar_one() - before)
+
+
+def cost(dialect, run_query, *, is_read):
+    """Run a query as a reader or as the writer would, and roll it back."""
+    engine = dialect.reader_engine(1) if is_read else dialect.writer_engine()
+    begin = dialect.begin_read if is_read else dialect.begin_write
+    measure = sqlite_steps if engine.name == "sqlite" else postgresql_reads
+    with connected(engine) as connection:
+        begin(connection)
+        work = measure(connection, run_query)
+        dialect.roll_back(connection)
+    return work
+
+
+def assert_constant_cost(dialect, run_query, *, growing=KINDS, is_read=False):
+    add_sagas(dialect, KINDS, range(FEW))
+    with_few = cost(dialect, run_query, is_read=is_read)
+    add_sagas(dialect, growing, range(FEW, MANY))
+    with_many = cost(dialect, run_query, is_read=is_read)
+    assert 0 < with_many < 2 * with_few
+
+
+@pytest.mark.parametrize(
+    "room", [UNLIMITED_QUOTA, ClaimQuota(each=PAGE, left={from_column("bank"): 0})], ids=["unlimited", "full-queue"]
+)
+def test_claim(dialect, room):
+    """L1: neither ended sagas nor a backlog slow a claim."""
+    claim = partial(tasks.claim, node_id=NODE, now=NOW, limit=PAGE, held=frozenset(), room=room)
+    assert_constant_cost(dialect, claim)
+
+
+def test_draining_node_does_not_sort_its_backlog(dialect):
+    """L2: the answers of its calls in flight wait behind each batch."""
+    assert_constant_cost(dialect, partial(handover.release_due, node_id=NODE, now=NOW, limit=PAGE))
+
+
+@pytest.mark.parametrize("is_first_page", [True, False])
+def test_release_reads_one_page_of_active_sagas(dialect, monkeypatch, is_first_page):
+    """L1: ended sagas do not slow a restart. The first page also looks for corrupt states."""
+    monkeypatch.setattr(handover, "SLICE", PAGE)
+    release = handover.Release([NODE], crashed=True)
+    if not is_first_page:
+        release = release._replace(last_ids={state: f"{state.value}-0" for state in SagaState})
+    assert_constant_cost(dialect, partial(handover.release_page, release=release))
+
+
+def test_purge(dialect):
+    """L2: running, recent and purged sagas are not scanned."""
+    assert_constant_cost(dialect, partial(tasks.purge, ended_before=NOW, limit=PAGE))
+
+
+def test_search_for_expired_sagas(dialect):
+    find = partial(expiry.find_expired, written_before=NOW, after=time_of("purged", 0), limit=PAGE)
+    assert_constant_cost(dialect, find, is_read=True)
+
+
+def test_documented_retention_query_reads_only_unpurged_sagas(dialect):
+    page = (CHECKOUT / "docs" / "reference" / "operations.md").read_text("utf-8").partition("\n### Retention\n")[2]
+    statement = page.partition("```sql\n")[2].partition("```")[0]
+    others = [kind for kind in KINDS if kind != "unpurged"]
+    assert_constant_cost(dialect, lambda connection: connection.exec_driver_sql(statement).all(), growing=others)
+
+
+@pytest.mark.parametrize("states", [frozenset(), frozenset({SagaState.COMMITTED})], ids=["all", "committed"])
+def test_page_of_a_list(dialect, states):
+    def read_page(connection):
+        position = (time_of("purged", 0), "purged")
+        reads.list_sagas(connection, reads.PlanCache(plan_of), SagaFilter(states=states), limit=PAGE, before=position)
+
+    assert_constant_cost(dialect, read_page, is_read=True)
+
+
+@pytest.mark.parametrize("dialect", ["sqlite"], indirect=True)
+def test_version_check_of_a_batch(dialect):
+    expected = [("RUNNING-1", 1, NODE), ("missing", 1, NODE)]
+    assert_constant_cost(dialect, partial(direct.Guard(schema.saga).fetch, seen=expected))
+
+
+@pytest.mark.skipif(not direct.MULTI_ROW, reason="UPDATE FROM needs SQLite 3.33")
+@pytest.mark.parametrize("analysed_rows", [0, 1, 5, 50])
+async def test_multi_row_updates_never_scan_after_an_early_analyze(tmp_path, analysed_rows):
+    path = make_file(tmp_path)
+    dialect = dialect_of(f"sqlite:///{path}")
+
+    async def start_sagas(numbers):
+        ledger = SqlLedger(dialect)
+        await ledger.open(NodeId(f"writer-{numbers.stop}"), plans=plan_of)
+        await asyncio.gather(*(ledger.start(new(full(f"order-{number}"))) for number in numbers))
+        await ledger.close()
+
+    def update_missing_rows(connection):
+        for table, key in (("saga", ("id",)), ("intent", encode.INTENT_KEY)):
+            for row_count in (2, direct.MAX_ROWS):
+                connection.exec_driver_sql(direct._update_text(table, ("state",), key, row_count).replace("?", "'x'"))
+
+    await (await open_file(path)).close()
+    await start_sagas(range(analysed_rows))
+    query(path, "ANALYZE")
+    await start_sagas(range(analysed_rows, analysed_rows + FEW))
+    with_few = cost(dialect, update_missing_rows, is_read=False)
+    await start_sagas(range(analysed_rows + FEW, MANY))
+    assert cost(dialect, update_missing_rows, is_read=False) == with_few
