@@ -16,7 +16,7 @@ import psutil
 
 from tests.support.processes import CHECKOUT, spawn_async
 from tests.support.scenarios.processes import Process
-from tests.verification.soak import backlog, memory
+from tests.verification.soak import backlog, contention, memory
 from tests.verification.soak.application import API_RATE
 from tests.verification.soak.audit import audit
 
@@ -100,11 +100,16 @@ if __name__ == "__main__":
     parser.add_argument("--short", action="store_true", help="run a small form, for up to a minute")
     parser.add_argument("--backlog", action="store_true", help="queue sagas behind a rate, and kill the coordinator")
     parser.add_argument("--memory", action="store_true", help="run 300,000 mixed sagas, and look for a memory leak")
+    parser.add_argument("--contention", action="store_true", help="run transfers that deadlock on PostgreSQL")
     options = parser.parse_args()
     for variable in [name for name in os.environ if name.startswith(("AMENDS_", "OTEL_"))]:
         del os.environ[variable]
     if options.memory:
         run = memory.main(DATA / "memory", short=options.short)
+    elif options.backlog:
+        run = backlog.main(DATA / "backlog", short=options.short)
+    elif options.contention:
+        run = contention.main(DATA / "contention", short=options.short)
     else:
-        run = backlog.main(DATA / "backlog", short=options.short) if options.backlog else main(short=options.short)
+        run = main(short=options.short)
     sys.exit(asyncio.run(run))

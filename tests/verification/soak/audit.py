@@ -1,8 +1,10 @@
-"""Compares the sagas' outcomes with the handlers' own counts and the logs."""
+"""Compares the sagas' outcomes with the handlers' own counts, the accounts and the logs."""
 
 import re
 from collections import Counter
 from typing import NamedTuple
+
+from tests.verification.soak.accounts import Transfer
 
 EXPECTED = {
     "good": ("Committed", {"hold", "pay"}),
@@ -63,3 +65,27 @@ def audit_backlog(
         if not is_right or sent[name] > 1:
             wrong.append(f"{name} is {'parked' if mail.parked else mail.state} with sent={sent[name]}")
     return doubted, wrong
+
+
+def audit_transfers(
+    transfers: dict[str, Transfer], outcomes: dict[str, str], balances: dict[int, int]
+) -> tuple[Counter[str], list[str]]:
+    """Return the figures, and a line for each wrong outcome or balance. The accounts started at zero."""
+    figures = Counter(sagas=len(outcomes))
+    expected: Counter[int] = Counter()
+    wrong = []
+    for name, transfer in transfers.items():
+        outcome = outcomes.get(name, "Unfinished")
+        if outcome == "Committed":
+            expected[transfer.source] -= transfer.amount
+            expected[transfer.target] += transfer.amount
+        if transfer.valid and outcome in {"Compensated", "CompensationFailed"}:
+            figures["needless_rollbacks"] += 1
+        right_outcome = "Committed" if transfer.valid else "Compensated"
+        if outcome != right_outcome:
+            wrong.append(f"{name} is {outcome} instead of {right_outcome}")
+    for account, balance in balances.items():
+        if balance != expected[account]:
+            figures["wrong_balances"] += 1
+            wrong.append(f"account {account} has {balance} instead of {expected[account]}")
+    return figures, wrong

@@ -4,7 +4,8 @@ from collections import Counter
 
 import pytest
 
-from tests.verification.soak.audit import Mail, audit, audit_backlog, idle_writes, sent_mails
+from tests.verification.soak.accounts import Transfer
+from tests.verification.soak.audit import Mail, audit, audit_backlog, audit_transfers, idle_writes, sent_mails
 
 pytestmark = pytest.mark.unit
 
@@ -50,3 +51,27 @@ def test_idle_writes_count_only_unsent_mails():
     before = dict.fromkeys(("sent", "quiet", "rewritten"), Mail("RUNNING", parked=False, write_count=2))
     after = before | {name: before[name]._replace(write_count=5) for name in ("sent", "rewritten")}
     assert idle_writes(before, after, sent_mails("sent mail\nrewritten hold\n")) == 3
+
+
+@pytest.mark.parametrize(
+    ("valid", "outcome", "moved", "needless_rollbacks", "wrong_balances", "wrong_count"),
+    [
+        (True, "Committed", 5, 0, 0, 0),
+        (False, "Compensated", 0, 0, 0, 0),
+        (True, "Compensated", 0, 1, 0, 1),
+        (True, "Committed", 10, 0, 2, 2),
+        (False, "Compensated", 5, 0, 2, 2),
+        (False, "Committed", 5, 0, 0, 1),
+    ],
+)
+def test_contention_audit_judges_a_transfer(valid, outcome, moved, needless_rollbacks, wrong_balances, wrong_count):
+    transfers = {"t": Transfer(source=0, target=1, amount=5, valid=valid)}
+    figures, wrong = audit_transfers(transfers, {"t": outcome}, {0: -moved, 1: moved, 2: 0})
+    assert figures == Counter(sagas=1, needless_rollbacks=needless_rollbacks, wrong_balances=wrong_balances)
+    assert len(wrong) == wrong_count
+
+
+def test_contention_audit_reports_an_unfinished_transfer():
+    figures, wrong = audit_transfers({"t": Transfer(source=0, target=1, amount=5, valid=True)}, {}, {0: 0, 1: 0})
+    assert figures["sagas"] == 0
+    assert wrong == ["t is Unfinished instead of Committed"]
