@@ -10,6 +10,8 @@ it comes before a `send(..., ignore_database_writes=True)`.
 
 An earlier attempt may have made a write that this one skips, as with `get_or_create`. So if the action queries the
 database before its request, `sealed=` applies to a retry only if this process saw that no earlier attempt wrote.
+
+The barrier uses the same hooks, without a recording: see `observe_statements`.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ import threading
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, partial
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar, cast
 from weakref import WeakKeyDictionary, ref
 
@@ -101,7 +103,7 @@ class DatabaseWrites:
     @contextmanager
     def recording(self) -> Generator[None]:
         """Record the writes of the block, and of its tasks, threads and calls in thread pools."""
-        _watch_loaded_orms()
+        _prepare_recording()
         self._watched_count = len(watched_orms)
         self.add_owner()
         outer = _recorders.get()
@@ -152,7 +154,7 @@ class DatabaseWrites:
             self._refusal = refusal
             _refusal_of_task.set(refusal)
         self._counted = len(self._writes)
-        _watch_loaded_orms()
+        _prepare_recording()
         self.may_have_missed = self._watched_count < len(watched_orms)
         if self._in_earlier_attempt is None and self.has_queried:
             self._in_earlier_attempt = True  # As with `get_or_create`, the query may have found that attempt's row.
@@ -240,6 +242,7 @@ _handed_over = threading.local()
 _lock = threading.Lock()
 watched_orms: list[str] = []
 """The module of each ORM whose hooks are installed."""
+_observers: set[Callable[[object, str], None]] = set()
 _uncommitted: WeakKeyDictionary[Connection, list[_Write | str]] = WeakKeyDictionary()
 """The writes of each open SQLAlchemy transaction, and between them the names of its savepoints."""
 
@@ -252,15 +255,31 @@ def watch_django_connections(connections: Iterable[BaseDatabaseWrapper]) -> None
             each.execute_wrappers.insert(0, _on_django_statement)
 
 
+def observe_statements(observer: Callable[[object, str], None]) -> None:
+    """From now on, call `observer` with the connection and the text of each statement, before it runs."""
+    _observers.add(observer)
+    _watch_loaded_orms()
+
+
 def _watch_loaded_orms() -> None:
     for module, watch in (("django.db", _watch_django), ("sqlalchemy.event", _watch_sqlalchemy)):
         if module in sys.modules and module not in watched_orms:
             with _lock:
                 if module not in watched_orms:
                     watch()
-                    if not watched_orms:
-                        started_work.follow_threads(_recorders.get, _follow_thread)
                     watched_orms.append(module)
+
+
+def _prepare_recording() -> None:
+    _watch_loaded_orms()
+    if watched_orms:
+        with _lock:
+            _follow_threads()
+
+
+@cache
+def _follow_threads() -> None:
+    started_work.follow_threads(_recorders.get, _follow_thread)
 
 
 def _follow_thread(is_running: _Test) -> Callable[[], AbstractContextManager[None]]:
@@ -288,22 +307,33 @@ def _statement_starts(text: str) -> list[int]:
     return [0, *(each.end() for each in re.finditer(r";(?!\s*$)", text))]
 
 
-def _is_write(text: str) -> bool:
+def is_commit(text: str) -> bool:
+    """Return whether SQL text has a COMMIT statement."""
+    return any(_COMMIT.match(text, start) for start in _statement_starts(text))
+
+
+def is_write(text: str) -> bool:
+    """Return whether SQL text has a statement that may change the application's rows."""
     return any(WRITE.match(text, start) for start in _statement_starts(text)) and not _OF_BARRIER.match(text)
+
+
+def _notify_observers(connection: object, text: str) -> None:
+    for observer in _observers:
+        observer(connection, text)
 
 
 def _announce(text: str, may_commit: _Test) -> None:
     """Call this before the statement runs, because an insert that fails may have met an earlier attempt's row."""
-    is_write = _is_write(text)
+    writes = is_write(text)
     for each in _recorders.get():
-        each.has_queried = each.has_queried or is_write or bool(_READ.search(text) and not _OF_BARRIER.match(text))
-        if is_write:
+        each.has_queried = each.has_queried or writes or bool(_READ.search(text) and not _OF_BARRIER.match(text))
+        if writes:
             each.begin(may_commit)
 
 
 def _record(text: str, cursor: Any) -> _Write | None:
     """Record a statement that has run, if it changed any of the application's rows."""
-    if not _is_write(text):
+    if not is_write(text):
         return None
     has_row_count = len(_statement_starts(text)) == 1 and text.lstrip()[:6].upper() in {"UPDATE", "DELETE"}
     if has_row_count and cursor.rowcount == 0 and cursor.description is None:
@@ -333,10 +363,11 @@ def _on_django_connection(connection: BaseDatabaseWrapper, **_: Any) -> None:
 
 
 def _on_django_statement(run: Callable[..., T], sql: Any, params: Any, many: bool, context: Any) -> T:
-    if not _recorders.get():
-        return run(sql, params, many, context)
     connection: BaseDatabaseWrapper = context["connection"]
     text = django_statement_text(sql, connection)
+    _notify_observers(connection, text)
+    if not _recorders.get():
+        return run(sql, params, many, context)
     is_running, hook = True, None
     try:
         _announce(text, lambda: is_running or hook in connection.run_on_commit)
@@ -367,6 +398,7 @@ def _watch_sqlalchemy() -> None:
 
 
 def _before_sqlalchemy_statement(connection: Connection, _cursor: Any, sql: str, *_: object) -> None:
+    _notify_observers(connection, sql)
     if _recorders.get():
         transaction = connection.get_transaction()
         _announce(sql, lambda: transaction is not None and transaction.is_active)
@@ -391,7 +423,7 @@ def _on_sqlalchemy_error(context: ExceptionContext) -> None:
     """A cancelled statement may go on in the driver's thread or on the server."""
     connection, sql = context.connection, context.statement
     is_cancelled = not isinstance(context.original_exception, Exception)
-    if is_cancelled and connection is not None and sql and _is_write(sql) and _has_committed(connection, sql):
+    if is_cancelled and connection is not None and sql and is_write(sql) and _has_committed(connection, sql):
         for each in _recorders.get():
             each.add(_Write(committed=True))
 
@@ -405,11 +437,12 @@ def _has_committed(connection: Connection, sql: str) -> bool:
     return (
         getattr(pooled.dbapi_connection, "autocommit", None) is True
         or connection.get_execution_options().get("isolation_level") == "AUTOCOMMIT"
-        or any(_COMMIT.match(sql, start) for start in _statement_starts(sql))
+        or is_commit(sql)
     )
 
 
 def _on_sqlalchemy_commit(connection: Connection, *_: object) -> None:
+    _notify_observers(connection, "COMMIT")
     for write in _uncommitted.pop(connection, ()):
         if isinstance(write, _Write):
             write.commit()

@@ -67,6 +67,18 @@ def mark_idle(connection: Connection) -> None:
         connection.close_at = None
 
 
+def wait_for_free_connection(connection: Connection, limit_s: float) -> None:
+    """Block until the pool has a connection. Raises Django's `OperationalError` after `limit_s` seconds."""
+    pool = getattr(connection, "pool", None)
+    if pool is None or connection.connection is not None or pool.closed or pool.get_stats()["pool_available"]:
+        return
+    if _held:
+        limit_s = max(limit_s, STARVED_S + 2 * MAX_CHECK_INTERVAL_S)  # The waiting callers must notice this handler.
+    connection.close_at = time.monotonic()  # See `mark_idle`.
+    with connection.wrap_database_errors:
+        pool.putconn(pool.getconn(min(limit_s, pool.timeout)))
+
+
 @contextmanager
 def running_handler(connections: Callable[[], list[Connection]]) -> Generator[None]:
     """Wrap a handler that may ask the pool for these connections."""

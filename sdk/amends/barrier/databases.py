@@ -9,23 +9,23 @@ from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 from weakref import WeakSet
 
-from sqlalchemy import event, exc
+from sqlalchemy import Engine, event, exc
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
 from sqlalchemy.orm import Session
 
-from amends._storage.barrier.errors import BarrierUseError, log, translate_driver_error, unreachable
+from amends._storage.barrier.errors import BarrierUseError, pool_exhausted, translate_driver_error, unreachable
 from amends._storage.barrier.replication import CancelledWaits
-from amends._storage.barrier.store import Store, check_database
-from amends.barrier import statements
+from amends._storage.barrier.store import POOL_WAIT_SHARE, Store, check_database
+from amends.barrier import pools, statements
 from amends.barrier.tables import BARRIER, TABLES
 from amends.participant._dispatch.concurrency import run_to_completion
-from amends.participant.errors import TryLater
+from amends.participant.context import current_step_or_none
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator
     from contextlib import AbstractContextManager
 
-    from sqlalchemy import Connection
+    from sqlalchemy import Connection, Pool
 
     from amends._storage.sql import Result
 
@@ -97,6 +97,7 @@ class SessionStore(Store):
     transaction_name = "barrier.transaction"
     lookup_name = "barrier.lookup"
     lookup_usage = "`return await barrier.lookup(sessions, ResponseType)`, without await if it is sync"
+    allows_other_writes = True
 
     def __init__(self, session: Session, *, cancellable: bool = False) -> None:
         self.session, self.cancellable = session, cancellable
@@ -111,6 +112,18 @@ class SessionStore(Store):
     @property
     def on_postgresql(self) -> bool:
         return self._connection.dialect.name == "postgresql"
+
+    def busy_pool(self) -> Pool | None:
+        """Return the pool, if this store may have to wait for it."""
+        if self.session.in_transaction():
+            return None
+        bind = self.session.get_bind(clause=BARRIER)
+        return bind.pool if isinstance(bind, Engine) and pools.may_be_exhausted(bind.pool) else None
+
+    def wait_for_connection(self, limit_s: float) -> None:
+        pool = self.busy_pool()
+        if pool is not None and not pools.wait_for_free_connection(pool, limit_s):
+            raise pool_exhausted()
 
     def translate_errors(self) -> AbstractContextManager[None]:
         return _translate_errors()
@@ -139,9 +152,11 @@ class SessionStore(Store):
         self._open = None
         _LENT.discard(self.session)
 
-    def lend(self) -> None:
-        self._transaction, self._root = self.session.get_transaction(), self._connection.get_transaction()
+    def lend(self) -> Connection:
+        self._transaction = self.session.get_transaction()
+        self._root = self._connection.get_transaction()
         _LENT.add(self.session)
+        return self._connection
 
     def check_lent(self) -> None:
         if self.session.get_transaction() is not self._transaction or self._root is None or not self._root.is_active:
@@ -173,17 +188,25 @@ class AsyncSessionStore:
         An abandoned wait would take the lock and never release it, so on SQLite `work` always runs to completion.
         """
         if self.session.get_bind(clause=BARRIER).dialect.name != "postgresql":
-            await run_to_completion(self.run(work), name="amends-barrier-enter")
+            await run_to_completion(self._run_when_connected(work, limit_s), name="amends-barrier-enter")
             return True
         timeout = asyncio.timeout(limit_s)
         try:
             async with timeout:
-                await self.run(work)
+                await self._run_when_connected(work, limit_s)
         except TimeoutError:
             if not timeout.expired():
                 raise
             return False
         return True
+
+    async def _run_when_connected(self, work: Callable[[Store], None], limit_s: float | None) -> None:
+        pool = self._store.busy_pool()
+        if pool is not None and limit_s is not None:
+            is_free = await pools.await_free_connection(pool, limit_s * POOL_WAIT_SHARE, self.session)
+            if not is_free:
+                raise pool_exhausted()
+        await self.run(work)
 
     async def close(self) -> None:
         self._store.release()
@@ -205,8 +228,7 @@ def _translate_errors() -> Generator[None]:
     try:
         yield
     except exc.TimeoutError as error:
-        log.warning("refused a call because the database connection pool is exhausted: %s", error)
-        raise TryLater("no connection to the participant's database became free") from error
+        raise pool_exhausted() from error
     except exc.DBAPIError as error:
         translated = _translate(error)
         if translated is None:
@@ -228,6 +250,15 @@ def _translate(error: exc.DBAPIError) -> BaseException | None:
     if error.connection_invalidated or connecting:
         return unreachable(error)
     return None
+
+
+@event.listens_for(Session, "after_commit", insert=True)
+def _end_coverage(session: Session) -> None:
+    """What a later listener writes or raises is not part of the step's work."""
+    step = current_step_or_none()
+    if step is not None and step.state.answered and not session.in_nested_transaction():
+        step.state.is_covered = False
+        step.state.barrier_connection = None
 
 
 @event.listens_for(Session, "before_commit")

@@ -9,10 +9,12 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from asgiref.sync import sync_to_async
 from django.db import Error, InterfaceError, OperationalError, connections
 
+from amends._shared import django_pools
 from amends._shared.sql_text import STATEMENT_START, WRITE, django_statement_text
 from amends._storage.barrier.errors import (
     BarrierUseError,
     UndecidedError,
+    pool_exhausted,
     sqlstate_of,
     translate_driver_error,
     unreachable,
@@ -64,6 +66,9 @@ class DjangoStore(Store):
     def on_postgresql(self) -> bool:
         return connections[self.alias].vendor == "postgresql"
 
+    def wait_for_connection(self, limit_s: float) -> None:
+        django_pools.wait_for_free_connection(connections[self.alias], limit_s)
+
     @contextmanager
     def translate_errors(self) -> Generator[None]:
         try:
@@ -74,6 +79,8 @@ class DjangoStore(Store):
                     "another connection holds the in-memory database, so this call did not run; in a test, use "
                     "TransactionTestCase instead of TestCase, and give the test database a file name"
                 ) from error
+            if type(error.__cause__).__name__ == "PoolTimeout":  # psycopg_pool is optional.
+                raise pool_exhausted() from error
             known = translate_driver_error(error.__cause__, create_tables=CREATE_TABLES.format(alias=self.alias))
             if known is None and self._is_unreachable(error):
                 known = unreachable(error)
@@ -100,13 +107,14 @@ class DjangoStore(Store):
         if ending is not None:
             ending.rollback()
 
-    def lend(self) -> None:
+    def lend(self) -> BaseDatabaseWrapper:
         self._watched = [
             each for each in connections.all() if each.alias == self.alias or each.alias not in self._unguarded
         ]
         for each in self._watched:
             # `execute_wrapper()` removes the last entry, and the handler's own may end while this one is installed.
             each.execute_wrappers.insert(0, self._check_statement)
+        return self._begin().connection
 
     def _stop_watching(self) -> None:
         while self._watched:

@@ -6,6 +6,7 @@ work must commit together with the response. After the handler ends:
 * If the guard already has a `verdict` (the key was seen before), the dispatcher sends it, whatever the handler did.
 * After a normal return, `returned` commits. If that raises, the status is `UNKNOWN`.
 * Otherwise `raised` rolls back and may record a rejection.
+* If the handler or the guard has failed, `contention` may replace the unknown outcome with `TryLater`.
 """
 
 from __future__ import annotations
@@ -19,6 +20,8 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
     from google.protobuf.message import Message
+
+    from amends.participant.errors import TryLater
 
 
 class Answer(NamedTuple):
@@ -69,7 +72,7 @@ class Decided(BaseException):
 
 
 class Guard(Protocol):
-    """The guard of an async handler. At most one of its methods is called, once, and it is never cancelled."""
+    """The guard of an async handler. Either `returned` or `raised` may run, once, and it is never cancelled."""
 
     @property
     def verdict(self) -> Verdict | None:
@@ -82,6 +85,10 @@ class Guard(Protocol):
 
     async def raised(self, fault: BaseException) -> Verdict | None:
         """Roll back. Return a verdict, or None to report the exception. If this raises, the outcome is unknown."""
+        ...
+
+    def contention(self, error: BaseException) -> TryLater | None:
+        """Return a refusal if the error is a conflict with another transaction, and the call has left nothing."""
         ...
 
 
@@ -98,5 +105,9 @@ class SyncGuard(Protocol):
         ...
 
     def raised(self, fault: BaseException) -> Verdict | None:
+        """See `Guard`."""
+        ...
+
+    def contention(self, error: BaseException) -> TryLater | None:
         """See `Guard`."""
         ...

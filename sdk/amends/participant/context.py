@@ -129,6 +129,9 @@ class CallState:
     action_reader: ActionReader | None = None  # set by a barrier
     restarts_with_action: bool = False  # a barrier that finds the action's response must exit the handler
     in_barrier_transaction: bool = False
+    is_covered: bool = False  # a rollback of the barrier's transaction would undo all that the call has done
+    barrier_connection: object = None  # of the transaction that the handler was given
+    warns_of_other_writes: bool = False  # of those through any other connection
     after_flush: Callable[[Callable[[], Any]], Any] | None = None  # flushes the barrier's session, then runs a function
     forbids_remote_writes: bool = False  # a rollback of the barrier's transaction would hide them
     needs_row: Callable[[], bool] | None = None  # whether a remote write without a barrier row could be forgotten

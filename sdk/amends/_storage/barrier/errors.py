@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 import logging
+from functools import lru_cache
+from typing import cast
 
 from amends.errors import AmendsError
 from amends.participant._guards import UndecidedError as UndecidedError  # noqa: PLC0414 - re-exported
+from amends.participant.context import Direction, current_step_or_none
 from amends.participant.errors import TryLater
 
 log = logging.getLogger("amends.barrier")
 
 UNDEFINED_TABLE = "42P01"
 READ_ONLY_TRANSACTION = "25006"
-CONFLICTS = frozenset({"55P03", "40001", "40P01"})  # lock timeout, serialization failure, deadlock
+CONFLICTS = {"55P03": "a lock timeout", "40001": "a serialization failure", "40P01": "a deadlock"}
 PREPARED_STATEMENT_ERRORS = frozenset({"42P05", "26000"})  # already exists, does not exist
 SQLITE_BUSY = 5
+MAX_CAUSES = 10  # A chain of causes can have a cycle.
 
 
 class BarrierUseError(AmendsError):
@@ -39,12 +43,65 @@ def translate_driver_error(driver: BaseException | None, *, create_tables: str) 
     if sqlstate == READ_ONLY_TRANSACTION:  # a standby, as during a failover
         return TryLater("the participant's database is read-only")
     if sqlstate in CONFLICTS:
-        return UndecidedError(
+        copy = UndecidedError(
             "a copy of this call is running or has just finished, so this call did not run; retry later"
         )
-    if getattr(driver, "sqlite_errorcode", 0) & 0xFF == SQLITE_BUSY:
-        return UndecidedError("another writer holds the database, so this call did not run; retry later")
+        step = current_step_or_none()
+        if step is not None and step.direction is Direction.ACTION:
+            return copy  # An action's claim touches no row but its own.
+        return contention(driver) or copy
+    if _is_sqlite_busy(driver):
+        other = UndecidedError("another writer holds the database, so this call did not run; retry later")
+        return contention(driver) or other
     return None
+
+
+def contention(error: BaseException | None) -> TryLater | None:
+    """Return the refusal for a conflict with another transaction, if a rollback undoes all of the current call."""
+    step = current_step_or_none()
+    conflict = _conflict_in(error)
+    if conflict is None or step is None or not step.state.is_covered:
+        return None
+    if step.state.writes is not None and step.state.writes.first_sent() is not None:
+        return None
+    log.debug("the transaction of key %s was rolled back after %s", step.key, conflict)
+    return TryLater(f"the step's transaction was rolled back after {conflict}")
+
+
+def _conflict_in(error: BaseException | None) -> str | None:
+    """Name the conflict that is an exception, or its explicit cause. In a group, every member must have one."""
+    for _ in range(MAX_CAUSES):
+        if error is None:
+            break
+        if isinstance(error, BaseExceptionGroup):
+            members = cast("BaseExceptionGroup[BaseException]", error).exceptions
+            conflicts = [_conflict_in(member) for member in members]
+            return conflicts[0] if all(conflicts) else None
+        if _is_sqlite_busy(error):
+            return "a wait for SQLite's lock"
+        if conflict := CONFLICTS.get(str(sqlstate_of(error))):
+            return conflict
+        error = error.__cause__
+    return None
+
+
+def _is_sqlite_busy(driver: BaseException | None) -> bool:
+    return getattr(driver, "sqlite_errorcode", 0) & 0xFF == SQLITE_BUSY
+
+
+def pool_exhausted() -> TryLater:
+    """Log that a call got no connection in time, and return the refusal to raise."""
+    warn_once(
+        "refused a call because the database's connection pool is exhausted, or the database is slow to connect. A "
+        "request must close its session before it waits for a saga. Otherwise enlarge the pool, or set concurrency="
+    )
+    return TryLater("no connection became free in the participant's database connection pool")
+
+
+@lru_cache(maxsize=1024)
+def warn_once(message: str) -> None:
+    """Log a warning, unless this process has logged it already."""
+    log.warning("%s. This is logged once", message)
 
 
 def unreachable(error: Exception) -> TryLater:

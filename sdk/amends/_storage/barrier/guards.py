@@ -15,9 +15,9 @@ from typing import Any, Generic, NoReturn, TypeVar
 from google.protobuf.message import Message
 
 from amends._storage.barrier.claims import GuardedCall, read_action
-from amends._storage.barrier.errors import BarrierUseError, UndecidedError, log
+from amends._storage.barrier.errors import BarrierUseError, UndecidedError, contention, log
 from amends._storage.barrier.rules import RowState
-from amends._storage.barrier.store import AsyncStore, Store
+from amends._storage.barrier.store import POOL_WAIT_SHARE, AsyncStore, Store
 from amends.participant import _wire as wire
 from amends.participant._dispatch.concurrency import run_to_completion
 from amends.participant._guards import ActionReader, Decided, Verdict
@@ -31,6 +31,8 @@ AsyncStoreT = TypeVar("AsyncStoreT", bound=AsyncStore)
 
 REPLY_MARGIN_S = 0.1
 """A lock wait ends this long before the deadline, so the reply arrives. It is at most a quarter of the time left."""
+LOCK_WAIT_SHARE = 1 / 4
+"""The part of its time for which a covered call waits for one lock, because it may have to wait for several."""
 
 
 class GuardedWork(ABC):
@@ -126,6 +128,10 @@ class Block:
         """See `Guard`."""
         return self.work.verdict
 
+    def contention(self, error: BaseException) -> TryLater | None:
+        """See `Guard`."""
+        return contention(error)
+
     def _exit_handler(self) -> NoReturn:
         if self.work.restarts:
             self.work.call.step.state.guard = None
@@ -178,6 +184,7 @@ class AsyncBlock(Block, Generic[AsyncStoreT]):
         return None
 
     async def _refuse(self, refusal: Rejected | TryLater) -> Verdict:
+        self.work.call.step.state.barrier_connection = None
         await self.store.close()
         if isinstance(refusal, TryLater):
             return wire.try_later(refusal)
@@ -230,6 +237,7 @@ class SyncBlock(Block, Generic[StoreT]):
         return None
 
     def _refuse(self, refusal: Rejected | TryLater) -> Verdict:
+        self.work.call.step.state.barrier_connection = None
         self.store.close()
         if isinstance(refusal, TryLater):
             return wire.try_later(refusal)
@@ -238,9 +246,9 @@ class SyncBlock(Block, Generic[StoreT]):
 
 
 def current_block() -> Block | None:
-    """Return the barrier that the current call has opened, if any."""
+    """Return the barrier that the current call has opened, until its handler ends."""
     step = current_step_or_none()
-    guard: object = None if step is None else step.state.guard
+    guard: object = None if step is None or step.state.answered else step.state.guard
     return guard if isinstance(guard, Block) else None
 
 
@@ -256,7 +264,7 @@ class _ReadAction:
         with store.translate_errors():
             limit_lock_wait(store, self.call)
             stored, never_ran = read_action(store, self.call)
-        store.commit()
+            store.commit()
         self.call.step.state.stored_action, self.never_ran = stored, never_ran
 
 
@@ -277,9 +285,22 @@ async def _read_action_in_thread(stores: Callable[[], Store]) -> bool:
 
 
 def limit_lock_wait(store: Store, call: GuardedCall) -> None:
-    """Set a lock timeout for a thread, which cannot be cancelled."""
+    """Limit the waits of a thread, which cannot be cancelled, for a connection and for locks.
+
+    A cancelled call has an unknown outcome, so a covered task gets a lock timeout too. Its first attempt saves that
+    statement.
+    """
+    step = call.step
+    is_covered_retry = step.state.is_covered and step.attempt > 1
     limit_s = _wait_limit_s(call)
-    if not store.cancellable and limit_s is not None and store.on_postgresql:
+    if limit_s is None or (store.cancellable and not is_covered_retry):
+        return
+    if not store.cancellable:
+        store.wait_for_connection(limit_s * POOL_WAIT_SHARE)
+    if store.on_postgresql:
+        limit_s = _wait_limit_s(call) or limit_s  # Connecting has taken time.
+        if step.state.is_covered:
+            limit_s *= LOCK_WAIT_SHARE
         store.set_lock_timeout(f"{max(1, int(limit_s * 1000))}ms")
 
 

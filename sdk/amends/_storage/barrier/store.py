@@ -27,6 +27,8 @@ Values = Mapping[str, object]
 
 DATABASES: Final = frozenset({"postgresql", "sqlite"})
 MAX_CLAIM_ATTEMPTS = 5
+POOL_WAIT_SHARE = 1 / 2
+"""The part of a call's time for which it waits for a connection. The rest is for its work."""
 RESUMED = "its body was run again"
 
 _OF_KEY = 'ledger = %(of_ledger)s AND "key" = %(of_key)s'
@@ -72,6 +74,9 @@ class Store(ABC):
     lookup_usage: ClassVar[str]
     """The adapter's public functions, for error messages."""
 
+    allows_other_writes: ClassVar[bool] = False
+    """Whether the handler may write to another database without declaring that. It gets a warning instead."""
+
     cancellable = False
     """Whether a lock wait ends when its task is cancelled. Otherwise it needs a lock timeout."""
 
@@ -91,6 +96,10 @@ class Store(ABC):
         """
 
     @abstractmethod
+    def wait_for_connection(self, limit_s: float) -> None:
+        """Block until the pool has a connection for this store. Raises `TryLater` after `limit_s` seconds."""
+
+    @abstractmethod
     def commit(self) -> None:
         """Commit. After any error the outcome is unknown. Raises `UndecidedError` if a standby may lack the commit."""
 
@@ -99,8 +108,8 @@ class Store(ABC):
         """Roll back an open transaction, and stop watching it. Safe to repeat."""
 
     @abstractmethod
-    def lend(self) -> None:
-        """Give the open transaction to the handler, and forbid it to commit."""
+    def lend(self) -> object:
+        """Give the open transaction to the handler, and forbid it to commit. Return the library's connection."""
 
     @abstractmethod
     def check_lent(self) -> None:
@@ -207,7 +216,10 @@ class AsyncStore(Protocol):
         ...
 
     async def claim(self, work: Callable[[Store], None], limit_s: float | None) -> bool:
-        """Run `work`, which may wait for a lock. Return False if it was cancelled after `limit_s` seconds."""
+        """Run `work`, which may wait for a lock. Return False if it was cancelled after `limit_s` seconds.
+
+        Raises `TryLater` if the pool has no connection within `POOL_WAIT_SHARE` of that time.
+        """
         ...
 
     async def close(self) -> None:

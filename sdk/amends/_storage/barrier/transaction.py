@@ -10,6 +10,7 @@ from google.protobuf.message import DecodeError, Message
 from amends._definition.payloads import codec_of, message_class
 from amends._storage.barrier import claims
 from amends._storage.barrier.claims import Claim, GuardedCall
+from amends._storage.barrier.coverage import watch_other_connections
 from amends._storage.barrier.errors import BarrierUseError, UndecidedError
 from amends._storage.barrier.guards import GuardedWork, limit_lock_wait
 from amends._storage.barrier.rules import Query, RowState, Rule, rule_for
@@ -33,7 +34,8 @@ class GuardedTransaction(GuardedWork):
         if self._entered:
             self.call.step.state.in_barrier_transaction = True
             self.call.step.state.forbids_remote_writes = self.call.row_proves_outcome
-            store.lend()
+            self.call.step.state.warns_of_other_writes = store.allows_other_writes
+            watch_other_connections(self.call.step.state, store.lend())
 
     def _claim(self, store: Store) -> tuple[Verdict | None, bool]:
         claim = claims.claim(store, self.call)

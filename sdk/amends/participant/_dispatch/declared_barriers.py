@@ -69,12 +69,15 @@ class DeclaredBarrier:
         )
         return reader._replace(declared_by=self._service)
 
-    def enforced(self, behaviour: Behaviour) -> Behaviour:
-        """Let a handler open its barrier only in the declared database."""
-        return around(behaviour, partial(self._declare, not inspect.iscoroutinefunction(behaviour)))
+    def enforced(self, behaviour: Behaviour, *, is_covered: bool) -> Behaviour:
+        """Let a handler open its barrier only in the declared database. A covered one does all its work there."""
+        return around(behaviour, partial(self._declare, not inspect.iscoroutinefunction(behaviour), is_covered))
 
-    async def _declare(self, threaded: bool, behaviour: AsyncBehaviour, request: Any, context: HandlerContext) -> Any:
+    async def _declare(
+        self, threaded: bool, is_covered: bool, behaviour: AsyncBehaviour, request: Any, context: HandlerContext
+    ) -> Any:
         if (step := served_step()) is not None:
+            step.state.is_covered = is_covered
             step.state.action_reader = self._reader(threaded=threaded)
         return await behaviour(request, context)
 

@@ -167,7 +167,8 @@ def _behaviours(step: FunctionStep[Any, Any], declared: DeclaredBarrier | None) 
         else:
             behaviours[COMPENSATE] = declared.compensation(step, compensation)
     for prefix, behaviour in behaviours.items():
-        yield prefix, behaviour if declared is None else declared.enforced(behaviour)
+        is_covered = step.is_transaction and not (prefix == LOOKUP and step.lookup_function)
+        yield prefix, behaviour if declared is None else declared.enforced(behaviour, is_covered=is_covered)
 
 
 class _Invocation(NamedTuple):

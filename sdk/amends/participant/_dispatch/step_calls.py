@@ -72,7 +72,7 @@ log = logging.getLogger("amends.participant")
 
 PROPAGATED = (asyncio.CancelledError, GeneratorExit, KeyboardInterrupt, SystemExit)
 LATE_S = 0.1
-"""A cancelled handler may take this long to end without a warning."""
+"""The event loop may notice a deadline this late without a warning."""
 _KINDS_WITH_ROWS = (StepKind.COMPENSATABLE, StepKind.PIVOT)
 
 _Run: TypeAlias = Callable[[Call, StepContext], Awaitable[Verdict]]
@@ -315,7 +315,7 @@ async def _run(call: Call, step: StepContext | None) -> Verdict:
         if error is None or isinstance(error, grpc.aio.AbortError):
             error = doubt_of_status(step, _context_status(call.executor.context).code) or error
     if step is not None and step.state.guard is not None:
-        verdict = await _guarded(step.state.guard, call, step, returned, error)
+        verdict = await _conclude(step.state.guard, call, step, returned, error)
         if verdict is not None:
             return verdict
     if error is not None:
@@ -336,12 +336,18 @@ async def _run_handler(call: Call, step: StepContext | None) -> object:
             return returned
         if method.sync:
             raise _not_async(call, returned)
-        now = asyncio.get_running_loop().time
-        deadline_s = now() + call.timeout_s
+        if not call.timeout_s:
+            return await returned
+        loop = asyncio.get_running_loop()
+        deadline_s = loop.time() + call.timeout_s
+        fired_s: list[float] = []
+        timer = loop.call_at(deadline_s, lambda: fired_s.append(loop.time()))
         try:
             return await returned
         finally:
-            if call.timeout_s and (late_s := now() - deadline_s) > LATE_S:
+            timer.cancel()
+            late_s = (fired_s[0] if fired_s else loop.time()) - deadline_s
+            if late_s > LATE_S:
                 _warn_of_blocked_loop(call, step, late_s)
     finally:
         if step is not None and token is not None:
@@ -350,9 +356,9 @@ async def _run_handler(call: Call, step: StepContext | None) -> object:
 
 
 def _warn_of_blocked_loop(call: Call, step: StepContext | None, late_s: float) -> None:
-    """A timeout cancels an async handler at once, unless the loop cannot run."""
+    """Only a late timer shows a blocked loop. A cancelled handler also ends late if its database driver is slow."""
     log.warning(
-        "the async handler of %s ended %.1f s after its timeout%s, so it or other code may have blocked the event "
+        "the timeout of the async handler of %s came %.1f s late%s, so it or other code may have blocked the event "
         "loop: put blocking calls in a sync handler (`def`), which runs in a thread",
         call.method.name,
         late_s,
@@ -367,6 +373,26 @@ def _not_async(call: Call, returned: Awaitable[object]) -> TypeError:
         f"{source_location(call.method.behaviour)} is sync but returned an awaitable: make it `async def`; a "
         "decorator must use functools.wraps or be async itself"
     )
+
+
+async def _conclude(
+    guard: Guard | SyncGuard, call: Call, step: StepContext, returned: object, error: BaseException | None
+) -> Verdict | None:
+    """Run the guard in the step's context, which the application's session factory and listeners may read."""
+    token = CURRENT_STEP.set(step)
+    try:
+        verdict = await _guarded(guard, call, step, returned, error)
+        if verdict is None and error is not None:
+            raise error
+    except Exception as failure:
+        later = guard.contention(failure)
+        if later is None:
+            raise
+        return wire.try_later(later)
+    finally:
+        step.state.barrier_connection = None
+        CURRENT_STEP.reset(token)
+    return verdict
 
 
 async def _guarded(

@@ -1,0 +1,242 @@
+"""Contention is not failure: a transaction that did nothing asks for a retry, and says why."""
+
+import asyncio
+import logging
+import sqlite3
+from contextlib import AsyncExitStack, closing
+
+import grpc
+import httpx
+import pytest
+from sqlalchemy import event, text
+
+from amends import current_step
+from amends._storage.barrier.errors import warn_once
+from amends.http import send
+from tests.support.barrier.declared_step import STEP, declared_step, is_try_later, sell_ticket
+from tests.support.barrier.participant import EFFECTS, Step, database_at, running_participant
+from tests.support.waiting import eventually
+
+pytestmark = [pytest.mark.conformance, pytest.mark.every_driver]
+
+OK, UNKNOWN = grpc.StatusCode.OK, grpc.StatusCode.UNKNOWN
+
+
+@pytest.fixture(autouse=True)
+def _forget_warnings():
+    warn_once.cache_clear()
+
+
+@pytest.fixture
+def server(database):
+    if not database.on_postgres:
+        pytest.skip("SQLite has one writer, and no row locks")
+    return database
+
+
+def fail_with(session, sqlstate):
+    """Let the server raise the error in a statement that is no write."""
+    session.execute(text(f"SELECT fail_with('{sqlstate}')"))
+
+
+@pytest.fixture
+def failing(server):
+    """A database with the function `fail_with`, in which the commit of the effect "at commit" cannot be serialized."""
+    with server.outside.begin() as connection:
+        connection.exec_driver_sql(
+            "CREATE FUNCTION fail_with(code text) RETURNS void LANGUAGE plpgsql "
+            "AS $$ BEGIN RAISE 'planted' USING ERRCODE = code; END $$; "
+            "CREATE FUNCTION fail_commit() RETURNS trigger LANGUAGE plpgsql "
+            "AS $$ BEGIN PERFORM fail_with('40001'); END $$; "
+            "CREATE CONSTRAINT TRIGGER fails AFTER INSERT ON effect INITIALLY DEFERRED "
+            "FOR EACH ROW WHEN (NEW.name = 'at commit') EXECUTE FUNCTION fail_commit()"
+        )
+    yield server
+    with server.outside.begin() as connection:
+        connection.exec_driver_sql("DROP FUNCTION fail_with, fail_commit CASCADE")
+
+
+def errors(caplog):
+    own = [record for record in caplog.records if record.name.startswith("amends")]
+    return [record.getMessage() for record in own if record.levelno >= logging.ERROR]
+
+
+def lock(session, number):
+    session.execute(text(f"SELECT pg_advisory_xact_lock({number})"))
+
+
+async def test_deadlock_victim_asks_for_a_retry(server, caplog):
+    def cross(session):
+        session.execute(text("SET LOCAL deadlock_timeout = '500ms'"))
+        sell_ticket(session)
+        lock(session, 1)
+        lock(session, 2)
+
+    async with declared_step(server, cross) as call:
+        with server.outside.begin() as rival, server.outside.begin() as gate:
+            rival.execute(text("SET LOCAL deadlock_timeout = '1h'"))
+            lock(rival, 2)
+            lock(gate, 1)
+            victim = asyncio.create_task(call())
+            await eventually(server.has_lock_waiter, what="the step waits for its first lock")
+            crossing = asyncio.create_task(asyncio.to_thread(lock, rival, 1))
+            waiters = text("SELECT count(*) FROM pg_locks WHERE NOT granted")
+            await eventually(lambda: gate.scalar(waiters) == 2, what="the rival waits behind the step")
+            gate.rollback()
+            answer = await victim
+            await crossing
+        assert is_try_later(answer)
+        assert "a deadlock" in answer.text
+        assert (server.effects(), server.rows(), errors(caplog)) == ([], {}, [])
+        assert (await call(attempt=2)).code is OK
+    assert server.effects() == ["ticket"]
+
+
+@pytest.mark.parametrize("direction", ["action", "compensation"])
+@pytest.mark.parametrize("where", ["statement", "commit", "wrapped", "group"])
+async def test_serialization_failure_asks_for_a_retry(failing, direction, where, caplog):
+    def body(session):
+        if current_step().direction != direction:
+            return
+        sell_ticket(session, "at commit")
+        try:
+            if where != "commit":
+                fail_with(session, "40001")
+        except Exception as error:
+            if where == "wrapped":
+                raise LookupError from error
+            if where == "group":
+                raise ExceptionGroup("tasks", [error]) from None
+            raise
+
+    async with declared_step(failing, body) as call:
+        answer = await call()
+        if direction == "compensation":
+            answer = await call("compensation")
+    assert is_try_later(answer)
+    assert "a serialization failure" in answer.text
+    assert (failing.effects(), errors(caplog)) == ([], [])
+
+
+@pytest.mark.parametrize("sqlstate", ["23505", "57014", "40003"])
+async def test_other_database_errors_stay_unknown(failing, sqlstate):
+    async with declared_step(failing, lambda session: fail_with(session, sqlstate)) as call:
+        assert (await call()).code is UNKNOWN
+
+
+async def test_servicer_has_not_declared_that_its_block_is_all_its_work(failing):
+    async with running_participant(failing) as participant:
+        participant.handlers.do = lambda session: fail_with(session, "40P01")
+        assert (await participant.do(STEP)).code is UNKNOWN
+
+
+@pytest.mark.parametrize("writes", [True, False])
+async def test_write_through_another_connection_keeps_the_outcome_unknown(failing, writes):
+    """S4: that write has happened. A read has no effect."""
+
+    def body(session):
+        with failing.outside.begin() as other:
+            other.execute(EFFECTS.insert().values(name="other") if writes else EFFECTS.select())
+        fail_with(session, "40P01")
+
+    async with declared_step(failing, body) as call:
+        answer = await call()
+    assert answer.code is UNKNOWN if writes else is_try_later(answer)
+
+
+@pytest.mark.parametrize("method", ["POST", "GET"])
+async def test_write_through_send_keeps_the_outcome_unknown(failing, method):
+    """S4."""
+    if not failing.plain:
+        pytest.skip("the test's body cannot await")
+
+    def body(session):
+        with httpx.Client(transport=httpx.MockTransport(lambda _: httpx.Response(200))) as client:
+            send(client, method, "http://127.0.0.1/mail")
+        fail_with(session, "40P01")
+
+    async with declared_step(failing, body) as call:
+        answer = await call(step=Step(saga_id="s-1", kind="retriable"))
+    assert answer.code is UNKNOWN if method == "POST" else is_try_later(answer)
+
+
+@pytest.mark.sqlalchemy
+@pytest.mark.parametrize("committed_by", ["barrier", "step"])
+async def test_conflict_after_a_commit_keeps_the_outcome_unknown(failing, committed_by):
+    """S4: the work is there."""
+
+    def fail(_session):
+        with failing.outside.begin() as other:
+            fail_with(other, "40001")
+
+    def body(session):
+        sell_ticket(session)
+        if committed_by == "step":
+            session.connection().commit()
+            fail(session)
+        event.listen(session, "after_commit", fail)
+
+    async with declared_step(failing, body) as call:
+        assert (await call()).code is UNKNOWN
+    assert failing.effects() == ["ticket"]
+
+
+@pytest.mark.slow
+async def test_retry_that_waits_for_a_lock_answers_before_its_deadline(server, caplog):
+    async with declared_step(server, lambda session: lock(session, 1)) as call:
+        with server.outside.begin() as rival:
+            lock(rival, 1)
+            answer = await call(attempt=2, timeout_s=3)
+    assert is_try_later(answer)
+    assert "a lock timeout" in answer.text
+    assert errors(caplog) == []
+
+
+@pytest.mark.parametrize("plain", [True, False])
+@pytest.mark.parametrize("begin", ["BEGIN", "BEGIN IMMEDIATE"], ids=["reader blocks commit", "writer blocks claim"])
+async def test_locked_sqlite_file_asks_for_a_retry(sqlite_url, plain, begin, caplog):
+    async with (
+        database_at(sqlite_url, plain=plain, connect_args={"timeout": 0.05}) as database,
+        declared_step(database, sell_ticket) as call,
+    ):
+        with closing(sqlite3.connect(database.engine.url.database, isolation_level=None)) as rival:
+            rival.execute(begin)
+            rival.execute("SELECT * FROM effect").fetchall()
+            assert is_try_later(await call())
+        assert (await call(attempt=2)).code is OK
+        assert (database.effects(), errors(caplog)) == (["ticket"], [])
+
+
+@pytest.mark.slow
+@pytest.mark.sqlalchemy
+@pytest.mark.parametrize("direction", ["action", "compensation", "lookup"])
+async def test_starved_pool_is_named_before_the_deadline(database, direction, caplog):
+    """Requests hold every connection. The pool's own timeout is 30 s."""
+    url = database.engine.url.render_as_string(hide_password=False).replace("+aiosqlite", "")
+    async with (
+        database_at(url, plain=database.plain, pool_size=1, max_overflow=1) as narrow,
+        declared_step(narrow, sell_ticket) as call,
+    ):
+        async with AsyncExitStack() as requests:
+            for _ in range(2):
+                if narrow.plain:
+                    requests.enter_context(narrow.bound.connect())
+                else:
+                    await requests.enter_async_context(narrow.bound.connect())
+            answer = await call(direction, timeout_s=3)
+        assert is_try_later(answer)
+        assert "connection pool" in answer.text
+        assert "close its session before it waits for a saga" in caplog.text
+        assert (await call(direction, attempt=2)).code in {OK, grpc.StatusCode.NOT_FOUND}
+
+
+@pytest.mark.sqlalchemy
+async def test_busy_pool_serves_every_call(database):
+    url = database.engine.url.render_as_string(hide_password=False).replace("+aiosqlite", "")
+    async with (
+        database_at(url, plain=database.plain, pool_size=1, max_overflow=1) as narrow,
+        declared_step(narrow, sell_ticket) as call,
+    ):
+        answers = await asyncio.gather(*(call(step=Step(saga_id=f"s-{number}")) for number in range(8)))
+    assert {answer.code for answer in answers} == {OK}
+    assert database.effects() == ["ticket"] * 8

@@ -1,0 +1,96 @@
+"""Serves a `@service.transaction` step whose body a test supplies as a function of a sync `Session`."""
+
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from functools import partial
+from itertools import count
+
+import grpc
+from google.protobuf.message_factory import GetMessageClass
+
+import amends.django
+from amends import ParticipantServer, Service
+from amends._definition.payloads import to_message
+from amends_coordinator.calls.call_stream import unary_call
+from tests.support.barrier.django_participant import DjangoSession
+from tests.support.barrier.participant import EFFECTS, NO_COORDINATOR, Answer, Step
+
+STEP = Step(saga_id="s-1")
+_numbers = count()
+
+
+@dataclass
+class Sale:
+    seat: str = "A1"
+
+
+def sell_ticket(session, name="ticket"):
+    session.execute(EFFECTS.insert().values(name=name))
+
+
+def declared_service(database, body, sessions=None):
+    """Return a service and its step. `body` is the action and the compensation."""
+    sessions = sessions or database.sessions
+    is_django = isinstance(sessions, str)
+    service = Service(
+        f"declared.Shop{next(_numbers)}", barrier=amends.django.Database(sessions) if is_django else sessions
+    )
+    if is_django:
+
+        @service.transaction
+        def sell(sale: Sale) -> None:
+            body(DjangoSession(sessions))
+
+        @sell.compensate
+        def refund(sale: Sale, _: None) -> None:
+            body(DjangoSession(sessions))
+
+    elif database.plain:
+
+        @service.transaction
+        def sell(sale: Sale, session) -> None:
+            body(session)
+
+        @sell.compensate
+        def refund(sale: Sale, _: None, session) -> None:
+            body(session)
+
+    else:
+
+        @service.transaction
+        async def sell(sale: Sale, session) -> None:
+            await session.run_sync(body)
+
+        @sell.compensate
+        async def refund(sale: Sale, _: None, session) -> None:
+            await session.run_sync(body)
+
+    return service, sell
+
+
+@asynccontextmanager
+async def declared_step(database, body, sessions=None):
+    """Yield a function that calls the step as a coordinator would, and returns an `Answer`."""
+    service, _ = declared_service(database, body, sessions)
+    sale = to_message(Sale, Sale(), "the request")
+    both = GetMessageClass(service.descriptor.methods_by_name["CompensateSell"].input_type)(action_request=sale)
+    calls = {"action": ("Sell", sale), "lookup": ("LookupSell", sale), "compensation": ("CompensateSell", both)}
+    server = ParticipantServer("shop", coordinator=NO_COORDINATOR, stop_grace_s=0)
+    server.add(service)
+    async with server, grpc.aio.insecure_channel(f"127.0.0.1:{server.port}") as channel:
+
+        async def call(direction="action", step=STEP, *, attempt=1, timeout_s=30):
+            rpc, request = calls[direction]
+            send = partial(unary_call, channel, f"/{service.name}/{rpc}", request.SerializeToString())
+            try:
+                await send(step.metadata(direction, attempt), timeout_s)
+            except grpc.aio.AioRpcError as error:
+                trailers = dict(tuple(error.trailing_metadata() or ()))
+                return Answer(code=error.code(), text=error.details(), trailers=trailers)
+            return Answer(code=grpc.StatusCode.OK, text="", trailers={})
+
+        yield call
+
+
+def is_try_later(answer):
+    return answer.code is grpc.StatusCode.UNAVAILABLE and answer.trailers.get("amends-executed") == "no"
