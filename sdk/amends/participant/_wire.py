@@ -21,7 +21,7 @@ from google.rpc import error_details_pb2, status_pb2  # type: ignore[import-unty
 
 from amends._shared import headers
 from amends._shared.metadata import fit_metadata
-from amends.participant.errors import OutcomeUnknownError, Rejected, TryLater
+from amends.participant.errors import Contention, OutcomeUnknownError, Rejected, TryLater
 
 log = logging.getLogger("amends.participant")
 
@@ -76,6 +76,8 @@ def _with_reason(refusal: Rejected, participant: str, code: grpc.StatusCode, tex
 def try_later(refusal: TryLater) -> Refusal:
     """Encode a call that did not start, with its retry delay in `RetryInfo`."""
     info = _retry_info(refusal.retry_after)
+    if isinstance(refusal, Contention):
+        info = error_details_pb2.ErrorInfo(domain="amends", reason="CONTENTION")
     return status(grpc.StatusCode.UNAVAILABLE, refusal.message, ((headers.EXECUTED, "no"),), info)
 
 

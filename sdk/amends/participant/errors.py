@@ -119,6 +119,10 @@ class TryLater(NotDone):
         self.message, self.retry_after = str(message), retry_after
 
 
+class Contention(TryLater):
+    """Internal: the step's transaction lost to another one. The coordinator retries it with a short backoff."""
+
+
 class WiringFault(NotDone):
     """Report a configuration error, such as a wrong API key: the handler did nothing, and someone must fix it.
 

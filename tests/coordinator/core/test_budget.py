@@ -46,6 +46,14 @@ def an_intent(*, attempt: int = 1, started: int = 0) -> Intent:
     )
 
 
+@pytest.mark.parametrize(("attempt", "delay_ms"), [(1, 50), (20, 2_500)])
+def test_contention_shortens_a_long_backoff(attempt, delay_ms):
+    long = dataclasses.replace(ACTION_RETRY, initial_delay_us=SECOND, maximum_delay_us=60 * SECOND)
+    lost = AttemptResult(outcome=Outcome.NOT_SENT, status_code="UNAVAILABLE", reason="CONTENTION")
+    charged = charge(an_intent(attempt=attempt), long, lost, replace(at(0), fraction=0.0))
+    assert (charged.delay_us, charged.spent_us) == (delay_ms * MILLISECOND, 0)
+
+
 def test_delays_double_up_to_the_cap() -> None:
     """L1: the fixed half doubles from attempt to attempt; the cap is never passed."""
     least = [backoff_us(ACTION_RETRY, attempt, 0.0) // MILLISECOND for attempt in range(1, 10)]

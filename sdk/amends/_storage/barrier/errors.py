@@ -9,7 +9,7 @@ from typing import cast
 from amends.errors import AmendsError
 from amends.participant._guards import UndecidedError as UndecidedError  # noqa: PLC0414 - re-exported
 from amends.participant.context import Direction, current_step_or_none
-from amends.participant.errors import TryLater
+from amends.participant.errors import Contention, TryLater
 
 log = logging.getLogger("amends.barrier")
 
@@ -65,7 +65,7 @@ def contention(error: BaseException | None) -> TryLater | None:
     if step.state.writes is not None and step.state.writes.first_sent() is not None:
         return None
     log.debug("the transaction of key %s was rolled back after %s", step.key, conflict)
-    return TryLater(f"the step's transaction was rolled back after {conflict}")
+    return Contention(f"the step's transaction was rolled back after {conflict}")
 
 
 def _conflict_in(error: BaseException | None) -> str | None:

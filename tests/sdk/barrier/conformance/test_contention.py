@@ -115,6 +115,7 @@ async def test_serialization_failure_asks_for_a_retry(failing, direction, where,
             answer = await call("compensation")
     assert is_try_later(answer)
     assert "a serialization failure" in answer.text
+    assert b"CONTENTION" in answer.trailers["grpc-status-details-bin"]
     assert (failing.effects(), errors(caplog)) == ([], [])
 
 
