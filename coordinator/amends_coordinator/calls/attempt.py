@@ -202,6 +202,8 @@ def _barrier_headers(terms: BarrierTerms) -> Iterator[tuple[str, str]]:
         yield headers.REPLAY, "1"
     if terms.may_replay:
         yield headers.MAY_REPLAY, "1"
+    if terms.is_forward:
+        yield headers.FORWARD, "1"
 
 
 def _ok_answer(

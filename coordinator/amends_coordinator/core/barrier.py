@@ -1,6 +1,6 @@
 """Keeps the coordinator and its participants' barriers in agreement about what an action did.
 
-A barrier knows only its rows, and the coordinator only the replies that arrived. They can differ in three ways:
+A barrier knows only its rows, and the coordinator only the replies that arrived. They can differ in four ways:
 
 * A row holds a response that matches `rejected_if`, but the reply was lost. The rollback first looks the action up or
   replays it. If that settles nothing, the compensation is conditional: a barrier tests the stored response, and one
@@ -10,6 +10,9 @@ A barrier knows only its rows, and the coordinator only the replies that arrived
   Nothing announces an undeclared barrier, but only a new process can add one. So the action records its instances.
 * A deployment added or removed the barrier after an unknown attempt. It then proves nothing about that attempt.
   The same holds for an attempt made while some instance lacked the declared barrier, which the attempt records.
+* The rows are from an earlier use of the saga's id. A barrier refuses every call that meets another request's row, and
+  the call is parked. Nothing is undone, because after a restore that row is this saga's own work. A barrier rejects an
+  action whose work was undone, and does not find it for a lookup unless the saga is rolling back.
 
 A replay is made only for a step without a lookup, in at most `MAX_REPLAYS` attempts.
 
@@ -38,8 +41,8 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from amends_coordinator.core import guards
-from amends_coordinator.core.model.barrier import NO_TERMS, BarrierTerms, IfUnrecorded
-from amends_coordinator.core.model.states import ACTION, Direction, Guarantee, IntentState, StepKind
+from amends_coordinator.core.model.barrier import FORWARD_LOOKUP, NO_TERMS, BarrierTerms, IfUnrecorded
+from amends_coordinator.core.model.states import ACTION, RUNNING, Direction, Guarantee, IntentState, SagaState, StepKind
 
 if TYPE_CHECKING:
     from amends_coordinator.core.model.answer import AttemptResult
@@ -49,12 +52,16 @@ if TYPE_CHECKING:
 NOT_RECORDED = "ACTION_NOT_RECORDED"
 
 
-def barrier_terms(step: StepPlan, intent: Intent, action: Intent, *, barrier_added: bool = False) -> BarrierTerms:
+def barrier_terms(
+    step: StepPlan, intent: Intent, action: Intent, *, barrier_added: bool = False, state: SagaState = RUNNING
+) -> BarrierTerms:
     """Return the terms of a call. `barrier_added`: the method declares a barrier that the definition did not know."""
     if intent.direction is ACTION:
         return step.action_terms
     if intent.direction is Direction.LOOKUP:
-        return NO_TERMS if step.lookup is not None else step.action_terms._replace(replay_after=action.attempt)
+        if step.lookup is None:
+            return step.action_terms._replace(replay_after=action.attempt)
+        return FORWARD_LOOKUP if guards.builds_on_lookup(state) else NO_TERMS
     rejected_if = "" if action.state is IntentState.SUCCEEDED else step.action.rejected_if
     if not guards.is_known_to_have_happened(action):
         limits_repeats = step.at_most_once or step.action.idempotency_window_us or step.guarantee is Guarantee.NONE

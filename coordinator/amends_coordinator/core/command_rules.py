@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from amends_coordinator.core import children, guards
-from amends_coordinator.core.backward import advance_rollback, roll_back
+from amends_coordinator.core.backward import advance_rollback, is_harmless, roll_back
 from amends_coordinator.core.client_driven import restart_idle_timeout
 from amends_coordinator.core.commands import (
     Command,
@@ -342,8 +342,8 @@ def _terminate_backward(draft: Draft, step: StepPlan) -> None:
         return
     compensation = draft.intent(step.name, Direction.COMPENSATION)
     had_lookup = _stop_lookup(draft, step)
-    is_harmless = step.kind is StepKind.READ_ONLY and not action.is_child
-    if action.state is IntentState.PENDING and (is_harmless or _is_nothing_owed(action)):
+    is_open = action.state in (IntentState.PENDING, IntentState.PARKED)
+    if (is_open and is_harmless(draft, action)) or _is_nothing_owed(action):
         draft.move(action, IntentMove.DROP)
     elif action.state is IntentState.PENDING or (action.state is IntentState.UNKNOWN and had_lookup):
         _park_terminated(draft, _cancel_attempt(draft, action))

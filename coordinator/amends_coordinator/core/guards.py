@@ -9,6 +9,7 @@ from __future__ import annotations
 from operator import attrgetter
 from typing import TYPE_CHECKING
 
+from amends_coordinator.core.model.barrier import HANGING_ACTION, KEY_REUSED
 from amends_coordinator.core.model.states import (
     RUNNING,
     Direction,
@@ -137,6 +138,20 @@ def may_have_missed_barrier(step: StepPlan, intent: Intent, action: Intent, at: 
     is_unanswered = action.state is not IntentState.SUCCEEDED
     in_doubt = at.barrier_changed or intent.barrier_missing or (action.barrier_missing and is_unanswered)
     return in_doubt and step.kind is not StepKind.READ_ONLY and (action.unsettled or intent.unsettled)
+
+
+def met_old_row(plan: Plan, step: StepPlan, answer: AttemptResult) -> bool:
+    """Whether a barrier has refused a call for a row from an earlier use of the saga's id, so that no retry can help.
+
+    A used-up key is an ordinary rejection, unless the step cannot be rejected.
+    """
+    is_used_up = answer.reason == HANGING_ACTION and answer.outcome is Outcome.REJECTED_SEALED
+    return answer.reason == KEY_REUSED or (is_used_up and not may_be_rejected(plan, step))
+
+
+def builds_on_lookup(state: SagaState) -> bool:
+    """Whether a saga goes on with the work that a lookup finds. That work must then still be there (S3)."""
+    return state not in ROLLING_BACK
 
 
 def seal_counts(lookup: Intent, action: Intent) -> bool:

@@ -21,6 +21,7 @@ from msgspec.structs import replace
 from amends_coordinator.core import guards
 from amends_coordinator.core.client_driven import effect_deadline, idle_due_time, is_idle, restart_idle_timeout
 from amends_coordinator.core.draft import Draft
+from amends_coordinator.core.model.barrier import KEY_REUSED
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.saga import RECOVERY_FORMAT
 from amends_coordinator.core.model.states import ACTION, DeadLetterReason, IntentState, SagaState
@@ -84,9 +85,16 @@ def with_doubt(saga: Saga) -> Saga:
 
 
 def awaits_operator(draft: Draft) -> bool:
-    """Whether an action is parked because the restore lost its outcome. The saga's timeout then does not apply."""
+    """Whether an action is parked because the restore lost its outcome, or because it met another request's row.
+
+    The saga's timeout then does not apply, because an earlier run of the saga may have committed.
+    """
     saga = draft.saga
-    if not (saga.unproven and DeadLetterReason.OUTCOME_UNKNOWN in draft.dead_letters.reasons):
+    if DeadLetterReason.OUTCOME_UNKNOWN not in draft.dead_letters.reasons or not guards.abort_applies(saga):
+        return False
+    if any(letter.error_reason == KEY_REUSED and guards.letter_is_open(letter) for letter in draft.dead_letters):
+        return True
+    if not saga.unproven:
         return False
     actions = (draft.intent(each.step, ACTION) for each in draft.dead_letters if each.step is not None)
     return any(each and each.state is IntentState.PARKED and guards.was_lost_in_restore(saga, each) for each in actions)

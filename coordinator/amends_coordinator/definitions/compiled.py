@@ -12,6 +12,7 @@ from amends._shared.child_sagas import descendants
 from amends._shared.payloads.edits import is_same_class
 from amends._shared.payloads.marks import may_have_marks
 from amends._shared.payloads.rules import class_rules, payload_form
+from amends._shared.request_hashes import encodings_of
 from amends._shared.step_forms import Form, form_of, time_source
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.core.model.client import TEMPLATE_NAME
@@ -318,6 +319,12 @@ class CompiledDefinition:
         if not may_have_marks(request):
             return request, ()
         return request_to_send(request, self.schema_of(step).message(self.request_type(step, direction)))
+
+    def action_encodings(self, step: StepName, request: bytes) -> set[bytes]:
+        """Return the bytes that a barrier may have hashed for an action's stored request."""
+        sent, _ = self.request_to_send(step, ACTION, request)
+        kind = self.schema_of(step).message(self.request_type(step, ACTION))
+        return encodings_of(sent, message_class(kind))
 
     def participant(self, saga: Saga, step: StepName) -> str:
         """Return a step's participant, or "" if any may serve it. Raises `PayloadError` for a corrupt input."""

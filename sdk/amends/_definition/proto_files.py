@@ -17,7 +17,7 @@ from amends.v1 import annotations_pb2, code_changes_pb2
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-    from google.protobuf.descriptor import FileDescriptor, ServiceDescriptor
+    from google.protobuf.descriptor import FileDescriptor, MethodDescriptor, ServiceDescriptor
     from google.protobuf.message import Message
 
 _derived: set[str] = set()
@@ -99,10 +99,22 @@ def _in_own_pool(content: bytes, moved: FileDescriptor) -> FileDescriptor:
 
 def method_messages(name: str) -> tuple[type[Message], type[Message]]:
     """Return the request and response classes of "package.Service/Method", or raise `KeyError`."""
+    method = _method_named(name)
+    return message_factory.GetMessageClass(method.input_type), message_factory.GetMessageClass(method.output_type)
+
+
+def method_aliases(name: str) -> list[str]:
+    """Return the other names of "package.Service/Method". A method that this process does not know has none."""
+    try:
+        return list(_method_named(name).GetOptions().Extensions[code_changes_pb2.aliases])
+    except KeyError:
+        return []
+
+
+def _method_named(name: str) -> MethodDescriptor:
     service, _, rpc = name.partition("/")
     found = _latest_services.get(service) or descriptor_pool.Default().FindServiceByName(service)
-    method = found.methods_by_name[rpc]
-    return message_factory.GetMessageClass(method.input_type), message_factory.GetMessageClass(method.output_type)
+    return found.methods_by_name[rpc]
 
 
 def proto_sources(files: Iterable[FileDescriptorProto]) -> dict[str, str]:

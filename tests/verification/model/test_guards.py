@@ -128,6 +128,7 @@ ALONE = Scenario(shape="C", guarantee=KEY)
 DECLINES = Scenario(shape="C", declines=True, released=True, outages=False)
 ADDED = replace(ALONE, redeploys=True, outages=False)
 QUEUED = replace(CALM, shape="C", lookup=False, queues=True)
+OLD_ROWS = Scenario(shape="C", old_rows="another request", outages=False)
 WITHOUT = (
     Without("was_turned_away", _never, QUEUED, "S13"),
     Without("was_turned_away", _whenever_unanswered, QUEUED, "S2"),
@@ -149,6 +150,8 @@ WITHOUT = (
     ),
     Without("forced_undo_is_unproven", _never, replace(ADDED, released=True, unannounced=True, rounds=2), "S4"),
     Without("may_have_missed_barrier", _never, replace(ADDED, shape="P"), "S6"),
+    Without("met_old_row", _never, OLD_ROWS, "S4"),
+    Without("builds_on_lookup", _never, replace(OLD_ROWS, old_rows="undone"), "S3"),
     Without("seal_counts", _always, replace(ALONE, elsewhere=True), "S4"),
     Without("may_be_rejected", _always, Scenario(shape="R"), "S6"),
     Without("may_be_guessed", _always, Scenario(shape="P", lookup=False, guarantee=KEY), "S6"),
@@ -254,6 +257,7 @@ PLANTED = (
     (barrier, "barrier_terms", _always_replayed, replace(REPLAYED, at_most_once=True), "S2"),
     (barrier, "barrier_terms", _always_replayed, replace(REPLAYED, window=True), "S2"),
     (barrier, "barrier_terms", _always_replayed, replace(REPLAYED, declines=True), "S4"),
+    (restore, "awaits_operator", _never, OLD_ROWS, "S4"),
     (restore, "with_doubt", lambda saga: saga, replace(RESTORED, shape="C", aborts=True), "S3"),
     (restore, "with_doubt", _doubt_if_running, replace(RESTORED, shape="U-O", operator=True), "S4"),
     (

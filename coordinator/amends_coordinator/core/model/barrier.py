@@ -26,6 +26,7 @@ class BarrierTerms(NamedTuple):
         row_in_doubt: The action may have no row, so a barrier that ignores `if_unrecorded` must not look for one.
         row_instances: If not empty, the row is in doubt at any other set of instances, whose barrier may be newer.
         may_replay: The participant may repeat the action of this compensation to find its response.
+        is_forward: The saga of this lookup is not rolling back, so work that was undone must not count as found.
     """
 
     rejected_if: str = ""
@@ -37,6 +38,7 @@ class BarrierTerms(NamedTuple):
     row_in_doubt: bool = False
     row_instances: tuple[str, ...] = ()
     may_replay: bool = False
+    is_forward: bool = False
 
     def doubts_row_at(self, instances: tuple[str, ...]) -> bool:
         """Whether the row is in doubt for a call that one of these instances receives."""
@@ -44,3 +46,10 @@ class BarrierTerms(NamedTuple):
 
 
 NO_TERMS = BarrierTerms()
+FORWARD_LOOKUP = BarrierTerms(is_forward=True)
+
+KEY_REUSED = "BARRIER_KEY_REUSED"
+"""The reason with which a barrier refuses a call whose row is from an earlier use of the saga's id."""
+
+HANGING_ACTION = "HANGING_ACTION"
+"""The reason with which a barrier seals an action that comes after its compensation or lookup."""

@@ -6,13 +6,13 @@ import json
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
-from hashlib import sha256
 from typing import TYPE_CHECKING
 
 import grpc
 
 from amends._shared.metadata import fit_metadata
-from amends._storage.barrier import terms
+from amends._shared.request_hashes import request_hash
+from amends._storage.barrier import ownership, terms
 from amends._storage.barrier.errors import BarrierUseError, UndecidedError
 from amends._storage.barrier.rules import Query, RowState, Rule, is_recorded, lookup_of, rule_for
 from amends.participant import _wire as wire
@@ -27,11 +27,14 @@ if TYPE_CHECKING:
 NEVER_PURGED = timedelta(minutes=10)
 """Younger steps skip the horizon check. A purge keeps at least an hour; the difference allows for clock skew."""
 
-MUST_COMMIT = frozenset({Rule.NOTHING, Rule.ABSENT, Rule.REFUSE_LATE})
+MUST_COMMIT = frozenset({Rule.NOTHING, Rule.ABSENT, Rule.GONE, Rule.REFUSE_LATE})
 """These rules promise that the action never runs, so their rows must be durable before the reply."""
 
-_REST_ON_ROW = frozenset({Rule.REPEAT, Rule.REFUSE, Rule.ABSENT, Rule.REFUSE_LATE})
+_REST_ON_ROW = frozenset({Rule.REPEAT, Rule.REFUSE, Rule.ABSENT, Rule.GONE, Rule.REFUSE_LATE})
 """If one of these rules found an existing row, that row is the only proof of the reply."""
+
+_HOLDS_WORK = frozenset({RowState.STARTED, RowState.DONE})
+"""The states of an action's row whose work may be there, unless a compensation's row says otherwise."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,7 +47,7 @@ class GuardedCall:
     @property
     def request_hash(self) -> bytes:
         """Detects another request under the same key."""
-        return sha256(self.served.method.encode() + b"\0" + self.served.request).digest()
+        return request_hash(self.served.method, self.served.request)
 
     @property
     def step_time(self) -> datetime:
@@ -86,6 +89,11 @@ class GuardedCall:
             )
         return self.step.action_key
 
+    @property
+    def compensation_key(self) -> str:
+        """The key of the step's compensation."""
+        return f"{self.step.saga_id}/{self.step.step}/{Direction.COMPENSATION}"
+
     def _row(self, key: str, direction: Direction, state: RowState) -> dict[str, object]:
         return {
             "ledger": self.step.ledger,
@@ -110,7 +118,7 @@ def claim(store: Store, call: GuardedCall) -> Claim:
     """Claim the call's rows at the start of a transaction. After `RUN`, the call's own row is `running`.
 
     Raises:
-        UndecidedError: the key was used for another request, or its row may have been purged.
+        UndecidedError: the key's row may be another request's, or may have been purged.
     """
     if call.step.direction is Direction.ACTION:
         return _claim_replay(store, call) if terms.is_replay(call.step) else _claim_action(store, call)
@@ -121,33 +129,53 @@ def claim(store: Store, call: GuardedCall) -> Claim:
 
 def _claim_action(store: Store, call: GuardedCall) -> Claim:
     """An unfinished poll runs again, and so does a declined action whose rejections are not recorded."""
-    own = _claim_own(store, call, Query.ACTION)
-    if own.row is None or own.rule is not Rule.REPEAT or is_recorded(call.step.direction, call.step.kind):
-        return own
-    if not terms.is_provisional(call.step, own.row):
-        return own
-    return Claim(Rule.RUN, None) if store.reopen(call.step.ledger, own.row) else Claim(Rule.WAIT, None)
+    row = store.claim_or_read(call.own_row(RowState.RUNNING))
+    found = judge_action(store, call, row)
+    if row is None or found.rule is not Rule.REPEAT or is_recorded(call.step.direction, call.step.kind):
+        return found
+    if not terms.is_provisional(call.step, row):
+        return found
+    return Claim(Rule.RUN, None) if store.reopen(call.step.ledger, row) else Claim(Rule.WAIT, None)
+
+
+def judge_action(store: Store, call: GuardedCall, row: Row | None) -> Claim:
+    """Return the rule for an action, given the row that its claim has found."""
+    found = _judge_own(store, call, Query.ACTION, row)
+    if row is None or found.rule not in {Rule.REPEAT, Rule.RESUME}:
+        return found
+    return _judge_undo(store, call, row, if_undone=Rule.REFUSE_LATE) or found
+
+
+def _judge_undo(store: Store, call: GuardedCall, action: Row, *, if_undone: Rule) -> Claim | None:
+    """Return the rule for an action that ran, if its compensation has a row too. Its work may then be gone."""
+    compensation = store.read(call.step.ledger, call.compensation_key)
+    if compensation is None:
+        return None
+    if compensation.state is not RowState.DONE or ownership.is_outdated(store, call.step, compensation, action):
+        return Claim(Rule.REUSED, compensation)
+    return Claim(if_undone, compensation)
 
 
 def _claim_replay(store: Store, call: GuardedCall) -> Claim:
     """A replay never runs the block. It leaves a tombstone if the action has no row."""
-    own = _claim_own(store, call, Query.ACTION, RowState.NULL)
+    row = store.claim_or_read(call.own_row(RowState.NULL))
+    own = _judge_own(store, call, Query.ACTION, row)
     return replace(own, rule={Rule.RUN: Rule.REFUSE_LATE, Rule.RESUME: Rule.NO_RESULT}.get(own.rule, own.rule))
 
 
 def _claim_compensation(store: Store, call: GuardedCall) -> Claim:
     """Claim the compensation's row, then the action's. If the first claim succeeds, return the action's row."""
-    step, own = call.step, _claim_own(store, call, Query.UNDO)
-    happened = terms.is_known_to_have_happened(step)
-    if own.rule is Rule.REPEAT and happened:  # an older barrier may have skipped the undo and stored that as done
-        action = store.read(step.ledger, call.action_key)
-        if action is not None and action.state in {RowState.NULL, RowState.REJECTED}:
-            return Claim(Rule.UNRECORDED, None)
+    step = call.step
+    row = store.claim_or_read(call.own_row(RowState.RUNNING))
+    own = _judge_own(store, call, Query.UNDO, row)
     if own.rule is not Rule.RUN or step.action_target is not ActionTarget.SAME:
-        return own
+        return _check_action(store, call, own)
     action = store.claim_or_read(call.tombstone(RowState.NULL))
     if action is None:
         check_not_purged(store, call)  # again: a purge may have run since the first claim
+    elif ownership.is_foreign_action(store, step, action):
+        return Claim(Rule.REUSED, action)
+    happened = terms.is_known_to_have_happened(step)
     rule = rule_for(Query.UNDONE_ACTION, action.state if action is not None else RowState.NEVER)
     if action is not None and terms.was_declined(step, action):
         rule = Rule.UNRECORDED if happened else Rule.NOTHING
@@ -157,6 +185,23 @@ def _claim_compensation(store: Store, call: GuardedCall) -> Claim:
         done = {"state": RowState.DONE.value, "response": b""}
         store.transition(step.ledger, step.key, was=RowState.RUNNING, values=done)
     return Claim(rule, action)
+
+
+def _check_action(store: Store, call: GuardedCall, own: Claim) -> Claim:
+    """Check the action's row for a compensation that does not claim it: a repeat, or one for another participant."""
+    step = call.step
+    action = None if step.action_key is None else store.read(step.ledger, step.action_key)
+    if action is None:
+        return own
+    if ownership.is_foreign_action(store, step, action):
+        return Claim(Rule.REUSED, action)
+    if own.row is None or own.rule is not Rule.REPEAT:
+        return own
+    if action.state in _HOLDS_WORK and ownership.is_outdated(store, step, own.row, action):
+        return Claim(Rule.REUSED, own.row)
+    if action.state in {RowState.NULL, RowState.REJECTED} and terms.is_known_to_have_happened(step):
+        return Claim(Rule.UNRECORDED, None)  # An older barrier has skipped the undo, and stored that as done.
+    return own
 
 
 def _claim_unrecorded(store: Store, call: GuardedCall, state: RowState) -> Claim:
@@ -177,15 +222,26 @@ def _claim_lookup(store: Store, call: GuardedCall) -> Claim:
         row = store.claim_or_read(call.tombstone(RowState.NULL))
     if row is None:
         check_not_purged(store, call)
-    return Claim(rule_for(query, row.state if row is not None else RowState.NEVER), row)
+        return Claim(rule_for(query, RowState.NEVER), None)
+    if ownership.is_foreign_action(store, call.step, row):
+        return Claim(Rule.REUSED, row)
+    found = Claim(rule_for(query, row.state), row)
+    if found.rule in {Rule.REPEAT, Rule.RESUME} and terms.is_forward(call.step):
+        return _judge_undo(store, call, row, if_undone=Rule.GONE) or found
+    return found
 
 
 def read_action(store: Store, call: GuardedCall) -> tuple[StoredAction | None, bool]:
     """Return the stored response of a compensation's action, and whether it has not happened and never will.
 
     Like the compensation's claim, this waits for a running action and blocks a late one. Commit before using it.
+
+    Raises:
+        Rejected: the row is another request's, so the compensation must not run.
     """
     row = store.claim_or_read(call.tombstone(RowState.NULL))
+    if row is not None and ownership.is_foreign_action(store, call.step, row):
+        raise _key_reused(row, call)
     if row is None or row.state is RowState.NULL:
         check_not_purged(store, call)
     if row is not None:
@@ -210,17 +266,26 @@ def check_not_purged(store: Store, call: GuardedCall) -> None:
         )
 
 
-def _claim_own(store: Store, call: GuardedCall, query: Query, state: RowState = RowState.RUNNING) -> Claim:
-    row = store.claim_or_read(call.own_row(state))
+def _judge_own(store: Store, call: GuardedCall, query: Query, row: Row | None) -> Claim:
+    """Return the rule for the row that a call has found under its own key. None means that it inserted the row."""
     if row is None:
         check_not_purged(store, call)
         return Claim(rule_for(query, RowState.NEVER), None)
-    if row.request_hash is not None and row.request_hash != call.request_hash:
-        raise UndecidedError(
-            f"key {call.step.key} of ledger {call.step.ledger!r} was used for another request ({row.method}), so this "
-            "call did not run; if the ledger was recreated, use new saga ids"
-        )
-    return Claim(rule_for(query, row.state), row)
+    if ownership.has_request(row, call.served):
+        return Claim(rule_for(query, row.state), row)
+    if ownership.has_step_time(store, call.step, row):  # Another barrier may have hashed this request differently.
+        raise UndecidedError(_key_reused(row, call).message)
+    return Claim(Rule.REUSED, row)
+
+
+def _key_reused(row: Row, call: GuardedCall) -> Rejected:
+    """An older coordinator ignores the reason. The code keeps it from taking the refusal for a rejection."""
+    text = (
+        f"key {row.key} of ledger {call.step.ledger!r} was used for another request ({row.method}), so this "
+        f"{call.step.direction} did nothing: the saga's id has run before, or a backup was restored. Check what the "
+        "earlier run left, resolve the dead letter, and use a new saga id"
+    )
+    return with_code(Rejected(text, reason="BARRIER_KEY_REUSED"), grpc.StatusCode.ABORTED)
 
 
 def prepare_reply(store: Store, claimed: Claim, call: GuardedCall) -> tuple[Verdict | None, bool]:
@@ -245,18 +310,16 @@ def verdict_of(claimed: Claim, call: GuardedCall) -> Verdict | None:
         case Rule.REFUSE:
             assert claimed.row is not None
             return call.reject(refusal_of(claimed.row), sealed=True)
-        case Rule.REFUSE_LATE | Rule.ABSENT | Rule.ABSENT_SO_FAR | Rule.NO_RESULT | Rule.UNRECORDED:
-            text, reason, code = _REFUSALS[claimed.rule]
+        case Rule.REUSED:
+            assert claimed.row is not None
+            return call.reject(_key_reused(claimed.row, call), sealed=False)
+        case Rule.REFUSE_LATE | Rule.ABSENT | Rule.GONE | Rule.ABSENT_SO_FAR | Rule.NO_RESULT | Rule.UNRECORDED:
+            template, reason, code = _REFUSALS[claimed.rule]
+            text = template.format(key=call.step.action_key or call.step.key)
             refusal = Rejected(f"the action of step {call.step.step} {text}", reason=reason, code=code)
             return call.reject(refusal, sealed=claimed.rule in MUST_COMMIT)
-        case Rule.RESUME if claimed.row is not None and is_lookup_of_undone(claimed.row, call):
-            return _undone_verdict(claimed.row, call)
         case Rule.RESUME:
-            return wire.aborted(
-                f"step {call.step.step} of saga {call.step.saga_id} started an effect outside the database, and only "
-                f"its provider knows the outcome: use barrier.effect or amends.django.effect in the "
-                f"{call.step.direction}"
-            )
+            return _effect_verdict(claimed.row, call)
         case Rule.WAIT:
             return wire.aborted(
                 f"a copy of this call is running (key {call.step.key} of ledger {call.step.ledger!r}); retry later"
@@ -268,7 +331,13 @@ def is_lookup_of_undone(row: Row | None, call: GuardedCall) -> bool:
     return call.step.direction is Direction.LOOKUP and row is not None and row.state is RowState.UNDONE
 
 
-def _undone_verdict(action: Row, call: GuardedCall) -> Verdict:
+def _effect_verdict(action: Row | None, call: GuardedCall) -> Verdict:
+    """Answer from the row of an effect without running a block. Only a lookup of an undone effect can succeed."""
+    if action is None or not is_lookup_of_undone(action, call):
+        return wire.aborted(
+            f"step {call.step.step} of saga {call.step.saga_id} started an effect outside the database, and only "
+            f"its provider knows the outcome: use barrier.effect or amends.django.effect in the {call.step.direction}"
+        )
     if action.response is not None:
         return Answer(response=action.response, abort_reason=action.abort_reason)
     return wire.aborted(
@@ -308,12 +377,14 @@ def _clean(text: str, limit_bytes: int) -> str:
     return wire.cut_utf8(text.replace("\0", "\N{REPLACEMENT CHARACTER}"), limit_bytes).decode("utf-8")
 
 
+_TOO_LATE = (
+    "came after its compensation or lookup and will never run: key {key} is used up. If the saga's id has run before, "
+    "use a new saga id"
+)
+
 _REFUSALS = {
-    Rule.REFUSE_LATE: (
-        "came after its compensation or lookup and will never run",
-        "HANGING_ACTION",
-        grpc.StatusCode.FAILED_PRECONDITION,
-    ),
+    Rule.REFUSE_LATE: (_TOO_LATE, "HANGING_ACTION", grpc.StatusCode.FAILED_PRECONDITION),
+    Rule.GONE: (_TOO_LATE, "HANGING_ACTION", grpc.StatusCode.NOT_FOUND),
     Rule.ABSENT: ("did not run and never will", "NEVER", grpc.StatusCode.NOT_FOUND),
     Rule.ABSENT_SO_FAR: ("has not run yet", "NOT_YET", grpc.StatusCode.NOT_FOUND),
     Rule.NO_RESULT: ("started an effect and has no result", "NO_RESULT", grpc.StatusCode.FAILED_PRECONDITION),

@@ -7,7 +7,8 @@ A call claims a key by inserting its row. If the row exists, its state selects a
   action's row (`UNDONE_ACTION`). A missing row becomes a tombstone, which blocks a late action.
 * A lookup queries the action's row and leaves the same tombstone, except for a retriable step, which is never rejected.
 
-The call's headers can override the result: see `claims` and `terms`.
+The call's headers can override the result: see `claims` and `terms`. So can a row that another request wrote, and
+the row of a compensation that has undone the action: see `ownership` and `claims`.
 """
 
 from __future__ import annotations
@@ -58,6 +59,8 @@ class Rule(StrEnum):
     """Return OK with an empty response: there is nothing to undo."""
     ABSENT = "absent"
     """Return NOT_FOUND, sealed."""
+    GONE = "gone"
+    """Return NOT_FOUND, sealed: the action ran, but it has been compensated."""
     ABSENT_SO_FAR = "absent_so_far"
     """Return NOT_FOUND, unsealed: the action may still arrive."""
     WAIT = "wait"
@@ -66,6 +69,8 @@ class Rule(StrEnum):
     """Return FAILED_PRECONDITION, unsealed: a replay found an effect that only started."""
     UNRECORDED = "unrecorded"
     """Return FAILED_PRECONDITION, unsealed: the action happened, but not according to this database."""
+    REUSED = "reused"
+    """Return ABORTED with a reason that opens a dead letter: the row is from an earlier use of the saga's id."""
 
 
 class Query(StrEnum):

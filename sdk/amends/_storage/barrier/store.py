@@ -131,6 +131,14 @@ class Store(ABC):
         values: dict[str, Any] = dict(zip(_COLUMNS, rows[0], strict=True))
         return Row(state=RowState(values.pop("state")), **values)
 
+    def step_time_of(self, ledger: str, key: str) -> datetime:
+        """Return the step time of a row that was just read. Raises `UndecidedError` if the row is gone."""
+        column = time_sql("step_time", on_postgresql=self.on_postgresql)
+        rows = self._execute(f"SELECT {column} FROM amends_barrier WHERE {_OF_KEY}", of_ledger=ledger, of_key=key).rows
+        if not rows:
+            raise UndecidedError(f"the row of key {key} has just been deleted; retry later")
+        return parse_time(rows[0][0])
+
     def insert(self, values: Values) -> bool:
         """Insert a row unless its key has one. Return whether it was inserted."""
         return self._execute(f"{insert_sql('amends_barrier', *values)} ON CONFLICT DO NOTHING", **values).written == 1

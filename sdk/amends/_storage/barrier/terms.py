@@ -21,6 +21,11 @@ def is_replay(step: StepContext) -> bool:
     return step.header(headers.REPLAY) is not None
 
 
+def is_forward(step: StepContext) -> bool:
+    """Return whether a lookup's saga is not rolling back, so that it would build on the action's work."""
+    return step.header(headers.FORWARD) is not None
+
+
 def is_known_to_have_happened(step: StepContext) -> bool:
     """Return whether the coordinator knows that a compensation's action happened."""
     return step.header(headers.IF_UNRECORDED) is not None

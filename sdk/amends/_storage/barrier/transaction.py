@@ -9,11 +9,11 @@ from google.protobuf.message import DecodeError, Message
 
 from amends._definition.payloads import codec_of, message_class
 from amends._storage.barrier import claims
-from amends._storage.barrier.claims import Claim, GuardedCall
+from amends._storage.barrier.claims import GuardedCall
 from amends._storage.barrier.coverage import watch_other_connections
 from amends._storage.barrier.errors import BarrierUseError, UndecidedError
 from amends._storage.barrier.guards import GuardedWork, limit_lock_wait
-from amends._storage.barrier.rules import Query, RowState, Rule, rule_for
+from amends._storage.barrier.rules import RowState, Rule
 from amends._storage.barrier.store import Store
 from amends.participant import _wire as wire
 from amends.participant._guards import Answer, Verdict
@@ -77,16 +77,12 @@ class GuardedTransaction(GuardedWork):
                 row = store.claim_or_read({**call.own_row(RowState.REJECTED), **claims.columns_of(final)})
                 if row is None:
                     claims.check_not_purged(store, call)
+                    verdict: Verdict | None = call.reject(final, sealed=True)
                 else:
-                    store.touch(call.step.ledger, row.key)
+                    verdict, _ = claims.prepare_reply(store, claims.judge_action(store, call, row), call)
         except UndecidedError as error:
             return wire.aborted(str(error))
         store.commit()
-        if row is None:
-            return call.reject(final, sealed=True)
-        if row.request_hash is not None and row.request_hash != call.request_hash:
-            return wire.aborted(f"key {call.step.key} was used for another request in the meantime")
-        verdict = claims.verdict_of(Claim(rule_for(Query.ACTION, row.state), row), call)
         assert verdict is not None, "an existing row always decides the reply"
         return verdict
 

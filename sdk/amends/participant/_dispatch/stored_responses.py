@@ -198,6 +198,8 @@ class StoredResponses:
             return None
         try:
             return await reader.read()
+        except Rejected:  # The row is another request's.
+            raise
         except (NotDone, Exception) as error:  # noqa: BLE001 - the function's own barrier reports what is wrong
             log.debug("cannot read the stored response of %s: %r", step.action_key, error)
             return None

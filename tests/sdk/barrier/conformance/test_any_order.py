@@ -32,7 +32,7 @@ def refuse_some(session: Session) -> pb.DoResponse:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 2])
 async def test_random_call_order(participant: BarrierParticipant, seed: int) -> None:
-    """S2, S4: at most one effect and one undo; a seal means no effect; an OK is final."""
+    """S2, S4: at most one effect and one undo; a seal means that no effect remains."""
     chance = random.Random(seed)
     steps = [Step(saga_id=f"s-{number}") for number in range(SAGAS)]
     async with running_participant(participant.database) as other:
@@ -54,12 +54,12 @@ def judge(participant: BarrierParticipant, step: Step, answers: dict[str, list[A
     effects = participant.database.effects()
     happened = effects.count(step.saga_id)
     found = {answer.effect_id for name in ("do", "find") for answer in answers[name] if answer.code is OK}
-    sealed = [answer for name in ("do", "find") for answer in answers[name] if answer.sealed]
+    sealed = [answer for answer in answers["find"] if answer.sealed]
     assert happened == len(found), "every OK tells of the one effect"
-    assert not (happened and sealed), "what is sealed did not happen"
+    assert not (happened and sealed), "what a lookup seals did not happen"
     assert [effects.count(f"undone {effect_id}") for effect_id in found] == [1] * happened
     assert answers["undo"][-1].code is OK
-    assert answers["do"][-1].code is (OK if happened else grpc.StatusCode.FAILED_PRECONDITION)
+    assert (answers["do"][-1].code, answers["do"][-1].sealed) == (grpc.StatusCode.FAILED_PRECONDITION, True)
     assert answers["find"][-1].code is (OK if happened else grpc.StatusCode.NOT_FOUND)
     assert all(answer.code in {OK, ABORTED} or answer.sealed for each in answers.values() for answer in each)
 

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from amends_coordinator.core.budget import unanswered
 from amends_coordinator.core.guards import REFUSALS
+from amends_coordinator.core.model.barrier import KEY_REUSED
 from amends_coordinator.core.model.ids import DeadLetterId, Instant, NodeId, SagaId, StepName
 from amends_coordinator.core.model.plan import Plan, StepPlan
 from amends_coordinator.core.model.saga import Attempt, DeadLetter, Failure, IndexedIntents, Intent, Saga
@@ -41,6 +42,7 @@ class LetterKey(NamedTuple):
     direction: Direction | None
     reason: DeadLetterReason
     is_open: bool
+    is_key_reused: bool
 
 
 class ChildKey(NamedTuple):
@@ -119,7 +121,9 @@ def key_of(saga: Saga, now: int, *, turn_aways: bool = False) -> SagaKey:
     if turn_aways:
         intents = [_with_earlier(key, saga, now) for key in intents]
     letters = [
-        LetterKey(letter.step, letter.direction, letter.reason, letter.closed_time is None)
+        LetterKey(
+            letter.step, letter.direction, letter.reason, letter.closed_time is None, letter.error_reason == KEY_REUSED
+        )
         for letter in saga.dead_letters
         if letter.closed_time is None or letter.reason is DeadLetterReason.TIMED_OUT
     ]
@@ -294,4 +298,5 @@ def _letter_from(number: int, key: LetterKey) -> DeadLetter:
         last_error="",
         opened_time=Instant(0),
         closed_time=None if key.is_open else Instant(0),
+        error_reason=KEY_REUSED if key.is_key_reused else "",
     )

@@ -120,7 +120,8 @@ class Explorer:
     def _next(self, state: State) -> Iterator[tuple[str, State]]:
         graph, number = self.graph, state[0]
         facts = graph.facts[number]
-        if graph.scenario.declines or graph.scenario.redeploys or graph.scenario.rolls or graph.scenario.replays:
+        scenario = graph.scenario
+        if scenario.declines or scenario.redeploys or scenario.rolls or scenario.replays or scenario.old_rows:
             state = self._with_terms(state)
         for change in self._changes:
             yield from change(state)
@@ -143,9 +144,10 @@ class Explorer:
     def _with_terms(self, state: State) -> State:
         truths = list(state)
         for step, direction in self.graph.facts[state[0]].in_flight:
-            if direction is Direction.COMPENSATION:
-                participant = self._participants[step]
-                terms = self.graph.terms(state[0], step, barrier_added=participant.announces_barrier(state[step + 1]))
+            participant = self._participants[step]
+            if direction is (Direction.LOOKUP if participant.has_old_rows else Direction.COMPENSATION):
+                barrier_added = participant.announces_barrier(state[step + 1])
+                terms = self.graph.terms(state[0], (step, direction), barrier_added=barrier_added)
                 truths[step + 1] = participant.told(state[step + 1], terms)
         return tuple(truths)
 

@@ -151,12 +151,13 @@ class Graph:
             self._answers[key] = tuple(self._commanded(self.sagas[number], ReportChildren(at=NOW, reports=(report,))))
         return self._answers[key]
 
-    def terms(self, number: int, step: int, *, barrier_added: bool) -> BarrierTerms:
-        """Return the terms of a step's in-flight compensation."""
-        undo, action = (
-            self._in_flight(self.sagas[number], (step, each)) for each in (Direction.COMPENSATION, Direction.ACTION)
-        )
-        return barrier.barrier_terms(self.steps[step], undo, action, barrier_added=barrier_added)
+    def terms(self, number: int, place: CallKey, *, barrier_added: bool) -> BarrierTerms:
+        """Return the terms of an in-flight compensation or lookup."""
+        saga = self.sagas[number]
+        step, _ = place
+        call = self._in_flight(saga, place)
+        action = self._in_flight(saga, (step, Direction.ACTION))
+        return barrier.barrier_terms(self.steps[step], call, action, barrier_added=barrier_added, state=saga.state)
 
     def without_barrier(self, number: int, steps: tuple[int, ...]) -> int:
         """Return the saga as the engine writes it while an instance of these steps lacks the declared barrier."""

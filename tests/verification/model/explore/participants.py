@@ -14,7 +14,8 @@ from enum import IntEnum
 from typing import TYPE_CHECKING, NamedTuple
 
 from amends_coordinator.core.model.answer import AttemptResult
-from amends_coordinator.core.model.barrier import NO_TERMS, BarrierTerms, IfUnrecorded
+from amends_coordinator.core.model.barrier import HANGING_ACTION, KEY_REUSED, NO_TERMS, BarrierTerms, IfUnrecorded
+from amends_coordinator.core.model.ids import declared_name
 from amends_coordinator.core.model.plan import UNDO_ONLY, PollPlan
 from amends_coordinator.core.model.states import Direction, Guarantee, Outcome, StepKind
 from tests.verification.model.answers import (
@@ -44,6 +45,7 @@ ALREADY_DONE = AttemptResult(outcome=Outcome.REJECTED, status_code="ALREADY_EXIS
 UNFINISHED = AttemptResult(outcome=Outcome.SUCCEEDED, status_code="OK", response=b"running")
 DECLINED = AttemptResult(outcome=Outcome.SUCCEEDED, status_code="OK", response=b"declined")
 TOO_OLD = AttemptResult(outcome=Outcome.UNKNOWN, status_code="ABORTED", message="too old to know")
+REUSED = AttemptResult(outcome=Outcome.UNKNOWN, status_code="ABORTED", reason=KEY_REUSED)
 MAX_COUNT = 2
 """Counters saturate here, because twice is as wrong as three times."""
 
@@ -58,14 +60,19 @@ class Memory(IntEnum):
     FORGOTTEN = 4
     DECLINED = 5
     PARTLY_DONE = 6
+    ANOTHER_REQUEST = 7
+    UNDONE_EARLIER = 8
+
+
+OLD_ROWS = {"another request": Memory.ANOTHER_REQUEST, "undone": Memory.UNDONE_EARLIER}
 
 
 class Truth(NamedTuple):
     """A participant's state for one step.
 
     `standing` counts uncompensated effects. `actions`, `undos` and `asks` count the copies still in the network.
-    `terms` are those of the latest compensation. `old_instance` is live and lacks the barrier that its methods declare.
-    `replayed` says that a compensation has run the action.
+    `terms` are those of the latest compensation, or of a lookup that meets old rows. `old_instance` is live and lacks
+    the barrier that its methods declare. `replayed` says that a compensation has run the action.
     """
 
     memory: Memory = Memory.NOTHING
@@ -93,6 +100,10 @@ class Participant:
         self._arrivals: dict[int, tuple[tuple[str, int], ...]] = {}
         self._changes: dict[tuple[int, str], int] = {}
         start = Truth(old_instance=scenario.rolls)
+        is_only_step = sum(map(str.isalpha, scenario.shape)) == 1
+        self.has_old_rows = bool(scenario.old_rows) and (is_only_step or declared_name(step.name) == "b")
+        if self.has_old_rows:
+            start = start._replace(memory=OLD_ROWS[scenario.old_rows])
         self.start = self._number(_performed(start) if step.form == UNDO_ONLY else start)
 
     def responses(self, number: int, direction: Direction) -> tuple[tuple[AttemptResult, int], ...]:
@@ -114,7 +125,7 @@ class Participant:
         return found
 
     def told(self, number: int, terms: BarrierTerms) -> int:
-        """Return the state in which a compensation and its copies carry `terms`."""
+        """Return the state in which a call and its copies carry `terms`."""
         truth = self.truths[number]
         return self._number(truth._replace(terms=terms._replace(row_in_doubt=terms.doubts_row_at(_instances(truth)))))
 
@@ -221,6 +232,9 @@ class Participant:
 
     def _processed(self, truth: Truth, direction: Direction) -> Iterator[tuple[AttemptResult, Truth]]:
         """Handle a call, yielding each possible answer and the next state."""
+        if self.has_old_rows:
+            yield self._at_old_rows(truth, direction), truth
+            return
         if self.step.kind is StepKind.READ_ONLY:
             yield from self._done(truth)
             yield REFUSED, truth
@@ -236,6 +250,16 @@ class Participant:
         if direction is Direction.COMPENSATION and self.scenario.replays and truth.terms.may_replay:
             yield from self._after_replay(truth)
         yield from (self._partly_done if truth.memory is Memory.PARTLY_DONE else self._guaranteed)(truth, direction)
+
+    def _at_old_rows(self, truth: Truth, direction: Direction) -> AttemptResult:
+        """No call changes these rows, or does any work."""
+        if truth.memory is Memory.ANOTHER_REQUEST:
+            return REUSED
+        if direction is Direction.ACTION:
+            return replace(REFUSED_SEALED, reason=HANGING_ACTION)
+        if direction is Direction.LOOKUP and truth.terms.is_forward:
+            return replace(NOT_FOUND_SEALED, reason=HANGING_ACTION)
+        return OK
 
     def _after_replay(self, truth: Truth) -> Iterator[tuple[AttemptResult, Truth]]:
         """The action runs in full at an instance without a barrier. The process may die before it compensates."""

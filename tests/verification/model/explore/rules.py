@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from amends_coordinator.core.commands import RetryDeadLetter
+from amends_coordinator.core.model.barrier import KEY_REUSED
 from amends_coordinator.core.model.effects import (
     DIRECTION_OF,
     CallAction,
@@ -387,6 +388,23 @@ def own_faults_roll_nothing_back(move: Move) -> Iterator[str]:
         yield "a crash alone has rolled a healthy saga back"
 
 
+def another_request_undoes_nothing(move: Move) -> Iterator[str]:
+    """Another request's row stops its call at once. Only an abort or another step may then roll the saga back."""
+    cause = move.cause
+    is_refused = isinstance(cause, AttemptEnded) and cause.answer.reason == KEY_REUSED
+    if is_refused and move.saga.intent(cause.step, cause.direction).state is IntentState.PENDING:
+        yield "a call that met another request's row is retried"
+    if move.before.failure is not None or move.saga.failure is None:
+        return
+    is_stopped = any(
+        letter.error_reason == KEY_REUSED and letter.closed_time is None for letter in move.saga.dead_letters
+    )
+    if is_refused and move.saga.failure.step == cause.step:
+        yield "another request's row has rolled the saga back"
+    elif is_stopped and move.saga.failure.reason == "TIMED_OUT":
+        yield "the saga timed out while another request's row waited for an operator"
+
+
 def default_timeout_spares_children(move: Move) -> Iterator[str]:
     """A default timeout neither rolls back nor calls an operator while the saga waits for a child."""
     before, saga = move.before, move.saga
@@ -620,6 +638,7 @@ EVENT_CHECKS: tuple[tuple[str, Callable[[Move], Iterator[str]]], ...] = (
     ("S2", never_with_a_forgotten_key),
     ("S3", runs_alone),
     ("S4", compensation_has_response),
+    ("S4", another_request_undoes_nothing),
     ("S5", undone_in_order),
     ("L1", nothing_is_held_back),
     ("S11", effects_match_changes),

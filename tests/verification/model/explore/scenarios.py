@@ -271,6 +271,26 @@ def _replays() -> list[Scenario]:
     ]
 
 
+def _old_rows() -> list[Scenario]:
+    """A saga whose id has run before."""
+    found: list[Scenario] = []
+    for old_rows, lookup in product(("another request", "undone"), (False, True)):
+        base = replace(PLAIN, shape="C", old_rows=old_rows, lookup=lookup)
+        calm = replace(base, crashes=False, aborts=False)
+        found += [
+            *(replace(base, shape=shape, operator=True) for shape in ("C", "P")),
+            replace(base, declines=not lookup, at_most_once=lookup, outages=True),
+            replace(calm, operator=True, terminate=True, timeouts=False),
+            *(replace(calm, shape=shape) for shape in ("C-C", "C-P", "(C|C)", "C2")),
+        ]
+        if not lookup:  # These steps never call a lookup.
+            found += [
+                *(replace(base, shape=shape, operator=True, terminate=True) for shape in ("R", "O")),
+                *(replace(calm, shape=shape) for shape in ("R~", "L", "(C|O)")),
+            ]
+    return found
+
+
 def _restores() -> list[Scenario]:
     """Every pair of a backup and a later state. Their number is the square of the usual one, so the sagas are small."""
     calm = replace(PLAIN, lookup=False, restores=True, crashes=False, timeouts=False, aborts=False)
@@ -334,7 +354,7 @@ def _queues() -> list[Scenario]:
 
 
 TIMERS = (*_timers(), *_sleeps_from_data())
-FLOW, BARRIERS = (*_flow(), *TIMERS), (*_barriers(), *_midway(), *_replays())
+FLOW, BARRIERS = (*_flow(), *TIMERS), (*_barriers(), *_midway(), *_replays(), *_old_rows())
 EVERYTHING = (*FLOW, *BARRIERS, *_restores(), *_environment(), *_alone(), *_chains(), *_branches(), *_arbitrary())
 EVERYTHING += tuple(_queues())
 _FLOW, _BARRIERS = frozenset(FLOW), frozenset(BARRIERS)

@@ -95,6 +95,8 @@ class Scenario:
         unannounced: The added barrier is not declared, so the core sees only that the instance is new.
         rolls: The methods declare a barrier, but an instance without it gets some calls until it leaves.
         restores: The ledger is backed up at any moment, and restored at any later one.
+        old_rows: Step b, or a saga's only step, meets the rows of an earlier saga with the same id: of "another
+            request", or of the same request that was "undone".
         queues: Calls wait for a slot, or are turned away (see queueing.py).
         attempts: The `maximum_attempts` of every call.
     """
@@ -140,6 +142,7 @@ class Scenario:
     unannounced: bool = False
     rolls: bool = False
     restores: bool = False
+    old_rows: str = ""
     queues: bool = False
     attempts: int = 0
 

@@ -1,0 +1,37 @@
+"""Hashes a request as barriers do, so that the coordinator and a barrier can tell which request wrote a row."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from hashlib import sha256
+from typing import TYPE_CHECKING
+
+from google.protobuf.message import DecodeError
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterable
+
+    from google.protobuf.message import Message
+
+MAX_PARSED_BYTES = 1 << 20
+"""A larger request has only its own encoding, because parsing it may take many times its size in memory."""
+
+
+def request_hash(method: str, request: bytes) -> bytes:
+    """Return the `request_hash` of a barrier row."""
+    return sha256(method.encode() + b"\0" + request).digest()
+
+
+def encodings_of(request: bytes, request_class: type[Message]) -> set[bytes]:
+    """Return the bytes that a barrier may have hashed. The Go barrier serializes the parsed request again."""
+    encodings = {request}
+    if len(request) <= MAX_PARSED_BYTES:
+        with suppress(DecodeError):
+            encodings.add(request_class.FromString(request).SerializePartialToString(deterministic=True))
+    return encodings
+
+
+def hashes_header(methods: Iterable[str], encodings: Collection[bytes]) -> str:
+    """Return the value of `headers.ACTION_HASHES`."""
+    entries = [f"{method}={request_hash(method, encoding).hex()}" for method in methods for encoding in encodings]
+    return " ".join(sorted(entries))
