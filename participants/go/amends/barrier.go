@@ -53,7 +53,7 @@ func Action[Response proto.Message](
 			return work(ctx, tx, step)
 		})
 		var no *Rejected
-		if errors.As(err, &no) && !no.sealed && step.seals() && step.isRejection(no.Code) {
+		if errors.As(err, &no) && !no.sealed && no.Reason != keyReusedReason && step.seals() && step.isRejection(no.Code) {
 			return barrier.refuse(ctx, call, no)
 		}
 		return answer, err
@@ -111,7 +111,7 @@ const (
 	done     = "done"
 	rejected = "rejected"
 	null     = "null"
-	undone   = "undone" // an action that ran without this barrier and was compensated
+	undone   = "undone" // a compensated action; stored only if the action ran without this barrier
 )
 
 // call holds the details of a call that its row stores.
@@ -140,7 +140,7 @@ func (barrier *Barrier) action(
 ) (*row, error) {
 	stored, err := barrier.transaction(ctx, func(tx pgx.Tx) (*row, error) {
 		step := call.step
-		standing, err := claim(ctx, tx, step, step.Key, running, call)
+		standing, err := claimForAction(ctx, tx, call, running)
 		if err != nil {
 			return nil, err
 		}
@@ -170,6 +170,9 @@ func (barrier *Barrier) replay(ctx context.Context, call *call) (*row, error) {
 	standing, err := barrier.transaction(ctx, func(tx pgx.Tx) (*row, error) {
 		standing, err := claim(ctx, tx, call.step, call.step.Key, null, nil)
 		if standing != nil && err == nil {
+			err = checkOwn(ctx, tx, call, standing)
+		}
+		if standing != nil && err == nil {
 			err = touch(ctx, tx, call.step, call.step.Key)
 		}
 		return standing, err
@@ -184,7 +187,7 @@ func (barrier *Barrier) replay(ctx context.Context, call *call) (*row, error) {
 func (barrier *Barrier) refuse(ctx context.Context, call *call, no *Rejected) (*row, error) {
 	standing, err := barrier.transaction(ctx, func(tx pgx.Tx) (*row, error) {
 		step := call.step
-		standing, err := claim(ctx, tx, step, step.Key, rejected, call)
+		standing, err := claimForAction(ctx, tx, call, rejected)
 		if err != nil {
 			return nil, err
 		}
@@ -214,9 +217,9 @@ func (barrier *Barrier) compensation(
 ) (*row, error) {
 	stored, err := barrier.transaction(ctx, func(tx pgx.Tx) (*row, error) {
 		step := call.step
-		standing, err := claim(ctx, tx, step, step.Key, running, call)
-		if err == nil && standing != nil {
-			err = checkNotSkipped(ctx, tx, step)
+		standing, err := claimOwn(ctx, tx, call, running)
+		if err == nil && (standing != nil || step.ActionTarget != TargetSame) {
+			err = checkUnclaimedAction(ctx, tx, step, standing != nil)
 		}
 		if err != nil {
 			return nil, err
@@ -247,6 +250,9 @@ func (barrier *Barrier) compensation(
 func claimAction(ctx context.Context, tx pgx.Tx, step *Step, declined func([]byte) (bool, error)) (*row, bool, error) {
 	// Wait for a running action. If there is none, write the marker that blocks a later one.
 	action, err := claim(ctx, tx, step, step.ActionKey, null, nil)
+	if err == nil {
+		err = checkAction(ctx, tx, step, action)
+	}
 	if err != nil {
 		return nil, false, err
 	}
@@ -264,16 +270,23 @@ func claimAction(ctx context.Context, tx pgx.Tx, step *Step, declined func([]byt
 	return nil, false, nil
 }
 
-// checkNotSkipped fails a repeated compensation if an older barrier skipped the undo of an action that happened.
-func checkNotSkipped(ctx context.Context, tx pgx.Tx, step *Step) error {
-	if step.ifUnrecorded == "" {
+// checkUnclaimedAction checks the action's row for a compensation that does not claim it: a repeat, or one for another
+// participant.
+func checkUnclaimedAction(ctx context.Context, tx pgx.Tx, step *Step, isRepeat bool) error {
+	action, err := read(ctx, tx, step, step.ActionKey)
+	if err == nil {
+		err = checkAction(ctx, tx, step, action)
+	}
+	switch {
+	case err != nil || action == nil || !isRepeat:
+		return err
+	case action.state == done:
+		return checkNotOutdated(ctx, tx, step)
+	case step.ifUnrecorded != "" && (action.state == null || action.state == rejected):
+		return notRecorded(step) // an older barrier skipped the undo of an action that happened
+	default:
 		return nil
 	}
-	action, err := read(ctx, tx, step, step.ActionKey)
-	if err == nil && action != nil && (action.state == null || action.state == rejected) {
-		return notRecorded(step)
-	}
-	return err
 }
 
 func notRecorded(step *Step) error {
@@ -283,17 +296,29 @@ func notRecorded(step *Step) error {
 }
 
 func (barrier *Barrier) lookup(ctx context.Context, step *Step) (*row, error) {
+	isUndone := false
 	found, err := barrier.transaction(ctx, func(tx pgx.Tx) (found *row, err error) {
 		if step.Kind == KindRetriable {
 			found, err = read(ctx, tx, step, step.ActionKey)
 		} else {
 			found, err = claim(ctx, tx, step, step.ActionKey, null, nil)
 		}
-		if found != nil && err == nil {
-			err = touch(ctx, tx, step, step.ActionKey)
+		if err == nil {
+			err = checkAction(ctx, tx, step, found)
 		}
-		return found, err
+		if err != nil || found == nil {
+			return nil, err
+		}
+		if step.forward && (found.state == done || found.state == undone) {
+			if isUndone, err = wasUndone(ctx, tx, step); err != nil {
+				return nil, err
+			}
+		}
+		return found, touch(ctx, tx, step, step.ActionKey)
 	})
+	if err == nil && isUndone {
+		return nil, tooLate(step.ActionKey, codes.NotFound)
+	}
 	if err != nil || (found != nil && found.state == done) {
 		return found, err
 	}
@@ -314,10 +339,7 @@ func answerOf(standing *row, call *call, err error) (*row, error) {
 	case err != nil:
 		return nil, err
 	case standing.state == null || standing.state == undone:
-		message := call.step.Key + " came after its compensation or lookup, so it never runs"
-		return nil, &Rejected{Code: codes.FailedPrecondition, Reason: "HANGING_ACTION", Message: message, sealed: true}
-	case string(standing.requestHash) != string(call.hash):
-		return nil, unknownf("%s came with another request before, and this one was not carried out", call.step.Key)
+		return nil, tooLate(call.step.Key, codes.FailedPrecondition)
 	case standing.state == rejected:
 		return nil, &Rejected{
 			Code: codeOf(*standing.code), Reason: *standing.reason, Message: *standing.message, sealed: true,
@@ -327,7 +349,8 @@ func answerOf(standing *row, call *call, err error) (*row, error) {
 	}
 }
 
-// transaction runs work atomically. A failure to begin proves that nothing was done.
+// transaction runs work atomically. A failure to begin proves that nothing was done, and so does a conflict, for which
+// PostgreSQL rolls the transaction back.
 func (barrier *Barrier) transaction(ctx context.Context, work func(pgx.Tx) (*row, error)) (*row, error) {
 	var answer *row
 	begun := false
@@ -347,6 +370,9 @@ func (barrier *Barrier) transaction(ctx context.Context, work func(pgx.Tx) (*row
 	var fault *pgconn.PgError
 	if errors.As(err, &fault) && fault.Code == lockNotAvailable {
 		return nil, unknownf("a copy of this call, or one that works on the same rows, is running")
+	}
+	if fault != nil && (fault.Code == deadlockDetected || fault.Code == serializationFailure) {
+		return nil, &TryLater{Message: "the step's transaction conflicted with another, and was rolled back"}
 	}
 	return answer, err
 }
@@ -430,7 +456,7 @@ func finish(ctx context.Context, tx pgx.Tx, call *call, response proto.Message) 
 		}
 	}
 	_, err := tx.Exec(ctx, finishSQL, step.Ledger, step.Key, content, step.abortReason)
-	return &row{state: done, requestHash: call.hash, response: content, abortReason: step.abortReason}, err
+	return &row{state: done, response: content, abortReason: step.abortReason}, err
 }
 
 // handle parses the step, runs the call and builds the response, for all three directions.

@@ -20,6 +20,9 @@ var claimSQL string
 //go:embed sql/read.sql
 var readSQL string
 
+//go:embed sql/step_time.sql
+var stepTimeSQL string
+
 //go:embed sql/finish.sql
 var finishSQL string
 
@@ -47,7 +50,12 @@ var forgetSQL string
 //go:embed sql/purge.sql
 var purgeSQL string
 
-const lockNotAvailable = "55P03" // SQLSTATE of a lock_timeout
+// SQLSTATEs.
+const (
+	lockNotAvailable     = "55P03" // a lock_timeout
+	serializationFailure = "40001"
+	deadlockDetected     = "40P01"
+)
 
 const purgeBatchSize = 1_000
 

@@ -1,5 +1,5 @@
 // Package amends implements the participant protocol: call metadata (step.go), statuses and trailers (answers.go),
-// the idempotency barrier (barrier.go, terms.go) and registration (announce.go).
+// the idempotency barrier (barrier.go, ownership.go, terms.go) and registration (announce.go).
 //
 // Copy and adapt this package. It depends on gRPC, pgx and the generated amends.v1 code.
 package amends

@@ -24,6 +24,8 @@ type terms struct {
 	rejectedCodes []string
 	replay        bool
 	ifUnrecorded  string // set if the action is known to have happened: undoUnrecorded, or "refuse"
+	actionHashes  string // the request hashes that the action's row may have
+	forward       bool   // the saga of this lookup is not rolling back
 }
 
 // condition tests one field of an action's response.
@@ -42,6 +44,8 @@ func (read *reader) terms() terms {
 		rejectedCodes: strings.Split(cmp.Or(read.optional("amends-rejected-codes"), defaultRejectedCodes), ","),
 		replay:        read.optional("amends-replay") != "",
 		ifUnrecorded:  read.optional("amends-if-unrecorded"),
+		actionHashes:  read.optional("amends-action-hashes"),
+		forward:       read.optional("amends-forward") != "",
 	}
 }
 

@@ -6,14 +6,14 @@ points counts as declined, and the tests check that it is not given back.
 
 import asyncio
 import uuid
-from contextlib import closing
+from contextlib import asynccontextmanager, closing
 
 import grpc
 import pytest
 import pytest_asyncio
 
 from amends import Committed, Compensated, CompensationFailed, Retry, Saga, SagaClient, is_set, method, not_
-from amends.v1 import annotations_pb2
+from amends.v1 import annotations_pb2, saga_pb2
 from amends.v1.registry_service_pb2 import DeregisterParticipantRequest, RegisterParticipantRequest
 from amends.v1.registry_service_pb2_grpc import RegistryServiceStub
 from amends.v1.saga_service_pb2 import RegisterSagaDefinitionRequest
@@ -33,6 +33,7 @@ from tests.support.release import (
     release_tree,
 )
 from tests.support.scenarios.processes import Process, coordinator
+from tests.support.waiting import pause
 
 pytestmark = [
     pytest.mark.compatibility,
@@ -148,6 +149,26 @@ class ProxiedPoints:
             self.unproven = (await client.get(end.saga_id)).unproven
         return end, self.database.points(customer)
 
+    def reuse_rows(self, saga_id):
+        """Give a saga's rows to a new id, which then looks as if it had run on another ledger. Return that id."""
+        new_id = uuid.uuid4().hex
+        with closing(self.database.connect()) as connection, connection:
+            rename = "UPDATE amends_barrier SET saga = %(new)s, key = replace(key, saga, %(new)s) WHERE saga = %(old)s"
+            connection.execute(rename, {"old": saga_id, "new": new_id})
+        return new_id
+
+    async def play_again(self, saga, earlier, count, first):
+        """Run a saga on the rows of an earlier one. Return it once it has ended or needs an operator."""
+        self.proxy.first = first
+        request = SpendRequest(customer_id=saga.name, point_count=count)
+        async with SagaClient(self.address) as client, asyncio.timeout(120):
+            handle = await client.start(saga.name, request, saga_id=self.reuse_rows(earlier))
+            while True:
+                found = await client.get(handle.saga_id)
+                if found.attention_required or found.HasField("end_time"):
+                    return found
+                await pause()
+
 
 @pytest.fixture(scope="module")
 def database(postgres):
@@ -182,7 +203,24 @@ async def proxied(tmp_path_factory, database):
 )
 async def is_early_release(request, proxied, database, tmp_path_factory):
     """Put one version of the participant behind the proxy. Yield whether it predates conditional compensations."""
-    (language, version), folder = request.param, tmp_path_factory.mktemp("participant")
+    language, version = request.param
+    async with serving(language, version, database, tmp_path_factory) as proxied.proxy.channel:
+        yield version in (FIRST_RELEASE, SECOND_RELEASE)
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def current_barriers(database, tmp_path_factory):
+    """A channel to the current participant in each language."""
+    async with (
+        serving("python", CURRENT, database, tmp_path_factory) as python,
+        serving("go", CURRENT, database, tmp_path_factory) as go,
+    ):
+        yield {"python": python, "go": go}
+
+
+@asynccontextmanager
+async def serving(language, version, database, tmp_path_factory):
+    folder = tmp_path_factory.mktemp("participant")
     release = None if version == CURRENT else release_tree(version)
     if language == "go":
         process = points_process(built(release), database=database, coordinator=CLOSED_ADDRESS, log=folder / "log")
@@ -191,8 +229,8 @@ async def is_early_release(request, proxied, database, tmp_path_factory):
         process = Process(["tests.sdk.barrier.points_service", database], environment, folder / "log")
     await process.start()
     try:
-        async with grpc.aio.insecure_channel(process.address) as proxied.proxy.channel:
-            yield version in (FIRST_RELEASE, SECOND_RELEASE)
+        async with grpc.aio.insecure_channel(process.address) as channel:
+            yield channel
     finally:
         await process.kill()
 
@@ -307,3 +345,32 @@ async def test_changed_barrier_proves_nothing_about_an_unknown_attempt(
 ):
     end, _ = await proxied.play(definition(**saga), 5, "lose the request", barrier=barrier)
     assert (type(end), proxied.unproven) == (expected, True)
+
+
+@pytest.mark.parametrize("language", ["python", "go"])
+async def test_current_barrier_judges_the_old_rows_of_every_release(
+    proxied, is_early_release, current_barriers, language, monkeypatch
+):
+    """S3, S4: the rows are of a spend of 5 points, which stands in one saga and was given back in the other."""
+    stands = definition(lookup=True)
+    undone = definition(lookup=True)
+    committed, _ = await proxied.play(stands, 5, "")
+    compensated, _ = await proxied.play(undone, 5, "roll back")
+    monkeypatch.setattr(proxied.proxy, "channel", current_barriers[language])
+    earlier = committed.saga_id
+    for first in ("", "lose the request"):
+        other = await proxied.play_again(stands, earlier, 25, first)
+        (letter,) = other.dead_letters
+        assert (other.state, letter.error_reason) == (saga_pb2.Saga.STATE_RUNNING, "BARRIER_KEY_REUSED")
+        assert f"key {other.saga_id}/spend/action" in letter.last_error
+        earlier = other.saga_id
+    found = await proxied.play_again(stands, earlier, 5, "lose the request")
+    assert (found.state, proxied.database.points(stands.name)) == (saga_pb2.Saga.STATE_COMMITTED, INITIAL_POINTS - 5)
+    await proxied.play_again(stands, found.saga_id, 5, "roll back")
+    assert proxied.database.points(stands.name) == INITIAL_POINTS
+    earlier = compensated.saga_id
+    for first in ("", "lose the request"):
+        repeat = await proxied.play_again(undone, earlier, 5, first)
+        assert (repeat.state, repeat.failure.reason) == (saga_pb2.Saga.STATE_COMPENSATED, "HANGING_ACTION")
+        earlier = repeat.saga_id
+    assert proxied.database.points(undone.name) == INITIAL_POINTS

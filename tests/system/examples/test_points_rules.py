@@ -6,7 +6,7 @@ import asyncio
 import uuid
 from contextlib import asynccontextmanager, closing, contextmanager
 from dataclasses import dataclass
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING
 
 import grpc
@@ -126,7 +126,9 @@ async def test_a_compensation_undoes_once(served: Served) -> None:
     undone = await asyncio.gather(*(step.give_back() for _ in range(4)))
     assert undone == [GiveBackResponse()] * 4
     assert served.points_db.points(ann) == INITIAL_POINTS
-    assert await step.spend(customer=ann) == done  # the original response: nothing is done again
+    assert await step.spend(customer=ann) == GONE
+    assert await step.find() == done  # A lookup during the rollback keeps its answer.
+    assert await served.told("undone", "amends-forward", "1").find() == NEVER
     assert served.points_db.points(ann) == INITIAL_POINTS
 
 
@@ -284,3 +286,40 @@ async def test_stored_skip_is_not_replayed_for_an_action_that_happened(served):
     await served.step("skipped").give_back()
     again = await served.told("skipped", "amends-if-unrecorded", "undo").give_back()
     assert again == Refused(code=grpc.StatusCode.FAILED_PRECONDITION)
+
+
+async def test_hash_that_differs_is_proof_only_in_another_run_of_the_step(served):
+    """S4: Go may serialize a request in an order that the coordinator cannot predict."""
+    ann = served.points_db.open_account("ann-hashed")
+
+    def run_at(step_time):
+        terms = (("amends-action-hashes", "points.v1.PointsService/Spend=00"), ("amends-step-time", step_time))
+        return Step(served.channel, Metadata(saga_id="hashed", terms=terms))
+
+    now = datetime.now(UTC)
+    own = run_at(now.isoformat())
+    later = run_at((now + timedelta(microseconds=1)).isoformat())
+    done = await own.spend(customer=ann)
+    assert [await later.find(), await later.give_back()] == [ABORTED] * 2
+    assert served.points_db.points(ann) == INITIAL_POINTS - 10
+    assert [await own.find(), await own.give_back()] == [done, GiveBackResponse()]
+    assert served.points_db.points(ann) == INITIAL_POINTS
+
+
+@pytest.mark.parametrize("served", ["go"], indirect=True)
+@pytest.mark.parametrize("conflict", ["deadlock_detected", "serialization_failure"])
+@pytest.mark.parametrize("when", ["IMMEDIATE", "DEFERRED"], ids=["in the work", "in the commit"])
+async def test_conflict_did_nothing_and_asks_for_a_retry(served, conflict, when):
+    name = f"{conflict}-{when}"
+    ann = served.points_db.open_account(name)
+    with closing(served.server.connect(served.database)) as connection:
+        connection.execute(
+            f"CREATE FUNCTION conflict() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE {conflict}; END';"
+            f"CREATE CONSTRAINT TRIGGER conflict AFTER INSERT ON spend DEFERRABLE INITIALLY {when} "
+            "FOR EACH ROW EXECUTE FUNCTION conflict()"
+        )
+        answer = await served.step(name).spend(customer=ann)
+        connection.execute("DROP FUNCTION conflict CASCADE")
+    assert answer == Refused(code=grpc.StatusCode.UNAVAILABLE, not_begun=True)
+    assert isinstance(await served.step(name).spend(customer=ann), SpendResponse)
+    assert served.points_db.points(ann) == INITIAL_POINTS - 10
