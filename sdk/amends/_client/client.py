@@ -281,7 +281,8 @@ class SagaClient:
             name: Groups sagas in lists, traces and metrics, as definition "client:NAME". Default: "saga". A token needs
                 a grant for that definition, and a `calls` grant for the steps' services.
             idle_timeout: The saga rolls back this long after the client's last heartbeat.
-            saga_timeout: The saga rolls back if it has not begun to commit in this time. Default: 1 h.
+            saga_timeout: How long the whole saga may take. A late saga rolls back. Past its point of no return, it
+                continues and opens a dead letter. Default: 1 h.
             wait_timeout: How long to wait for a commit or rollback to finish. None waits indefinitely. When it expires,
                 `commit` and `abort` raise `WaitTimeoutError`, or the block's own exception propagates. The saga
                 continues either way.
@@ -352,7 +353,7 @@ class SagaClient:
             create: Create the saga if it does not exist. An existing saga keeps its timeouts, labels and policy.
             name: As for `open`.
             idle_timeout: The saga rolls back once no client has been attached for this long. Required with `create`.
-            saga_timeout: The saga rolls back if it has not begun to commit in this time. Required with `create`.
+            saga_timeout: As for `open`. Required with `create`.
                 Both timeouts are at most 366 days.
             wait_timeout: As for `open`.
             labels: As for `start`.
