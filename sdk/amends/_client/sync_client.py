@@ -100,8 +100,7 @@ class SyncSagaClient:
     and iterators stay with the parent. Do not fork during an unfinished `watch`, or while another `grpc.aio` channel or
     server is open: the child raises `ClientClosedError`, and gRPC may crash the parent.
 
-    gevent and eventlet are not supported; use gunicorn's `gthread` worker or Celery's `threads` pool. uWSGI needs
-    `--enable-threads` and `--lazy-apps`, and is untested.
+    gevent and eventlet are not supported. docs/reference/compatibility.md lists the web servers and task queues.
     """
 
     def __init__(

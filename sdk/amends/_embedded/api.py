@@ -143,9 +143,8 @@ def embedded_address(url: str, *, settings: Mapping[str, object] | None = None) 
     A script can use it to start sagas without running a coordinator. The address stays the same across restarts. With
     several workers it leads to one that is running.
 
-    The socket is in `/tmp/amends-UID`, which only the application's user and root can enter. If `/tmp` is read-only or
-    private, as with systemd's `PrivateTmp`, set `AMENDS_SOCKET_DIR` to another directory. It must belong to that user
-    and have mode 0700, and its path may be at most 75 bytes long.
+    The socket is in `/tmp/amends-UID`, which only the application's user and root can enter. `AMENDS_SOCKET_DIR`
+    selects another directory; see docs/reference/compatibility.md.
 
     Args:
         url: The application's ledger URL. The password may be left out.
