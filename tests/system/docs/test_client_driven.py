@@ -30,6 +30,34 @@ cases = ("client/killed-after-call", "client/restarted-after-call", "action/late
 print(*[BASKET.run(f"saga/reserve_0/{case}").consistent for case in cases])
 """
 
+RERUN_AND_OUTLAST = """
+from datetime import timedelta
+from amends import Service, StepNameInUseError, SyncSagaClient, WaitTimeoutError
+from amends.v1.saga_pb2 import DeadLetter
+from store import Item, reserve
+
+absent = Service("demo.Absent", barrier=False)
+
+@absent.step
+def deliver(item: Item) -> None: ...
+
+client = SyncSagaClient("localhost:7070")
+with client.attach("rerun", create=True, idle_timeout=timedelta(hours=1), saga_timeout=timedelta(hours=1)) as saga:
+    saga.call("reserve", reserve(Item("tea")))
+try:
+    with client.open("rerun", resume="rerun") as saga:
+        saga.call("reserve", reserve(Item("cup")))
+except StepNameInUseError:
+    print("refused")
+
+try:
+    with client.open("late", saga_timeout=timedelta(seconds=5), wait_timeout=timedelta(seconds=1)) as saga:
+        saga.commit(then=[saga.defer("deliver", deliver(Item("tea")))])
+except WaitTimeoutError:
+    letters = next(late.dead_letters for late in client.handle("any", "late").watch() if late.dead_letters)
+    print(DeadLetter.Reason.Name(letters[0].reason))
+"""
+
 
 @pytest.fixture(scope="module")
 def terminal(tmp_path_factory):
@@ -45,3 +73,10 @@ def test_resume_effect_and_matrix_examples(terminal):
     assert (*lines[:2], lines[-1]) == ("Committed", "Compensated", "True True True")
     for mail in ("paid 1000", "Sorry, your order failed.", "Please cancel wrapping job 7."):
         terminal.store.wait_for(mail)
+
+
+def test_rerun_must_repeat_its_request_and_the_timeout_outlives_the_commit(terminal):
+    terminal.write("rules.py", RERUN_AND_OUTLAST)
+    lines = terminal.run("python rules.py").splitlines()
+    assert "refused" in lines
+    assert "REASON_TIMED_OUT" in lines

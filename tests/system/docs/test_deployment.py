@@ -33,7 +33,9 @@ def test_role_that_is_no_superuser_migrates_and_serves(terminal, postgres):
         connection.execute("CREATE ROLE amends LOGIN")
     terminal.callback(terminal.run, "dropdb --host=127.0.0.1 --if-exists amends && dropuser --host=127.0.0.1 amends")
     terminal.environment |= {"PGUSER": "postgres", "PGPORT": str(postgres.port)}
-    block = block_that_serves("deployment.md").replace("db.example.org", "127.0.0.1").replace("5432", str(postgres.port))
+    block = (
+        block_that_serves("deployment.md").replace("db.example.org", "127.0.0.1").replace("5432", str(postgres.port))
+    )
     node = serve(terminal, block)
     assert "active" in terminal.run("amends node list").lower()
     node.stop()

@@ -16,7 +16,7 @@ from amends_coordinator.telemetry import names
 from tests.support.cli.sagas import at, stuck_saga
 from tests.support.core.sagas import pivot, saga_of, step
 from tests.support.core.stories import play
-from tests.support.docs.pages import CHECKOUT, DOCS, README, blocks, matches, named_files
+from tests.support.docs.pages import BLOCK, CHECKOUT, DOCS, README, blocks, matches, named_files
 
 PAGES = sorted([*CHECKOUT.glob("*.md"), *DOCS.rglob("*.md"), *(CHECKOUT / "participants").rglob("README.md")])
 SOURCE_FOLDERS = ("benchmarks", "coordinator", "deploy", "participants", "proto", "sdk", "tests", "tools")
@@ -41,6 +41,41 @@ def test_page_is_up_to_date(page):
     targets = re.findall(r"^([\w-]+):", (CHECKOUT / "Makefile").read_text("utf-8"), re.MULTILINE)
     assert set(re.findall(r"`make ([\w-]+)", text)) <= set(targets)
     assert not re.search(r"pip install ['\"]?amends(?!\S* @ git)", text), "amends is not on PyPI"
+
+
+def sections(page):
+    """Return the text below each heading, by the heading's anchor."""
+    text = BLOCK.sub("", page.read_text("utf-8"))
+    found = re.findall(r"^#+ (.*)\n((?:(?!#+ ).*\n)*)", text, re.MULTILINE)
+    return {re.sub(r"[^\w -]", "", heading).lower().replace(" ", "-"): body for heading, body in found}
+
+
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(CHECKOUT)))
+def test_links_lead_to_existing_sections(page):
+    """`make docs` checks only the pages in docs/."""
+    links = re.findall(r"\]\(([^)#:]*)#([^)]+)\)", page.read_text("utf-8"))
+    missing = [(path, anchor) for path, anchor in links if anchor not in sections(page.parent / (path or page.name))]
+    assert missing == []
+
+
+@pytest.mark.parametrize(
+    ("page", "subject"),
+    [
+        (CHECKOUT / "SECURITY.md", "CSRF"),
+        (DOCS / "concepts" / "failure-model.md", "database's clock"),
+        (DOCS / "guides" / "load.md", "wait_timeout"),
+    ],
+)
+def test_link_leads_to_text_on_its_subject(page, subject):
+    ((path, anchor),) = re.findall(rf"\[[^]]*{subject}[^]]*\]\(([^)#]+)#?([^)]*)\)", page.read_text("utf-8"))
+    target = page.parent / path
+    text = sections(target)[anchor] if anchor else target.read_text("utf-8")
+    assert subject in text
+
+
+def test_control_flow_guide_quotes_the_poll():
+    example = CHECKOUT / "participants" / "control_flow" / "provisioning.py"
+    assert blocks(DOCS / "guides" / "control-flow.md", "python")[-1] in example.read_text("utf-8")
 
 
 def test_source_cites_existing_pages():
