@@ -14,6 +14,7 @@ from typing import Any, cast
 
 import pytest
 from msgspec.structs import replace
+from sqlalchemy.exc import DBAPIError
 
 from amends_coordinator.core.model.ids import NodeId, SagaId, StepName
 from amends_coordinator.core.model.saga import IndexedIntents
@@ -297,3 +298,16 @@ async def test_commits_flush_the_drive_cache_on_macos(tmp_path: Path) -> None:
         assert await ledger._opened().writer.run(lambda each: each.exec_driver_sql("PRAGMA fullfsync").scalar()) == 1
     finally:
         await ledger.close()
+
+
+@pytest.mark.parametrize(("version", "is_blamed"), [((3, 31, 1), True), ((3, 32, 0), False)])
+def test_statement_that_an_old_sqlite_cannot_compile_names_the_oldest_version(
+    tmp_path, monkeypatch, version, is_blamed
+):
+    sqlite = dialect(make_file(tmp_path))
+    with sqlite.writer_engine().connect() as connection, pytest.raises(DBAPIError) as raised:
+        connection.exec_driver_sql("SYNTAX OF A LATER VERSION")
+    monkeypatch.setattr(sqlite3, "sqlite_version_info", version)
+    reason = sqlite.explain(raised.value)
+    assert "syntax error" in reason
+    assert ("needs SQLite 3.32 or newer" in reason) is is_blamed
