@@ -30,6 +30,9 @@ SMALL_PRODUCT = 6
 TIERS = {"fast": "not slow", "slow": "slow and not exhaustive", "exhaustive": "exhaustive"}
 """The marker expression of each `--tier`. Every test is in exactly one."""
 
+SLOW_MODULE = re.compile(r"^pytestmark = (\[[^]]*)?pytest\.mark\.(slow|exhaustive)\b", re.MULTILINE)
+"""Finds the mark of a module that has no fast test."""
+
 # Temporary folders stay inside the checkout, so clones on one machine share nothing.
 _temporary = CHECKOUT / ".pytest_tmp"
 _temporary.mkdir(exist_ok=True)
@@ -62,7 +65,11 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     """Apply `--suite` and `--without-suite`. Unlike `-m`, they do not import the modules that they leave out.
 
     That saves most of the collection time, and `make test-matrix` lacks the libraries that other modules import.
+    The fast tier leaves out slow modules in the same way.
     """
+    is_module = collection_path.match("test_*.py")
+    if is_module and _tier(config) == "fast" and SLOW_MODULE.search(collection_path.read_text("utf-8")):
+        return True
     if any(collection_path in _modules_with(marker) for marker in config.getoption("without_suite")):
         return True
     wanted = [module for marker in config.getoption("suite") for module in _modules_with(marker)]

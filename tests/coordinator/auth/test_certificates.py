@@ -22,7 +22,7 @@ from amends_coordinator.settings import Settings, SettingsError
 from tests.support.security import INPUT, Vault, store
 from tests.support.waiting import eventually, pause
 
-pytestmark = pytest.mark.security
+pytestmark = [pytest.mark.security, pytest.mark.slow]
 
 PEM, PKCS8 = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8
 
@@ -89,7 +89,6 @@ def test_unusable_files_stop_startup_and_never_replace_working_ones(site, caplog
     assert all(load() != before for load, before in zip(loaders, working, strict=True))
 
 
-@pytest.mark.slow
 async def test_every_hop_survives_unusable_renewals_and_takes_usable_ones(site):
     ca = site.authority.cert_pem.bytes()
     usable = [

@@ -34,7 +34,7 @@ from tests.support.teams import (
 )
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.security
+pytestmark = [pytest.mark.security, pytest.mark.slow]
 
 ITEM = Any(type_url="/a.v1.Item")
 
@@ -151,7 +151,6 @@ async def test_only_its_owner_or_an_operator_replaces_a_default_version(site):
         assert await b.default_version("b-order") == third.version
 
 
-@pytest.mark.slow
 async def test_rules_hold_after_a_restart_on_rows_without_an_owner(site, tmp_path):
     upgrade(url := f"sqlite:///{tmp_path / 'ledger.db'}")
     async with two_teams(site, ledger_url=url) as teams:

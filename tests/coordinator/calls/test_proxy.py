@@ -24,7 +24,7 @@ from tests.support.waiting import eventually
 
 __all__ = ["transport"]
 
-pytestmark = pytest.mark.infrastructure
+pytestmark = [pytest.mark.infrastructure, pytest.mark.slow]
 
 LONG = "я%" * 5_000
 NOT_FOUND = grpc.StatusCode.NOT_FOUND
@@ -176,7 +176,6 @@ async def test_registration_survives_502_and_reload(caplog):
                     assert (await registry.next_registered()).instance.instance_id == server.instance_id
 
 
-@pytest.mark.slow
 async def test_goaway_after_every_registration_causes_no_busy_loop():
     """L2: a lost connection triggers a renewal."""
     registry = Registry()

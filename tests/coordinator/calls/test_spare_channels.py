@@ -19,6 +19,8 @@ from tests.support.participant.transports import frames
 from tests.support.scenarios.certificates import HOST, Authority
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["frames"]
 
 
@@ -91,7 +93,6 @@ async def test_call_streams_and_pings_fit_beside_unary_calls(frames, monkeypatch
         assert {answer.outcome for answer in await asyncio.gather(*made)} == {Outcome.SUCCEEDED}
 
 
-@pytest.mark.slow
 async def test_idle_spares_disconnect_and_serve_the_next_burst(monkeypatch):
     """The last spare has connected in advance, and has carried no call."""
     monkeypatch.setattr(channels, "SPARE_OPTIONS", [(name, 1_000) for name, _ in channels.SPARE_OPTIONS])

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from amends_coordinator.ports.ledger import StoredSaga, Write
     from amends_coordinator.ports.participants import CallRequest
 
-pytestmark = pytest.mark.unit
+pytestmark = [pytest.mark.unit, pytest.mark.slow]
 
 COMMITTED, COMPENSATED = SagaState.COMMITTED, SagaState.COMPENSATED
 MANY = 30

@@ -16,7 +16,7 @@ from tests.coordinator.engine.sagas import EVERYTHING, HOUR, LARGE, MINUTE, orde
 from tests.support.engine.running import LOST, succeed
 from tests.support.scenarios.sagas import Do, Undo
 
-pytestmark = [pytest.mark.unit, pytest.mark.virtual_time]
+pytestmark = [pytest.mark.unit, pytest.mark.virtual_time, pytest.mark.slow]
 
 BUDGET = 3 << 19
 MANY = 30

@@ -16,7 +16,7 @@ from tests.coordinator.engine.sagas import start_parent
 from tests.support.engine.running import REFUSED
 from tests.support.scenarios.sagas import Do, Undo
 
-pytestmark = [pytest.mark.unit, pytest.mark.virtual_time]
+pytestmark = [pytest.mark.unit, pytest.mark.virtual_time, pytest.mark.slow]
 
 COMMITTED, COMPENSATED = SagaState.COMMITTED, SagaState.COMPENSATED
 MINUTE, HOUR = timedelta(minutes=1), timedelta(hours=1)

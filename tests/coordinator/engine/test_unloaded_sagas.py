@@ -15,7 +15,7 @@ from tests.coordinator.engine.sagas import HOUR, open_saga, order, start
 from tests.support.engine.running import LOST, REFUSED, succeed
 from tests.support.scenarios.sagas import Do
 
-pytestmark = [pytest.mark.unit, pytest.mark.virtual_time]
+pytestmark = [pytest.mark.unit, pytest.mark.virtual_time, pytest.mark.slow]
 
 EVERYTHING = HoldKey(HoldScope.EVERYTHING)
 HANDOVER_S = 25
@@ -68,7 +68,6 @@ async def test_saga_that_waits_for_a_signal(cluster, how, wake):
     assert cluster.saga().state is (SagaState.COMMITTED if wake == "signal" else SagaState.COMPENSATED)
 
 
-@pytest.mark.slow
 @ways_to_leave
 @pytest.mark.parametrize("cause", ["retry", "hold", "dead letter"])
 @in_cluster

@@ -25,7 +25,7 @@ from amends_coordinator.ports.participants import Full
 from tests.coordinator.engine.cluster import ACTOR, LEASE_S, in_cluster
 from tests.support.engine.running import LOST, NOT_SENT, REFUSED, stored
 
-pytestmark = [pytest.mark.unit, pytest.mark.virtual_time]
+pytestmark = [pytest.mark.unit, pytest.mark.virtual_time, pytest.mark.slow]
 
 SECOND, DAY = timedelta(seconds=1), timedelta(days=1)
 ROOM, HEAD = 100, 10

@@ -30,6 +30,8 @@ from tests.support.scenarios.coordinator import in_process_coordinator
 from tests.support.scenarios.raw import raw_steps
 from tests.support.scenarios.sagas import Do, Undo
 
+pytestmark = pytest.mark.slow
+
 LIMIT = 1 << 20
 ANY_SIZE = (("amends-max-response-bytes", str(2**31 - 1)),)
 
@@ -62,7 +64,6 @@ def ledgers(monkeypatch):
     return found
 
 
-@pytest.mark.slow
 async def test_sdk_reads_a_saga_that_one_response_does_not_hold(tmp_path):
     async with serving(tmp_path, saga_limit_bytes=LIMIT) as coordinator:
         handle = await waiting(coordinator, 9)
@@ -77,7 +78,7 @@ async def test_sdk_reads_a_saga_that_one_response_does_not_hold(tmp_path):
             assert requests[-1].Is(UndoRequest.DESCRIPTOR)
 
 
-@pytest.mark.parametrize("on_postgres", [False, pytest.param(True, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("on_postgres", [False, True])
 async def test_loads_read_only_the_payloads_that_they_need(tmp_path, request, ledgers, on_postgres):
     settings = {"ledger_url": request.getfixturevalue("postgres_ledger")} if on_postgres else {}
     async with serving(tmp_path, **settings) as coordinator:
@@ -112,7 +113,6 @@ async def measure(request: Texts) -> Texts:
     return Texts([f"{len(each)} {each[-1]}" * 500 for each in request.texts], absent=[])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("on_postgres", [False, True])
 async def test_encrypted_request_and_output_of_many_megabytes_stay_whole(tmp_path, request, monkeypatch, on_postgres):
     (keys := tmp_path / "keys").write_text(f"k {base64.b64encode(bytes(32)).decode()}")
@@ -136,7 +136,6 @@ async def test_encrypted_request_and_output_of_many_megabytes_stay_whole(tmp_pat
     assert from_outline.intents[0].response.value.count(b"1000000 !") == 9 * 500
 
 
-@pytest.mark.slow
 async def test_outline_reads_no_payload_and_a_batch_returns_those_that_fit(tmp_path, monkeypatch):
     monkeypatch.setattr(reading, "OUTLINE_BYTES", len(NOTE))
     monkeypatch.setattr(reading, "BATCH_BYTES", 3 * len(NOTE) + 1_000)
@@ -210,7 +209,6 @@ async def test_burst_of_large_starts_stays_unread_while_small_starts_pass(tmp_pa
         assert all(response.started for response in await burst), "a node that reads them all refuses some"
 
 
-@pytest.mark.slow
 async def test_sdk_sends_a_burst_of_large_starts_that_the_coordinator_would_refuse_at_once(tmp_path, caplog):
     saga, given = Saga("burst", input=ScenarioInput), ScenarioInput(note=NOTE * 2)
     saga.step("only", Do(name="a")).compensated_by(Undo(name="a"))
@@ -300,7 +298,6 @@ async def test_large_responses_reserve_memory(monkeypatch):
     await asyncio.wait_for(asyncio.create_task(respond(size)), 30)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("predates_limit", "outcome"), [(True, Committed), (False, Compensated)])
 async def test_upgrade_rolls_back_no_saga_for_its_size(tmp_path, predates_limit, outcome):
     """S12."""

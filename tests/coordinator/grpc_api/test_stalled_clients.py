@@ -23,6 +23,8 @@ from tests.coordinator.grpc_api.large_sagas import NOTE, copies
 from tests.support.scenarios.coordinator import in_process_coordinator
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 
 def call(peer, *, stalls=False):
     """The context of a call whose request arrives at once or never."""

@@ -20,7 +20,7 @@ from tests.support.scenarios.sagas import steps
 from tests.support.telemetry.backends import absent
 from tests.support.telemetry.receiver import http_endpoint, receiver
 
-pytestmark = [pytest.mark.telemetry, pytest.mark.infrastructure]
+pytestmark = [pytest.mark.telemetry, pytest.mark.infrastructure, pytest.mark.slow]
 
 PARENT = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331"
 

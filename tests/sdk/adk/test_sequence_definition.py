@@ -24,6 +24,8 @@ from tests.sdk.adk.nesting import router
 from tests.sdk.adk.outcomes import COMMITTED
 from tests.sdk.adk.stages import asking, stage
 
+pytestmark = pytest.mark.slow
+
 
 class Calling(BaseAgent):
     step_name: str = "own"
@@ -223,7 +225,6 @@ async def test_event_loop_runs_during_the_self_check(chat, monkeypatch):
     assert (await chat.start(chat.sequence(stage("a"))), has_run.is_set()) == (COMMITTED, True)
 
 
-@pytest.mark.slow
 def test_adapter_works_without_the_deprecated_agents():
     code = """
 import sys

@@ -26,6 +26,8 @@ from tests.support.nginx import nginx
 from tests.support.waiting import eventually, pause
 from typed.v1.typed_pb2 import PlanTrip
 
+pytestmark = pytest.mark.slow
+
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, AsyncIterator
 

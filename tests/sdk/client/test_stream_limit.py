@@ -20,6 +20,8 @@ from tests.support.nginx import nginx
 from tests.support.scenarios.certificates import HOST, Authority
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 MAX_STREAMS, COUNT = 100, 130
 COMMITTED = Saga(saga_id="s", state=Saga.STATE_COMMITTED, write_count=2)
 
@@ -137,7 +139,6 @@ async def test_starts_and_steps_leave_room_and_end_with_the_client():
         assert {type(error) for error in await asyncio.gather(*calls, return_exceptions=True)} == {ClientClosedError}
 
 
-@pytest.mark.slow
 async def test_waits_of_every_connection_move_to_the_next_node(monkeypatch):
     monkeypatch.setattr(failover.random, "shuffle", lambda _: None)
     async with (

@@ -23,6 +23,8 @@ from amends_coordinator.grpc_api.server import ApiServer
 from amends_coordinator.grpc_api.servicers.starting import StartHandler
 from tests.support.waiting import GROWING_TIMEOUTS_S, eventually
 
+pytestmark = pytest.mark.slow
+
 tenant = ContextVar("tenant", default="none")
 seen: list[object] = []
 

@@ -24,6 +24,8 @@ from tests.support.ports import CLOSED_ADDRESS
 from tests.support.telemetry.receiver import receiver
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 
 async def start(url, **options):
     async with amends.embedded(url, **options):

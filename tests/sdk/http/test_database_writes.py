@@ -37,6 +37,8 @@ from tests.support.barrier.participant import Step, database_at
 from tests.support.processes import CHECKOUT
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 REJECTED, UNKNOWN = "FAILED_PRECONDITION", "UNKNOWN"
 
 
@@ -697,7 +699,6 @@ asyncio.run(main())
 """
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("order", "why"), [("early", "had written to a database"), ("late", "first imported during")])
 def test_no_import_order_hides_a_write_on_an_open_connection_of_another_thread(order, why):
     command = [sys.executable, "-c", IMPORT_ORDER, order]

@@ -17,6 +17,8 @@ from tests.sdk.http.api import Handler, hang, reply, reset
 from tests.sdk.http.caller import KEY, OK, SOLD_OUT, TLS, UNKNOWN, Caller, a_step
 from tests.sdk.http.steps import Stay
 
+pytestmark = pytest.mark.slow
+
 MINUTE = timedelta(minutes=1)
 TOKEN = json.dumps({"access_token": "new", "token_type": "Bearer", "expires_in": 3_600}).encode()
 

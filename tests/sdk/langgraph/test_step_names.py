@@ -9,8 +9,6 @@ from amends.langgraph import current_saga, current_sync_saga
 from tests.sdk.langgraph.nodes import asks, buy, buys, fails
 from tests.support.client.orders import Item, take
 
-pytestmark = pytest.mark.slow
-
 NAMES = ["reserve_tea_42", "x" * 64, "reserve_TEA-42", "reserve_TEA 42", "x" * 65, "x" * 66, "42", "茶", "杯"]
 
 

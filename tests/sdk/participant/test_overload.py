@@ -18,6 +18,8 @@ from amends.v1 import saga_pb2
 from tests.support.scenarios.coordinator import in_process_coordinator, ledger_file
 from tests.support.waiting import eventually, pause
 
+pytestmark = pytest.mark.slow
+
 BOUND_S = 60
 NUMBERS = count()
 
@@ -49,7 +51,7 @@ async def burst(client, saga, size):
     return Counter(map(type, await asyncio.gather(*(client.run(saga, Job(number)) for number in range(size)))))
 
 
-@pytest.fixture(params=["server", pytest.param("embedded", marks=pytest.mark.slow)])
+@pytest.fixture(params=["server", "embedded"])
 def serving(request, tmp_path):
     @asynccontextmanager
     async def with_server(service, threads):
@@ -66,7 +68,6 @@ def serving(request, tmp_path):
     return with_server if request.param == "server" else embedded
 
 
-@pytest.mark.slow
 async def test_wait_for_a_thread_uses_no_timeout(serving):
     """S12: the queue is longer than the timeout."""
     service, attempts = new_service(timeout_s=5), []
@@ -99,7 +100,6 @@ async def test_full_threads_do_not_limit_async_steps(serving):
         assert [type(await each.wait()) for each in blocked] == [Committed] * 3
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("declines", [False, True])
 async def test_retry_takes_the_result_of_a_slow_run(serving, declines, caplog):
     """S2: the run outlasts two attempts."""
@@ -234,7 +234,6 @@ async def test_abort_withdraws_a_call_that_waits_for_its_turn(serving):
     assert (type(end), end.unproven, calls) == (Compensated, False, [Job(1)])
 
 
-@pytest.mark.slow
 async def test_stop_leaves_queued_calls_unsent(tmp_path):
     """After an unknown attempt, the pivot's decline would need an operator. The queue outlasts half the grace."""
     service, runs, started = new_service(), [], threading.Event()

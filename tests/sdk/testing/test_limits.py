@@ -12,7 +12,7 @@ import pytest
 from amends import Committed, Saga, Service, current_step
 from amends.testing import Answer, Called, FaultMatrix, NoFault, Outcome, Rehearsal, Replied, run
 
-pytestmark = [pytest.mark.unit, pytest.mark.virtual_time]
+pytestmark = [pytest.mark.unit, pytest.mark.virtual_time, pytest.mark.slow]
 
 LIMITS = pytest.mark.parametrize("limit", [{"rate": 1}, {"concurrency": 1}], ids=["rate", "concurrency"])
 

@@ -10,7 +10,7 @@ from amends import Committed, Compensated, Saga, Service
 from amends.testing import Rehearsal, StuckError, run
 from amends.v1 import saga_pb2
 
-pytestmark = [pytest.mark.unit, pytest.mark.virtual_time]
+pytestmark = [pytest.mark.unit, pytest.mark.virtual_time, pytest.mark.slow]
 
 DAY = timedelta(days=1)
 SWEEP = timedelta(seconds=5)

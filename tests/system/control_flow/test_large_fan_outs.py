@@ -11,6 +11,8 @@ from amends_coordinator.definitions.bindings import flow
 from tests.support.work import counting_lines
 from tests.system.control_flow.workshop import Job, Order, echo, log, rehearsed, states, work, workshop
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def parsed_sizes(monkeypatch):
@@ -49,7 +51,6 @@ async def test_fan_out_over_responses_skips_the_items_that_failed(rehearsal):
     assert log.done == ["a", "b", "c", "A", "B", "C"]
 
 
-@pytest.mark.slow
 @rehearsed
 async def test_watch_of_a_large_saga_skips_versions_and_ends_at_once(rehearsal):
     saga = Saga("s", input=Order)
@@ -84,7 +85,6 @@ def test_work_per_item_is_flat_when_no_request_can_be_built():
     assert large < small
 
 
-@pytest.mark.slow
 def test_work_per_item_is_flat_over_the_responses_of_a_fan_out():
     """Both sizes are above `MAX_FLAT`, below which rows cost less. One more line per pair of items adds 3%."""
     saga = Saga("s", input=Order)

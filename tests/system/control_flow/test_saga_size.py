@@ -14,6 +14,8 @@ from scenario.v1.scenario_pb2 import DoRequest, DoResponse, ScenarioInput, UndoR
 from scenario.v1.scenario_pb2_grpc import StepServiceServicer
 from tests.support.scenarios.sagas import Do, Undo
 
+pytestmark = pytest.mark.slow
+
 LIMIT = 1 << 20
 DOCUMENT = "d" * 100_000
 

@@ -14,7 +14,7 @@ from amends_coordinator.ports.ledger.waiting import from_column
 from tests.support.ledger.sagas import START, after, intent, new, saga, write
 from tests.support.ledger.storage import opened
 
-pytestmark = pytest.mark.conformance
+pytestmark = [pytest.mark.conformance, pytest.mark.slow]
 
 LATER = after(10**9)
 HOLD, QUOTA = HoldKey(HoldScope.EVERYTHING).queue, from_column("shop")

@@ -21,6 +21,8 @@ from tests.support.ledger.sagas import DEFINITION, NODE, advanced, after, new, p
 from tests.support.ledger.sagas import write as decision
 from tests.support.ledger.servers import lose_response, open_server, operator, times
 
+pytestmark = pytest.mark.slow
+
 SAGA = SagaId("order-1")
 LOCK: LiteralString = "SELECT * FROM saga WHERE id = 'order-1' FOR UPDATE"
 

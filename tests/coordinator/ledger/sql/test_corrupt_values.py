@@ -16,6 +16,8 @@ from amends_coordinator.ports.ledger.filters import SagaFilter
 from tests.support.ledger.databases import make_file, open_file
 from tests.support.ledger.sagas import after, new, saga
 
+pytestmark = pytest.mark.slow
+
 if TYPE_CHECKING:
     from pathlib import Path
 

@@ -17,6 +17,8 @@ from tests.support.ledger.sagas import START, advanced, after, new, plan_of, sag
 from tests.support.ledger.servers import SHORT_LEASE_S, FaultyDialect, open_server, operator
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 LOCKS: dict[str, LiteralString] = {
     "the saga's row": "SELECT * FROM saga WHERE id = 'order-0' FOR UPDATE",
     "an intent's row": "UPDATE intent SET last_error = 'mine' WHERE saga_id = 'order-0'",
@@ -54,7 +56,6 @@ async def test_an_open_transaction_stops_only_its_saga(postgres_ledger: str, loc
     await ledger.close()
 
 
-@pytest.mark.slow
 @pytest.mark.timeline
 async def test_locked_saga_is_retried_with_backoff(postgres_ledger: str) -> None:
     """Retries are few, and the saga's decisions keep their order."""
@@ -89,7 +90,6 @@ async def test_lock_wait_times_out(postgres_ledger: str) -> None:
     await ledger.close()
 
 
-@pytest.mark.slow
 async def test_many_new_intents_under_one_locked_row(postgres_ledger: str) -> None:
     """L2: a split batch is applied except for the blocked decision."""
     ledger, _ = await open_server(postgres_ledger)

@@ -32,6 +32,8 @@ from tests.support.ledger.servers import SHORT_LEASE_S, FaultyDialect, ask, lose
 from tests.support.postgres import PostgresServer
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 
 def end_session(connection: Connection) -> None:
     process_id = connection.exec_driver_sql("SELECT pg_backend_pid()").scalar_one()
@@ -146,7 +148,6 @@ async def test_conflicts_are_retried_without_backoff(postgres_ledger: str, sqlst
     await ledger.close()
 
 
-@pytest.mark.slow
 async def test_invalid_data_fails_only_its_decision(postgres_ledger: str) -> None:
     """L2: no value is truncated, and no error quotes stored data."""
     ledger, _ = await open_server(postgres_ledger)
@@ -212,7 +213,6 @@ async def test_nul_in_a_payload_and_in_text(postgres_ledger: str) -> None:
     await ledger.close()
 
 
-@pytest.mark.slow
 async def test_server_outage(postgres: PostgresServer, postgres_ledger: str) -> None:
     """L1, S11: calls fail in bounded time, and the next node finds every acknowledged write."""
     ledger, _ = await open_server(postgres_ledger, retry_timeout_s=0.3)
@@ -248,7 +248,6 @@ async def test_reads_reconnect(postgres_ledger: str) -> None:
     await ledger.close()
 
 
-@pytest.mark.slow
 async def test_a_frozen_transaction_is_ended_by_the_server(postgres_ledger: str) -> None:
     """S7, L1: a frozen node holds its row locks for less than a lease."""
     dialect = FaultyDialect(postgres_ledger, lease_s=3)
@@ -311,7 +310,6 @@ def test_synchronous_commit_is_enforced(postgres_ledger: str) -> None:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="stops processes that Linux lists")
-@pytest.mark.slow
 async def test_unresponsive_server(postgres: PostgresServer, postgres_ledger: str) -> None:
     """S11, L2: reads, writes and close fail in bounded time."""
     ledger, _ = await open_server(postgres_ledger, retry_timeout_s=0.3, lease_s=SHORT_LEASE_S)

@@ -18,6 +18,8 @@ from tests.support.ledger.servers import operator
 from tests.support.ledger.storage import assert_round_trip
 from tests.support.processes import free_port
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(params=["sqlite", "postgresql"])
 def url(request, tmp_path):
@@ -106,7 +108,6 @@ def test_adoption_keeps_a_version_table_that_an_application_may_use(url, stamp):
     assert execute(url, "SELECT * FROM alembic_version") == [stamp]
 
 
-@pytest.mark.slow
 async def test_only_sqlite_is_upgraded_on_open(url):
     create_legacy_ledger(url, "0004", "0004")
     if url.startswith("postgresql"):
@@ -117,7 +118,6 @@ async def test_only_sqlite_is_upgraded_on_open(url):
         await assert_round_trip(ledger)
 
 
-@pytest.mark.slow
 def test_blocked_migration_is_reported_and_changes_nothing(postgres_database):
     create_legacy_ledger(postgres_database, "0004", "0004")
     before = tables(postgres_database)
@@ -133,7 +133,6 @@ def test_table_name_collision_is_reported(url):
     assert tables(url) == ["saga"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("schema", ["amends", 'Team\'s "sagas", 100% \\ :я'])
 async def test_schema_setting_isolates_a_ledger(postgres_database, schema):
     upgrade(postgres_database)
@@ -146,7 +145,6 @@ async def test_schema_setting_isolates_a_ledger(postgres_database, schema):
     assert "saga" in tables(postgres_database, schema)
 
 
-@pytest.mark.slow
 async def test_roles_with_different_current_schemas_share_one_lock(postgres_database, role_url):
     """S7: the lock belongs to the schema that holds the tables."""
     upgrade(postgres_database)
@@ -159,7 +157,6 @@ async def test_roles_with_different_current_schemas_share_one_lock(postgres_data
             upgrade(role_url)
 
 
-@pytest.mark.slow
 def test_migration_needs_privileges_on_its_schema_only(postgres_database, role_url):
     upgrade(role_url, schema="app")
     assert "saga" in tables(role_url, "app")
@@ -181,7 +178,6 @@ async def test_symbolic_link_shares_the_sqlite_lock(tmp_path):
             upgrade(f"sqlite:///{tmp_path}/link.db")
 
 
-@pytest.mark.slow
 async def test_database_defaults_do_not_affect_the_ledger(postgres_database):
     defaults = (
         "DateStyle = 'SQL, DMY'", "TimeZone = 'Asia/Kathmandu'", "client_encoding = LATIN1", "bytea_output = escape",

@@ -13,6 +13,8 @@ from amends.adk import current_saga, saga_stage, saga_tool
 from tests.sdk.adk.chat import Job, agent, effects, hooks, jobs, record, rehearsed, work
 from tests.sdk.adk.processes import stored_session
 
+pytestmark = pytest.mark.slow
+
 COMMITTED = ("committed", "")
 
 

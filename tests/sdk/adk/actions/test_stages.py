@@ -15,6 +15,8 @@ from tests.sdk.adk.models import silent_after
 from tests.sdk.adk.outcomes import COMMITTED
 from tests.sdk.adk.stages import Plan, letter, planner, post, stage
 
+pytestmark = pytest.mark.slow
+
 
 @jobs.step
 async def ring(request: Empty) -> None:
@@ -151,7 +153,6 @@ async def test_agents_after_the_commit_cannot_change_it(chat, calls, options, er
     assert error in chat.state["saga_after_error"] if error else "saga_after_error" not in chat.state
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("last", ["b", "rejected"])
 @rehearsed
 async def test_crash_at_any_event_sends_one_message(chat, last):

@@ -18,6 +18,8 @@ from tests.sdk.adk.payload_steps import PARCEL, Parcel, deliver
 from tests.sdk.adk.processes import stored_session
 from tests.sdk.adk.stages import Letter, Plan, letter, planner, post, stage
 
+pytestmark = pytest.mark.slow
+
 ORDER = ("Pipeline", {"request": "go"})
 
 

@@ -13,6 +13,8 @@ from tests.sdk.adk.outcomes import COMMITTED
 from tests.sdk.adk.payload_steps import CARD, PARCEL, Bill, Card, Parcel, bill_card, billing, deliver, settle_bill
 from tests.sdk.adk.stages import editing, pause, planner
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(("nulls", "tip"), [({}, 10), ({"tip": None}, None), ({"coupon": None}, 10)])
 @pytest.mark.parametrize("pauses", [False, True])

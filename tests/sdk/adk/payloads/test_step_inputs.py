@@ -26,6 +26,8 @@ from tests.sdk.adk.outcomes import COMMITTED
 from tests.sdk.adk.payload_steps import Hold, capture, hold
 from tests.sdk.adk.stages import Plan, editing, pause, planner, stage
 
+pytestmark = pytest.mark.slow
+
 
 @dataclass
 class Transfer:
@@ -320,7 +322,6 @@ async def test_exception_does_not_quote_a_secret(chat, reader):
     assert ("ValueError" in str(chat.state), "token-" in str(chat.state).lower()) == (True, False)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("reader", ["stage", "then"])
 @rehearsed
 async def test_rewind_does_not_make_an_earlier_value_fresh(chat, reader):

@@ -10,6 +10,8 @@ from tests.sdk.adk.chat import Job, agent, effects, rehearsed, work
 from tests.sdk.adk.outcomes import COMMITTED
 from tests.sdk.adk.stages import Letter, asking, post, stage
 
+pytestmark = pytest.mark.slow
+
 
 def build(layout, *, asks):
     """A letter is an unnamed stage, "name=letter" a named one, "?" an agent that asks, and "a+b" a group."""

@@ -12,6 +12,8 @@ from tests.sdk.adk.nesting import router, transfer
 from tests.sdk.adk.outcomes import COMMITTED
 from tests.sdk.adk.stages import asking
 
+pytestmark = pytest.mark.slow
+
 
 def store(key: str, value: str, tool_context):
     tool_context.state[key] = value

@@ -21,6 +21,8 @@ from amends.adk import saga_stage, saga_tool
 from tests.sdk.adk.apps import Custom
 from tests.sdk.adk.chat import Job, Model, agent, effects, hooks, never, rehearsed, work
 
+pytestmark = pytest.mark.slow
+
 RUNNING, COMMITTED = ("running", ""), ("committed", "")
 
 

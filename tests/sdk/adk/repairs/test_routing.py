@@ -11,6 +11,8 @@ from tests.sdk.adk.nesting import router, transfer
 from tests.sdk.adk.outcomes import COMMITTED
 from tests.sdk.adk.stages import asking, stage
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("parent", [None, SequentialAgent, ParallelAgent])
 @pytest.mark.parametrize("before", ["approved twice", "declined twice", "partly answered", "killed"])

@@ -16,7 +16,7 @@ from amends._definition.payloads import from_message, to_message
 from amends.testing import Rehearsal, run
 from tests.sdk.definition.functions.recording import Cli, RecordingService, numbers, state
 
-pytestmark = pytest.mark.unit
+pytestmark = [pytest.mark.unit, pytest.mark.slow]
 
 ticks = count()
 

@@ -26,7 +26,7 @@ from tests.sdk.definition.functions.recording import (
     state,
 )
 
-pytestmark = pytest.mark.unit
+pytestmark = [pytest.mark.unit, pytest.mark.slow]
 
 Size = Enum("Size", "SMALL LARGE")
 Code = IntEnum("Code", {"OK": 0, "DECLINED": 1})

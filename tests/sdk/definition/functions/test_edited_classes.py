@@ -15,7 +15,7 @@ from amends.testing import Rehearsal, run
 from amends.v1 import code_changes_pb2
 from tests.sdk.definition.functions.recording import Cli, Grpcurl, RecordingService, numbers
 
-pytestmark = [pytest.mark.unit, pytest.mark.virtual_time]
+pytestmark = [pytest.mark.unit, pytest.mark.virtual_time, pytest.mark.slow]
 
 MINUTE = timedelta(minutes=1)
 

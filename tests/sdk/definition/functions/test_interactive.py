@@ -12,7 +12,7 @@ from amends.participant import service_handler
 from amends.testing import Rehearsal, run
 from tests.sdk.definition.functions.recording import numbers
 
-pytestmark = [pytest.mark.unit, pytest.mark.virtual_time]
+pytestmark = [pytest.mark.unit, pytest.mark.virtual_time, pytest.mark.slow]
 
 
 @dataclass
@@ -144,7 +144,6 @@ def test_a_saga_with_an_outdated_step_says_so(notebook):
         notebook.sale.definition()
 
 
-@pytest.mark.slow
 def test_the_repl_declares_a_step_again():
     cells = [*CELLS.values(), CELLS["step"], "print(len(sale.definition().steps))"]
     typed = "\n\n".join(cells).replace("{__name__}", "repl") + "\n"

@@ -25,7 +25,7 @@ from definitions_test.v1.lodging_pb2 import PayRequest, PayResponse
 from definitions_test.v1.lodging_pb2_grpc import LodgingServiceServicer
 from tests.sdk.definition.functions.recording import Cli, Grpcurl, RecordingService, Refused, numbers, state
 
-pytestmark = [pytest.mark.unit, pytest.mark.virtual_time]
+pytestmark = [pytest.mark.unit, pytest.mark.virtual_time, pytest.mark.slow]
 
 ANN, LOWER = "Ann@Example.org", "ann@example.org"
 JSON = f'{{"email": "{ANN}"}}'

@@ -19,7 +19,7 @@ from tests.support.api.client_driven import DO, UNDO, NamedSteps, RawClient, cal
 from tests.support.api.refusals import refused
 from tests.support.scenarios.sagas import steps as declared
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.virtual_time, pytest.mark.slow]
 
 PATIENT = Step(action=Call(timeout=timedelta(minutes=10)))
 

@@ -33,7 +33,7 @@ from tests.support.nginx import nginx
 from tests.support.scenarios.coordinator import in_process_coordinator
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.virtual_time, pytest.mark.slow]
 
 Do = method(StepServiceServicer.Do, DoRequest, DoResponse)
 Undo = method(StepServiceServicer.Undo, UndoRequest, UndoResponse)
@@ -291,7 +291,6 @@ async def test_sync_client_streams_its_steps(traffic, steps, tmp_path):
     assert traffic.transfers == 1
 
 
-@pytest.mark.slow
 async def test_stopping_node_hands_a_waiting_request_to_its_successor(traffic, steps, tmp_path):
     """S11."""
 
@@ -315,7 +314,6 @@ async def test_stopping_node_hands_a_waiting_request_to_its_successor(traffic, s
     assert steps.log == ["do a", "do b"]
 
 
-@pytest.mark.slow
 @pytest.mark.infrastructure
 async def test_two_nodes_behind_nginx_share_sagas(traffic, steps, tmp_path, postgres_ledger):
     """S2. The stream stays at one node. Heartbeats and repeated requests alternate, and move the saga each time."""

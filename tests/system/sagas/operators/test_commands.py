@@ -22,7 +22,7 @@ from tests.system.sagas.operators.stuck_sagas import NO, SHORT, begun, own_coord
 if TYPE_CHECKING:
     from pathlib import Path
 
-pytestmark = [pytest.mark.scenario, pytest.mark.repeat_tier("exhaustive"), on_module_loop]
+pytestmark = [pytest.mark.scenario, pytest.mark.repeat_tier("exhaustive"), on_module_loop, pytest.mark.slow]
 
 LONG = Retry(initial_delay=timedelta(seconds=60), maximum_delay=timedelta(seconds=60), total_timeout=timedelta(hours=1))
 LOST = Reply(code=grpc.StatusCode.UNAVAILABLE, text="the answer is lost")
@@ -155,7 +155,6 @@ async def test_retries_after_terminate_keep_compensation_order(on_each_database:
         ]
 
 
-@pytest.mark.slow
 async def test_pivot_resolved_as_not_happened_rolls_back(on_sqlite: Borrow) -> None:
     """S6."""
     async with begun(on_sqlite(), saga_of("CP"), {"b": [LOST]}) as (operator, steps):

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-pytestmark = pytest.mark.scenario
+pytestmark = [pytest.mark.scenario, pytest.mark.slow]
 
 BOUND = timedelta(seconds=30)
 LOST = Reply(code=grpc.StatusCode.UNAVAILABLE)
@@ -111,7 +111,6 @@ async def test_a_moved_participant_is_found_at_its_new_address(tmp_path: Path) -
     assert not before.calls("a/compensation")
 
 
-@pytest.mark.slow
 async def test_one_of_three_instances_works(tmp_path: Path) -> None:
     """L2: a dead instance and a silent one block nothing."""
     async with (
@@ -158,7 +157,6 @@ async def test_coordinator_respects_participant_capacity(tmp_path: Path) -> None
     assert [[each.outcome for each in saga.intents[0].attempts] for saga in sagas] == [[saga_pb2.OUTCOME_SUCCEEDED]] * 8
 
 
-@pytest.mark.slow
 async def test_call_to_full_participant_counts_as_not_sent(tmp_path: Path) -> None:
     sagas = await full(tmp_path, too_much=True)
     outcomes = {attempt.outcome for saga in sagas for attempt in saga.intents[0].attempts}

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
     from tests.support.scenarios.coordinator import InProcessCoordinator
 
-pytestmark = pytest.mark.scenario
+pytestmark = [pytest.mark.scenario, pytest.mark.slow]
 
 BOUND = timedelta(seconds=30)
 LOST = Reply(code=grpc.StatusCode.UNAVAILABLE)
@@ -135,7 +135,6 @@ async def test_ambiguous_participant_blocks_the_call(tmp_path: Path) -> None:
     assert {row.participant for row in found.intents} == {"two"}
 
 
-@pytest.mark.slow
 async def test_retry_and_compensation_stay_with_original_participant(tmp_path: Path) -> None:
     """S2, S4: also after a restart and a change of address."""
     saga = steps("a", "b", by_key=True)

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
     from google.protobuf.message import Message
 
-pytestmark = [pytest.mark.scenario, on_module_loop]
+pytestmark = [pytest.mark.scenario, on_module_loop, pytest.mark.slow]
 
 Code = grpc.StatusCode
 GOOD = DoResponse(effect_id="e-1", name="a").SerializeToString()
@@ -45,7 +45,6 @@ def packed(*details: Message) -> bytes:
     return bytes(status.SerializeToString())
 
 
-@pytest.mark.slow
 async def test_unparsable_or_oversized_response_is_unknown(tmp_path: Path) -> None:
     """S4: unusual values that parse are kept."""
     garbage = {
@@ -69,7 +68,6 @@ async def test_unparsable_or_oversized_response_is_unknown(tmp_path: Path) -> No
     assert found["unknown_fields"].intents[0].response.value == GOOD + b"\xf8\x3f\x07"
 
 
-@pytest.mark.slow
 async def test_malformed_error_text_and_details(tmp_path: Path) -> None:
     """S4: error text is sanitized and truncated. Unreadable details do not change a rejection."""
     no = Code.FAILED_PRECONDITION
@@ -128,7 +126,6 @@ async def test_retry_info_is_obeyed_within_the_policy(on_sqlite: Borrow, delay: 
     assert waited_s < 5
 
 
-@pytest.mark.slow
 async def test_malformed_http2_is_unknown_unless_rejected(tmp_path: Path) -> None:
     unknown, rejected = ("COMPENSATION_FAILED", "UNKNOWN", "PARKED"), ("COMPENSATED", "REJECTED", "")
     no = (b"grpc-status", b"9")

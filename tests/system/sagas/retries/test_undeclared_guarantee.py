@@ -11,7 +11,7 @@ from tests.support.scenarios.coordinator import in_process_coordinator
 from tests.support.scenarios.raw import Reply, raw_steps
 from tests.support.scenarios.sagas import QUICK, Do, Undo
 
-pytestmark = pytest.mark.scenario
+pytestmark = [pytest.mark.scenario, pytest.mark.slow]
 
 LOST_ONCE = [Reply(code=grpc.StatusCode.DEADLINE_EXCEEDED), Reply()]
 REJECTED = [Reply(code=grpc.StatusCode.FAILED_PRECONDITION)]

@@ -15,7 +15,7 @@ from tests.support.timelines.stores import Code
 from tests.support.timelines.system import NewSystem
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.timeline, on_module_loop]
+pytestmark = [pytest.mark.timeline, on_module_loop, pytest.mark.slow]
 
 COMPENSATED, RUNNING = saga_pb2.Saga.STATE_COMPENSATED, saga_pb2.Saga.STATE_RUNNING
 
