@@ -27,6 +27,8 @@ from tests.support.docs.pages import CHECKOUT
 from tests.support.ledger.databases import make_file, open_file, query
 from tests.support.ledger.sagas import DEFINITION, NODE, after, full, new, plan_of, saga
 
+pytestmark = pytest.mark.version_matrix
+
 FEW = 20
 MANY = 200
 PAGE = 5
