@@ -101,7 +101,7 @@ test-all: $(VENV)/.ready ## Run every test
 	@$(PYTEST) $(ARGS)
 
 .PHONY: test-matrix
-test-matrix: $(LOCK_VENV)/.ready ## Test the wheel with the oldest and newest Python, dependencies and PostgreSQL (needs micromamba)
+test-matrix: $(LOCK_VENV)/.ready ## Test the wheel on every Python, and with the oldest and newest dependencies and databases (needs micromamba)
 	@$(LOCK_VENV)/bin/python tools/matrix.py $(ARGS)
 
 .PHONY: conformance
@@ -273,7 +273,7 @@ lock: $(LOCK_VENV)/.ready ## Update the lock files for all supported Python vers
 
 .PHONY: clean
 clean: ## Remove all build output, caches and virtual environments
-	@rm -rf $(VENV) $(PROTO_VENV) $(LOCK_VENV) $(DOCS_VENV) $(BENCH_VENV) .pytest_tmp .pytest_cache .mypy_cache .ruff_cache .hypothesis .bench .go .tools build dist var
+	@rm -rf $(VENV) $(PROTO_VENV) $(LOCK_VENV) $(DOCS_VENV) $(BENCH_VENV) .venv-ci .pytest_tmp .pytest_cache .mypy_cache .ruff_cache .hypothesis .bench .go .tools build dist var
 	@find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
 .PHONY: help
