@@ -91,14 +91,15 @@ async def test_transaction_and_lookup(servers, database, plain):
                 (participant.find, retriable),
             ]:
                 assert_unknown(await call(step))
-            for call in (participant.find, participant.undo, participant.undo):
+            for call in (participant.find, participant.undo, participant.undo, participant.do):
                 assert_unknown(await call(done))
             for call in (participant.find, participant.find, participant.do):
                 assert_unknown(await call(absent))
             participant.handlers.do = reject
             for call in (participant.do, participant.do, participant.find):
                 assert_unknown(await call(refused))
-        assert (await participant.do(done)).effect_id == "1"
+        assert (await participant.do(replay)).effect_id == "1"
+        assert (await participant.do(done)).sealed
         assert (await participant.do(refused)).sealed
 
 
@@ -165,9 +166,11 @@ async def test_go(servers, database, tmp_path):
             async with cancelled_waits(servers):
                 for call in (done.spend, done.spend, replay.spend, done.find, retriable.find, *[done.give_back] * 2):
                     assert_unknown(await call())
+                assert_unknown(await done.spend())
                 for call in (absent.find, absent.find, absent.spend, *[lambda: refused.spend(1000)] * 2, refused.find):
                     assert_unknown(await call())
-            assert not isinstance(await done.spend(), points_calls.Refused)
+            assert not isinstance(await replay.spend(), points_calls.Refused)
+            assert (await done.spend()).sealed
             assert (await refused.spend(1000)).sealed
     finally:
         await program.kill()
