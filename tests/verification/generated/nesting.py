@@ -15,6 +15,7 @@ stuck is not compared afterwards.
 Events:
     hold everything, hold definition, hold participant, release: A hold. The definition is that of the first saga.
     back_up, restore, release: A restore. It loses no write unless there is a backup.
+    idle: The operator and the client do nothing.
     down, up: The participant refuses connections.
     crash, downtime: The coordinator is killed, for a lease or for a whole round.
     abort, terminate, run_now: See `Family.addressees`.
@@ -113,6 +114,24 @@ class PairNetwork(Network):
     def __init__(self, scenario, databases):
         super().__init__(scenario, databases)
         self.is_down, self.written, self._sent = False, asyncio.Event(), Counter()
+        self.backup_step = ""
+        self.backup = None
+
+    async def call(self, site, send):
+        if site.step.partition(".")[0] == self.backup_step:
+            await self.back_up()
+        return await super().call(site, send)
+
+    async def back_up(self):
+        self.backup_step = ""
+        self.rehearsal.send_heartbeat()
+        self.backup = await self.rehearsal.back_up(1)
+
+    async def restore(self):
+        self.backup_step = ""
+        self.rehearsal.send_heartbeat()
+        await self.rehearsal.restore(self.backup, 1)
+        self.backup = None
 
     async def write(self, site, commit):
         self.written.set()
@@ -201,7 +220,10 @@ class PairSimulation(Simulation):
     def __init__(self, pair, saga):
         super().__init__(pair.scenario)
         self._pair, self._saga, self._family = pair, saga, Family(self._rehearsal, saga)
-        self._operators, self._hold, self._backup, self._retrying = {}, None, None, None
+        self._operators = {}
+        self._hold = None
+        self._retrying = None
+        self._network.backup_step = pair.backup_step
         self._rehearsal.fix_jitter()
 
     async def observe(self, *, trace):
@@ -209,11 +231,13 @@ class PairSimulation(Simulation):
         observations, events, reply = [], iter(self._pair.events), ""
         async with self._running() as host:
             host.quiet_s = 0
+            if self._pair.first_hold:
+                await self._inject_event(host, self._pair.first_hold)
             await start(host.client, Evidence(SAGA_ID, self._saga))
             while True:
                 await asyncio.sleep(ROUND_S - self._now() % ROUND_S)
                 observations.append(await self._observation(host, reply))
-                if len(observations) == MAX_ROUNDS or not (self._family.has_work or self._backup):
+                if len(observations) == MAX_ROUNDS or not (self._family.has_work or self._network.backup):
                     break
                 event = next(events, "")
                 self._rehearsal.note(f"round {len(observations)}: {event}")
@@ -228,12 +252,12 @@ class PairSimulation(Simulation):
             case "release":
                 await host.command("ReleaseHold", pb.ReleaseHoldRequest(**self._hold, **AUDIT))
             case "back_up":
-                rehearsal.send_heartbeat()
-                self._backup = await rehearsal.back_up(1)
+                await self._network.back_up()
             case "restore":
-                rehearsal.send_heartbeat()
-                await rehearsal.restore(self._backup, 1)
-                self._hold, self._backup = HOLDS["hold everything"], None
+                await self._network.restore()
+                self._hold = HOLDS["hold everything"]
+            case "idle":
+                pass
             case "down" | "up":
                 self._network.is_down = event == "down"
             case "crash":

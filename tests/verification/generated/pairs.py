@@ -24,7 +24,8 @@ TIMERS = ("sleep", "wait_for")
 FAULTS = ("reset", "reset", "lose_reply", "lose_request", "refuse", "unimplemented", "reject", "crash")
 BUDGETS = ("one_attempt", "two_attempts", "two_refusals")
 WRITE_INCIDENTS = ("crash_before_write", "crash_after_write", "lose_write_reply")
-SPANS = ("hold everything",) * 4 + ("hold definition", "hold definition", "hold participant", "restore", "restore")
+HOLDS = ("hold everything",) * 4 + ("hold definition", "hold definition", "hold participant")
+SPANS = (*HOLDS, "restore", "restore")
 
 
 @dataclass(frozen=True)
@@ -32,24 +33,29 @@ class Pair:
     """Two sagas that must behave alike.
 
     Each saga has its own timeout. So either the parent has that of the whole saga, and its child ends before the point
-    of no return. Or the child has it, starts at once and runs to the end, under its parent's default timeout.
+    of no return. Or the child has it, starts at once and runs to the end, under its parent's default timeout. Or the
+    whole saga's is never reached, and the child's is just long enough for its own sleeps.
 
     Attributes:
         scenario: The whole saga, the retention period and the incidents at ledger writes.
         events: What begins each round but the first. `nesting.py` defines them. In any other round, the operator
             settles one dead letter, or else the client sends one signal.
+        first_hold: The event that places a hold before the saga starts.
+        backup_step: The step during whose first call the ledger is backed up.
     """
 
     scenario: Scenario
     nested: Saga
     events: tuple[str, ...] = ()
+    first_hold: str = ""
+    backup_step: str = ""
 
 
 def draw_pair(number):
     whole, nested = _draw_sagas(Dice(f"sagas {number // SEEDS_PER_SAGA}"))
     dice = Dice(f"events {number}")
     # The nth write is another one in each saga, so its loss must leave nothing to chance.
-    is_exact = all(step.guard == "barrier" and not (step.faults or step.retry) for step in whole.steps)
+    is_exact = all(_is_exact(step) for step in whole.steps)
     kinds = dice.sample(WRITE_INCIDENTS, dice.randint(0, 2) * is_exact)
     incidents = tuple(Incident(kind, at_count=dice.randint(1, 16)) for kind in kinds)
     commands = ["abort", "abort", "abort", "run_now", "crash"] + ["terminate"] * 2 * (not incidents)
@@ -57,7 +63,41 @@ def draw_pair(number):
     if nested.timeout_s in (None, LONG_S) and all(step.after is None for step in whole.steps):
         commands.append("downtime")
     scenario = Scenario(number, (whole,), incidents, retention_s=dice.maybe(0.25, (600,), None))
-    return Pair(scenario, nested, _draw_events(dice, commands))
+    pair = Pair(scenario, nested, _draw_events(dice, commands))
+    if is_exact and whole.timeout_s == LONG_S and dice.chance(0.4):
+        return _with_first_hold(dice, pair)
+    unrepeatable = [step.name for step in whole.steps if step.at_most_once]
+    if unrepeatable and dice.chance(0.6):
+        return _with_lost_call(dice, pair, dice.choice(unrepeatable))
+    return pair
+
+
+def _is_exact(step):
+    return step.guard == "barrier" and not (step.faults or step.retry or step.at_most_once)
+
+
+def _with_first_hold(dice, pair):
+    """Start the saga under a hold that may outlast the timeout of its innermost child."""
+    events = [""] * dice.randint(0, 6) + ["release"]
+    nested = _with_short_child(dice, pair.nested)
+    return replace(pair, nested=nested, events=tuple(events), first_hold=dice.choice(HOLDS))
+
+
+def _with_short_child(dice, saga):
+    """An operator may restart a wait, so no timeout is sure to be long enough for one."""
+    for number, step in enumerate(saga.steps):
+        if step.child:
+            shortened = replace(step, child=_with_short_child(dice, step.child))
+            return replace(saga, steps=_with(saga.steps, number, number + 1, shortened))
+    if any(step.form == "wait_for" for step in saga.steps):
+        return saga
+    return replace(saga, timeout_s=_draw_timeout_s(dice, saga.steps))
+
+
+def _with_lost_call(dice, pair, step_name):
+    """Restore a backup that was made during a call. The operator may then be away for longer than the timeout."""
+    events = [""] * dice.randint(0, 3) + ["restore", "release"] + ["idle"] * dice.choice((0, 4, 10))
+    return replace(pair, events=tuple(events), backup_step=step_name)
 
 
 def _draw_events(dice, commands):
@@ -126,7 +166,7 @@ def _draw_step(dice, name, form):
     step = Step(name, form, when=dice.maybe(0.1, ("express", "standard")))
     step = replace(step, best_effort=form in ("read_only", "retriable") and dice.chance(0.25))
     if not dice.trouble:
-        return step
+        return replace(step, at_most_once=form in ("step", "pivot") and dice.chance(0.2))
     behavior = dice.maybe(0.15 * dice.trouble, ("reject", "reject", "decline") + ("abort",) * (form != "read_only"))
     step = replace(step, guard=dice.choice(("barrier", "barrier", "key", "none")), behavior=behavior)
     if form in ("step", "pivot"):
