@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from amends._operator import bulk
-from amends._shared import batching, metadata, step_forms, waits
+from amends._shared import batching, child_sagas, metadata, step_forms, waits
 from amends._shared.payloads import json as payload_json
 from amends._storage.outbox import rows as outbox_rows
 from amends_coordinator.core import text
@@ -65,7 +65,7 @@ ROWS = (
     ("Timeout of a saga, a sleep or a wait for a signal", f"{waits.LONGEST_SAGA_US // durations.DAY_US:,} days", ""),
     (
         "Generations of child sagas, and descendants",
-        f"{plan.MAX_DEPTH:,} and {plan.MAX_DESCENDANTS:,}",
+        f"{child_sagas.MAX_DEPTH:,} and {plan.MAX_DESCENDANTS:,}",
         "A fan-out fails with `TOO_MANY_CHILDREN`",
     ),
     ("Entries in all lists, including those of descriptors", f"{counts.MAX_ENTRIES:,}", ""),

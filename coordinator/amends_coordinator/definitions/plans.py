@@ -9,7 +9,7 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
-from amends._shared.child_sagas import awaited_child, default_timeout_us, descendants
+from amends._shared.child_sagas import descendants, has_default_timeout
 from amends._shared.step_forms import Form, form_of, time_source
 from amends.v1 import annotations_pb2, code_changes_pb2
 from amends.v1 import saga_definition_pb2 as pb
@@ -72,8 +72,7 @@ def plan_of(definition: pb.SagaDefinition, schema: Schema | None = None) -> Plan
         built_by=definition.built_by,
         on_dead_letter=as_stored(dead_letter_saga(definition)) if definition.HasField("on_dead_letter") else None,
         child_call_count=sum(1 for _ in descendants(definition)),
-        has_default_timeout=any(map(awaited_child, definition.steps))
-        and definition.timeout.ToMicroseconds() == default_timeout_us(definition),
+        has_default_timeout=has_default_timeout(definition),
     )
 
 

@@ -12,7 +12,14 @@ from amends._definition.descriptors import descriptor_of
 from amends._definition.methods import Call, Child, Method
 from amends._definition.payloads import message_class
 from amends._definition.unused_calls import note_described
-from amends._shared.child_sagas import CHILD_PREFIX, CHILDREN_LIMIT_BYTES, REGISTRATION_LIMIT_BYTES, descendants
+from amends._shared.child_sagas import (
+    CHILD_PREFIX,
+    CHILDREN_LIMIT_BYTES,
+    MAX_DEPTH,
+    REGISTRATION_LIMIT_BYTES,
+    TOO_DEEP,
+    descendants,
+)
 from amends.errors import DefinitionError
 
 if TYPE_CHECKING:
@@ -58,7 +65,7 @@ class ChildCalls(Generic[In, Out]):
 
     def __call__(self, request: In = NO_INPUT, /, **fields: Never) -> Call[In, Out]:
         """Bind the child's whole input. A handler that does so and drops the call has mistaken it for a start."""
-        if fields or request is NO_INPUT:
+        if fields or request is NO_INPUT or isinstance(request, Call):
             kind = self.method.request.__name__
             raise DefinitionError(
                 f"{self._name} takes one {kind}. To pass fields, write {self._name}.bind({kind})(...)"
@@ -96,6 +103,15 @@ def check_child(parent: Scope, child: Child, where: str, options: Mapping[str, o
             f"{where} is the saga {name!r}, which takes no {' or '.join(given)}: a child has its own timeout, and each"
             " of its steps has its own options"
         )
+
+
+def check_depth(name: str, children: Sequence[Child]) -> None:
+    """Refuse a family that registration would refuse, before its definition nests deeper than protobuf can parse."""
+    generation = {child.scope for child in children}
+    for _ in range(MAX_DEPTH):
+        generation = {child for parent in generation for child in parent.children}
+    if generation:
+        raise DefinitionError(f"saga {name!r}: {TOO_DEEP}")
 
 
 def check_size(name: str, children: Sequence[Child]) -> None:

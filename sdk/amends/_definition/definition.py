@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from google.protobuf import duration_pb2
 
-from amends._definition.children import check_size
+from amends._definition.children import check_depth, check_size
 from amends._definition.conditions import condition_of
 from amends._definition.descriptors import annotated_files, descriptor_of, descriptor_set, step_options
 from amends._definition.options import code_numbers
@@ -50,7 +50,9 @@ def build_definition(saga: SagaSpec) -> saga_definition_pb2.SagaDefinition:
     if missing:
         raise DefinitionError(f"saga {saga.name!r} isn't complete: " + "; ".join(missing))
     calls = [call for step in (*saga.steps, *saga.steps_once_compensated) for call in calls_of(step)]
-    check_size(saga.name, [call.method.child for call in calls if call.method.child])
+    children = [call.method.child for call in calls if call.method.child]
+    check_depth(saga.name, children)
+    check_size(saga.name, children)
     definition = saga_definition_pb2.SagaDefinition(
         name=saga.name,
         input_type=saga.input_type.DESCRIPTOR.full_name,

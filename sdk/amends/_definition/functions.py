@@ -462,6 +462,9 @@ class FunctionStep(Generic[Req, Res]):
         The request is a reference, as in `book(trip.input)`, or a value. To build it from several references, prefer
         `bind` to a dataclass that holds them, because a dataclass does not record which fields it was given.
         """
+        if isinstance(request, Call):
+            kind = self.request.__name__
+            raise DefinitionError(f"{self.name} takes one {kind}. To pass fields, write {self.name}.bind({kind})(...)")
         call = Call(self.method, template_of(self.request, self.method.full_name, request))
         if not call.template.sources:
             note_described(call, self.name)

@@ -150,8 +150,9 @@ class Saga(Generic[In, Out]):
             name: Matches `[a-z][a-z0-9_-]{0,63}`. All versions of the saga share it.
             input: The input's class: a protobuf message, a dataclass, a `TypedDict` or a Pydantic model.
             output: The output's class, if any. Bind its fields with `output()`.
-            timeout: The saga rolls back if it has not reached its point of no return in this time. At most 366
-                days. Default: 1 h, plus the timeouts of the children that it waits for one after another.
+            timeout: The time in which the saga must end. When it expires, the saga rolls back. Past its point of no
+                return, it goes on and opens a dead letter instead. At most 366 days. Default: 1 h, plus the timeouts of
+                the children that it waits for one after another. Only the default waits for a child that runs longer.
             compensation_failure_policy: Default: `CONTINUE`.
             built_by: The service that runs the constructor of the input's class, and of each signal's class, on a
                 payload that is sent as JSON. Its validators and default factories then run as in plain Python. They

@@ -19,6 +19,9 @@ DEAD_LETTER_PREFIX = "dead-letter::"
 """This and a definition's name is the name of the saga that calls its `on_dead_letter` step."""
 CHILDREN_LIMIT_BYTES = 3_000_000
 """Of a definition's resolved children together. A reference of a few bytes may stand for megabytes."""
+MAX_DEPTH = 8
+"""The most generations below a saga that a client started."""
+TOO_DEEP = f"child sagas nest more than {MAX_DEPTH} generations deep"
 REGISTRATION_LIMIT_BYTES = 4 << 20
 """The largest request that a coordinator with default settings accepts."""
 
@@ -47,6 +50,13 @@ def is_reference(child: SagaDefinition) -> bool:
 def awaited_child(step: Step) -> SagaDefinition | None:
     """Return the saga whose end a step's action waits for, if any."""
     return step.action.saga if step.action.HasField("saga") and not step.action.detached else None
+
+
+def has_default_timeout(resolved: SagaDefinition) -> bool:
+    """Whether a definition waits for a child, under a timeout that the user did not choose."""
+    if resolved.explicit_timeout or not any(map(awaited_child, resolved.steps)):
+        return False
+    return resolved.timeout.ToMicroseconds() == default_timeout_us(resolved)
 
 
 def default_timeout_us(definition: SagaDefinition) -> int:

@@ -214,6 +214,7 @@ class SagaDefinition(_message.Message):
     ON_COMPENSATED_FIELD_NUMBER: _builtins.int
     BUILT_BY_FIELD_NUMBER: _builtins.int
     ON_DEAD_LETTER_FIELD_NUMBER: _builtins.int
+    EXPLICIT_TIMEOUT_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Set by the client: `[a-z][a-z0-9_-]{0,63}`, for example "order". Required."""
     version: _builtins.str
@@ -229,6 +230,11 @@ class SagaDefinition(_message.Message):
     payload that was sent as JSON. `StartSaga` and `SignalSaga` call it and store the result. For the message
     `shop.Order`, it must have the method `BuildPayloadOrder`, which takes and returns that message. Optional.
     """
+    explicit_timeout: _builtins.bool
+    """Output only: `timeout` was given, although it equals the default. Set only if the saga waits for a child, because a
+    default timeout begins again while a child runs. A definition that is sent back unchanged, with its `version`, keeps
+    this value.
+    """
     @_builtins.property
     def steps(self) -> _containers.RepeatedCompositeFieldContainer[Global___Step]:
         """The steps, 1 to 64. Each must be listed after the steps it depends on (`Step.after`)."""
@@ -239,8 +245,9 @@ class SagaDefinition(_message.Message):
 
     @_builtins.property
     def timeout(self) -> _duration_pb2.Duration:
-        """The saga rolls back if it has not passed the point of no return within this time. From 1 ms to 366 days. Unset:
-        1 h, plus the timeouts of the child sagas that it waits for one after another.
+        """The time in which the saga must end. When it expires, the saga rolls back, or opens a dead letter if it has passed
+        the point of no return. From 1 ms to 366 days. Unset: 1 h, plus the timeouts of the child sagas that it waits for
+        one after another.
         """
 
     @_builtins.property
@@ -285,10 +292,11 @@ class SagaDefinition(_message.Message):
         on_compensated: _abc.Iterable[Global___Step] | None = ...,
         built_by: _builtins.str = ...,
         on_dead_letter: Global___Step | None = ...,
+        explicit_timeout: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "descriptors", b"descriptors", "on_dead_letter", b"on_dead_letter", "output", b"output", "timeout", b"timeout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["built_by", b"built_by", "compensation_failure_policy", b"compensation_failure_policy", "create_time", b"create_time", "descriptors", b"descriptors", "input_type", b"input_type", "name", b"name", "on_compensated", b"on_compensated", "on_dead_letter", b"on_dead_letter", "output", b"output", "output_type", b"output_type", "steps", b"steps", "timeout", b"timeout", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["built_by", b"built_by", "compensation_failure_policy", b"compensation_failure_policy", "create_time", b"create_time", "descriptors", b"descriptors", "explicit_timeout", b"explicit_timeout", "input_type", b"input_type", "name", b"name", "on_compensated", b"on_compensated", "on_dead_letter", b"on_dead_letter", "output", b"output", "output_type", b"output_type", "steps", b"steps", "timeout", b"timeout", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+from copy import deepcopy
 from unittest.mock import Mock
 
 import pytest
 from google.protobuf.descriptor_pb2 import FieldDescriptorProto
 
 from amends._shared import child_sagas, step_forms
+from amends._shared.child_sagas import MAX_DEPTH
 from amends.v1 import saga_definition_pb2 as pb
 from amends.v1.dead_letter_notice_pb2 import DeadLetterNotice
-from amends_coordinator.core.model.plan import CHILD_PREFIX, MAX_DEPTH, MAX_ITEMS
+from amends_coordinator.core.model.plan import CHILD_PREFIX, MAX_ITEMS
 from amends_coordinator.core.model.states import ACTION, Direction, FailurePolicy, Guarantee, OnUnknown, StepKind
 from amends_coordinator.definitions.catalog import Catalog
 from amends_coordinator.definitions.client_driven import empty_definition, resolve_header
@@ -173,6 +175,39 @@ def test_a_fan_out_of_children_runs_all_items_at_once() -> None:
 )
 def test_the_default_timeout_covers_the_awaited_children(steps: str, expected_s: int) -> None:
     assert registered(definition(HEAD + steps)).timeout.seconds == expected_s
+
+
+@pytest.mark.parametrize(
+    ("timeout_s", "steps", "is_marked", "is_default"),
+    [
+        (None, step("a", nap()), False, True),
+        (2 * HOUR_S, step("a", nap()), True, False),
+        (2 * HOUR_S + 1, step("a", nap()), False, False),
+        (HOUR_S, 'steps { name: "rest" sleep { seconds: 1 } }', False, False),
+        (HOUR_S, step("a", f"{nap()} detached: true", "kind: STEP_KIND_RETRIABLE"), False, False),
+    ],
+    ids=["default", "equal", "longer", "no child", "detached"],
+)
+def test_only_a_parent_whose_timeout_equals_the_default_is_marked(timeout_s, steps, is_marked, is_default) -> None:
+    timeout = f"timeout {{ seconds: {timeout_s} }}" if timeout_s else ""
+    resolved = registered(definition(f"{HEAD} {timeout} {steps}"))
+    assert resolved.explicit_timeout == is_marked
+    assert compile_definition(stored(resolved)).plan.has_default_timeout == is_default
+    assert resolve(resolved) == resolved
+
+
+def test_an_export_keeps_its_version_without_the_mark() -> None:
+    """The JSON of an older CLI lacks the field."""
+    marked = registered(definition(f"{HEAD} timeout {{ seconds: {2 * HOUR_S} }} {step('a', nap())}"))
+    exported = deepcopy(marked)
+    exported.ClearField("explicit_timeout")
+    assert resolve(exported) == marked
+
+
+def test_the_timeout_of_an_edited_export_is_explicit() -> None:
+    edited = registered(definition(f"{HEAD} timeout {{ seconds: {DAY_S} }} {step('a', nap())}"))
+    edited.timeout.seconds = 2 * HOUR_S
+    assert resolve(edited).explicit_timeout
 
 
 def test_the_sleeps_of_children_count_against_an_explicit_timeout() -> None:

@@ -71,7 +71,7 @@ trip.on_compensated("sorry", Pay(booking_id=trip.id), participant="desk")
         done.stdout
         == f"""\
 trip: fine, version {version}, 1 warning  (trips.py:trip)
-  takes definitions_test.v1.Trip; rolls back by itself if its point of no return isn't passed in 120 s
+  takes definitions_test.v1.Trip; must end in 120 s, else rolls back or, past its point of no return, calls an operator
   hold, compensatable, at once
     action       definitions_test.v1.LodgingService/Hold
                    guest = input.guest

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, fields
 from datetime import UTC, datetime, timedelta
+from itertools import pairwise
 from typing import Any
 
 import pytest
@@ -226,3 +227,21 @@ def test_a_sleep_reads_its_time_from_the_input_or_a_response(order: Saga[Order, 
     until, _, length = order.definition().steps
     assert until.sleep_until == pb.TimeSource(input="due")
     assert length.sleep_for == pb.TimeSource(step_response=pb.StepField(step="changed", path="delay"))
+
+
+@pytest.mark.parametrize("generations", [9, 40, 1_200])
+def test_a_family_that_nests_too_deep_is_refused(generations: int) -> None:
+    sagas = [Saga(f"generation-{number}", input=Parcel) for number in range(generations + 1)]
+    for parent, child in pairwise(sagas):
+        parent.pivot("child", child(parent.input))
+    sagas[-1].pivot("book", book(sagas[-1].input))
+    assert sagas[-9].definition().name
+    with pytest.raises(DefinitionError, match="'generation-0': child sagas nest more than 8 generations deep"):
+        sagas[0].definition()
+
+
+def test_a_call_in_place_of_a_request_names_the_form_that_works() -> None:
+    shipment = new_shipment()
+    for callee, name in ((shipment.detached, "shipment.detached"), (shipment, "shipment"), (book, "book")):
+        with pytest.raises(DefinitionError, match=rf"write {name}\.bind\(Parcel\)\(\.\.\.\)"):
+            callee(shipment.bind(Parcel)(sku="tea"))

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from amends._shared.child_sagas import CHILDREN_LIMIT_BYTES, child_calls, is_reference
+from amends._shared.child_sagas import CHILDREN_LIMIT_BYTES, MAX_DEPTH, TOO_DEEP, child_calls, is_reference
 from amends.v1 import saga_definition_pb2 as pb
-from amends_coordinator.core.model.plan import MAX_DEPTH
 from amends_coordinator.definitions.errors import InvalidDefinitionError, Violation, ViolationList, quote
 from amends_coordinator.definitions.protobuf.compatibility import conflicts, participant_symbols
 from amends_coordinator.definitions.protobuf.descriptors import reachable_types
@@ -55,7 +54,7 @@ def resolve_children(
 
 def _require_depth(definition: pb.SagaDefinition, depth: int = 0) -> None:
     if depth > MAX_DEPTH:
-        raise InvalidDefinitionError((Violation("steps", f"child sagas nest more than {MAX_DEPTH} generations deep"),))
+        raise InvalidDefinitionError((Violation("steps", TOO_DEEP),))
     for _, call in child_calls(definition):
         _require_depth(call.saga, depth + 1)
 

@@ -18,7 +18,7 @@ from cachetools import LRUCache, cached
 from google.protobuf.descriptor_pb2 import FileDescriptorSet
 from google.protobuf.unknown_fields import UnknownFieldSet
 
-from amends._shared.child_sagas import DEAD_LETTER_PREFIX, child_calls, default_timeout_us
+from amends._shared.child_sagas import DEAD_LETTER_PREFIX, child_calls, default_timeout_us, has_default_timeout
 from amends._shared.payloads.rules import is_repeated
 from amends._shared.step_forms import Form, form_of
 from amends._shared.waits import LONGEST_SAGA_US
@@ -156,6 +156,7 @@ def _resolve(
     resolved.CopyFrom(definition)
     resolved.ClearField("version")
     resolved.ClearField("create_time")
+    resolved.ClearField("explicit_timeout")
     resolve_children(resolved, resolve_child, registered or {})
     violations = ViolationList()
     schema = _schema_for(resolved, announced, violations)
@@ -167,6 +168,10 @@ def _resolve(
     violations.raise_if_any()
     resolved.descriptors.CopyFrom(schema.used_files())
     resolved.version = version_of(resolved)
+    # An export states the default timeout too. Only its version shows that no user has chosen that value.
+    if definition.HasField("timeout") and definition.version != resolved.version and has_default_timeout(resolved):
+        resolved.explicit_timeout = True
+        resolved.version = version_of(resolved)
     return deepcopy(resolved)  # A message keeps the memory of its replaced fields, and a copy does not.
 
 

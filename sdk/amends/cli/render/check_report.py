@@ -110,8 +110,8 @@ def _findings(checked: Checked) -> Iterator[Text]:
 
 
 def _steps(explanation: Explanation) -> Iterator[Text]:
-    takes = f"takes {explanation.input_type}; rolls back by itself if its point of no return isn't passed in"
-    yield Text(f"  {takes} {explanation.timeout}", QUIET)
+    takes = f"takes {explanation.input_type}; must end in {explanation.timeout}"
+    yield Text(f"  {takes}, else rolls back or, past its point of no return, calls an operator", QUIET)
     if explanation.built_by:
         yield Text(f"  {explanation.built_by} builds an input or signal that is sent as JSON", QUIET)
     for step in explanation.steps:
