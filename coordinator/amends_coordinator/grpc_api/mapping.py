@@ -120,6 +120,7 @@ def write_summary(
         message.waits_for = stored.waits_for.name.partition(" (")[0]  # without the notes on its quota
     if saga.links is not None and (parent := saga.links.parent) is not None:
         message.parent_saga_id, message.parent_step = parent.saga_id, parent.step
+        message.ancestor_definition_names.extend(saga.ancestors)
     if saga.metadata:
         message.metadata.update(saga.metadata)
     if saga.labels:

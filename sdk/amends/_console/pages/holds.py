@@ -18,8 +18,11 @@ async def active_holds(visit: Visit) -> Sequence[Hold]:
 
 
 def covers(hold: Hold, saga: Saga, intent: Intent) -> bool:
-    targets = {Hold.SCOPE_PARTICIPANT: intent.participant, Hold.SCOPE_DEFINITION: saga.definition_name}
-    return bool(intent.method) and hold.target == targets.get(hold.scope, "")
+    targets = {
+        Hold.SCOPE_PARTICIPANT: [intent.participant],
+        Hold.SCOPE_DEFINITION: [saga.definition_name, *saga.ancestor_definition_names],
+    }
+    return bool(intent.method) and hold.target in targets.get(hold.scope, [""])
 
 
 async def hold_list(visit: Visit) -> Response:

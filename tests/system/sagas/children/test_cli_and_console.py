@@ -113,6 +113,18 @@ async def test_a_parent_says_why_it_waits_and_links_to_its_child(address):
             assert expected in (await web.get(url.rstrip("/") + path)).text, path
 
 
+async def test_the_console_shows_a_hold_on_the_definition_of_an_ancestor(address):
+    await cli("hold", "place", "definition", "blocked", "--reason", "stock count")
+    await cli("hold", "place", "definition", "shipment", "--reason", "unrelated")
+    async with SagaClient(address) as sagas:
+        await sagas.start(blocked, Parcel("a"), saga_id="p")
+    await shows("on hold (definition blocked)", "saga", "get", "p~ship")
+    async with serve_console(Config(coordinator=address, port=0)) as url, httpx.AsyncClient(trust_env=False) as web:
+        page = (await web.get(f"{url.rstrip('/')}/sagas/p~ship")).text
+    assert 'Paused by a <a href="/holds">hold on definition blocked</a>' in page
+    assert "unrelated" not in page
+
+
 async def test_an_operator_supplies_the_output_of_a_refused_child(address):
     async with SagaClient(address) as sagas:
         await sagas.start(refused, Parcel("lost", timedelta(minutes=30)), saga_id="p")
