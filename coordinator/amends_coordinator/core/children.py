@@ -19,11 +19,12 @@ from amends_coordinator.core.budget import backoff_us
 from amends_coordinator.core.commands import CommandRefusedError, Refusal
 from amends_coordinator.core.index.progress import Timer
 from amends_coordinator.core.index.view import SagaView
+from amends_coordinator.core.lost_outcomes import child_with_lost_outcome, lost_outcome_letter
 from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.ids import Instant, declared_name
-from amends_coordinator.core.model.links import ChildFacts, Links, Parent
+from amends_coordinator.core.model.links import LOST_OUTCOME, ChildFacts, Links, Parent
 from amends_coordinator.core.model.plan import MAX_DESCENDANTS
-from amends_coordinator.core.model.saga import HANDLER_FORMAT, LINK_FORMAT, IndexedDeadLetters
+from amends_coordinator.core.model.saga import LINK_FORMAT, IndexedDeadLetters
 from amends_coordinator.core.model.states import ACTION, DeadLetterReason, IntentState, Outcome, Resolution, SagaState
 from amends_coordinator.core.settle import failure_of, schedule_retry
 from amends_coordinator.core.transitions import IntentMove
@@ -33,7 +34,7 @@ if TYPE_CHECKING:
     from amends_coordinator.core.draft import Draft
     from amends_coordinator.core.model.ids import DeadLetterId, DefinitionVersion, SagaId
     from amends_coordinator.core.model.plan import ChildPlan
-    from amends_coordinator.core.model.saga import Failure, Intent, Saga
+    from amends_coordinator.core.model.saga import DeadLetter, Failure, Intent, Saga
 
 
 def settle_child(draft: Draft, call: Intent, answer: AttemptResult) -> Failure | None:
@@ -69,20 +70,23 @@ def _take_from_child(draft: Draft, call: Intent, child: ChildFacts, outcome: Out
     if outcome is not Outcome.UNKNOWN and guards.timeout_yields_to(draft.saga, call):
         allowed_time = min(draft.saga.deadline_time, call.created_time + plan_of(draft.saga, call).timeout_us)
         if draft.at.now >= allowed_time:  # the child has used time that the default meant for the later steps
-            _renew_timeout(draft)
+            draft.restart_timeout()
 
 
-def postpone_timeout(draft: Draft) -> bool:
-    """Begin an expired default timeout again if a child may be running, and return whether it did."""
-    calls = (call for call in draft.intents if guards.timeout_yields_to(draft.saga, call))
-    is_waiting = any(not plan_of(draft.saga, call).detached for call in calls)
-    if is_waiting:
-        _renew_timeout(draft)
-    return is_waiting
+def extends_timeout(view: SagaView) -> bool:
+    """Whether the saga has its default timeout, and waits for a child that may be running."""
+    calls = (call for call in view.intents if guards.timeout_yields_to(view.saga, call))
+    return any(not plan_of(view.saga, call).detached for call in calls)
 
 
-def _renew_timeout(draft: Draft) -> None:
-    draft.change(deadline_time=Instant(max(draft.saga.deadline_time, draft.at.now + draft.plan.timeout_us)))
+def begin_timeout_at_release(draft: Draft) -> None:
+    """Count a child's timeout from the end of the hold under which it started, because it could make no call before."""
+    links = draft.saga.links
+    release_time = draft.at.release_time
+    if links is None or release_time is None:
+        return
+    deadline_time = max(draft.saga.deadline_time, Instant(release_time + draft.plan.timeout_us))
+    draft.change(deadline_time=deadline_time, links=replace(links, is_held=draft.at.is_held))
 
 
 def apply_report(draft: Draft, report: ChildReport) -> Failure | None:
@@ -192,11 +196,15 @@ def with_links(
     ancestors: tuple[str, ...] = (),
 ) -> Saga:
     """Prepare a new saga that has a parent, or whose plan `needs_link_format`. `handler` is its nearest ancestor's."""
-    links = Links(parent=parent, ancestors=ancestors)
-    if handler is not None and saga.plan.on_dead_letter is None:
-        return replace(saga, links=replace(links, handler=handler), format=HANDLER_FORMAT)
+    inherited = handler if saga.plan.on_dead_letter is None else None
+    links = Links(parent=parent, handler=inherited, ancestors=ancestors)
     is_linked = parent is not None or saga.plan.on_dead_letter is not None
     return replace(saga, links=links if is_linked else None, format=LINK_FORMAT)
+
+
+def as_held(child: Saga) -> Saga:
+    """Mark a new child whose timeout begins only when a hold is released."""
+    return replace(child, links=replace(child.links or Links(), is_held=True))
 
 
 def handler_of(saga: Saga) -> tuple[str, DefinitionVersion] | None:
@@ -215,11 +223,18 @@ def status(view: SagaView) -> str:
     saga = view.saga
     if saga.state.ended:
         return saga.state.value
+    if letter := lost_outcome_letter(view):
+        return _needs_operator(saga, letter) + LOST_OUTCOME
+    if call := child_with_lost_outcome(view):
+        return call.child_problem
     if view.dead_letters.open_count:
-        letter = next(filter(guards.letter_is_open, view.dead_letters))
-        return f"child saga {saga.id} needs an operator: dead letter {letter.id} ({letter.reason})"
+        return _needs_operator(saga, next(filter(guards.letter_is_open, view.dead_letters)))
     blocked = view.rows(view.index.timers.entries(Timer.BLOCKED_CHILD))
     return next((call.child_problem for call in blocked), "")
+
+
+def _needs_operator(saga: Saga, letter: DeadLetter) -> str:
+    return f"child saga {saga.id} needs an operator: dead letter {letter.id} ({letter.reason})"
 
 
 def result_of(child: Saga) -> AttemptResult:

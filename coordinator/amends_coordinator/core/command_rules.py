@@ -26,6 +26,7 @@ from amends_coordinator.core.commands import (
 )
 from amends_coordinator.core.draft import INFORMATIONAL, Draft
 from amends_coordinator.core.flow import record_signal, stop_flow
+from amends_coordinator.core.lost_outcomes import awaits_operator
 from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.ids import declared_name
 from amends_coordinator.core.model.plan import SignalPlan, SleepPlan
@@ -40,7 +41,7 @@ from amends_coordinator.core.model.states import (
     StepKind,
 )
 from amends_coordinator.core.model.step_sets import below, contains, descending
-from amends_coordinator.core.restore import awaits_operator, reports_missing_client, restart_saga_timeout
+from amends_coordinator.core.restore import reports_missing_client
 from amends_coordinator.core.settle import new_intent, schedule_lookup
 from amends_coordinator.core.transitions import IntentMove, SagaMove
 
@@ -76,7 +77,7 @@ def decide_command(saga: Saga, command: Command) -> Decision:
     """
     draft = Draft(saga, command.at)
     if awaits_operator(draft):
-        restart_saga_timeout(draft)
+        draft.restart_timeout()
     match command:
         case RetryDeadLetter():
             _retry(draft, _open_letter(draft, command.letter), forced=command.forced)

@@ -227,6 +227,10 @@ class Draft(SagaView):
         """Keep nodes that do not know this format away from the saga."""
         self.change(format=max(self.saga.format, number))
 
+    def restart_timeout(self) -> None:
+        """Give the saga its whole timeout again. A deadline that a sleep has postponed further stays."""
+        self.change(deadline_time=Instant(max(self.saga.deadline_time, self.at.now + self.plan.timeout_us)))
+
     def open_dead_letter(
         self,
         step: StepName | None,

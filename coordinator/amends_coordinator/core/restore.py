@@ -21,10 +21,10 @@ from msgspec.structs import replace
 from amends_coordinator.core import guards
 from amends_coordinator.core.client_driven import effect_deadline, idle_due_time, is_idle, restart_idle_timeout
 from amends_coordinator.core.draft import Draft
-from amends_coordinator.core.model.barrier import KEY_REUSED
+from amends_coordinator.core.lost_outcomes import may_be_undone
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.saga import RECOVERY_FORMAT
-from amends_coordinator.core.model.states import ACTION, DeadLetterReason, IntentState, SagaState
+from amends_coordinator.core.model.states import ACTION, DeadLetterReason, SagaState
 
 if TYPE_CHECKING:
     from amends_coordinator.core.model.decision import Decision
@@ -71,7 +71,7 @@ def resume_paused(saga: Saga, paused_time: Instant, at: EventContext) -> Decisio
 
 def _mark_lost_outcome(draft: Draft, intent: Intent) -> Intent:
     is_unknown = intent.direction is ACTION and not intent.by_client and (intent.in_flight or intent.unsettled)
-    if not (is_unknown and intent.attempts and guards.abort_applies(draft.saga)):
+    if not (is_unknown and intent.attempts and may_be_undone(draft.saga)):
         return intent
     return draft.put(intent, attempts=(*intent.attempts[:-1], replace(intent.attempts[-1], restored=True)))
 
@@ -82,27 +82,6 @@ def with_doubt(saga: Saga) -> Saga:
     Apply it before an operator's command too, because the command may end the saga before the release.
     """
     return replace(saga, unproven=True)
-
-
-def awaits_operator(draft: Draft) -> bool:
-    """Whether an action is parked because the restore lost its outcome, or because it met another request's row.
-
-    The saga's timeout then does not apply, because an earlier run of the saga may have committed.
-    """
-    saga = draft.saga
-    if DeadLetterReason.OUTCOME_UNKNOWN not in draft.dead_letters.reasons or not guards.abort_applies(saga):
-        return False
-    if any(letter.error_reason == KEY_REUSED and guards.letter_is_open(letter) for letter in draft.dead_letters):
-        return True
-    if not saga.unproven:
-        return False
-    actions = (draft.intent(each.step, ACTION) for each in draft.dead_letters if each.step is not None)
-    return any(each and each.state is IntentState.PARKED and guards.was_lost_in_restore(saga, each) for each in actions)
-
-
-def restart_saga_timeout(draft: Draft) -> None:
-    """Give the saga its whole timeout again."""
-    draft.change(deadline_time=Instant(draft.at.now + draft.saga.plan.timeout_us))
 
 
 def report_missing_client(draft: Draft) -> None:
@@ -140,7 +119,7 @@ def restart_expired_timeouts(draft: Draft) -> None:
     if not guards.awaits_client(saga):
         return
     if now >= saga.deadline_time:
-        restart_saga_timeout(draft)
+        draft.restart_timeout()
     for intent in draft.pending:
         if intent.by_client and now >= effect_deadline(saga, intent):
             *earlier, last = intent.attempts

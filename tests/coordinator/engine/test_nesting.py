@@ -1,12 +1,14 @@
 """Moving steps into a child saga changes no outcome. Real engines share an in-memory ledger, in virtual time."""
 
 import asyncio
+from contextlib import suppress
 from datetime import timedelta
 
 import pytest
 
 from amends import Retry, Saga
 from amends.v1.dead_letter_notice_pb2 import DeadLetterNotice
+from amends_coordinator.core.commands import CommandRefusedError
 from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ports.engine import StoppingError
 from amends_coordinator.ports.ledger.holds import HoldKey, HoldScope
@@ -217,6 +219,28 @@ async def test_explicit_timeout_undoes_a_slow_child(cluster):
     assert cluster.saga().failure.reason == "TIMED_OUT"
 
 
+@pytest.mark.parametrize(("minutes", "end"), [(None, COMMITTED), (119, COMPENSATED), (120, COMPENSATED)])
+@in_cluster
+async def test_explicit_timeout_applies_even_if_it_equals_the_default(cluster, minutes, end):
+    """The default is 2 h: one for the parent, and one for its child."""
+    child = new("payment")
+    child.wait_for("approved", ScenarioInput)
+    child.pivot("pay", Do(name="pay"))
+    saga = new("parent", timeout=minutes and minutes * MINUTE)
+    saga.wait_for("ordered", ScenarioInput)
+    saga.step("kid", child(saga.input)).compensated_by(Undo(name="kid"))
+    node = await cluster.add(**SLOW)
+    await start_parent(node, saga)
+    await wait(90 * MINUTE)
+    await node.engine.commands.signal("s", ACTOR, step="ordered", payload=b"")
+    await wait(45 * MINUTE)
+    with suppress(CommandRefusedError):
+        await node.engine.commands.signal("s~kid", ACTOR, step="approved", payload=b"")
+    await wait(2 * MINUTE)
+    assert states(cluster) == {end}
+    assert bool(node.participants.calls) == (end is COMMITTED)
+
+
 def stuck():
     saga = new("stuck")
     saga.retriable("send", Do(name="send"), retry=Retry(maximum_refusal_count=1))
@@ -248,7 +272,7 @@ async def test_nearest_handler_is_called_once(cluster, handlers, called, is_deta
     notices = [(each.plan.name, DeadLetterNotice.FromString(each.input).dead_letter_id) for each in pages]
     assert notices == ([(f"dead-letter::{called}", letter.id)] if called else [])
     assert sum("on_dead_letter" in call.key for call in second.participants.calls) == len(notices)
-    assert cluster.saga("s~kid~kid").format == (6 if called in ("parent", "middle") else 5)
+    assert cluster.saga("s~kid~kid").format == 5
 
 
 async def pause(node, time):

@@ -64,7 +64,9 @@ def draw_pair(number):
         commands.append("downtime")
     scenario = Scenario(number, (whole,), incidents, retention_s=dice.maybe(0.25, (600,), None))
     pair = Pair(scenario, nested, _draw_events(dice, commands))
-    if is_exact and whole.timeout_s == LONG_S and dice.chance(0.4):
+    # A held call counts as retrying while a parallel branch of the same saga waits, which a child's call does not.
+    is_sequential = all(step.after is None for step in whole.steps)
+    if is_exact and is_sequential and whole.timeout_s == LONG_S and dice.chance(0.4):
         return _with_first_hold(dice, pair)
     unrepeatable = [step.name for step in whole.steps if step.at_most_once]
     if unrepeatable and dice.chance(0.6):

@@ -1,8 +1,10 @@
 """The comparison of whole and nested sagas passes on the real engine, and finds planted differences."""
 
+from dataclasses import replace
+
 import pytest
 
-from amends_coordinator.core import children, guards
+from amends_coordinator.core import children, guards, lost_outcomes
 from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.states import Outcome
 from amends_coordinator.engine.relatives import Relatives
@@ -24,6 +26,13 @@ def sleep(name, rounds):
 def pair_of(steps, events=(), *, first=0, timeout_s=LONG_S, **options):
     whole = Saga("whole", steps, timeout_s=timeout_s, **options)
     return Pair(Scenario(0, (whole,)), wrap(whole, first, len(steps), "step"), events)
+
+
+def restored_pair():
+    """The parent has the timeout, and the backup is made during its child's at-most-once call."""
+    whole = Saga("whole", (Step("a", at_most_once=True), PAY), timeout_s=TIMEOUT_LAG_S)
+    nested = wrap(whole, 0, 1, "step", keeps_timeout=True)
+    return Pair(Scenario(0, (whole,)), nested, ("restore", "release", "idle"), backup_step="a")
 
 
 def hold_attempts(*, aborts):
@@ -64,6 +73,20 @@ PLANTED = {
     "default timeout undoes a child": (
         pair_of((LATE_APPROVAL, PAY, sleep("b", 6)), timeout_s=6 * ROUND_S + TIMEOUT_LAG_S),
         (guards, "timeout_yields_to", lambda *_: False),
+        "alerts",
+    ),
+    "child's timeout runs under its first hold": (
+        replace(
+            pair_of((Step("a"), PAY), ("", "release")),
+            nested=wrap(Saga("whole", (Step("a"), PAY), timeout_s=TIMEOUT_LAG_S), 0, 2, "pivot"),
+            first_hold="hold everything",
+        ),
+        (children, "begin_timeout_at_release", lambda _: None),
+        "outcome",
+    ),
+    "parent's timeout undoes a restored child": (
+        restored_pair(),
+        (lost_outcomes, "child_with_lost_outcome", lambda _: None),
         "alerts",
     ),
     "child pages nobody": (

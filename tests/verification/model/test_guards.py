@@ -25,6 +25,7 @@ from amends_coordinator.core import (
     forward,
     future_times,
     guards,
+    lost_outcomes,
     outages,
     restore,
     settle,
@@ -40,6 +41,7 @@ from tests.verification.model.client_rules import CLIENT_RULES, RESTORE_RULES
 from tests.verification.model.explore.deliveries import DeliveryScenario, explore_deliveries
 from tests.verification.model.explore.explorer import Explorer, explore
 from tests.verification.model.explore.parent_scenarios import ABORTED, FAULTY
+from tests.verification.model.explore.parent_scenarios import RESTORED as RESTORED_PARENT
 from tests.verification.model.explore.parents import explore_parent
 from tests.verification.model.explore.queueing import wake_time
 from tests.verification.model.explore.shapes import Scenario
@@ -257,7 +259,7 @@ PLANTED = (
     (barrier, "barrier_terms", _always_replayed, replace(REPLAYED, at_most_once=True), "S2"),
     (barrier, "barrier_terms", _always_replayed, replace(REPLAYED, window=True), "S2"),
     (barrier, "barrier_terms", _always_replayed, replace(REPLAYED, declines=True), "S4"),
-    (restore, "awaits_operator", _never, OLD_ROWS, "S4"),
+    (lost_outcomes, "lost_outcome_letter", lambda _: None, OLD_ROWS, "S4"),
     (restore, "with_doubt", lambda saga: saga, replace(RESTORED, shape="C", aborts=True), "S3"),
     (restore, "with_doubt", _doubt_if_running, replace(RESTORED, shape="U-O", operator=True), "S4"),
     (
@@ -336,6 +338,7 @@ CHILD_RULES = (
     (guards, "is_current_child", _always, replace(FAULTY, shape="C@"), "S2"),
     (guards, "is_current_child", lambda call, child: call.child_id == child.id, replace(RETRIED, shape="R@"), "S2"),
     (guards, "timeout_yields_to", _never, replace(FAULTY, shape="C@", default_timeout=True), "S12"),
+    (lost_outcomes, "child_with_lost_outcome", lambda _: None, replace(RESTORED_PARENT, shape="C@"), "S12"),
     (draft, "_next_child_id", lambda *_: "new", replace(FAULTY, shape="C@"), "S2"),
     (backward, "stop_child", _drop_at_once, replace(ABORTED, shape="C-C@"), "S5"),
     (children, "apply_report", _always_like_an_answer, RETRIED, "L1"),

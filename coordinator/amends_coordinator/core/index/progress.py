@@ -12,6 +12,7 @@ from amends_coordinator.core.budget import unanswered
 from amends_coordinator.core.index.rollback import RollbackIndex
 from amends_coordinator.core.index.timelines import Timelines
 from amends_coordinator.core.model.ids import StepName
+from amends_coordinator.core.model.links import LOST_OUTCOME
 from amends_coordinator.core.model.plan import ForEachPlan
 from amends_coordinator.core.model.states import ACTION, PENDING, Direction, FastStrEnum, IntentState, Resolution
 from amends_coordinator.core.model.step_sets import StepSet, below, with_member
@@ -38,6 +39,7 @@ class Timer(FastStrEnum):
     BEST_EFFORT = "pending calls of best-effort steps"
     CHILD = "calls that wait for their child saga"
     BLOCKED_CHILD = "those of them whose child needs an operator"
+    LOST_CHILD = "those of them whose child must not be undone meanwhile; see `core.lost_outcomes`"
 
 
 RETRY, DEADLINE, KEY_EXPIRY, EFFECT, SIGNAL = Timer.RETRY, Timer.DEADLINE, Timer.KEY_EXPIRY, Timer.EFFECT, Timer.SIGNAL
@@ -155,6 +157,8 @@ def is_done(plan: Plan, action: Intent) -> bool:
 
 def _timers(step: StepPlan, intent: Intent) -> list[tuple[Timer, int]]:
     if intent.state is _WAITING:
+        if intent.child_problem.endswith(LOST_OUTCOME):
+            return [(Timer.CHILD, 0), (Timer.BLOCKED_CHILD, 0), (Timer.LOST_CHILD, 0)]
         if intent.is_child:
             return [(Timer.CHILD, 0), (Timer.BLOCKED_CHILD, 0)] if intent.child_problem else [(Timer.CHILD, 0)]
         return [] if (end_time := intent.wait_end_time) is None else [(SIGNAL, end_time)]

@@ -14,6 +14,9 @@ DIGEST_LENGTH = 32
 KEPT_LENGTH = MAX_ID_LENGTH - DIGEST_LENGTH - 1
 """How much of a derived id remains if a digest replaces its end."""
 
+LOST_OUTCOME = "; an earlier run may have committed"
+"""Ends the status of a child whose ancestors must not time out. See `core.lost_outcomes`."""
+
 
 class Parent(Struct, frozen=True, kw_only=True):
     """The call that started a saga.
@@ -40,6 +43,8 @@ class Links(Struct, frozen=True, kw_only=True):
         handler: The name and version of the stored definition that calls the nearest ancestor's dead letter handler,
             if the saga has none of its own.
         ancestors: The definition names of the sagas above a child. A hold on any of them covers it.
+        is_held: The saga started under a hold, and its timeout has not begun. An older node drops this, `handler` and
+            `ancestors`.
     """
 
     parent: Parent | None = None
@@ -47,6 +52,7 @@ class Links(Struct, frozen=True, kw_only=True):
     notified: int = 0
     handler: tuple[str, DefinitionVersion] | None = None
     ancestors: tuple[str, ...] = ()
+    is_held: bool = False
 
 
 class ChildFacts(Struct, frozen=True, kw_only=True):

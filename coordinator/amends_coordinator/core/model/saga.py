@@ -38,7 +38,8 @@ LAST_ATTEMPTS_KEPT = 20
 FORMAT = 6
 """The newest `Saga.format` that this release can run. Nodes claim and read only formats that they know.
 
-A saga has format 1 until it needs a rule that older nodes lack.
+A saga has format 1 until it needs a rule that older nodes lack. Require a newer format only for an option that those
+nodes do not have, or where they would reach a wrong outcome: an unchanged program must survive a rolling upgrade.
 """
 
 RECOVERY_FORMAT = 2
@@ -55,9 +56,6 @@ LINK_FORMAT = 5
 
 LONG_SLEEP_FORMAT = 6
 """Adds a sleep from data that outlasts the timeout. An older node would shorten the deadline that it has postponed."""
-
-HANDLER_FORMAT = 6
-"""Adds `Links.handler`, which an older node would drop."""
 
 NONE_LEFT_OUT: Mapping[str, int] = MappingProxyType({})
 NO_LABELS: Mapping[str, str] = MappingProxyType({})
@@ -440,6 +438,11 @@ class Saga(Struct, frozen=True, kw_only=True, weakref=True):
     def ancestors(self) -> tuple[str, ...]:
         """See `Links.ancestors`."""
         return () if self.links is None else self.links.ancestors
+
+    @property
+    def is_held(self) -> bool:
+        """See `Links.is_held`."""
+        return self.links is not None and self.links.is_held
 
     @property
     def begun(self) -> bool:

@@ -14,6 +14,7 @@ from amends_coordinator.core.budget import unanswered
 from amends_coordinator.core.guards import REFUSALS
 from amends_coordinator.core.model.barrier import KEY_REUSED
 from amends_coordinator.core.model.ids import DeadLetterId, Instant, NodeId, SagaId, StepName
+from amends_coordinator.core.model.links import LOST_OUTCOME
 from amends_coordinator.core.model.plan import Plan, StepPlan
 from amends_coordinator.core.model.saga import Attempt, DeadLetter, Failure, IndexedIntents, Intent, Saga
 from amends_coordinator.core.model.states import (
@@ -47,7 +48,7 @@ class LetterKey(NamedTuple):
 
 class ChildKey(NamedTuple):
     is_refused: bool
-    needs_operator: bool
+    problem: str
 
 
 class AttemptKey(NamedTuple):
@@ -229,7 +230,9 @@ def _with_earlier(key: IntentKey, saga: Saga, now: int) -> IntentKey:
 
 def _child_key(call: Intent) -> ChildKey:
     is_refused = call.attempts[-1].outcome in REFUSALS
-    return ChildKey(is_refused, needs_operator=call.state is IntentState.WAITING and bool(call.last_error))
+    if call.child_problem.endswith(LOST_OUTCOME):
+        return ChildKey(is_refused, problem=LOST_OUTCOME)
+    return ChildKey(is_refused, problem="its child needs an operator" if call.child_problem else "")
 
 
 def _missing_barriers(intent: Intent) -> tuple[bool, ...]:
@@ -280,7 +283,7 @@ def _intent_from(key: IntentKey, step: StepPlan) -> Intent:
         spent_attempts=key.spent_attempts,
         unsent_us=key.unsent_us,
         response=key.response,
-        last_error="its child needs an operator" if key.child and key.child.needs_operator else "",
+        last_error=key.child.problem if key.child else "",
         key_forced=key.key_forced,
         resolution=key.resolution,
         request=key.request,

@@ -15,9 +15,9 @@ from amends_coordinator.core import children, guards
 from amends_coordinator.core.abort import abort_failure
 from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.links import Links, Parent
-from amends_coordinator.core.model.saga import DeadLetter
-from amends_coordinator.core.model.states import DeadLetterReason, Outcome, SagaState
-from tests.support.core.sagas import saga_of
+from amends_coordinator.core.model.saga import Attempt, DeadLetter, IndexedIntents, Intent
+from amends_coordinator.core.model.states import ACTION, DeadLetterReason, IntentState, Outcome, SagaState
+from tests.support.core.sagas import saga_of, step
 from tests.verification.model.explore.canonical import CHILD_ID
 
 if TYPE_CHECKING:
@@ -61,12 +61,18 @@ EARLIER_PHASES = {
 
 
 class Child(NamedTuple):
-    """The state of one child. `is_purged` means that retention has removed its output."""
+    """The state of one child.
+
+    Attributes:
+        is_purged: Retention has removed its output.
+        has_lost_outcome: It needs an operator because a restore lost the outcome of its action.
+    """
 
     phase: Phase = ABSENT
     needs_operator: bool = False
     unproven: bool = False
     is_purged: bool = False
+    has_lost_outcome: bool = False
 
     def __str__(self) -> str:
         return ", ".join((self.phase.value, *(name for name in self._fields[1:] if getattr(self, name))))
@@ -74,6 +80,8 @@ class Child(NamedTuple):
     @property
     def status(self) -> str:
         """What the child reports whenever it changes."""
+        if self.has_lost_outcome:
+            return "has a lost outcome"
         return self.phase.name if self.phase in ENDED else "needs an operator" * self.needs_operator
 
 
@@ -109,7 +117,7 @@ def row_of(child: Child, saga_id: str = CHILD_ID) -> Saga:
     letter = DeadLetter(
         id="1", step=None, direction=None, reason=DeadLetterReason.REFUSED, last_error="", opened_time=0
     )
-    return replace(
+    saga = replace(
         saga_of(),
         id=saga_id,
         state=states.get(child.phase, SagaState.RUNNING),
@@ -120,6 +128,23 @@ def row_of(child: Child, saga_id: str = CHILD_ID) -> Saga:
         dead_letters=(letter,) * child.needs_operator,
         links=Links(parent=replace(LINK, step="other") if child.phase is UNRELATED else LINK),
     )
+    return _with_lost_outcome(saga) if child.has_lost_outcome else saga
+
+
+def _with_lost_outcome(saga: Saga) -> Saga:
+    attempt = Attempt(number=1, node="node", start_time=0, end_time=0, outcome=Outcome.UNKNOWN, restored=True)
+    action = Intent(
+        step="a",
+        direction=ACTION,
+        state=IntentState.PARKED,
+        method="test.Service/Do",
+        attempts=(attempt,),
+        created_time=0,
+        updated_time=0,
+    )
+    letter = replace(saga.dead_letters[0], step="a", direction=ACTION, reason=DeadLetterReason.OUTCOME_UNKNOWN)
+    plan = saga_of(step("a")).plan
+    return replace(saga, plan=plan, intents=IndexedIntents.of((action,)), dead_letters=(letter,), unproven=True)
 
 
 def result_of(found: Child | AttemptResult, saga_id: str = CHILD_ID) -> AttemptResult:
@@ -146,7 +171,7 @@ def failed_attempts(call: Call, *, aborts: bool) -> Iterator[Call]:
 def progress(child: Child, *, troubles: bool) -> Iterator[Child]:
     """Yield the child's next states. With `troubles`, it may need an operator or end unproven."""
     if child.needs_operator:
-        yield child._replace(needs_operator=False)
+        yield child._replace(needs_operator=False, has_lost_outcome=False)
         return
     for phase in NEXT_PHASES.get(child.phase, ()):
         yield Child(phase)

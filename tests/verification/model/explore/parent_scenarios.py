@@ -11,6 +11,7 @@ CALM = ParentScenario(shape="", lookup=False, outages=False, crashes=False, time
 ABORTED = replace(CALM, aborts=True)
 FAULTY = replace(ABORTED, crashes=True, timeouts=True, ledger_errors=True, strangers=True, copies=True)
 OPERATED = replace(ABORTED, operator=True, terminate=True)
+RESTORED = replace(CALM, restores=True, timeouts=True, lost_outcomes=True)
 ALONE = ("C@", "O@", "O@~", "P@", "R@", "R@~", "R&", "U%-O", "C%")
 
 
@@ -30,6 +31,7 @@ def _alone() -> list[ParentScenario]:
         replace(FAULTY, shape="P@", guarantee=Guarantee.NONE),
         replace(FAULTY, shape="C@", clock_faults=True),
         *(replace(FAULTY, shape=shape, default_timeout=True) for shape in ("C@", "P@", "C@-P")),
+        *(replace(RESTORED, shape=shape, aborts=True, crashes=True) for shape in ("C@", "P@", "C-C@")),
     ]
 
 
@@ -62,6 +64,7 @@ PARENT_SAMPLE = (
     *(replace(OPERATED, shape=shape, troubles=True) for shape in ("O@", "R@")),
     replace(OPERATED, shape="C@", crashes=True, ledger_errors=True, invalid_inputs=True, bindings=True),
     replace(OPERATED, shape="P@", restores=True),
+    *(replace(RESTORED, shape=shape) for shape in ("C@", "P@")),
     replace(OPERATED, shape="C@%"),
     replace(ABORTED, shape="C-C@2/", crashes=True, ledger_errors=True),
 )

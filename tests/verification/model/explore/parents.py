@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from msgspec import structs
 
 from amends_coordinator.core import guards
+from amends_coordinator.core.model.links import LOST_OUTCOME
 from amends_coordinator.core.model.states import ACTION, Direction, Guarantee, IntentState, SagaState, StepKind
 from tests.support.core.sagas import child, count_child_calls
 from tests.verification.model.answers import NOT_SENT, OK, REFUSED_SEALED
@@ -51,6 +52,7 @@ class ParentScenario(Scenario):
         strangers: An unrelated saga may take a child's id.
         invalid_inputs: Any attempt that finds no child may refuse the input, as a builder can.
         default_timeout: The parent's timeout is its default.
+        lost_outcomes: After a restore, a child may wait for an operator to find the outcome of its action.
     """
 
     ledger_errors: bool = False
@@ -58,6 +60,7 @@ class ParentScenario(Scenario):
     strangers: bool = False
     invalid_inputs: bool = False
     default_timeout: bool = False
+    lost_outcomes: bool = False
 
     def __str__(self) -> str:
         return f"parent {Scenario.__str__(self)}"
@@ -160,6 +163,9 @@ class ParentExplorer:
             moves.append((Child(model.UNRELATED), False))
         if scenario.troubles and call.child.phase is model.COMMITTED and not call.owes_report:
             moves.append((call.child._replace(is_purged=True), False))
+        is_restored = scenario.lost_outcomes and self.graph.facts[state.saga].unproven
+        if is_restored and call.child in (Child(model.RUNNING), Child(model.PAST)):
+            moves.append((call.child._replace(needs_operator=True, has_lost_outcome=True), False))
         for after, is_needed in moves:
             reported = "an earlier letter" if after.needs_operator and call.reported else call.reported
             moved = state.with_call(at, Call(after, reported, call.answer))
@@ -293,6 +299,8 @@ def _wait_violations(saga: Saga, row: Intent, call: Call, *, has_copies: bool) -
         yield "L1: a call waits for a child that will never report"
     if call.child.needs_operator and not (call.owes_report or row.last_error or has_copies):
         yield "L1: a child needs an operator, and its parent does not say so"
+    if call.child.has_lost_outcome and not (call.owes_report or row.last_error.endswith(LOST_OUTCOME)):
+        yield "S12: a child waits with a lost outcome, and its parent does not know"
     rolls_back = saga.state in ROLLING_BACK and row.step not in saga.plan.on_compensated_names
     if rolls_back and row.direction is ACTION and call.child.phase is model.RUNNING:
         yield "S10: a parent that rolls back waits for a child that it has not aborted"

@@ -23,6 +23,7 @@ from amends_coordinator.core.model.effects import (
 )
 from amends_coordinator.core.model.events import Adopted, AttemptEnded, DriverFailed
 from amends_coordinator.core.model.ids import declared_name
+from amends_coordinator.core.model.links import LOST_OUTCOME
 from amends_coordinator.core.model.plan import ForEachPlan
 from amends_coordinator.core.model.states import (
     DeadLetterReason,
@@ -405,14 +406,15 @@ def another_request_undoes_nothing(move: Move) -> Iterator[str]:
         yield "the saga timed out while another request's row waited for an operator"
 
 
-def default_timeout_spares_children(move: Move) -> Iterator[str]:
-    """A default timeout neither rolls back nor calls an operator while the saga waits for a child."""
+def timeout_spares_children(move: Move) -> Iterator[str]:
+    """A default timeout does not apply while the saga waits for a child, nor any while a child has a lost outcome."""
     before, saga = move.before, move.saga
     waits = any(intent.is_child and intent.state is IntentState.WAITING for intent in before.intents)
-    if before.plan.has_default_timeout and before.state is SagaState.RUNNING and waits:
+    is_lost = any(intent.child_problem.endswith(LOST_OUTCOME) for intent in before.intents)
+    if before.state is SagaState.RUNNING and (is_lost or (before.plan.has_default_timeout and waits)):
         reasons = [letter.reason for letter in tuple(saga.dead_letters)[len(before.dead_letters) :]]
         if "TIMED_OUT" in (*reasons, saga.failure and saga.failure.reason):
-            yield "the default timeout applied while a child was running"
+            yield "the timeout applied while a child was running"
 
 
 def pauses_cost_nothing(move: Move) -> Iterator[str]:
@@ -646,7 +648,7 @@ EVENT_CHECKS: tuple[tuple[str, Callable[[Move], Iterator[str]]], ...] = (
     ("L1", ended_sagas_are_not_due),
     ("L1", unstarted_calls_are_bounded),
     ("S12", own_faults_roll_nothing_back),
-    ("S12", default_timeout_spares_children),
+    ("S12", timeout_spares_children),
     ("S12", pauses_cost_nothing),
     ("S12", lost_calls_are_known),
 )

@@ -1,0 +1,50 @@
+"""Finds the actions that wait for an operator because the ledger has lost what an earlier run of their saga did.
+
+Either a restore lost the action's outcome, or its barrier has the row of another request. The earlier run may have
+committed, so the saga's timeout must not undo it meanwhile. Nor must the timeout of an ancestor, which learns of such
+an action from its child's status.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from amends_coordinator.core import guards
+from amends_coordinator.core.index.progress import Timer
+from amends_coordinator.core.model.barrier import KEY_REUSED
+from amends_coordinator.core.model.states import ACTION, DeadLetterReason, IntentState, SagaState
+
+if TYPE_CHECKING:
+    from amends_coordinator.core.index.view import SagaView
+    from amends_coordinator.core.model.saga import DeadLetter, Intent, Saga
+
+
+def may_be_undone(saga: Saga) -> bool:
+    """Whether a timeout could undo the saga. A parent can undo a child that has passed its point of no return."""
+    parent = saga.links and saga.links.parent
+    return guards.abort_applies(saga) or (saga.state is SagaState.RUNNING and parent is not None and parent.is_awaited)
+
+
+def awaits_operator(view: SagaView) -> bool:
+    """Whether the saga's timeout waits for such an action, of its own or of a descendant."""
+    is_parked_here = lost_outcome_letter(view) is not None and guards.abort_applies(view.saga)
+    return is_parked_here or child_with_lost_outcome(view) is not None
+
+
+def lost_outcome_letter(view: SagaView) -> DeadLetter | None:
+    """Return the open dead letter of such an action."""
+    if DeadLetterReason.OUTCOME_UNKNOWN not in view.dead_letters.reasons or not may_be_undone(view.saga):
+        return None
+    for letter in filter(guards.letter_is_open, view.dead_letters):
+        action = letter.step and view.intent(letter.step, ACTION)
+        is_restored = action and action.state is IntentState.PARKED and action.attempts and action.attempts[-1].restored
+        if is_restored or letter.error_reason == KEY_REUSED:
+            return letter
+    return None
+
+
+def child_with_lost_outcome(view: SagaView) -> Intent | None:
+    """Return a call of a running saga whose child has reported such an action."""
+    if view.saga.state is not SagaState.RUNNING:
+        return None
+    return next(view.rows(view.index.timers.entries(Timer.LOST_CHILD)), None)
