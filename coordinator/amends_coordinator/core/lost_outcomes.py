@@ -36,11 +36,16 @@ def lost_outcome_letter(view: SagaView) -> DeadLetter | None:
     if DeadLetterReason.OUTCOME_UNKNOWN not in view.dead_letters.reasons or not may_be_undone(view.saga):
         return None
     for letter in filter(guards.letter_is_open, view.dead_letters):
-        action = letter.step and view.intent(letter.step, ACTION)
-        is_restored = action and action.state is IntentState.PARKED and action.attempts and action.attempts[-1].restored
-        if is_restored or letter.error_reason == KEY_REUSED:
+        if letter.error_reason == KEY_REUSED or _is_of_restored_action(view, letter):
             return letter
     return None
+
+
+def _is_of_restored_action(view: SagaView, letter: DeadLetter) -> bool:
+    action = None if letter.step is None else view.intent(letter.step, ACTION)
+    if action is None or action.state is not IntentState.PARKED:
+        return False
+    return bool(action.attempts) and action.attempts[-1].restored
 
 
 def child_with_lost_outcome(view: SagaView) -> Intent | None:
