@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable
+from functools import partial
 from typing import Any, cast
 
 from sqlalchemy.ext.asyncio import AsyncSession
@@ -11,7 +12,8 @@ from sqlalchemy.orm import Session
 
 from amends._storage.barrier.errors import BarrierUseError
 from amends._storage.barrier.guards import AsyncBlock, SyncBlock, current_block
-from amends.barrier.databases import AsyncSessionStore, SessionStore, database_of, is_async
+from amends.barrier.databases import AsyncSessionStore, SessionStore, database_of
+from amends.barrier.factories import is_async, new_session
 from amends.participant._guards import ActionReader
 
 
@@ -19,14 +21,16 @@ class AsyncSessionBlock(AsyncBlock[AsyncSessionStore]):
     """The guard of an async handler."""
 
     def __init__(self, sessions: Callable[[], AsyncSession]) -> None:
-        super().__init__(sessions, lambda: AsyncSessionStore(sessions()), lambda: database_of(sessions()))
+        make = partial(new_session, sessions)
+        super().__init__(sessions, lambda: AsyncSessionStore(make()), lambda: database_of(make()))
 
 
 class SyncSessionBlock(SyncBlock[SessionStore]):
     """The guard of a sync handler."""
 
     def __init__(self, sessions: Callable[[], Session]) -> None:
-        super().__init__(sessions, lambda: SessionStore(sessions()), lambda: database_of(sessions()))
+        make = partial(new_session, sessions)
+        super().__init__(sessions, lambda: SessionStore(make()), lambda: database_of(make()))
 
 
 def declared_reader(sessions: Callable[[], Any]) -> ActionReader:

@@ -7,16 +7,22 @@ from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
-from weakref import WeakSet
+from weakref import WeakKeyDictionary, WeakSet
 
-from sqlalchemy import Engine, event, exc
-from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
+from sqlalchemy import Connection, Engine, event, exc
+from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
-from amends._storage.barrier.errors import BarrierUseError, pool_exhausted, translate_driver_error, unreachable
+from amends._storage.barrier.errors import (
+    BarrierUseError,
+    pool_exhausted,
+    translate_driver_error,
+    unreachable,
+    warn_once,
+)
 from amends._storage.barrier.replication import CancelledWaits
 from amends._storage.barrier.store import POOL_WAIT_SHARE, Store, check_database
-from amends.barrier import pools, statements
+from amends.barrier import binds, pools, statements
 from amends.barrier.tables import BARRIER, TABLES
 from amends.participant._dispatch.concurrency import run_to_completion
 from amends.participant.context import current_step_or_none
@@ -25,7 +31,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Generator
     from contextlib import AbstractContextManager
 
-    from sqlalchemy import Connection, Pool
+    from sqlalchemy import Pool
 
     from amends._storage.sql import Result
 
@@ -35,41 +41,59 @@ _CREATE_TABLES = (
     "create them with barrier.TABLES.create_all(engine), or add barrier.TABLES to Alembic's target_metadata and migrate"
 )
 
+_WRITE = BARRIER.update()
+"""Tells `Session.get_bind` that the barrier writes. The example in SQLAlchemy's manual sends an INSERT to a replica."""
+
+_USERS: WeakKeyDictionary[Session, int] = WeakKeyDictionary()
+"""The id of the store that uses each session. A scoped session may give one session to several calls."""
 _LENT: WeakSet[Session] = WeakSet()
 """The sessions that handlers hold. One listener watches them all, because a listener per session is slow."""
 
 
-def is_async(sessions: object) -> bool:
-    """Return whether a factory makes async sessions. Raises `BarrierUseError` if it is not a session factory."""
-    if isinstance(sessions, async_sessionmaker):
-        return True
-    session = sessions() if callable(sessions) else None  # covers sessionmaker(class_=AsyncSession); does not connect
-    if not isinstance(session, Session | AsyncSession):
-        raise BarrierUseError(
-            f"sessions must be async_sessionmaker(engine) or sessionmaker(engine), got {type(sessions).__name__}"
-        )
-    return isinstance(session, AsyncSession)
-
-
 def database_of(session: Session | AsyncSession) -> str:
     """Name the database of the barrier's tables, without the driver and the credentials. This does not connect."""
-    url = session.get_bind(clause=BARRIER).engine.url
+    url = _bind_of(session.sync_session if isinstance(session, AsyncSession) else session).engine.url
     if url.get_backend_name() == "sqlite":
         return f"sqlite:///{Path(url.database or ':memory:').resolve()}"
     return f"{url.get_backend_name()}://{url.query.get('host') or url.host or ''}:{url.port or 5432}/{url.database}"
 
 
 def connection_of(session: Session) -> Connection:
-    """Return the session's connection for the barrier's tables. Raises `BarrierUseError` if it is unsupported."""
+    """Return the session's connection for writes to the barrier's tables. Raises `BarrierUseError` if it is unfit."""
+    bind = _bind_of(session)
+    check_database(bind.dialect.name)
+    if session.twophase and bind.dialect.name == "sqlite":
+        raise BarrierUseError("SQLite has no two-phase commit: remove twophase=True")
     if not session.in_transaction():
+        if isinstance(bind, Connection) and bind.in_transaction():
+            _check_outer_transaction(session, bind)
         session.begin()  # for sessions with autobegin=False
-    connection = session.connection(bind_arguments={"clause": BARRIER})
-    check_database(connection.dialect.name)
-    if _is_autocommit(connection):
+    connection = session.connection(bind_arguments={"bind": bind})
+    if binds.is_autocommit(connection):
         raise BarrierUseError(
             "this session's connection is in AUTOCOMMIT and cannot roll back: change the engine's isolation_level"
         )
+    binds.commit_order(session).commit_last(connection)
     return connection
+
+
+def _bind_of(session: Session) -> Engine | Connection:
+    return binds.bind_for(session, _WRITE, BarrierUseError)
+
+
+def _check_outer_transaction(session: Session, connection: Connection) -> None:
+    """A test may run steps in a savepoint. Without one, the session could neither commit nor roll back a step."""
+    mode = session.join_transaction_mode
+    if mode == "create_savepoint" or (mode != "rollback_only" and connection.in_nested_transaction()):
+        warn_once(
+            "the barrier's session is in a savepoint of an outer transaction, so a step is reported as done before it "
+            "is durable. Outside tests, bind the session to an engine"
+        )
+    elif mode != "control_fully":
+        raise BarrierUseError(
+            "this session's Connection is already in a transaction, which the barrier cannot commit: bind the session "
+            'to an engine, or commit that transaction first. In a test, pass join_transaction_mode="create_savepoint"'
+        )
 
 
 def commit_replicated(session: Session, connection: Connection) -> None:
@@ -97,17 +121,29 @@ class SessionStore(Store):
     transaction_name = "barrier.transaction"
     lookup_name = "barrier.lookup"
     lookup_usage = "`return await barrier.lookup(sessions, ResponseType)`, without await if it is sync"
-    allows_other_writes = True
 
     def __init__(self, session: Session, *, cancellable: bool = False) -> None:
-        self.session, self.cancellable = session, cancellable
+        self.session = session
+        self.cancellable = cancellable
+        self.warns_of_other_writes = not session.twophase
         self._open: Connection | None = None
+        self._schemas: object = None
 
     @property
     def _connection(self) -> Connection:
         if self._open is None:
+            if not self.take_session():
+                raise BarrierUseError(
+                    "another call is using this session: give the barrier a sessionmaker, or a function that returns "
+                    "a new session each time"
+                )
             self._open = connection_of(self.session)
+            self._schemas = self._open.get_execution_options().get("schema_translate_map")
         return self._open
+
+    def take_session(self) -> bool:
+        """Reserve the session until `release`. Return False if another store has it."""
+        return _USERS.setdefault(self.session, id(self)) == id(self)
 
     @property
     def on_postgresql(self) -> bool:
@@ -117,7 +153,7 @@ class SessionStore(Store):
         """Return the pool, if this store may have to wait for it."""
         if self.session.in_transaction():
             return None
-        bind = self.session.get_bind(clause=BARRIER)
+        bind = _bind_of(self.session)
         return bind.pool if isinstance(bind, Engine) and pools.may_be_exhausted(bind.pool) else None
 
     def wait_for_connection(self, limit_s: float) -> None:
@@ -129,28 +165,35 @@ class SessionStore(Store):
         return _translate_errors()
 
     def commit(self) -> None:
-        """Commit, and discard the connection after any error.
+        """Commit, and discard the session's connections after any error.
 
         A failed commit can leave the transaction open, as on SQLite when a reader blocks it. The next call on that
         pooled connection would take the uncommitted rows for durable ones.
         """
         connection = self._connection
-        self.release()
+        order = binds.commit_order(self.session)
+        _LENT.discard(self.session)
         try:
             commit_replicated(self.session, connection)
         except BaseException:
-            if not connection.closed:
-                connection.invalidate()
+            for transaction in order.transactions:
+                if not transaction.connection.closed:
+                    transaction.connection.invalidate()
             raise
+        self.release()
 
     def close(self) -> None:
-        self.release()
-        self.session.close()
+        if self.take_session():
+            try:
+                self.session.close()
+            finally:
+                self.release()
 
     def release(self) -> None:
         """Allow commits again. A `scoped_session` gives the session to later calls."""
         self._open = None
         _LENT.discard(self.session)
+        _USERS.pop(self.session, None)
 
     def lend(self) -> Connection:
         self._transaction = self.session.get_transaction()
@@ -169,7 +212,7 @@ class SessionStore(Store):
         self.session.flush()
 
     def _execute(self, sql: str, **values: object) -> Result:
-        run = partial(statements.run_compiled, self._connection)
+        run = partial(statements.run_compiled, self._connection, self._schemas)
         return statements.execute(run, TABLES, sql, values, on_postgresql=self.on_postgresql)
 
 
@@ -187,7 +230,7 @@ class AsyncSessionStore:
 
         An abandoned wait would take the lock and never release it, so on SQLite `work` always runs to completion.
         """
-        if self.session.get_bind(clause=BARRIER).dialect.name != "postgresql":
+        if _bind_of(self._store.session).dialect.name != "postgresql":
             await run_to_completion(self._run_when_connected(work, limit_s), name="amends-barrier-enter")
             return True
         timeout = asyncio.timeout(limit_s)
@@ -209,18 +252,11 @@ class AsyncSessionStore:
         await self.run(work)
 
     async def close(self) -> None:
-        self._store.release()
-        await self.session.close()
-
-
-def _is_autocommit(connection: Connection) -> bool:
-    driver = connection.connection.driver_connection
-    if connection.dialect.name == "postgresql":
-        # SQLAlchemy sets this on the DBAPI connection, also for asyncpg.
-        return getattr(connection.connection.dbapi_connection, "autocommit", False) is True
-    if getattr(driver, "in_transaction", False):
-        return False  # the application issued BEGIN itself, as SQLAlchemy's SQLite documentation recommends
-    return getattr(driver, "isolation_level", "") is None or getattr(driver, "autocommit", None) is True
+        if self._store.take_session():
+            try:
+                await self.session.close()
+            finally:
+                self._store.release()
 
 
 @contextmanager

@@ -11,7 +11,7 @@ from sqlalchemy.orm import sessionmaker
 
 from amends._storage.barrier.effect import Effect, GuardedEffect
 from amends.barrier.blocks import AsyncSessionBlock, SyncSessionBlock
-from amends.barrier.databases import is_async
+from amends.barrier.factories import is_async
 
 
 @overload

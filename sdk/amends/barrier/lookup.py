@@ -10,7 +10,7 @@ from sqlalchemy.orm import Session, sessionmaker
 
 from amends._storage.barrier.transaction import guarded_lookup
 from amends.barrier.blocks import AsyncSessionBlock, SyncSessionBlock
-from amends.barrier.databases import is_async
+from amends.barrier.factories import is_async
 
 ResponseT = TypeVar("ResponseT")
 

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from typing import TYPE_CHECKING, Any, overload
 
 from amends._storage.barrier.purging import DEFAULT_AGE, DEFAULT_BATCH_SIZE, purge_work
-from amends.barrier.databases import SessionStore, is_async
+from amends.barrier.databases import SessionStore
+from amends.barrier.factories import is_async
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -49,10 +51,14 @@ def purge(
     work = purge_work(older_than, batch_size)
     if is_async(sessions):
         return _purge_async(sessions, work)
-    with sessions() as session:
-        return work(SessionStore(session))
+    return _purge(sessions(), work)
+
+
+def _purge(session: Session, work: Callable[[Store], int]) -> int:
+    with closing(SessionStore(session)) as store:
+        return work(store)
 
 
 async def _purge_async(sessions: Callable[[], AsyncSession], work: Callable[[Store], int]) -> int:
     async with sessions() as session:
-        return await session.run_sync(lambda sync_session: work(SessionStore(sync_session)))
+        return await session.run_sync(_purge, work)

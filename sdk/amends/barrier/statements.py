@@ -32,13 +32,14 @@ def execute(
     return Result(convert_rows(result.fetchall()) if result.returns_rows else [], result.rowcount)
 
 
-def run_compiled(connection: Connection, statement: TextClause, values: Mapping[str, object]) -> Any:
+def run_compiled(connection: Connection, schemas: object, statement: TextClause, values: Mapping[str, object]) -> Any:
     """Send a statement without an IN list as the driver's text, which saves a quarter of SQLAlchemy's work on it.
 
-    The engine's logging, error handling and cursor events still apply.
+    The engine's logging, error handling and cursor events still apply. `schemas` is the connection's first
+    `schema_translate_map`, because a step may set another one for its own tables.
     """
-    if connection.get_execution_options().get("schema_translate_map"):  # The table's name then varies.
-        return connection.execute(statement, values)
+    if schemas:  # The table's name then varies.
+        return connection.execute(statement, values, execution_options={"schema_translate_map": schemas})
     known = _COMPILED.setdefault(connection.dialect, {})
     if statement not in known:
         compiled = statement.compile(dialect=connection.dialect)

@@ -12,7 +12,7 @@ from sqlalchemy.orm import Session, sessionmaker
 
 from amends._storage.barrier.transaction import GuardedTransaction
 from amends.barrier.blocks import AsyncSessionBlock, SyncSessionBlock
-from amends.barrier.databases import is_async
+from amends.barrier.factories import is_async
 
 AsyncSessionT = TypeVar("AsyncSessionT", bound=AsyncSession)
 SessionT = TypeVar("SessionT", bound=Session)

@@ -6,17 +6,19 @@ import asyncio
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
-from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
+from sqlalchemy.ext.asyncio import async_sessionmaker
 from sqlalchemy.orm import Session, sessionmaker
 
 from amends._shared.threads import ThreadPool
 from amends._shared.tracing import untraced
+from amends._storage.outbox.errors import OutboxUseError
 from amends._storage.outbox.relay import DEFAULTS, BaseRelay
 from amends._storage.outbox.store import RelayStore
 from amends.barrier import statements
 from amends.barrier.databases import commit_replicated
-from amends.outbox.tables import OUTBOX, TABLES
-from amends.outbox.writing import check_database, translate_error
+from amends.barrier.factories import is_async, new_session
+from amends.outbox.tables import TABLES
+from amends.outbox.writing import ROUTING, check_database, translate_error
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -29,9 +31,6 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 Sessions: TypeAlias = "sessionmaker[Any] | async_sessionmaker[Any]"  # Any: the session class
-
-_ROUTING = {"clause": OUTBOX.delete()}
-"""Selects the engine for writes to the outbox. Text tells `Session.get_bind` neither its table nor that it writes."""
 
 
 class Relay(BaseRelay):
@@ -55,7 +54,7 @@ class Relay(BaseRelay):
         client: An open client that delivers the starts of `start_saga`. A threaded relay needs a `SyncSagaClient`.
 
     Raises:
-        OutboxUseError: The database is not PostgreSQL or SQLite.
+        OutboxUseError: `sessions` makes no session, or the database is not PostgreSQL or SQLite.
     """
 
     def __init__(
@@ -73,24 +72,20 @@ class _Database:
     """A `RelayDatabase` on SQLAlchemy. Sync sessions run in a dedicated thread."""
 
     def __init__(self, sessions: Sessions) -> None:
-        session = sessions()  # never used, so it opens no connection
-        check_database(session.sync_session if isinstance(session, AsyncSession) else session)
-        self._sessions = sessions
+        self.threaded = not is_async(sessions, OutboxUseError)
+        self._new_session = partial(new_session, sessions, OutboxUseError)
+        session = self._new_session()  # never used, so it opens no connection
+        check_database(session if self.threaded else session.sync_session)
         self._thread = ThreadPool(1, thread_name_prefix="amends-outbox")
-
-    @property
-    def threaded(self) -> bool:
-        """Whether the sessions are sync and therefore not tied to an event loop."""
-        return isinstance(self._sessions, sessionmaker)
 
     async def run(self, work: Callable[[RelayStore], T]) -> T:
         """Run `work` in one transaction. Database errors propagate. Tracing is off, because a relay polls."""
-        if isinstance(self._sessions, async_sessionmaker):
+        if not self.threaded:
             with untraced():
-                async with self._sessions() as session:
+                async with self._new_session() as session:
                     result: T = await session.run_sync(_transact, work)
                     return result
-        return await asyncio.get_running_loop().run_in_executor(self._thread, self._run_sync, self._sessions, work)
+        return await asyncio.get_running_loop().run_in_executor(self._thread, self._run_sync, work)
 
     def explain(self, problem: Exception) -> Exception:
         """See `RelayDatabase`."""
@@ -100,17 +95,16 @@ class _Database:
         """Wait for the running transaction and stop the thread."""
         self._thread.shutdown()
 
-    @staticmethod
-    def _run_sync(sessions: sessionmaker[Any], work: Callable[[RelayStore], T]) -> T:  # Any: as above
-        with untraced(), sessions() as session:
+    def _run_sync(self, work: Callable[[RelayStore], T]) -> T:
+        with untraced(), self._new_session() as session:
             return _transact(session, work)
 
 
 def _transact(session: Session, work: Callable[[RelayStore], T]) -> T:
     session.begin()
-    connection = session.connection(bind_arguments=dict(_ROUTING))
+    connection = session.connection(bind_arguments=dict(ROUTING))
     on_postgresql = connection.dialect.name == "postgresql"
-    run = partial(session.execute, bind_arguments=_ROUTING)  # The session's listeners may choose a schema.
+    run = partial(session.execute, bind_arguments=ROUTING)  # The session's listeners may choose a schema.
     execute = partial(statements.execute, run, TABLES, on_postgresql=on_postgresql)
     result = work(RelayStore(execute, on_postgresql=on_postgresql))
     commit_replicated(session, connection)

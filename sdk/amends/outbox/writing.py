@@ -4,26 +4,30 @@ PostgreSQL assigns ids before the commit, so a higher id can become visible firs
 transaction takes a transaction-level advisory lock per key before it inserts. It locks in sorted order and takes no
 other locks afterwards, which prevents deadlocks. SQLite has a single writer and needs no locks.
 
-Each pending event remembers its enclosing savepoints, and a rollback of any of them discards it.
+Each pending event remembers its enclosing savepoints, and a rollback of any of them discards it. An event that a
+listener publishes during the commit is inserted at once, because no later hook could do that.
 """
 
 from __future__ import annotations
 
 import hashlib
 from typing import TYPE_CHECKING, cast
+from weakref import WeakSet
 
-from sqlalchemy import BigInteger, bindparam, event, func, insert, select
+from sqlalchemy import BigInteger, Connection, bindparam, event, func, insert, select
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
-from amends._storage.barrier.errors import UNDEFINED_TABLE, sqlstate_of
+from amends._storage.barrier.errors import UNDEFINED_TABLE, sqlstate_of, warn_once
 from amends._storage.outbox.errors import OutboxUseError
 from amends._storage.outbox.store import wake_relays
+from amends.barrier import binds
 from amends.outbox.tables import OUTBOX, RELAY
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
+    from sqlalchemy import Engine, RootTransaction
     from sqlalchemy.orm import SessionTransaction
 
     from amends._storage.outbox.rows import Row
@@ -31,41 +35,70 @@ if TYPE_CHECKING:
 DATABASES = ("postgresql", "sqlite")
 
 _INFO = "amends_outbox"
+_WRITTEN = "amends_outbox_written"
+_WRITE = OUTBOX.delete()
+ROUTING = {"clause": _WRITE}
+"""Selects the engine for writes to the outbox, also for a statement that names no table or does not write."""
+
+_COMMITTING: WeakSet[SessionTransaction] = WeakSet()
+_UNWRITTEN: WeakSet[RootTransaction] = WeakSet()
+"""The application's own transactions in which a session has events that only its `commit` would insert."""
 
 
 class _Pending:
     """A session's uncommitted events."""
 
-    __slots__ = ("ending", "rows", "written")
+    __slots__ = ("ending", "outer", "rows")
 
     def __init__(self) -> None:
         self.rows: list[tuple[Row, tuple[SessionTransaction, ...]]] = []
-        self.written = False
+        self.outer: RootTransaction | None = None  # of a session that is bound to a Connection
         self.ending: SessionTransaction | None = None  # the savepoint that was innermost when a commit began
 
 
 def add(session: Session, row: Row) -> None:
     """Queue a row for the session's current transaction."""
-    check_database(session)
+    bind = check_database(session)
+    transaction = session.get_transaction() or session.begin()
+    if transaction in _COMMITTING:
+        _add_during_commit(session, row)
+        return
     pending = _pending(session)
-    if session.get_transaction() is None:
-        session.begin()
     pending.rows.append((row, _enclosing(session)))
+    outer = bind.get_transaction() if isinstance(bind, Connection) else None
+    if outer is not None and session.join_transaction_mode != "create_savepoint":  # Closing would undo the work too.
+        pending.outer = outer
+        _UNWRITTEN.add(outer)
+        if not event.contains(bind, "commit", _forbid_outer_commit):
+            event.listen(bind, "commit", _forbid_outer_commit)
+
+
+def _add_during_commit(session: Session, row: Row) -> None:
+    if not session.is_active:
+        raise OutboxUseError("This transaction has ended. Publish before the commit, not in an after_commit listener.")
+    write(session, [*_take_rows(session), row])
 
 
 def write(session: Session, rows: Iterable[Row]) -> None:
     """Lock the keys and insert the rows. Call this just before the commit."""
     rows = list(rows)
-    session.flush()
-    if session.get_bind(clause=OUTBOX).dialect.name == "postgresql":
+    connection = session.connection(bind_arguments=dict(ROUTING))
+    binds.commit_order(session).commit_last(connection)
+    if binds.is_autocommit(connection):
+        warn_once(
+            "this session's connection is in AUTOCOMMIT, so outbox events are not atomic with its work: change the "
+            "engine's isolation_level"
+        )
+    if connection.dialect.name == "postgresql":
         for lock in sorted({_lock(row["key"]) for row in rows}):
-            session.execute(select(func.pg_advisory_xact_lock(bindparam("lock", lock, BigInteger))))
+            connection.execute(select(func.pg_advisory_xact_lock(bindparam("lock", lock, BigInteger))))
     try:
-        session.execute(insert(OUTBOX), rows)
+        session.execute(insert(OUTBOX), rows, bind_arguments=ROUTING)
     except DBAPIError as problem:
         if (meaning := translate_error(problem)) is problem:
             raise
         raise meaning from problem
+    session.info[_WRITTEN] = True
 
 
 def translate_error(problem: Exception) -> Exception:
@@ -82,11 +115,12 @@ def translate_error(problem: Exception) -> Exception:
     )
 
 
-def check_database(session: Session) -> None:
-    """Raise `OutboxUseError` if the session's database is not supported."""
-    name = session.get_bind(clause=OUTBOX).dialect.name
-    if name not in DATABASES:
-        raise OutboxUseError(f"The outbox supports only PostgreSQL and SQLite, got {name!r}")
+def check_database(session: Session) -> Engine | Connection:
+    """Return the session's bind for the outbox. Raises `OutboxUseError` if it is missing or not supported."""
+    bind = binds.bind_for(session, _WRITE, OutboxUseError)
+    if bind.dialect.name not in DATABASES:
+        raise OutboxUseError(f"The outbox supports only PostgreSQL and SQLite, got {bind.dialect.name!r}")
+    return bind
 
 
 def _lock(key: str) -> int:
@@ -101,7 +135,6 @@ def _pending(session: Session) -> _Pending:
         return found
     session.info[_INFO] = made = _Pending()
     event.listen(session, "before_commit", _before_commit)
-    event.listen(session, "after_commit", _after_commit)
     event.listen(session, "after_soft_rollback", _after_rollback)
     event.listen(session, "after_transaction_end", _after_end)
     return made
@@ -130,24 +163,53 @@ def _before_commit(session: Session) -> None:
             )
         pending.ending = savepoint
         return
-    rows, pending.rows = [row for row, _ in pending.rows], []
-    if rows:
+    if pending.rows:
+        session.flush()
+    if rows := _take_rows(session):  # A listener of the flush may have inserted them with its own.
         write(session, rows)
-        pending.written = True
 
 
+def _take_rows(session: Session) -> list[Row]:
+    pending = cast("_Pending | None", session.info.get(_INFO))
+    if pending is None:
+        return []
+    rows = [row for row, _ in pending.rows]
+    pending.rows = []
+    if pending.outer is not None:
+        _UNWRITTEN.discard(pending.outer)
+    return rows
+
+
+@event.listens_for(Session, "before_commit", insert=True)
+def _note_commit(session: Session) -> None:
+    transaction = session.get_transaction()
+    if transaction is not None and not session.in_nested_transaction():
+        _COMMITTING.add(transaction)
+
+
+def _forbid_outer_commit(connection: Connection) -> None:
+    if connection.get_transaction() in _UNWRITTEN:
+        connection.connection.rollback()  # SQLAlchemy does not roll back after a failed commit.
+        raise OutboxUseError(
+            "This Connection would commit without its session's outbox events. Call session.commit() first."
+        )
+
+
+@event.listens_for(Session, "after_commit")
 def _after_commit(session: Session) -> None:
-    if not session.in_nested_transaction() and _pending(session).written:
+    if session.info.pop(_WRITTEN, False):
         wake_relays()
 
 
 def _after_rollback(session: Session, ended: SessionTransaction) -> None:
     pending = _pending(session)
     pending.rows = [(row, enclosing) for row, enclosing in pending.rows if ended not in enclosing]
+    if not pending.rows:
+        _take_rows(session)
 
 
 def _after_end(session: Session, ended: SessionTransaction) -> None:
     pending = _pending(session)
     pending.ending = None
     if ended.parent is None:
-        pending.rows, pending.written = [], False
+        pending.rows = []

@@ -6,7 +6,7 @@ work must commit together with the response. After the handler ends:
 * If the guard already has a `verdict` (the key was seen before), the dispatcher sends it, whatever the handler did.
 * After a normal return, `returned` commits. If that raises, the status is `UNKNOWN`.
 * Otherwise `raised` rolls back and may record a rejection.
-* If the handler or the guard has failed, `contention` may replace the unknown outcome with `TryLater`.
+* If the handler or the guard has failed, `explain` may replace the exception.
 """
 
 from __future__ import annotations
@@ -20,8 +20,6 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
     from google.protobuf.message import Message
-
-    from amends.participant.errors import TryLater
 
 
 class Answer(NamedTuple):
@@ -87,8 +85,8 @@ class Guard(Protocol):
         """Roll back. Return a verdict, or None to report the exception. If this raises, the outcome is unknown."""
         ...
 
-    def contention(self, error: BaseException) -> TryLater | None:
-        """Return a refusal if the error is a conflict with another transaction, and the call has left nothing."""
+    def explain(self, error: Exception) -> BaseException | None:
+        """Return `TryLater` for a conflict after which nothing of the call is left, or an error with better advice."""
         ...
 
 
@@ -108,6 +106,6 @@ class SyncGuard(Protocol):
         """See `Guard`."""
         ...
 
-    def contention(self, error: BaseException) -> TryLater | None:
+    def explain(self, error: Exception) -> BaseException | None:
         """See `Guard`."""
         ...

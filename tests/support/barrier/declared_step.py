@@ -7,9 +7,11 @@ from itertools import count
 
 import grpc
 from google.protobuf.message_factory import GetMessageClass
+from sqlalchemy.ext.asyncio import async_sessionmaker
+from sqlalchemy.orm import Session, sessionmaker
 
 import amends.django
-from amends import ParticipantServer, Service
+from amends import ParticipantServer, Service, barrier
 from amends._definition.payloads import to_message
 from amends_coordinator.calls.call_stream import unary_call
 from tests.support.barrier.django_participant import DjangoSession
@@ -31,19 +33,17 @@ def sell_ticket(session, name="ticket"):
 def declared_service(database, body, sessions=None):
     """Return a service and its step. `body` is the action and the compensation."""
     sessions = sessions or database.sessions
-    is_django = isinstance(sessions, str)
-    service = Service(
-        f"declared.Shop{next(_numbers)}", barrier=amends.django.Database(sessions) if is_django else sessions
-    )
-    if is_django:
+    declared = amends.django.Database(sessions) if isinstance(sessions, str) else sessions
+    service = Service(f"declared.Shop{next(_numbers)}", barrier=declared)
+    if isinstance(declared, amends.django.Database):
 
         @service.transaction
         def sell(sale: Sale) -> None:
-            body(DjangoSession(sessions))
+            body(DjangoSession(declared.using))
 
         @sell.compensate
         def refund(sale: Sale, _: None) -> None:
-            body(DjangoSession(sessions))
+            body(DjangoSession(declared.using))
 
     elif database.plain:
 
@@ -68,10 +68,34 @@ def declared_service(database, body, sessions=None):
     return service, sell
 
 
+def effect_service(database, body, sessions):
+    """The same for `barrier.effect`. `body` runs in the transaction that stores the action's result."""
+    service = Service(f"declared.Shop{next(_numbers)}", barrier=sessions)
+    if database.plain:
+
+        @service.step
+        def sell(sale: Sale) -> None:
+            with barrier.effect(sessions):
+                barrier.before_commit(body)
+
+    else:
+
+        @service.step
+        async def sell(sale: Sale) -> None:
+            async with barrier.effect(sessions):
+                barrier.before_commit(body)
+
+    @sell.compensate
+    async def refund(sale: Sale, _: None) -> None:
+        """The tests call only the action."""
+
+    return service, sell
+
+
 @asynccontextmanager
-async def declared_step(database, body, sessions=None):
+async def declared_step(database, body, sessions=None, *, effect=False):
     """Yield a function that calls the step as a coordinator would, and returns an `Answer`."""
-    service, _ = declared_service(database, body, sessions)
+    service, _ = (effect_service if effect else declared_service)(database, body, sessions)
     sale = to_message(Sale, Sale(), "the request")
     both = GetMessageClass(service.descriptor.methods_by_name["CompensateSell"].input_type)(action_request=sale)
     calls = {"action": ("Sell", sale), "lookup": ("LookupSell", sale), "compensation": ("CompensateSell", both)}
@@ -90,6 +114,18 @@ async def declared_step(database, body, sessions=None):
             return Answer(code=grpc.StatusCode.OK, text="", trailers={})
 
         yield call
+
+
+def sessions_like(database, session_class=Session, **options):
+    """Return a session factory of the database's kind, sync or async."""
+    if database.plain:
+        return sessionmaker(class_=session_class, **options)
+    return async_sessionmaker(sync_session_class=session_class, **options)
+
+
+def url_of(database):
+    """Return the URL with which `database_at` opens another engine on the same driver."""
+    return database.engine.url.render_as_string(hide_password=False).replace("+aiosqlite", "")
 
 
 def is_try_later(answer):

@@ -6,6 +6,7 @@ import logging
 from functools import lru_cache
 from typing import cast
 
+from amends._shared.tracing import exception_message
 from amends.errors import AmendsError
 from amends.participant._guards import UndecidedError as UndecidedError  # noqa: PLC0414 - re-exported
 from amends.participant.context import Direction, current_step_or_none
@@ -18,7 +19,25 @@ READ_ONLY_TRANSACTION = "25006"
 CONFLICTS = {"55P03": "a lock timeout", "40001": "a serialization failure", "40P01": "a deadlock"}
 PREPARED_STATEMENT_ERRORS = frozenset({"42P05", "26000"})  # already exists, does not exist
 SQLITE_BUSY = 5
+SQLITE_READONLY = 8
 MAX_CAUSES = 10  # A chain of causes can have a cycle.
+
+_MISUSES = {
+    "A transaction is already begun": (
+        "the barrier has begun this session's transaction, and commits it: leave out session.begin(), or write "
+        "session.begin_nested()"
+    ),
+    "A durable atomic block cannot be nested": "the barrier commits the step's transaction: leave out durable=True",
+    "This is forbidden when an 'atomic' block is active": (
+        "the barrier ends the step's transaction: leave out commit(), rollback() and set_autocommit(), and raise "
+        "Rejected to undo the work"
+    ),
+    "Working outside of application context": (
+        "Flask's application context does not exist here, and Flask-SQLAlchemy's db.session and Model.query need it: "
+        "make sessionmaker(db.engine) inside app.app_context(), pass that to amends, and use its sessions"
+    ),
+}
+"""Advice by the start of a library's message. These errors have no class or code of their own."""
 
 
 class BarrierUseError(AmendsError):
@@ -42,8 +61,11 @@ def translate_driver_error(driver: BaseException | None, *, create_tables: str) 
             "the driver's prepared statements do not work through this connection pooler: set max_prepared_statements "
             "in PgBouncer 1.21 or later, or disable them (psycopg: connect with prepare_threshold=None)"
         )
-    if sqlstate == READ_ONLY_TRANSACTION:  # a standby, as during a failover
-        return TryLater("the participant's database is read-only")
+    if sqlstate == READ_ONLY_TRANSACTION or getattr(driver, "sqlite_errorcode", 0) == SQLITE_READONLY:
+        return TryLater(
+            "the participant's database is read-only. Unless this is a failover, connect to the primary: a get_bind() "
+            "must return it for an UPDATE statement, and not only during a flush"
+        )
     if sqlstate in CONFLICTS:
         copy = UndecidedError(
             "a copy of this call is running or has just finished, so this call did not run; retry later"
@@ -56,6 +78,12 @@ def translate_driver_error(driver: BaseException | None, *, create_tables: str) 
         other = UndecidedError("another writer holds the database, so this call did not run; retry later")
         return contention(driver) or other
     return None
+
+
+def misuse(error: Exception) -> str | None:
+    """Say what to write instead, if a library's error is a known mistake in a step."""
+    message = exception_message(error)
+    return next((advice for start, advice in _MISUSES.items() if message.startswith(start)), None)
 
 
 def contention(error: BaseException | None) -> TryLater | None:

@@ -15,7 +15,7 @@ from typing import Any, Generic, NoReturn, TypeVar
 from google.protobuf.message import Message
 
 from amends._storage.barrier.claims import GuardedCall, read_action
-from amends._storage.barrier.errors import BarrierUseError, UndecidedError, contention, log
+from amends._storage.barrier.errors import BarrierUseError, UndecidedError, contention, log, misuse
 from amends._storage.barrier.rules import RowState
 from amends._storage.barrier.store import POOL_WAIT_SHARE, AsyncStore, Store
 from amends.participant import _wire as wire
@@ -128,9 +128,10 @@ class Block:
         """See `Guard`."""
         return self.work.verdict
 
-    def contention(self, error: BaseException) -> TryLater | None:
+    def explain(self, error: Exception) -> BaseException | None:
         """See `Guard`."""
-        return contention(error)
+        advice = misuse(error) if current_step().state.in_barrier_transaction else None
+        return contention(error) if advice is None else BarrierUseError(advice)
 
     def _exit_handler(self) -> NoReturn:
         if self.work.restarts:
@@ -143,10 +144,11 @@ class AsyncBlock(Block, Generic[AsyncStoreT]):
 
     def __init__(self, source: object, stores: Callable[[], AsyncStoreT], database: Callable[[], str]) -> None:
         self.reader = ActionReader(source, False, partial(_read_action_on_loop, stores), database)
-        self._stores, self.store = stores, stores()  # a store connects on first use
+        self._stores = stores
 
     async def open(self, name: str, make: Callable[[GuardedCall], WorkT]) -> WorkT:
         """Guard the current call. Raises `Decided` if the block must not run."""
+        self.store = self._stores()  # It connects on first use.
         work = self.work = make(_attach(self, name))
         try:
             await _claim_in_time(self.store, work.enter, work.call)
@@ -200,10 +202,11 @@ class SyncBlock(Block, Generic[StoreT]):
 
     def __init__(self, source: object, stores: Callable[[], StoreT], database: Callable[[], str]) -> None:
         self.reader = ActionReader(source, True, partial(_read_action_in_thread, stores), database)
-        self._stores, self.store = stores, stores()
+        self._stores = stores
 
     def open(self, name: str, make: Callable[[GuardedCall], WorkT]) -> WorkT:
         """See `AsyncBlock.open`."""
+        self.store = self._stores()
         work = self.work = make(_attach(self, name))
         try:
             work.enter(self.store)

@@ -74,8 +74,8 @@ class Store(ABC):
     lookup_usage: ClassVar[str]
     """The adapter's public functions, for error messages."""
 
-    allows_other_writes: ClassVar[bool] = False
-    """Whether the handler may write to another database without declaring that. It gets a warning instead."""
+    warns_of_other_writes = False
+    """Whether a write through another connection gets a warning. Django refuses one that is not declared."""
 
     cancellable = False
     """Whether a lock wait ends when its task is cancelled. Otherwise it needs a lock timeout."""

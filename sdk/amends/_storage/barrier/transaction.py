@@ -11,7 +11,7 @@ from amends._definition.payloads import codec_of, message_class
 from amends._storage.barrier import claims
 from amends._storage.barrier.claims import GuardedCall
 from amends._storage.barrier.coverage import watch_other_connections
-from amends._storage.barrier.errors import BarrierUseError, UndecidedError
+from amends._storage.barrier.errors import UNDEFINED_TABLE, BarrierUseError, UndecidedError, sqlstate_of
 from amends._storage.barrier.guards import GuardedWork, limit_lock_wait
 from amends._storage.barrier.rules import RowState, Rule
 from amends._storage.barrier.store import Store
@@ -34,7 +34,7 @@ class GuardedTransaction(GuardedWork):
         if self._entered:
             self.call.step.state.in_barrier_transaction = True
             self.call.step.state.forbids_remote_writes = self.call.row_proves_outcome
-            self.call.step.state.warns_of_other_writes = store.allows_other_writes
+            self.call.step.state.warns_of_other_writes = store.warns_of_other_writes
             watch_other_connections(self.call.step.state, store.lend())
 
     def _claim(self, store: Store) -> tuple[Verdict | None, bool]:
@@ -58,10 +58,16 @@ class GuardedTransaction(GuardedWork):
         store.flush()  # separately, because an error in the commit discards the connection
         step = self.call.step
         done = {"state": RowState.DONE.value, "response": response, "abort_reason": abort_reason}
-        if not store.transition(step.ledger, step.key, was=RowState.RUNNING, values=done):
+        try:
+            is_stored = store.transition(step.ledger, step.key, was=RowState.RUNNING, values=done)
+        except Exception as error:
+            if sqlstate_of(error.__cause__) != UNDEFINED_TABLE:
+                raise
+            is_stored = False
+        if not is_stored:
             raise BarrierUseError(
-                f"the amends_barrier row of key {step.key} has changed: the handler modified it, or rolled back to a "
-                "savepoint from before the block"
+                f"the amends_barrier row of key {step.key} has changed: the handler modified it, rolled back to a "
+                "savepoint from before the block, or set search_path, which must be set before the barrier opens"
             )
         store.commit()
         return Answer(response=response, abort_reason=abort_reason)

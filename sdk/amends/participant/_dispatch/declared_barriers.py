@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
+from contextlib import suppress
 from functools import partial, wraps
 from importlib import import_module
 from operator import attrgetter
@@ -20,7 +21,7 @@ from amends._shared.payloads.marks import attach, split_accepted_request, table_
 from amends.participant._dispatch.concurrency import run_sync
 from amends.participant._guards import ActionReader, Decided, UndecidedError
 from amends.participant.context import ActionTarget, StepContext, current_step_or_none
-from amends.participant.errors import InvalidParticipantError
+from amends.participant.errors import InvalidParticipantError, NotInStep
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine
@@ -55,8 +56,10 @@ class DeclaredBarrier:
     def __init__(self, service: str, database: object) -> None:
         self._service, self._database = service, database
         self.has_database = database is not False
-        # A function that makes sessions may not work before the first call.
-        self._is_async = not (inspect.isroutine(database) or self._reader(threaded=True).threaded)
+        self._is_async: bool | None = None  # A function that makes sessions may not work before the first call.
+        if not inspect.isroutine(database):
+            with suppress(NotInStep):  # Nor may a factory or a Django router that reads the current step.
+                self._is_async = not self._reader(threaded=True).threaded
 
     def _reader(self, *, threaded: bool) -> ActionReader:
         if not self.has_database:
@@ -108,7 +111,7 @@ class DeclaredBarrier:
             raise InvalidParticipantError(f"{what}, which uses Django: write it with `def`, and without a session")
         if not (is_django or step.takes_session):
             raise InvalidParticipantError(f"{what}, so it must take the session as its last parameter")
-        if is_async(function) != self._is_async and not inspect.isroutine(self._database):
+        if self._is_async is not None and is_async(function) != self._is_async:
             factory, keyword = ("an async_sessionmaker", "async def") if self._is_async else ("a sessionmaker", "def")
             raise InvalidParticipantError(f"{what}, whose barrier is {factory}: write it with `{keyword}`")
 

@@ -385,10 +385,10 @@ async def _conclude(
         if verdict is None and error is not None:
             raise error
     except Exception as failure:
-        later = guard.contention(failure)
-        if later is None:
+        explained = guard.explain(failure)
+        if explained is None:
             raise
-        return wire.try_later(later)
+        raise explained from failure
     finally:
         step.state.barrier_connection = None
         CURRENT_STEP.reset(token)

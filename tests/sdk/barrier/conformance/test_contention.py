@@ -13,7 +13,7 @@ from sqlalchemy import event, text
 from amends import current_step
 from amends._storage.barrier.errors import warn_once
 from amends.http import send
-from tests.support.barrier.declared_step import STEP, declared_step, is_try_later, sell_ticket
+from tests.support.barrier.declared_step import STEP, declared_step, is_try_later, sell_ticket, url_of
 from tests.support.barrier.participant import EFFECTS, Step, database_at, running_participant
 from tests.support.waiting import eventually
 
@@ -213,9 +213,8 @@ async def test_locked_sqlite_file_asks_for_a_retry(sqlite_url, plain, begin, cap
 @pytest.mark.parametrize("direction", ["action", "compensation", "lookup"])
 async def test_starved_pool_is_named_before_the_deadline(database, direction, caplog):
     """Requests hold every connection. The pool's own timeout is 30 s."""
-    url = database.engine.url.render_as_string(hide_password=False).replace("+aiosqlite", "")
     async with (
-        database_at(url, plain=database.plain, pool_size=1, max_overflow=1) as narrow,
+        database_at(url_of(database), plain=database.plain, pool_size=1, max_overflow=1) as narrow,
         declared_step(narrow, sell_ticket) as call,
     ):
         async with AsyncExitStack() as requests:
@@ -233,9 +232,8 @@ async def test_starved_pool_is_named_before_the_deadline(database, direction, ca
 
 @pytest.mark.sqlalchemy
 async def test_busy_pool_serves_every_call(database):
-    url = database.engine.url.render_as_string(hide_password=False).replace("+aiosqlite", "")
     async with (
-        database_at(url, plain=database.plain, pool_size=1, max_overflow=1) as narrow,
+        database_at(url_of(database), plain=database.plain, pool_size=1, max_overflow=1) as narrow,
         declared_step(narrow, sell_ticket) as call,
     ):
         answers = await asyncio.gather(*(call(step=Step(saga_id=f"s-{number}")) for number in range(8)))

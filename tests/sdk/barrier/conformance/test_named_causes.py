@@ -9,7 +9,7 @@ from sqlalchemy import text
 
 import amends
 from amends import Compensated, Retry, Saga
-from tests.support.barrier.declared_step import Sale, declared_service, declared_step, sell_ticket
+from tests.support.barrier.declared_step import Sale, declared_service, declared_step, sell_ticket, url_of
 from tests.support.barrier.participant import database_at
 from tests.support.waiting import eventually
 
@@ -42,10 +42,9 @@ async def time_out(database, body, caplog):
 async def test_async_step_that_awaits_a_lock_is_not_blamed_for_blocking(database, caplog):
     if database.plain:
         pytest.skip("a sync step has a thread")
-    url = database.engine.url.render_as_string(hide_password=False).replace("+aiosqlite", "")
     options = {} if database.on_postgres else {"connect_args": {"timeout": 3}}
     lock = "LOCK TABLE effect" if database.on_postgres else "BEGIN IMMEDIATE"
-    async with database_at(url, plain=False, **options) as waiting:
+    async with database_at(url_of(database), plain=False, **options) as waiting:
         with database.outside.begin() as rival:
             rival.execute(text(lock))
             await time_out(waiting, sell_ticket, caplog)

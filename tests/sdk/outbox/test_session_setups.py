@@ -1,0 +1,174 @@
+"""With each way to set up SQLAlchemy, an event commits with its work (O1), or the error says what to write."""
+
+import asyncio
+from functools import partial
+
+import pytest
+from sqlalchemy import Column, Delete, ForeignKey, Integer, Table, Update, create_engine, event
+from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session
+from sqlalchemy.orm import DeclarativeBase, Session, scoped_session, sessionmaker
+
+from amends import outbox
+from amends._storage.barrier.errors import warn_once
+from tests.sdk.outbox.databases import QUICK, publish_text, texts
+
+pytestmark = [pytest.mark.conformance, pytest.mark.every_driver]
+
+
+class Base(DeclarativeBase):
+    pass
+
+
+class Order(Base):
+    """The commit of an order with a missing parent fails."""
+
+    __table__ = Table(
+        "setups_order",
+        Base.metadata,
+        Column("id", Integer, primary_key=True),
+        Column("parent", ForeignKey("setups_order.id", deferrable=True, initially="DEFERRED")),
+    )
+
+
+@pytest.fixture
+def orders(database):
+    Base.metadata.create_all(database.sync_engine)
+    yield
+    Base.metadata.drop_all(database.sync_engine)
+
+
+async def in_session(database, work, session_class=Session, **options):
+    """Call `work` with a sync session on the database's driver."""
+    if database.threaded:
+        with session_class(database.engine, **options) as session:
+            return work(session)
+    async with AsyncSession(database.engine, sync_session_class=session_class, **options) as session:
+        return await session.run_sync(work)
+
+
+FACTORIES = {
+    "scoped": lambda database: (
+        scoped_session(database.sessions)
+        if database.threaded
+        else async_scoped_session(database.sessions, asyncio.current_task)
+    ),
+    "class": lambda database: sessionmaker(database.engine, class_=Session if database.threaded else AsyncSession),
+    "function": lambda database: partial(database.sessions, autobegin=False),
+}
+
+
+@pytest.mark.parametrize("factory", FACTORIES)
+async def test_relay_takes_every_session_factory(database, factory):
+    await database.publish("a", "one")
+    publisher = outbox.MemoryPublisher()
+    async with outbox.Relay(FACTORIES[factory](database), publisher, QUICK):
+        assert texts(await publisher.received(1)) == ["one"]
+
+
+def test_relay_explains_what_is_no_session_factory():
+    with pytest.raises(outbox.OutboxUseError, match="sessions must be"):
+        outbox.Relay(create_engine("sqlite://"), outbox.MemoryPublisher())
+
+
+def test_session_without_a_bind_for_the_outbox_is_explained():
+    with pytest.raises(outbox.OutboxUseError, match="give it a default engine"):
+        publish_text(Session(binds={Base: create_engine("sqlite://")}), "a", "one")
+
+
+async def test_key_is_locked_where_the_event_is_written(database):
+    """O3: a lock on a replica would order nothing."""
+    primary = database.engine if database.threaded else database.engine.sync_engine
+
+    class RoutingSession(Session):
+        def get_bind(self, mapper=None, clause=None):
+            assert isinstance(clause, Update | Delete), "this would go to the replica"
+            return primary
+
+    def work(session):
+        publish_text(session, "a", "one")
+        session.commit()
+
+    await in_session(database, work, RoutingSession)
+    assert database.written() == [("a", "one")]
+
+
+async def test_no_event_exists_for_work_whose_commit_failed(database, tmp_path):
+    """SQLAlchemy commits a session's connections in an arbitrary order, so one order would prove little."""
+    other = create_engine(f"sqlite:///{tmp_path}/other.db")
+    event.listen(other, "connect", lambda connection, _: connection.execute("PRAGMA foreign_keys = ON"))
+    Base.metadata.create_all(other)
+
+    def place(parent, session):
+        session.bind_mapper(Order, other)
+        session.add(Order(parent=parent))
+        publish_text(session, "a", f"child of {parent}")
+        session.commit()
+
+    for _ in range(8):
+        with pytest.raises(Exception, match="FOREIGN KEY"):
+            await in_session(database, partial(place, 404))
+        other.dispose()
+    await in_session(database, partial(place, None))
+    other.dispose()
+    assert database.written() == [("a", "child of None")]
+
+
+@pytest.mark.usefixtures("orders")
+@pytest.mark.parametrize("name", ["before_commit", "before_flush", "after_flush", "after_flush_postexec"])
+@pytest.mark.parametrize("earlier", [[], ["earlier"]], ids=["alone", "after another"])
+@pytest.mark.parametrize("target", ["class", "session"])
+async def test_listener_can_publish_during_the_commit(database, name, earlier, target):
+    class Listened(Session):
+        pass
+
+    def work(session):
+        for text in earlier:
+            publish_text(session, "a", text)
+        event.listen(Listened if target == "class" else session, name, lambda *_: publish_text(session, "a", "late"))
+        session.add(Order())
+        session.commit()
+
+    await in_session(database, work, Listened)
+    assert [text for _, text in database.written()] == [*earlier, "late"]
+
+
+async def test_event_after_the_commit_is_refused(database):
+    def work(session):
+        event.listen(session, "after_commit", lambda _: publish_text(session, "a", "lost"))
+        session.commit()
+
+    with pytest.raises(outbox.OutboxUseError, match="Publish before the commit"):
+        await in_session(database, work)
+
+
+@pytest.mark.parametrize("ending", ["commit", "close", "nothing"])
+def test_outer_transaction_never_commits_without_the_events(database, ending):
+    def place():
+        with database.sync_engine.begin() as connection:
+            session = Session(connection)
+            publish_text(session, "a", "one")
+            if ending != "nothing":
+                getattr(session, ending)()
+
+    if ending == "commit":
+        place()
+    else:
+        with pytest.raises(outbox.OutboxUseError, match=r"Call session.commit\(\) first"):
+            place()
+    assert database.written() == ([("a", "one")] if ending == "commit" else [])
+
+
+def test_outer_transaction_commits_after_its_events_were_rolled_back(database):
+    with database.sync_engine.begin() as connection, Session(connection) as session:
+        savepoint = session.begin_nested()
+        publish_text(session, "a", "discarded")
+        savepoint.rollback()
+    assert database.written() == []
+
+
+async def test_autocommit_gets_one_warning(database, caplog):
+    warn_once.cache_clear()
+    database.sessions.configure(bind=database.engine.execution_options(isolation_level="AUTOCOMMIT"))
+    await database.publish("a", "one")
+    await database.publish("a", "two")
+    assert (len(database.written()), caplog.text.count("not atomic")) == (2, 1)
