@@ -278,6 +278,9 @@ class Service:
         only if the action happened. The step has `Guarantee.BARRIER`, and a lookup that reads the stored response.
         `amends.barrier.transaction` has the rules for savepoints, rejections, outages and standbys.
 
+        A deadlock, serialization failure or lock timeout counts as `TryLater`, unless the attempt has written through
+        another connection or `send`.
+
         A step that opened `barrier.transaction` or `amends.django.atomic` itself can change to this decorator while
         its sagas run. If it did not declare `Guarantee.BARRIER`, deploy when none of its calls is in flight. The retry
         of an interrupted call marks the saga `unproven`, and a pivot that is then rejected needs an operator.

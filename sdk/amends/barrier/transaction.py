@@ -36,6 +36,9 @@ def transaction(sessions: Callable[[], Any]) -> AbstractAsyncContextManager[Any]
     coordinator retries. A rejection before the block, or with `await context.abort(...)`, is not recorded, so a delayed
     duplicate can still succeed.
 
+    The block's session is connected already, so SQLAlchemy ignores `session.connection(execution_options=...)`. Set
+    such options on the engine. A deadlock is an unknown outcome here, because the handler may work outside the block.
+
     A step's `Codes` decide which rejections are recorded: those in `added_rejected` are, and those in
     `removed_rejected` or `already_done` are not. A response that matches `rejected_if` is committed, and never undone.
     Return it from inside the block, where the barrier has checked that no earlier attempt succeeded. A retriable or
@@ -45,8 +48,9 @@ def transaction(sessions: Callable[[], Any]) -> AbstractAsyncContextManager[Any]
     wait is an unknown outcome with psycopg, psycopg2, asyncpg and pg8000.
 
     Args:
-        sessions: A session factory for a PostgreSQL (READ COMMITTED) or SQLite database that has `TABLES`. In-memory
-            SQLite shares one connection, so it supports only one call at a time.
+        sessions: A session factory for a PostgreSQL or SQLite database that has `TABLES`. A function that returns a new
+            session may read `current_step()`. In-memory SQLite shares one connection, so it supports only one call at
+            a time.
 
     Raises:
         BarrierUseError: The barrier cannot be used here.

@@ -27,7 +27,8 @@ a raw cursor, or a custom parameter such as `SET app.user_id`, across the wait. 
 * row-level security applies to its role, because another connection could carry another tenant's parameters.
 
 If such callers hold the whole pool and a handler has waited 2 s, the newest wait raises `UnsupportedRuntimeError`. A
-declared saga that it has started keeps running. Otherwise a step waits for a connection up to the pool's `timeout`.
+declared saga that it has started keeps running. A barrier that gets no connection in half of its call's time answers
+`TryLater`.
 """
 
 from __future__ import annotations

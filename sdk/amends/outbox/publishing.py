@@ -55,7 +55,7 @@ def publish(
     """Publish an event atomically with the current transaction.
 
     The outbox writes the event just before the commit, and a `Relay` delivers it afterwards. Rolling back the
-    transaction or an enclosing savepoint discards the event.
+    transaction or an enclosing savepoint discards the event. A session's listeners may publish, up to its last flush.
 
     Args:
         topic: The destination, 1 to 255 characters. For NATS, this is the subject.
