@@ -128,6 +128,18 @@ async def begin_on_loop(memory: KeyMemory, step: StepContext, request: bytes = b
         await wait_on_loop(other, step)
 
 
+async def test_key_memory_leaves_a_key_to_its_barrier() -> None:
+    """Only the barrier can tell the coordinator to stop at once, so a turned-away attempt must not hide its answer."""
+    memory = KeyMemory()
+    turned_away = step("a")
+    guarded = step("a")
+    guarded.state.guard = object()
+    for attempt in (turned_away, guarded):
+        await begin_on_loop(memory, attempt)
+        memory.end(attempt)
+    assert memory.begin(step("a"), RESERVE, b"ninety-nine") is None
+
+
 async def test_key_memory_evicts_oldest_finished_keys() -> None:
     memory = KeyMemory(limit=2)
     await begin_on_loop(memory, step("runs"))

@@ -150,6 +150,8 @@ class KeyMemory:
                 self._ended.move_to_end(key)
                 if len(self._ended) > self._limit:
                     self._ended.popitem(last=False)
+            else:
+                self._ended.pop(key, None)  # An earlier attempt may have ended before it opened its guard.
             ended = self._waiting.pop(key, ()) if self._waiting else ()
         for waiting in ended:
             if waiting.set_running_or_notify_cancel():
