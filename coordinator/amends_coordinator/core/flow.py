@@ -223,7 +223,9 @@ def _advance_wait(draft: Draft, step: StepPlan, signal: SignalPlan, action: Inte
             return fail_step(draft, step, action, "SIGNAL_REJECTED", "the signal matches rejected_if")
         draft.move(action, IntentMove.COMPLETE)
     elif draft.saga.is_held and signal.timeout_us == draft.plan.timeout_us:
-        pass  # By default a wait has its saga's timeout, which has not begun.
+        # By default a wait has its saga's timeout, which has not begun. Its timer runs if no call had met the hold yet.
+        if action.wait_end_time is not None:
+            draft.put(action, next_attempt_time=None)
     elif _start_timer(draft, action, signal.timeout_us) <= draft.at.now:
         if not signal.continues_on_timeout:
             message = "no signal arrived within the step's timeout"

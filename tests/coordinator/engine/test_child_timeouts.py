@@ -118,6 +118,18 @@ async def test_only_a_shorter_timeout_of_a_signal_runs_under_the_hold(cluster, t
 
 
 @in_cluster
+async def test_wait_beside_a_held_call_has_its_timeout_from_the_release(cluster):
+    node = await cluster.add(**SLOW)
+    child = child_of("step")
+    child.wait_for("approved", ScenarioInput, after=[])
+    await start_held(node, HOLDS[-1], above(child), 90)
+    await wait(45)
+    await node.engine.commands.signal("s~kid", ACTOR, step="approved", payload=b"")
+    await wait(2)
+    assert states(cluster) == {COMMITTED: 2}
+
+
+@in_cluster
 async def test_node_that_missed_the_release_counts_from_its_own_start(cluster):
     first = await cluster.add()
     await start_held(first, EVERYTHING, above(child_of("wait")), 5)
