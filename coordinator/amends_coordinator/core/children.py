@@ -82,11 +82,21 @@ def extends_timeout(view: SagaView) -> bool:
 def begin_timeout_at_release(draft: Draft) -> None:
     """Count a child's timeout from the end of the hold under which it started, because it could make no call before."""
     links = draft.saga.links
-    release_time = draft.at.release_time
-    if links is None or release_time is None:
+    is_held = draft.at.is_held
+    if links is None or is_held is None or draft.saga.state is not SagaState.RUNNING:
         return
-    deadline_time = max(draft.saga.deadline_time, Instant(release_time + draft.plan.timeout_us))
-    draft.change(deadline_time=deadline_time, links=replace(links, is_held=draft.at.is_held))
+    if is_held or links.is_held:
+        draft.restart_timeout()
+        draft.change(links=replace(links, is_held=is_held))
+
+
+def release_check_time(draft: Draft) -> Instant:
+    """Return when a held child looks for the release, which wakes only sagas with a held call.
+
+    Its timeout may begin late by this interval, which is a minute for a timeout of an hour.
+    """
+    interval_us = max(draft.plan.timeout_us // 60, 1_000_000)
+    return Instant(draft.at.now + interval_us)
 
 
 def apply_report(draft: Draft, report: ChildReport) -> Failure | None:

@@ -129,17 +129,36 @@ async def test_wait_beside_a_held_call_has_its_timeout_from_the_release(cluster)
     assert states(cluster) == {COMMITTED: 2}
 
 
+@pytest.mark.parametrize("event", ["restart", "hold"])
 @in_cluster
-async def test_node_that_missed_the_release_counts_from_its_own_start(cluster):
-    first = await cluster.add()
-    await start_held(first, EVERYTHING, above(child_of("wait")), 5)
-    await wait(1)
-    first.ledger.is_down = True
-    await cluster.add(**SLOW)
-    await wait(59)
-    assert states(cluster) == {RUNNING: 2}
-    await wait(3)
+async def test_event_after_the_release_does_not_extend_the_timeout(cluster, event):
+    settings = SLOW | {"heartbeat_interval_s": 20, "lease_ttl_s": 100}
+    node = await cluster.add(**settings)
+    await start_held(node, EVERYTHING, above(child_of("wait")), 5)
+    await wait(50)
+    if event == "restart":
+        node.ledger.is_down = True
+        await cluster.add(**settings)
+    else:
+        await node.engine.commands.place_hold(EVERYTHING, ACTOR)
+        await node.engine.commands.release_hold(EVERYTHING, ACTOR)
+    await wait(13)
     assert states(cluster) == {COMPENSATED: 2}
+
+
+@pytest.mark.parametrize("key", HOLDS[1:], ids=str)
+@in_cluster
+async def test_child_stays_held_when_a_narrower_hold_takes_over(cluster, key):
+    node = await cluster.add(**SLOW)
+    await node.engine.commands.place_hold(EVERYTHING, ACTOR)
+    await start_parent(node, above(child_of("step")))
+    await wait(10)
+    await node.engine.commands.place_hold(key, ACTOR)
+    await node.engine.commands.release_hold(EVERYTHING, ACTOR)
+    await wait(90)
+    await node.engine.commands.release_hold(key, ACTOR)
+    await wait(2)
+    assert states(cluster) == {COMMITTED: 2}
 
 
 @in_cluster
