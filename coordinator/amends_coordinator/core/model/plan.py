@@ -34,7 +34,6 @@ MAX_REPLAYS = 3
 MAX_ITEMS = 1_000
 """The most items of one fan-out."""
 
-
 MAX_DESCENDANTS = 100_000
 """The most sagas that one saga, its children and theirs may start. See `core.children`."""
 
