@@ -18,6 +18,7 @@ from amends_coordinator.core.children import room_of
 from amends_coordinator.core.commands import CommandRefusedError, Refusal
 from amends_coordinator.core.forward import pass_point_of_no_return
 from amends_coordinator.core.index.progress import NO_ITEMS
+from amends_coordinator.core.lost_outcomes import awaits_operator
 from amends_coordinator.core.model.ids import Instant, item_name
 from amends_coordinator.core.model.plan import (
     LONGEST_SLEEP_US,
@@ -222,8 +223,8 @@ def _advance_wait(draft: Draft, step: StepPlan, signal: SignalPlan, action: Inte
         if signal.rejects is not None and signal.rejects(action.signal):
             return fail_step(draft, step, action, "SIGNAL_REJECTED", "the signal matches rejected_if")
         draft.move(action, IntentMove.COMPLETE)
-    elif draft.saga.is_held and signal.timeout_us == draft.plan.timeout_us:
-        # By default a wait has its saga's timeout, which has not begun. Its timer runs if no call had met the hold yet.
+    elif signal.timeout_us == draft.plan.timeout_us and (draft.saga.is_held or awaits_operator(draft)):
+        # By default a wait has its saga's timeout, so it also waits for the release or the operator, and starts over.
         if action.wait_end_time is not None:
             draft.put(action, next_attempt_time=None)
     elif _start_timer(draft, action, signal.timeout_us) <= draft.at.now:

@@ -232,6 +232,22 @@ async def test_timeout_of_a_parent_starts_over_once_the_operator_has_decided(clu
     assert states(cluster) == {COMPENSATED: 2}
 
 
+@pytest.mark.parametrize("is_nested", [False, True])
+@in_cluster
+async def test_parallel_wait_without_its_own_timeout_waits_for_the_operator(cluster, is_nested):
+    saga = child_of("step", at_most_once=True)
+    if is_nested:
+        saga = above(saga, minutes=60)
+    saga.wait_for("approved", ScenarioInput, after=())
+    node = await restored_during_a_call(cluster, saga)
+    await wait(70)
+    (letter,) = cluster.saga("s~kid" if is_nested else "s").dead_letters
+    await node.engine.commands.signal("s", ACTOR, step="approved", payload=b"")
+    await node.engine.commands.resolve(letter.id, ACTOR, resolution=Resolution.HAPPENED, response=b"")
+    await wait(1)
+    assert set(states(cluster)) == {COMMITTED}
+
+
 @in_cluster
 async def test_parent_waits_for_the_operator_of_a_child_that_met_an_old_barrier_row(cluster):
     node = await cluster.add(
