@@ -10,8 +10,6 @@ it comes before a `send(..., ignore_database_writes=True)`.
 
 An earlier attempt may have made a write that this one skips, as with `get_or_create`. So if the action queries the
 database before its request, `sealed=` applies to a retry only if this process saw that no earlier attempt wrote.
-
-The barrier uses the same hooks, without a recording: see `observe_statements`.
 """
 
 from __future__ import annotations
@@ -24,12 +22,12 @@ import threading
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
-from functools import cache, partial
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar, cast
 from weakref import WeakKeyDictionary, ref
 
 from amends._inference import started_work
-from amends._shared.sql_text import STATEMENT_START, WRITE, django_statement_text
+from amends._shared.sql_text import OF_BARRIER, django_statement_text, is_commit, is_write, statement_starts
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Iterable, Iterator
@@ -41,9 +39,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-_OF_BARRIER = re.compile(r"\s*(?:INSERT INTO|UPDATE|DELETE FROM) \S*amends_barrier")
 _READ = re.compile(r"\bFROM\s(?!\S*amends_barrier|\S*forgotten_before)", re.IGNORECASE)
-_COMMIT = re.compile(rf"{STATEMENT_START}(?:COMMIT|END)\b", re.IGNORECASE)
 _SAVEPOINT = re.compile(r"(ROLLBACK TO )?SAVEPOINT (\w+)")
 
 REMEMBERED_CALLS = 1024
@@ -103,7 +99,7 @@ class DatabaseWrites:
     @contextmanager
     def recording(self) -> Generator[None]:
         """Record the writes of the block, and of its tasks, threads and calls in thread pools."""
-        _prepare_recording()
+        _watch_loaded_orms()
         self._watched_count = len(watched_orms)
         self.add_owner()
         outer = _recorders.get()
@@ -154,7 +150,7 @@ class DatabaseWrites:
             self._refusal = refusal
             _refusal_of_task.set(refusal)
         self._counted = len(self._writes)
-        _prepare_recording()
+        _watch_loaded_orms()
         self.may_have_missed = self._watched_count < len(watched_orms)
         if self._in_earlier_attempt is None and self.has_queried:
             self._in_earlier_attempt = True  # As with `get_or_create`, the query may have found that attempt's row.
@@ -242,7 +238,6 @@ _handed_over = threading.local()
 _lock = threading.Lock()
 watched_orms: list[str] = []
 """The module of each ORM whose hooks are installed."""
-_observers: set[Callable[[object, str], None]] = set()
 _uncommitted: WeakKeyDictionary[Connection, list[_Write | str]] = WeakKeyDictionary()
 """The writes of each open SQLAlchemy transaction, and between them the names of its savepoints."""
 
@@ -255,31 +250,15 @@ def watch_django_connections(connections: Iterable[BaseDatabaseWrapper]) -> None
             each.execute_wrappers.insert(0, _on_django_statement)
 
 
-def observe_statements(observer: Callable[[object, str], None]) -> None:
-    """From now on, call `observer` with the connection and the text of each statement, before it runs."""
-    _observers.add(observer)
-    _watch_loaded_orms()
-
-
 def _watch_loaded_orms() -> None:
     for module, watch in (("django.db", _watch_django), ("sqlalchemy.event", _watch_sqlalchemy)):
         if module in sys.modules and module not in watched_orms:
             with _lock:
                 if module not in watched_orms:
                     watch()
+                    if not watched_orms:
+                        started_work.follow_threads(_recorders.get, _follow_thread)
                     watched_orms.append(module)
-
-
-def _prepare_recording() -> None:
-    _watch_loaded_orms()
-    if watched_orms:
-        with _lock:
-            _follow_threads()
-
-
-@cache
-def _follow_threads() -> None:
-    started_work.follow_threads(_recorders.get, _follow_thread)
 
 
 def _follow_thread(is_running: _Test) -> Callable[[], AbstractContextManager[None]]:
@@ -302,31 +281,11 @@ def _in_thread(
         _handed_over.refusal = outer
 
 
-def _statement_starts(text: str) -> list[int]:
-    """A semicolon in a literal counts too, which errs towards an unknown outcome."""
-    return [0, *(each.end() for each in re.finditer(r";(?!\s*$)", text))]
-
-
-def is_commit(text: str) -> bool:
-    """Return whether SQL text has a COMMIT statement."""
-    return any(_COMMIT.match(text, start) for start in _statement_starts(text))
-
-
-def is_write(text: str) -> bool:
-    """Return whether SQL text has a statement that may change the application's rows."""
-    return any(WRITE.match(text, start) for start in _statement_starts(text)) and not _OF_BARRIER.match(text)
-
-
-def _notify_observers(connection: object, text: str) -> None:
-    for observer in _observers:
-        observer(connection, text)
-
-
 def _announce(text: str, may_commit: _Test) -> None:
     """Call this before the statement runs, because an insert that fails may have met an earlier attempt's row."""
     writes = is_write(text)
     for each in _recorders.get():
-        each.has_queried = each.has_queried or writes or bool(_READ.search(text) and not _OF_BARRIER.match(text))
+        each.has_queried = each.has_queried or writes or bool(_READ.search(text) and not OF_BARRIER.match(text))
         if writes:
             each.begin(may_commit)
 
@@ -335,7 +294,7 @@ def _record(text: str, cursor: Any) -> _Write | None:
     """Record a statement that has run, if it changed any of the application's rows."""
     if not is_write(text):
         return None
-    has_row_count = len(_statement_starts(text)) == 1 and text.lstrip()[:6].upper() in {"UPDATE", "DELETE"}
+    has_row_count = len(statement_starts(text)) == 1 and text.lstrip()[:6].upper() in {"UPDATE", "DELETE"}
     if has_row_count and cursor.rowcount == 0 and cursor.description is None:
         return None  # With RETURNING, SQLite counts the rows only as they are fetched.
     write = _Write()
@@ -363,11 +322,10 @@ def _on_django_connection(connection: BaseDatabaseWrapper, **_: Any) -> None:
 
 
 def _on_django_statement(run: Callable[..., T], sql: Any, params: Any, many: bool, context: Any) -> T:
-    connection: BaseDatabaseWrapper = context["connection"]
-    text = django_statement_text(sql, connection)
-    _notify_observers(connection, text)
     if not _recorders.get():
         return run(sql, params, many, context)
+    connection: BaseDatabaseWrapper = context["connection"]
+    text = django_statement_text(sql, connection)
     is_running, hook = True, None
     try:
         _announce(text, lambda: is_running or hook in connection.run_on_commit)
@@ -398,7 +356,6 @@ def _watch_sqlalchemy() -> None:
 
 
 def _before_sqlalchemy_statement(connection: Connection, _cursor: Any, sql: str, *_: object) -> None:
-    _notify_observers(connection, sql)
     if _recorders.get():
         transaction = connection.get_transaction()
         _announce(sql, lambda: transaction is not None and transaction.is_active)
@@ -442,7 +399,6 @@ def _has_committed(connection: Connection, sql: str) -> bool:
 
 
 def _on_sqlalchemy_commit(connection: Connection, *_: object) -> None:
-    _notify_observers(connection, "COMMIT")
     for write in _uncommitted.pop(connection, ()):
         if isinstance(write, _Write):
             write.commit()

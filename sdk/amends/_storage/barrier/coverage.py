@@ -6,15 +6,70 @@
 
 from __future__ import annotations
 
-from amends._inference import database_writes
+import sys
+from functools import cache
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from amends._shared.sql_text import django_statement_text, is_commit, is_write
 from amends._storage.barrier.errors import warn_once
+from amends.participant._dispatch import django_connections
 from amends.participant.context import CallState, current_step_or_none
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from django.db.backends.base.base import BaseDatabaseWrapper
+
+T = TypeVar("T")
 
 
 def watch_other_connections(state: CallState, connection: object) -> None:
     """Watch the call's statements from now on. `connection` is the barrier's own."""
     state.barrier_connection = connection
-    database_writes.observe_statements(_on_statement)
+    if "sqlalchemy.event" in sys.modules:  # Nothing here imports an ORM before the application has.
+        _watch_sqlalchemy()
+    if django_connections.is_configured():
+        from django.db import connections
+
+        watch_django()
+        for opened in connections.all(initialized_only=True):
+            _on_django_connection(opened)
+
+
+@cache
+def _watch_sqlalchemy() -> None:
+    from sqlalchemy import Engine, event
+
+    event.listen(Engine, "before_cursor_execute", _on_sqlalchemy_statement)
+    event.listen(Engine, "commit", _on_sqlalchemy_commit)
+
+
+def _on_sqlalchemy_statement(connection: object, _cursor: object, sql: str, *_: object) -> None:
+    _on_statement(connection, sql)
+
+
+def _on_sqlalchemy_commit(connection: object) -> None:
+    _on_statement(connection, "COMMIT")
+
+
+@cache
+def watch_django() -> None:
+    """Watch the connections that any thread opens from now on."""
+    from django.db.backends.signals import connection_created
+
+    connection_created.connect(_on_django_connection)
+
+
+def _on_django_connection(connection: BaseDatabaseWrapper, **_: Any) -> None:
+    if _on_django_statement not in connection.execute_wrappers:
+        # `execute_wrapper()` removes the last entry, and one of the application's may be installed now.
+        connection.execute_wrappers.insert(0, _on_django_statement)
+
+
+def _on_django_statement(run: Callable[..., T], sql: Any, params: Any, many: bool, context: Any) -> T:
+    connection = context["connection"]
+    _on_statement(connection, django_statement_text(sql, connection))
+    return run(sql, params, many, context)
 
 
 def _on_statement(connection: object, sql: str) -> None:
@@ -23,9 +78,9 @@ def _on_statement(connection: object, sql: str) -> None:
         return
     state = step.state
     if connection is state.barrier_connection:
-        if not state.answered and database_writes.is_commit(sql):
+        if not state.answered and is_commit(sql):
             state.is_covered = False
-    elif database_writes.is_write(sql):
+    elif is_write(sql):
         state.is_covered = False
         if state.warns_of_other_writes and state.served is not None:
             warn_once(

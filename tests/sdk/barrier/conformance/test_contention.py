@@ -3,18 +3,23 @@
 import asyncio
 import logging
 import sqlite3
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, closing
+from contextvars import copy_context
 
 import grpc
 import httpx
 import pytest
+from django.db import connections
 from sqlalchemy import event, text
 
 from amends import current_step
 from amends._storage.barrier.errors import warn_once
 from amends.http import send
 from tests.support.barrier.declared_step import STEP, declared_step, is_try_later, sell_ticket, url_of
+from tests.support.barrier.django_participant import DjangoSession
 from tests.support.barrier.participant import EFFECTS, Step, database_at, running_participant
+from tests.support.django_app import django_database
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.conformance, pytest.mark.every_driver]
@@ -143,6 +148,23 @@ async def test_write_through_another_connection_keeps_the_outcome_unknown(failin
     async with declared_step(failing, body) as call:
         answer = await call()
     assert answer.code is UNKNOWN if writes else is_try_later(answer)
+
+
+async def test_write_of_django_in_another_thread_keeps_the_outcome_unknown(failing):
+    """S4."""
+
+    def write():
+        sell_ticket(DjangoSession(alias), "other")
+        connections[alias].close()
+
+    def body(session):
+        with ThreadPoolExecutor(1) as thread:
+            thread.submit(copy_context().run, write).result()
+        fail_with(session, "40P01")
+
+    async with django_database(url_of(failing)) as alias, declared_step(failing, body) as call:
+        assert (await call()).code is UNKNOWN
+    assert failing.effects() == ["other"]
 
 
 @pytest.mark.parametrize("method", ["POST", "GET"])
