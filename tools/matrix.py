@@ -23,7 +23,7 @@ OLDEST_SQLITE = "3.32"
 INHERITED = {name: value for name, value in os.environ.items() if not name.startswith(("PYTHONPATH", "AMENDS_"))}
 ENDS = {"oldest": ("3.11", "lowest-direct"), "newest": ("3.14", "highest")}
 """The Python version and uv's resolution strategy at each end of the supported range."""
-PYTHONS = {f"python{version}": (version, "highest") for version in ("3.11", "3.12", "3.13", "3.14")}
+PYTHONS = {f"py3{minor}": (f"3.{minor}", "highest") for minor in (11, 12, 13, 14)}
 """Each of these runs the tests with the oldest SQLite, and without PostgreSQL."""
 
 TESTED_EXTRAS = ("coordinator", "cli", "console", "barrier", "django", "http", "prometheus")
