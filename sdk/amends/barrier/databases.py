@@ -40,6 +40,10 @@ T = TypeVar("T")
 _CREATE_TABLES = (
     "create them with barrier.TABLES.create_all(engine), or add barrier.TABLES to Alembic's target_metadata and migrate"
 )
+_OUTER_TRANSACTION = (
+    "the barrier's session is inside an outer transaction, so a step is reported as done before it is durable. Bind "
+    'the session to an engine. In a test, pass join_transaction_mode="create_savepoint", so that a step can roll back'
+)
 
 _WRITE = BARRIER.update()
 """Tells `Session.get_bind` that the barrier writes. The example in SQLAlchemy's manual sends an INSERT to a replica."""
@@ -65,8 +69,8 @@ def connection_of(session: Session) -> Connection:
     if session.twophase and bind.dialect.name == "sqlite":
         raise BarrierUseError("SQLite has no two-phase commit: remove twophase=True")
     if not session.in_transaction():
-        if isinstance(bind, Connection) and bind.in_transaction():
-            _check_outer_transaction(session, bind)
+        if isinstance(bind, Connection) and bind.in_transaction() and session.join_transaction_mode != "control_fully":
+            warn_once(_OUTER_TRANSACTION)  # Test suites run steps like this, so it is not refused.
         session.begin()  # for sessions with autobegin=False
     connection = session.connection(bind_arguments={"bind": bind})
     if binds.is_autocommit(connection):
@@ -79,21 +83,6 @@ def connection_of(session: Session) -> Connection:
 
 def _bind_of(session: Session) -> Engine | Connection:
     return binds.bind_for(session, _WRITE, BarrierUseError)
-
-
-def _check_outer_transaction(session: Session, connection: Connection) -> None:
-    """A test may run steps in a savepoint. Without one, the session could neither commit nor roll back a step."""
-    mode = session.join_transaction_mode
-    if mode == "create_savepoint" or (mode != "rollback_only" and connection.in_nested_transaction()):
-        warn_once(
-            "the barrier's session is in a savepoint of an outer transaction, so a step is reported as done before it "
-            "is durable. Outside tests, bind the session to an engine"
-        )
-    elif mode != "control_fully":
-        raise BarrierUseError(
-            "this session's Connection is already in a transaction, which the barrier cannot commit: bind the session "
-            'to an engine, or commit that transaction first. In a test, pass join_transaction_mode="create_savepoint"'
-        )
 
 
 def commit_replicated(session: Session, connection: Connection) -> None:

@@ -330,17 +330,10 @@ async def test_session_on_a_connection_that_it_commits_works(database, begun, mo
         await check_life_cycle(database, sessions_like(database, bind=connection, join_transaction_mode=mode))
 
 
-@pytest.mark.parametrize("mode", ["conditional_savepoint", "rollback_only"])
-async def test_session_that_would_not_commit_its_connection_is_refused(database, mode, caplog):
-    """S3."""
+@pytest.mark.parametrize("mode", ["conditional_savepoint", "rollback_only", "create_savepoint"])
+async def test_test_suite_may_run_steps_in_an_outer_transaction(database, mode, caplog):
     async with connection_to(database, begun=True) as connection:
         sessions = sessions_like(database, bind=connection, join_transaction_mode=mode)
-        assert "already in a transaction" in await refusal(database, sessions, caplog)
-
-
-async def test_test_suite_may_run_steps_in_a_savepoint(database, caplog):
-    async with connection_to(database, begun=True) as connection:
-        sessions = sessions_like(database, bind=connection, join_transaction_mode="create_savepoint")
         async with declared_step(database, add_effect, sessions) as call:
             assert {(await call(direction)).code for direction in ("action", "lookup")} == {OK}
     assert caplog.text.count("before it is durable") == 1
