@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 def may_be_undone(saga: Saga) -> bool:
     """Whether a timeout could undo the saga. A parent can undo a child that has passed its point of no return."""
-    parent = saga.links and saga.links.parent
+    parent = None if saga.links is None else saga.links.parent
     return guards.abort_applies(saga) or (saga.state is SagaState.RUNNING and parent is not None and parent.is_awaited)
 
 
