@@ -61,6 +61,8 @@ FEW_TIMERS = 32
 
 _TIMEOUT_WORDS = ("timeout", "cancel", "set_exception", "_release_waiter")
 _OWN_PACKAGES = ("amends.", "amends_coordinator.")
+_DISPATCHER = "amends.participant._dispatch.step_calls"
+"""It sets a timer in each handler's task to notice a blocked loop. The handler does not wait for that timer."""
 _PRIMITIVES = frozenset({"asyncio.locks", "asyncio.queues", "asyncio.taskgroups", "asyncio.tasks"})
 
 _unanswered_s = WeakKeyDictionary[threading.Thread, float]()
@@ -203,11 +205,12 @@ class Pacer:
 
     def add_timer(self, handle: asyncio.TimerHandle, callback: object) -> None:
         """Record a timer, unless it is the coordinator's or the SDK's."""
+        module = str(getattr(callback, "__module__", ""))
+        if module == _DISPATCHER:
+            return
         task = asyncio.current_task(self._loop)
         call = self._caller(task)
-        if call is None and (_module_of_task(task) or str(getattr(callback, "__module__", ""))).startswith(
-            _OWN_PACKAGES
-        ):
+        if call is None and (_module_of_task(task) or module).startswith(_OWN_PACKAGES):
             return
         name = str(getattr(callback, "__name__", "")).lower()
         is_timeout = name != "_set_result_unless_cancelled" and any(word in name for word in _TIMEOUT_WORDS)
