@@ -333,13 +333,20 @@ class Oracle:
         if step.form == "step" and step.behavior == "abort" and not any(self._was("resolve", n) for n in step.names):
             yield "abort-ignored", f"the saga is COMMITTED, but step {step.name} asked for a rollback"
 
+    def _has_its_cause(self, undo):
+        """If a restore loses a rollback, the saga fails again at the first action that the lost rollback has undone."""
+        pause = self._evidence.pause
+        is_lost = pause is not None and undo.time_s < pause.released_s
+        reason = self._summary.failure_reason
+        return undo.detail in ("", BY_HAND, reason) or (is_lost and reason == "HANGING_ACTION")
+
     def _check_requests(self):
         """S2: every call reached the right participant with the right values."""
         for row in self._all_rows:
             step = self._saga.step(row.step)
             if row.kind == "wrong" or row.participant != step.participant or row.step not in step.names:
                 yield "wrong-request", f"{row.participant} got step {row.step}: {row.detail}"
-            elif row.kind == "undo" and row.detail not in ("", BY_HAND, self._summary.failure_reason):
+            elif row.kind == "undo" and not self._has_its_cause(row):
                 yield "wrong-request", f"the compensation of {row.step} got the cause {row.detail}"
             elif row.kind == "do" and row.detail != BY_HAND and step.reads in {each.name for each in self._saga.steps}:
                 source = self._saga.step(step.reads)
