@@ -15,7 +15,7 @@ from typing import Any, TypeAlias, TypeVar
 
 import grpc
 from google.protobuf.message import Message
-from sqlalchemy import Column, Engine, Integer, MetaData, Table, Text, create_engine, select, text
+from sqlalchemy import Column, Engine, Integer, MetaData, Table, Text, create_engine, func, select, text
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, async_sessionmaker, create_async_engine
 from sqlalchemy.orm import Session, sessionmaker
 
@@ -104,8 +104,10 @@ class Held:
 
 
 def write_effect(session: Session) -> pb.DoResponse:
-    """Insert one row and return its id."""
-    effect_id = session.execute(EFFECTS.insert().values(name=current_step().saga_id).returning(EFFECTS.c.id))
+    """Insert one row and return its id. RETURNING would need SQLite 3.35."""
+    saga_id = current_step().saga_id
+    session.execute(EFFECTS.insert().values(name=saga_id))
+    effect_id = session.execute(select(func.max(EFFECTS.c.id)).where(EFFECTS.c.name == saga_id))
     return pb.DoResponse(effect_id=str(effect_id.scalar_one()))
 
 

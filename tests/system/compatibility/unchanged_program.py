@@ -11,6 +11,7 @@ from datetime import timedelta
 
 import amends
 from amends import Committed, Compensated, DeadLetterNotice, ParticipantServer, Rejected, Saga, SagaClient, Service
+from tests.support.waiting import pause
 
 HOUR, BOUND = timedelta(hours=1), timedelta(seconds=90)
 HAS_LONG_SLEEPS = not amends.__version__.startswith("0.3.")
@@ -99,7 +100,7 @@ async def until_waiting(client, saga_id, step):
                 return
         except amends.SagaNotFoundError:
             pass
-        await asyncio.sleep(0.05)
+        await pause()
 
 
 async def begin(client, batch):

@@ -28,7 +28,7 @@ from amends.cli.commands.check import checked_definition
 from amends.participant import service_handler
 from amends.testing import Rehearsal, run
 from tests.sdk.barrier.sagas.bank import ONCE, SECOND, Network
-from tests.support.django_app import django_database
+from tests.support.django_app import django_database, set_up
 
 pytestmark = pytest.mark.virtual_time
 
@@ -331,6 +331,7 @@ def test_compensation_must_take_the_session():
     ],
 )
 def test_serving_refuses_a_function_that_does_not_fit_the_database(database, function, problem):
+    set_up()
     theatre = new_service(barrier_attribute="database")
     theatre.transaction(function)
 
