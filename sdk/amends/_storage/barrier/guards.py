@@ -33,6 +33,12 @@ REPLY_MARGIN_S = 0.1
 """A lock wait ends this long before the deadline, so the reply arrives. It is at most a quarter of the time left."""
 LOCK_WAIT_SHARE = 1 / 4
 """The part of its time for which a covered call waits for one lock, because it may have to wait for several."""
+LONG_LOCK_WAIT_SHARE = 3 / 4
+LONG_LOCK_WAIT_PERIOD = 16
+"""One in this many attempts waits longer. A timeout loses its place in the lock's queue, so short waits can starve.
+
+Long waits must be rare: among many deadlocks they add up past the deadline, and that spends the call's budget.
+"""
 
 
 class GuardedWork(ABC):
@@ -303,7 +309,8 @@ def limit_lock_wait(store: Store, call: GuardedCall) -> None:
     if store.on_postgresql:
         limit_s = _wait_limit_s(call) or limit_s  # Connecting has taken time.
         if step.state.is_covered:
-            limit_s *= LOCK_WAIT_SHARE
+            is_long_wait = step.attempt % LONG_LOCK_WAIT_PERIOD == 0
+            limit_s *= LONG_LOCK_WAIT_SHARE if is_long_wait else LOCK_WAIT_SHARE
         store.set_lock_timeout(f"{max(1, int(limit_s * 1000))}ms")
 
 

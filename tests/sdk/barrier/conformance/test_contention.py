@@ -215,6 +215,21 @@ async def test_retry_that_waits_for_a_lock_answers_before_its_deadline(server, c
     assert errors(caplog) == []
 
 
+async def test_some_retries_wait_for_most_of_their_time(server):
+    """A step that always gave up early would never get a row that other transactions hold in turn, for seconds each."""
+    waits_ms = []
+
+    def note_wait(session):
+        setting = session.execute(text("SELECT setting::int FROM pg_settings WHERE name = 'lock_timeout'"))
+        waits_ms.append(setting.scalar_one())
+
+    async with declared_step(server, note_wait) as call:
+        for attempt in range(2, 18):
+            await call(step=Step(saga_id=f"s-{attempt}"), attempt=attempt, timeout_s=60)
+    long_waits = [wait_ms for wait_ms in waits_ms if wait_ms > 30_000]
+    assert (len(waits_ms), len(long_waits)) == (16, 1)
+
+
 @pytest.mark.parametrize("plain", [True, False])
 @pytest.mark.parametrize("begin", ["BEGIN", "BEGIN IMMEDIATE"], ids=["reader blocks commit", "writer blocks claim"])
 async def test_locked_sqlite_file_asks_for_a_retry(sqlite_url, plain, begin, caplog):
