@@ -31,6 +31,7 @@ def _alone() -> list[ParentScenario]:
         replace(FAULTY, shape="P@", guarantee=Guarantee.NONE),
         replace(FAULTY, shape="C@", clock_faults=True),
         *(replace(FAULTY, shape=shape, default_timeout=True) for shape in ("C@", "P@", "C@-P")),
+        *(replace(RESTORED, shape=shape) for shape in ("C@", "P@")),
         *(replace(RESTORED, shape=shape, aborts=True, crashes=True) for shape in ("C@", "P@", "C-C@")),
     ]
 
