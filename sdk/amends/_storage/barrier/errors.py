@@ -7,6 +7,7 @@ from functools import lru_cache
 from typing import cast
 
 from amends._shared.tracing import exception_message
+from amends._storage.barrier.lock_waits import lock_waits
 from amends.errors import AmendsError
 from amends.participant._guards import UndecidedError as UndecidedError  # noqa: PLC0414 - re-exported
 from amends.participant.context import Direction, current_step_or_none
@@ -16,7 +17,8 @@ log = logging.getLogger("amends.barrier")
 
 UNDEFINED_TABLE = "42P01"
 READ_ONLY_TRANSACTION = "25006"
-CONFLICTS = {"55P03": "a lock timeout", "40001": "a serialization failure", "40P01": "a deadlock"}
+DEADLOCK_DETECTED = "40P01"
+CONFLICTS = {"55P03": "a lock timeout", "40001": "a serialization failure", DEADLOCK_DETECTED: "a deadlock"}
 PREPARED_STATEMENT_ERRORS = frozenset({"42P05", "26000"})  # already exists, does not exist
 SQLITE_BUSY = 5
 SQLITE_READONLY = 8
@@ -94,6 +96,8 @@ def contention(error: BaseException | None) -> TryLater | None:
         return None
     if step.state.writes is not None and step.state.writes.first_sent() is not None:
         return None
+    if conflict == CONFLICTS[DEADLOCK_DETECTED]:
+        lock_waits.note_deadlock()
     log.debug("the transaction of key %s was rolled back after %s", step.key, conflict)
     return Contention(f"the step's transaction was rolled back after {conflict}")
 

@@ -16,6 +16,7 @@ from google.protobuf.message import Message
 
 from amends._storage.barrier.claims import GuardedCall, read_action
 from amends._storage.barrier.errors import BarrierUseError, UndecidedError, contention, log, misuse
+from amends._storage.barrier.lock_waits import lock_waits
 from amends._storage.barrier.rules import RowState
 from amends._storage.barrier.store import POOL_WAIT_SHARE, AsyncStore, Store
 from amends.participant import _wire as wire
@@ -31,14 +32,6 @@ AsyncStoreT = TypeVar("AsyncStoreT", bound=AsyncStore)
 
 REPLY_MARGIN_S = 0.1
 """A lock wait ends this long before the deadline, so the reply arrives. It is at most a quarter of the time left."""
-LOCK_WAIT_SHARE = 1 / 4
-"""The part of its time for which a covered call waits for one lock, because it may have to wait for several."""
-LONG_LOCK_WAIT_SHARE = 3 / 4
-LONG_LOCK_WAIT_PERIOD = 16
-"""One in this many attempts waits longer. A timeout loses its place in the lock's queue, so short waits can starve.
-
-Long waits must be rare: among many deadlocks they add up past the deadline, and that spends the call's budget.
-"""
 
 
 class GuardedWork(ABC):
@@ -309,8 +302,7 @@ def limit_lock_wait(store: Store, call: GuardedCall) -> None:
     if store.on_postgresql:
         limit_s = _wait_limit_s(call) or limit_s  # Connecting has taken time.
         if step.state.is_covered:
-            is_long_wait = step.attempt % LONG_LOCK_WAIT_PERIOD == 0
-            limit_s *= LONG_LOCK_WAIT_SHARE if is_long_wait else LOCK_WAIT_SHARE
+            limit_s *= lock_waits.share(step.attempt)
         store.set_lock_timeout(f"{max(1, int(limit_s * 1000))}ms")
 
 

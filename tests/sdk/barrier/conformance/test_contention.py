@@ -14,7 +14,9 @@ from django.db import connections
 from sqlalchemy import event, text
 
 from amends import current_step
+from amends._storage.barrier import guards
 from amends._storage.barrier.errors import warn_once
+from amends._storage.barrier.lock_waits import LockWaits
 from amends.http import send
 from tests.support.barrier.declared_step import STEP, declared_step, is_try_later, sell_ticket, url_of
 from tests.support.barrier.django_participant import DjangoSession
@@ -209,14 +211,18 @@ async def test_retry_that_waits_for_a_lock_answers_before_its_deadline(server, c
     async with declared_step(server, lambda session: lock(session, 1)) as call:
         with server.outside.begin() as rival:
             lock(rival, 1)
-            answer = await call(attempt=2, timeout_s=3)
+            answer = await call(attempt=2, timeout_s=6)
     assert is_try_later(answer)
     assert "a lock timeout" in answer.text
     assert errors(caplog) == []
 
 
-async def test_some_retries_wait_for_most_of_their_time(server):
+@pytest.mark.parametrize(("has_deadlocked", "long_count"), [(False, 16), (True, 1)])
+async def test_lock_waits_are_short_only_among_deadlocks(server, has_deadlocked, long_count, monkeypatch):
     """A step that always gave up early would never get a row that other transactions hold in turn, for seconds each."""
+    monkeypatch.setattr(guards, "lock_waits", LockWaits())
+    if has_deadlocked:
+        guards.lock_waits.note_deadlock()
     waits_ms = []
 
     def note_wait(session):
@@ -227,7 +233,7 @@ async def test_some_retries_wait_for_most_of_their_time(server):
         for attempt in range(2, 18):
             await call(step=Step(saga_id=f"s-{attempt}"), attempt=attempt, timeout_s=60)
     long_waits = [wait_ms for wait_ms in waits_ms if wait_ms > 30_000]
-    assert (len(waits_ms), len(long_waits)) == (16, 1)
+    assert (len(waits_ms), len(long_waits)) == (16, long_count)
 
 
 @pytest.mark.parametrize("plain", [True, False])
