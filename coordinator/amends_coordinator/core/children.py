@@ -22,10 +22,18 @@ from amends_coordinator.core.index.view import SagaView
 from amends_coordinator.core.lost_outcomes import child_with_lost_outcome, lost_outcome_letter
 from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.ids import Instant, declared_name
-from amends_coordinator.core.model.links import LOST_OUTCOME, ChildFacts, Links, Parent
+from amends_coordinator.core.model.links import LOST_OUTCOME, ChildFacts, Links, Parent, derived_id
 from amends_coordinator.core.model.plan import MAX_DESCENDANTS
-from amends_coordinator.core.model.saga import LINK_FORMAT, IndexedDeadLetters
-from amends_coordinator.core.model.states import ACTION, DeadLetterReason, IntentState, Outcome, Resolution, SagaState
+from amends_coordinator.core.model.saga import LINK_FORMAT, IndexedDeadLetters, idempotency_key
+from amends_coordinator.core.model.states import (
+    ACTION,
+    DeadLetterReason,
+    Direction,
+    IntentState,
+    Outcome,
+    Resolution,
+    SagaState,
+)
 from amends_coordinator.core.settle import failure_of, schedule_retry
 from amends_coordinator.core.transitions import IntentMove
 
@@ -33,8 +41,11 @@ if TYPE_CHECKING:
     from amends_coordinator.core.commands import ChildReport
     from amends_coordinator.core.draft import Draft
     from amends_coordinator.core.model.ids import DeadLetterId, DefinitionVersion, SagaId
-    from amends_coordinator.core.model.plan import ChildPlan
+    from amends_coordinator.core.model.plan import ChildPlan, StepPlan
     from amends_coordinator.core.model.saga import DeadLetter, Failure, Intent, Saga
+
+MAX_UNDO_KEYS = 8
+"""Keeps a header short. The nearest compensations come first."""
 
 
 def settle_child(draft: Draft, call: Intent, answer: AttemptResult) -> Failure | None:
@@ -199,15 +210,41 @@ def parent_link(saga: Saga, call: Intent) -> Parent:
     )
 
 
+def other_undo_keys(saga: Saga, step: StepPlan) -> tuple[str, ...]:
+    """Return the keys of the calls in other sagas that undo a step: those of its compensation, or of an ancestor's.
+
+    A barrier that finds one of them done knows that the action's old row no longer proves any work.
+    """
+    keys = list[str]()
+    if step.compensation is not None and step.compensation.child is not None:
+        child_id = derived_id(saga.id, f"{step.name}-undo", 1)
+        keys += (idempotency_key(child_id, name, ACTION) for name in step.compensation.child.writing_steps)
+    if saga.links is not None and step.name not in saga.plan.on_compensated_names:
+        keys += saga.links.undo_keys
+    return tuple(keys[:MAX_UNDO_KEYS])
+
+
+def undo_keys_of_child(saga: Saga, call: Intent) -> tuple[str, ...]:
+    """Return `Links.undo_keys` for the child of a call. Nothing undoes a detached child or a compensation."""
+    if call.direction is not ACTION or plan_of(saga, call).detached:
+        return ()
+    step = saga.plan.by_name[call.step]
+    keys = other_undo_keys(saga, step)
+    if step.compensation is not None and step.compensation.child is None:
+        return (idempotency_key(saga.id, call.step, Direction.COMPENSATION), *keys)
+    return keys
+
+
 def with_links(
     saga: Saga,
     parent: Parent | None,
     handler: tuple[str, DefinitionVersion] | None = None,
     ancestors: tuple[str, ...] = (),
+    undo_keys: tuple[str, ...] = (),
 ) -> Saga:
     """Prepare a new saga that has a parent, or whose plan `needs_link_format`. `handler` is its nearest ancestor's."""
     inherited = handler if saga.plan.on_dead_letter is None else None
-    links = Links(parent=parent, handler=inherited, ancestors=ancestors)
+    links = Links(parent=parent, handler=inherited, ancestors=ancestors, undo_keys=undo_keys)
     is_linked = parent is not None or saga.plan.on_dead_letter is not None
     return replace(saga, links=links if is_linked else None, format=LINK_FORMAT)
 

@@ -13,7 +13,7 @@ from amends._shared.child_sagas import descendants, has_default_timeout
 from amends._shared.step_forms import Form, form_of, time_source
 from amends.v1 import annotations_pb2, code_changes_pb2
 from amends.v1 import saga_definition_pb2 as pb
-from amends_coordinator.core.model.ids import DefinitionVersion, Instant, StepName
+from amends_coordinator.core.model.ids import DefinitionVersion, Instant, StepName, item_name
 from amends_coordinator.core.model.plan import (
     CHILD_PREFIX,
     NO_CALL,
@@ -183,12 +183,20 @@ def _declares_guarantee(call: pb.Call, step: pb.Step, schema: Schema) -> bool:
     return annotation is not None and bool(annotation.guarantee)
 
 
+def _writing_steps(definition: pb.SagaDefinition) -> Iterator[StepName]:
+    for step in definition.steps:
+        if step.action.method and step.kind != pb.STEP_KIND_READ_ONLY:
+            name = StepName(step.name)
+            yield item_name(name, 0) if step.HasField("for_each") else name
+
+
 def _call_plan(
     call: pb.Call, step: pb.Step, schema: Schema, *, needs_response: bool = False, by_key: bool = False
 ) -> CallPlan:
     if call.HasField("saga"):
         child = ChildPlan(
             definition=as_stored(call.saga),
+            writing_steps=tuple(_writing_steps(call.saga)),
             timeout_us=call.saga.timeout.ToMicroseconds(),
             detached=call.detached,
             forwards_input=call.request.forwards_message,

@@ -104,6 +104,7 @@ class Relatives:
                 input=await self._builder.child_input(parent, request, plan),
                 handler=children.handler_of(parent),
                 ancestors=(*parent.ancestors, parent.plan.name),
+                undo_keys=children.undo_keys_of_child(parent, call),
             )
             self._check_participants(request)
             if aborter:  # The aborted row keeps out an earlier start whose commit is still under way.

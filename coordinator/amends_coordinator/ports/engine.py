@@ -68,8 +68,8 @@ class Actor:
 class StartRequest(Struct, frozen=True, kw_only=True):
     """A validated start. `input` is serialised deterministically. Without a `saga_id` one is generated.
 
-    With `abort`, the saga is stored as if it had been aborted before its first step. A child inherits `handler`
-    and `ancestors`, which `Links` describes.
+    With `abort`, the saga is stored as if it had been aborted before its first step. A child inherits `handler`,
+    `ancestors` and `undo_keys`, which `Links` describes.
     """
 
     saga_id: SagaId | None
@@ -83,6 +83,7 @@ class StartRequest(Struct, frozen=True, kw_only=True):
     parent: Parent | None = None
     handler: tuple[str, DefinitionVersion] | None = None
     ancestors: tuple[str, ...] = ()
+    undo_keys: tuple[str, ...] = ()
     abort: Failure | None = None
 
 

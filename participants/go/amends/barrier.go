@@ -253,6 +253,9 @@ func claimAction(ctx context.Context, tx pgx.Tx, step *Step, declined func([]byt
 	if err == nil {
 		err = checkAction(ctx, tx, step, action)
 	}
+	if err == nil && action != nil && action.state == done {
+		err = checkOtherUndos(ctx, tx, step)
+	}
 	if err != nil {
 		return nil, false, err
 	}

@@ -73,8 +73,11 @@ func checkSameRun(ctx context.Context, tx pgx.Tx, step *Step, key string) error 
 func wasUndone(ctx context.Context, tx pgx.Tx, step *Step) (bool, error) {
 	key := compensationKey(step)
 	compensation, err := read(ctx, tx, step, key)
-	if err != nil || compensation == nil {
+	if err != nil {
 		return false, err
+	}
+	if compensation == nil {
+		return false, checkOtherUndos(ctx, tx, step)
 	}
 	if compensation.state != done {
 		return false, keyReused(step, key)
@@ -83,6 +86,20 @@ func wasUndone(ctx context.Context, tx pgx.Tx, step *Step) (bool, error) {
 		return false, err
 	}
 	return true, touch(ctx, tx, step, key)
+}
+
+// checkOtherUndos fails a call if another saga of its family, such as its parent, has undone the action's work.
+func checkOtherUndos(ctx context.Context, tx pgx.Tx, step *Step) error {
+	for _, key := range strings.Fields(step.undoKeys) {
+		undo, err := read(ctx, tx, step, key)
+		if err != nil {
+			return err
+		}
+		if undo != nil && undo.state == done {
+			return keyReused(step, key)
+		}
+	}
+	return nil
 }
 
 // checkNotOutdated fails if this run of the step wrote the action's row, and an earlier run the compensation's.

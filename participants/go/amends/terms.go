@@ -25,6 +25,7 @@ type terms struct {
 	replay        bool
 	ifUnrecorded  string // set if the action is known to have happened: undoUnrecorded, or "refuse"
 	actionHashes  string // the request hashes that the action's row may have
+	undoKeys      string // the keys of other sagas' calls that undo this step
 	forward       bool   // the saga of this lookup is not rolling back
 }
 
@@ -45,6 +46,7 @@ func (read *reader) terms() terms {
 		replay:        read.optional("amends-replay") != "",
 		ifUnrecorded:  read.optional("amends-if-unrecorded"),
 		actionHashes:  read.optional("amends-action-hashes"),
+		undoKeys:      read.optional("amends-undo-keys"),
 		forward:       read.optional("amends-forward") != "",
 	}
 }

@@ -323,3 +323,14 @@ async def test_conflict_did_nothing_and_asks_for_a_retry(served, conflict, when)
     assert answer == Refused(code=grpc.StatusCode.UNAVAILABLE, not_begun=True)
     assert isinstance(await served.step(name).spend(customer=ann), SpendResponse)
     assert served.points_db.points(ann) == INITIAL_POINTS - 10
+
+
+async def test_work_that_a_parent_has_undone_is_refused(served):
+    """S3, S4: the compensation of the saga "parent" stands for one that undoes the saga "child"."""
+    ann = served.points_db.open_account("ann-family")
+    parent = served.step("parent")
+    child = served.told("child", "amends-undo-keys", "other/undo/action parent/spend/compensation")
+    done = await child.spend(customer=ann)
+    assert await child.spend(customer=ann) == done
+    await parent.give_back()
+    assert [await child.spend(customer=ann), await child.give_back()] == [ABORTED] * 2

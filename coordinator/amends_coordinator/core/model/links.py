@@ -43,8 +43,10 @@ class Links(Struct, frozen=True, kw_only=True):
         handler: The name and version of the stored definition that calls the nearest ancestor's dead letter handler,
             if the saga has none of its own.
         ancestors: The definition names of the sagas above a child. A hold on any of them covers it.
-        is_held: The saga started under a hold, and its timeout has not begun. An older node drops this, `handler` and
-            `ancestors`.
+        undo_keys: The idempotency keys of the calls by which the ancestors undo this saga once it has committed.
+        is_held: The saga started under a hold, and its timeout has not begun.
+
+    An older node drops the attributes that it does not know, and runs the saga by its own rules.
     """
 
     parent: Parent | None = None
@@ -52,6 +54,7 @@ class Links(Struct, frozen=True, kw_only=True):
     notified: int = 0
     handler: tuple[str, DefinitionVersion] | None = None
     ancestors: tuple[str, ...] = ()
+    undo_keys: tuple[str, ...] = ()
     is_held: bool = False
 
 

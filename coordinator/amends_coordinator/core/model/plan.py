@@ -84,9 +84,11 @@ class ChildPlan:
         detached: The call succeeds once the child has started.
         forwards_input: The request is a message that the saga holds, so its Python constructor has already run.
         timeout_us: The child's own timeout.
+        writing_steps: The child's steps that call a method with an effect. A fan-out's first item stands for it.
     """
 
     definition: StoredDefinition
+    writing_steps: tuple[StepName, ...] = ()
     timeout_us: int = 0
     detached: bool = False
     forwards_input: bool = False

@@ -150,10 +150,22 @@ def _judge_undo(store: Store, call: GuardedCall, action: Row, *, if_undone: Rule
     """Return the rule for an action that ran, if its compensation has a row too. Its work may then be gone."""
     compensation = store.read(call.step.ledger, call.compensation_key)
     if compensation is None:
-        return None
+        return _judge_other_undos(store, call)
     if compensation.state is not RowState.DONE or ownership.is_outdated(store, call.step, compensation, action):
         return Claim(Rule.REUSED, compensation)
     return Claim(if_undone, compensation)
+
+
+def _judge_other_undos(store: Store, call: GuardedCall) -> Claim | None:
+    """Refuse a call whose action's work another saga of its family has undone.
+
+    A rejection would not do, because the rollback that follows could undo the saga's other steps a second time.
+    """
+    for key in terms.undo_keys(call.step):
+        undo = store.read(call.step.ledger, key)
+        if undo is not None and undo.state in _HOLDS_WORK:
+            return Claim(Rule.REUSED, undo)
+    return None
 
 
 def _claim_replay(store: Store, call: GuardedCall) -> Claim:
@@ -175,6 +187,8 @@ def _claim_compensation(store: Store, call: GuardedCall) -> Claim:
         check_not_purged(store, call)  # again: a purge may have run since the first claim
     elif ownership.is_foreign_action(store, step, action):
         return Claim(Rule.REUSED, action)
+    elif action.state in _HOLDS_WORK and (undone := _judge_other_undos(store, call)):
+        return undone
     happened = terms.is_known_to_have_happened(step)
     rule = rule_for(Query.UNDONE_ACTION, action.state if action is not None else RowState.NEVER)
     if action is not None and terms.was_declined(step, action):

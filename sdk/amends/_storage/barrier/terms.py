@@ -26,6 +26,11 @@ def is_forward(step: StepContext) -> bool:
     return step.header(headers.FORWARD) is not None
 
 
+def undo_keys(step: StepContext) -> list[str]:
+    """Return the keys of the calls by which other sagas undo this step, such as the compensation of its parent."""
+    return (step.header(headers.UNDO_KEYS) or "").split()
+
+
 def is_known_to_have_happened(step: StepContext) -> bool:
     """Return whether the coordinator knows that a compensation's action happened."""
     return step.header(headers.IF_UNRECORDED) is not None

@@ -501,3 +501,63 @@ class TestRenamedService:
     def test_same_bytes_for_another_method_stop(self, bank, loss):
         self.rename(bank, is_alias=False)
         assert_stopped(run(lambda: bank.order(10, **loss)), RUNNING)
+
+
+@dataclass
+class Family:
+    """A bank whose refund is a step of its own, so that it can undo a child saga or be the step of one."""
+
+    bank: Bank
+
+    def __post_init__(self):
+        @self.bank.service.transaction
+        def credit(order: Order, session) -> None:
+            session.execute(text(BOOK.format(order.amount)))
+
+        self.credit = credit
+
+    def saga(self, shape, *, fails=False, **options):
+        refund = Saga("refund", input=Order)
+        refund.retriable("credit", self.credit(refund.input))
+        action, compensation = self.bank.debit, refund if "by a saga" in shape else self.credit
+        if "child" in shape:
+            action = Saga("payment", input=Order)
+            action.step("debit", self.bank.debit(action.input), **options)
+        if "grandchild" in shape:
+            payment, action = action, Saga("middle", input=Order)
+            action.pivot("pay", payment(action.input))
+        saga = Saga("order", input=Order, timeout=DAY)
+        saga.step("pay", action(saga.input), compensation=compensation(saga.input))
+        if fails:
+            saga.pivot("ship", refuse(saga.input))
+        return saga
+
+
+SHAPES = ("child", "grandchild", "child undone by a saga", "step undone by a saga")
+
+
+@pytest.mark.parametrize("shape", SHAPES)
+def test_work_that_another_saga_of_the_family_undid_stops_the_saga(bank, shape):
+    family = Family(bank)
+    earlier = run(lambda: bank.play(family.saga(shape, fails=True), Order(60)))
+    assert (earlier.state, bank.balance) == (COMPENSATED, 100)
+    now = run(lambda: bank.play(family.saga(shape), Order(60)))
+    assert (now.state, bank.balance) == (RUNNING, 100)
+    assert "dead letter" in now.intents[0].last_error or now.dead_letters[0].error_reason == "BARRIER_KEY_REUSED"
+
+
+@pytest.mark.parametrize("shape", SHAPES)
+def test_family_whose_work_is_still_there_commits_again(bank, shape):
+    family = Family(bank)
+    for _ in range(2):
+        assert run(lambda: bank.play(family.saga(shape), Order(60))).state == COMMITTED
+        assert bank.balance == 40
+
+
+def test_child_does_not_refund_what_its_parent_has_refunded(bank):
+    """The action never arrives, so only its compensation meets the old rows."""
+    bank.service, bank.debit = step_without_lookup(bank.sessions, declared=True)
+    family = Family(bank)
+    run(lambda: bank.play(family.saga("child", fails=True), Order(60)))
+    now = run(lambda: bank.play(family.saga("child", retry=ONCE), Order(60), requests={"action"}))
+    assert (now.state, bank.balance) == (RUNNING, 100)
