@@ -176,4 +176,5 @@ async def test_series_do_not_grow_with_sagas(sink: Receiver, tmp_path: Path) -> 
                 await call(b"")
         await sink.exported_again()
         assert sink.value("amends.saga.started", definition="scenario-b") == 201
-        assert sink.series_of("amends.") == before
+        queued = ("amends.saga.queued", frozenset({("method", "scenario.v1.StepService/Do")}))  # Only a burst has it.
+        assert sink.series_of("amends.") - {queued} == before
