@@ -87,7 +87,7 @@ def decide_command(saga: Saga, command: Command) -> Decision:
             _resolve(draft, _open_letter(draft, command.letter), command)
         case Signal() | ReportChildren():
             if not (record_signal(draft, command) if isinstance(command, Signal) else _apply_reports(draft, command)):
-                return draft.finished(saga.due_time)
+                return Draft(saga, command.at).finished(saga.due_time)  # A repeat does not even restart the timeout.
         case RunNow():
             _run_now(draft)
         case Terminate():

@@ -299,7 +299,8 @@ def _wait_violations(saga: Saga, row: Intent, call: Call, *, has_copies: bool) -
         yield "L1: a call waits for a child that will never report"
     if call.child.needs_operator and not (call.owes_report or row.last_error or has_copies):
         yield "L1: a child needs an operator, and its parent does not say so"
-    if call.child.has_lost_outcome and not (call.owes_report or row.last_error.endswith(LOST_OUTCOME)):
+    is_told = call.owes_report or row.last_error.endswith(LOST_OUTCOME)
+    if call.child.has_lost_outcome and saga.state is SagaState.RUNNING and not is_told:
         yield "S12: a child waits with a lost outcome, and its parent does not know"
     rolls_back = saga.state in ROLLING_BACK and row.step not in saga.plan.on_compensated_names
     if rolls_back and row.direction is ACTION and call.child.phase is model.RUNNING:
