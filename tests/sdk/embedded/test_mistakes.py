@@ -209,6 +209,22 @@ def test_otlp_endpoint_turns_on_no_other_exporter(url, monkeypatch):
     )
 
 
+async def test_async_handler_that_awaits_after_it_blocks_is_named_at_its_retry(url, caplog):
+    service = amends.Service("mistakes.BlockingTwice")
+
+    @service.step
+    async def stall(order: Order) -> None:
+        if "BlockingTwice/Stall came" not in caplog.text:
+            threading.Event().wait(0.5)
+            await asyncio.Event().wait()
+
+    saga = Saga("stall", input=Order)
+    saga.pivot("stall", stall(saga.input), timeout=timedelta(seconds=0.25))
+    async with amends.embedded(url, services=[service]) as client:
+        assert isinstance(await client.run(saga, Order()), amends.Committed)
+    assert "blocked the event loop" in caplog.text
+
+
 async def test_async_handler_that_blocks_the_loop_is_named(url, caplog):
     service, attempts = amends.Service("mistakes.Blocking"), []
 

@@ -73,6 +73,8 @@ log = logging.getLogger("amends.participant")
 PROPAGATED = (asyncio.CancelledError, GeneratorExit, KeyboardInterrupt, SystemExit)
 LATE_S = 0.1
 """The event loop may notice a deadline this late without a warning."""
+_ENDED_LATE: set[str] = set()
+"""The methods whose calls get a timer, which tells a blocked loop from a slow end. It is too costly for every call."""
 _KINDS_WITH_ROWS = (StepKind.COMPENSATABLE, StepKind.PIVOT)
 
 _Run: TypeAlias = Callable[[Call, StepContext], Awaitable[Verdict]]
@@ -336,27 +338,32 @@ async def _run_handler(call: Call, step: StepContext | None) -> object:
             return returned
         if method.sync:
             raise _not_async(call, returned)
-        if not call.timeout_s:
-            return await returned
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + call.timeout_s
         fired_s: list[float] = []
-        timer = loop.call_at(deadline_s, lambda: fired_s.append(loop.time()))
+        timer = None
+        if method.name in _ENDED_LATE:
+            timer = loop.call_at(deadline_s, lambda: fired_s.append(loop.time()))
         try:
             return await returned
         finally:
-            timer.cancel()
+            if timer is not None:
+                timer.cancel()
             late_s = (fired_s[0] if fired_s else loop.time()) - deadline_s
-            if late_s > LATE_S:
-                _warn_of_blocked_loop(call, step, late_s)
+            if call.timeout_s and late_s > LATE_S:
+                _report_late_end(call, step, late_s, had_timer=timer is not None)
     finally:
         if step is not None and token is not None:
             CURRENT_STEP.reset(token)
             step.state.answered = True
 
 
-def _warn_of_blocked_loop(call: Call, step: StepContext | None, late_s: float) -> None:
-    """Only a late timer shows a blocked loop. A cancelled handler also ends late if its database driver is slow."""
+def _report_late_end(call: Call, step: StepContext | None, late_s: float, *, had_timer: bool) -> None:
+    """Warn of a blocked loop. Without a timer, a cancelled handler may only have waited for its database driver."""
+    _ENDED_LATE.add(call.method.name)
+    task = asyncio.current_task()
+    if not had_timer and task is not None and task.cancelling():
+        return
     log.warning(
         "the timeout of the async handler of %s came %.1f s late%s, so it or other code may have blocked the event "
         "loop: put blocking calls in a sync handler (`def`), which runs in a thread",

@@ -62,7 +62,7 @@ FEW_TIMERS = 32
 _TIMEOUT_WORDS = ("timeout", "cancel", "set_exception", "_release_waiter")
 _OWN_PACKAGES = ("amends.", "amends_coordinator.")
 _DISPATCHER = "amends.participant._dispatch.step_calls"
-"""It sets a timer in each handler's task to notice a blocked loop. The handler does not wait for that timer."""
+"""It may set a timer in a handler's task to notice a blocked loop. The handler does not wait for that timer."""
 _PRIMITIVES = frozenset({"asyncio.locks", "asyncio.queues", "asyncio.taskgroups", "asyncio.tasks"})
 
 _unanswered_s = WeakKeyDictionary[threading.Thread, float]()
