@@ -27,6 +27,7 @@ from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
 from itertools import zip_longest
+from operator import attrgetter
 from typing import NamedTuple
 
 from amends.errors import PastPointOfNoReturnError, SignalNotExpectedError
@@ -189,6 +190,14 @@ class Family:
             del line[0]
         return line
 
+    def failure_reason(self):
+        """A parent learns of its child's failure only after the child's rollback, so it can be aborted meanwhile."""
+        failure = self.sagas[SAGA_ID].failure
+        if failure is None or failure.reason != "ABORTED":
+            return failure and failure.reason
+        failures = [saga.failure for saga in self.sagas.values() if saga.failure and saga.id.endswith("~kid")]
+        return min([failure, *failures], key=attrgetter("time")).reason
+
     def open_letters(self, *, terminated=False):
         """A terminated parent parks its call to a child too, so those dead letters differ by design."""
         found = (
@@ -315,7 +324,7 @@ class PairSimulation(Simulation):
     async def _observation(self, host, reply):
         family, rows = self._family, self._databases["left"].rows()
         first = family.sagas[SAGA_ID]
-        outcome = (str(first.state), first.failure and first.failure.reason, first.unproven)
+        outcome = (str(first.state), family.failure_reason(), first.unproven)
         # A termination can end a paused saga, but a parent must first read its child.
         has_ended = first.state.ended and not self._rehearsal.is_restoring
         changes = (row for row in rows if row.kind in ("do", "undo") and row.step != HANDLER and row.detail != BY_HAND)

@@ -62,8 +62,11 @@ def draw_pair(number):
     # After a long downtime, a parent's failure would race with the next step of its child.
     if nested.timeout_s in (None, LONG_S) and all(step.after is None for step in whole.steps):
         commands.append("downtime")
-    scenario = Scenario(number, (whole,), incidents, retention_s=dice.maybe(0.25, (600,), None))
-    pair = Pair(scenario, nested, _draw_events(dice, commands))
+    retention_s = dice.maybe(0.25, (600,), None)
+    events = _draw_events(dice, commands)
+    if "down" in events:  # A crash can make a refused attempt unknown, and its rollback would wait for the participant.
+        incidents = ()
+    pair = Pair(Scenario(number, (whole,), incidents, retention_s=retention_s), nested, events)
     # A held call counts as retrying while a parallel branch of the same saga waits, which a child's call does not.
     is_sequential = all(step.after is None for step in whole.steps)
     if is_exact and is_sequential and whole.timeout_s == LONG_S and dice.chance(0.4):
