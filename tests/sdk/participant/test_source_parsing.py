@@ -1,6 +1,7 @@
 """The SDK parses a handler's source in whichever thread needs it."""
 
 import ast
+import threading
 
 import pytest
 
@@ -19,8 +20,11 @@ def undo_by_key(request, response):
 
 def test_parse_is_repeated_if_another_thread_disturbed_it(monkeypatch):
     parse, calls = ast.parse, []
+    own_thread = threading.get_ident()
 
     def fail_every_other_call(source):
+        if threading.get_ident() != own_thread:  # Another thread may be formatting a traceback.
+            return parse(source)
         calls.append(source)
         if len(calls) % 2:
             raise SystemError("AST constructor recursion depth mismatch (before=78, after=133)")
