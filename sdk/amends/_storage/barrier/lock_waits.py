@@ -1,7 +1,7 @@
 """Chooses how long a transaction step waits for one lock, as a share of the time until its deadline.
 
-A lock timeout loses its place in the lock's queue, so short waits can starve a step at a busy row. But among deadlocks a
-step waits for many locks, and long waits add up past the deadline. That outcome is unknown, and spends the budget.
+A lock timeout loses its place in the lock's queue, so short waits can starve a step at a busy row. But among deadlocks
+a step waits for many locks, and long waits add up past the deadline. That outcome is unknown, and spends the budget.
 """
 
 from __future__ import annotations
