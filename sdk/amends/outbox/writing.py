@@ -69,8 +69,8 @@ def add(session: Session, row: Row) -> None:
     if outer is not None and session.join_transaction_mode != "create_savepoint":  # Closing would undo the work too.
         pending.outer = outer
         _UNWRITTEN.add(outer)
-        if not event.contains(bind, "commit", _forbid_outer_commit):
-            event.listen(bind, "commit", _forbid_outer_commit)
+        if not event.contains(bind, "commit", _warn_of_outer_commit):
+            event.listen(bind, "commit", _warn_of_outer_commit)
 
 
 def _add_during_commit(session: Session, row: Row) -> None:
@@ -187,11 +187,12 @@ def _note_commit(session: Session) -> None:
         _COMMITTING.add(transaction)
 
 
-def _forbid_outer_commit(connection: Connection) -> None:
+def _warn_of_outer_commit(connection: Connection) -> None:
+    """This is not refused, because the session may still commit its events, or may have dropped their work too."""
     if connection.get_transaction() in _UNWRITTEN:
-        connection.connection.rollback()  # SQLAlchemy does not roll back after a failed commit.
-        raise OutboxUseError(
-            "This Connection would commit without its session's outbox events. Call session.commit() first."
+        warn_once(
+            "a Connection committed without its session's outbox events, so they may be lost: call session.commit() "
+            "first"
         )
 
 

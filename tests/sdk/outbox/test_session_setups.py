@@ -4,7 +4,7 @@ import asyncio
 from functools import partial
 
 import pytest
-from sqlalchemy import Column, Delete, ForeignKey, Integer, Table, Update, create_engine, event
+from sqlalchemy import Column, Delete, ForeignKey, Integer, Table, Update, create_engine, event, insert, select
 from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session
 from sqlalchemy.orm import DeclarativeBase, Session, scoped_session, sessionmaker
 
@@ -13,6 +13,8 @@ from amends._storage.barrier.errors import warn_once
 from tests.sdk.outbox.databases import QUICK, publish_text, texts
 
 pytestmark = [pytest.mark.conformance, pytest.mark.every_driver]
+
+OUTER_WARNING = "call session.commit() first"
 
 
 class Base(DeclarativeBase):
@@ -28,6 +30,11 @@ class Order(Base):
         Column("id", Integer, primary_key=True),
         Column("parent", ForeignKey("setups_order.id", deferrable=True, initially="DEFERRED")),
     )
+
+
+@pytest.fixture(autouse=True)
+def _forget_warnings():
+    warn_once.cache_clear()
 
 
 @pytest.fixture
@@ -142,32 +149,38 @@ async def test_event_after_the_commit_is_refused(database):
 
 
 @pytest.mark.parametrize("ending", ["commit", "close", "nothing"])
-def test_outer_transaction_never_commits_without_the_events(database, ending):
-    def place():
-        with database.sync_engine.begin() as connection:
-            session = Session(connection)
-            publish_text(session, "a", "one")
-            if ending != "nothing":
-                getattr(session, ending)()
-
-    if ending == "commit":
-        place()
-    else:
-        with pytest.raises(outbox.OutboxUseError, match=r"Call session.commit\(\) first"):
-            place()
+def test_outer_commit_without_the_events_gets_a_warning(database, ending, caplog):
+    with database.sync_engine.begin() as connection:
+        session = Session(connection)
+        publish_text(session, "a", "one")
+        if ending != "nothing":
+            getattr(session, ending)()
     assert database.written() == ([("a", "one")] if ending == "commit" else [])
+    assert (OUTER_WARNING in caplog.text) == (ending != "commit")
 
 
-def test_outer_transaction_commits_after_its_events_were_rolled_back(database):
+@pytest.mark.usefixtures("orders")
+def test_session_can_commit_its_events_after_its_connection(database, caplog):
+    with database.sync_engine.connect() as connection, Session(connection) as session:
+        connection.execute(insert(Order))
+        publish_text(session, "a", "one")
+        connection.commit()
+        session.commit()
+        assert len(session.scalars(select(Order)).all()) == 1
+    assert database.written() == [("a", "one")]
+    assert OUTER_WARNING in caplog.text
+
+
+def test_outer_transaction_commits_after_its_events_were_rolled_back(database, caplog):
     with database.sync_engine.begin() as connection, Session(connection) as session:
         savepoint = session.begin_nested()
         publish_text(session, "a", "discarded")
         savepoint.rollback()
     assert database.written() == []
+    assert OUTER_WARNING not in caplog.text
 
 
 async def test_autocommit_gets_one_warning(database, caplog):
-    warn_once.cache_clear()
     database.sessions.configure(bind=database.engine.execution_options(isolation_level="AUTOCOMMIT"))
     await database.publish("a", "one")
     await database.publish("a", "two")
