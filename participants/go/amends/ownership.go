@@ -125,7 +125,8 @@ func compensationKey(step *Step) string {
 func keyReused(step *Step, key string) error {
 	message := fmt.Sprintf(
 		"key %s of ledger %q was used for another request, so this %s did nothing: the saga's id has run before, or a "+
-			"backup was restored. Check what the earlier run left, resolve the dead letter, and use a new saga id",
+			"backup was restored. Check what the earlier run left, and resolve the dead letter. If this saga then "+
+			"rolls back, use a new saga id. If it commits, do not start it again, and do any missing work by hand",
 		key, step.Ledger, step.Direction,
 	)
 	return &Rejected{Code: codes.Aborted, Reason: keyReusedReason, Message: message}
@@ -136,6 +137,6 @@ const keyReusedReason = "BARRIER_KEY_REUSED"
 // tooLate is the sealed answer for an action whose compensation or lookup came first.
 func tooLate(key string, code codes.Code) error {
 	message := "key " + key + " is used up: its action came after its compensation or lookup, and will never run. " +
-		"If the saga's id has run before, use a new saga id"
+		"If the saga's id has run before, use a new saga id, but only if this saga rolls back"
 	return &Rejected{Code: code, Reason: "HANGING_ACTION", Message: message, sealed: true}
 }

@@ -297,7 +297,8 @@ def _key_reused(row: Row, call: GuardedCall) -> Rejected:
     text = (
         f"key {row.key} of ledger {call.step.ledger!r} was used for another request ({row.method}), so this "
         f"{call.step.direction} did nothing: the saga's id has run before, or a backup was restored. Check what the "
-        "earlier run left, resolve the dead letter, and use a new saga id"
+        "earlier run left, and resolve the dead letter. If this saga then rolls back, use a new saga id. If it "
+        "commits, do not start it again, and do any missing work by hand"
     )
     return with_code(Rejected(text, reason="BARRIER_KEY_REUSED"), grpc.StatusCode.ABORTED)
 
@@ -393,7 +394,7 @@ def _clean(text: str, limit_bytes: int) -> str:
 
 _TOO_LATE = (
     "came after its compensation or lookup and will never run: key {key} is used up. If the saga's id has run before, "
-    "use a new saga id"
+    "use a new saga id, but only if this saga rolls back"
 )
 
 _REFUSALS = {

@@ -4,6 +4,7 @@ Each rehearsal has an empty ledger, and the bank keeps its database. Its balance
 """
 
 import asyncio
+import re
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from itertools import count
@@ -337,6 +338,8 @@ def test_options_do_not_hide_old_rows(bank, options, now):
 def test_retriable_step_stops_at_once(bank, amount, reason):
     saga = twice(bank, {"amount": 10, "fails": True}, {"amount": amount, "kind": "retriable"})
     assert_stopped(saga, RUNNING, reason=reason)
+    # A resolution lets this saga commit, so a new id would repeat its other steps.
+    assert re.search(r"if this saga (then )?rolls back", saga.dead_letters[0].last_error, re.IGNORECASE)
 
 
 def test_other_declined_request_is_not_run_again(bank):
