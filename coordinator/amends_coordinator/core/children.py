@@ -213,7 +213,8 @@ def parent_link(saga: Saga, call: Intent) -> Parent:
 def other_undo_keys(saga: Saga, step: StepPlan) -> tuple[str, ...]:
     """Return the keys of the calls in other sagas that undo a step: those of its compensation, or of an ancestor's.
 
-    A barrier that finds one of them done knows that the action's old row no longer proves any work.
+    A barrier that finds one of them done knows that the action's old row no longer proves any work. The keys leave out
+    a compensating saga's own children, the new child that an operator's retry starts, and calls past `MAX_UNDO_KEYS`.
     """
     keys = list[str]()
     if step.compensation is not None and step.compensation.child is not None:
