@@ -63,6 +63,8 @@ def require_plans(principal: Principal | None, plans: Sequence[Plan], possible_s
     for plan in plans[1:]:
         principal.require("definitions", plan.name)
     for plan in plans:
+        for lock_name in plan.lock_names:  # all definitions share these names, so one team could block another
+            principal.require("definitions", lock_name)
         for service in sorted(_services(plan)):
             principal.require("calls", service)
         require_participants(principal, plan, (step.participant for step in plan.by_name.values()), possible_services)

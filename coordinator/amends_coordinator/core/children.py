@@ -96,7 +96,7 @@ def begin_timeout_at_release(draft: Draft) -> None:
     is_held = draft.at.is_held
     if links is None or is_held is None or draft.saga.state is not SagaState.RUNNING:
         return
-    if is_held or links.is_held:
+    if (is_held or links.is_held) and not guards.awaits_locks(draft.saga):
         draft.restart_timeout()
         draft.change(links=replace(links, is_held=is_held))
 

@@ -3,6 +3,8 @@
 A running node's clock never steps back, so such a time can only appear when a node adopts a saga. After the correction,
 no timer lies further ahead than its own delay allows. `flow` does the same for sleeps and waits, and `client_driven`
 for the idle timeout. `Ledger.reschedule_future` makes sure that the saga is loaded at all.
+
+The same rule begins the timeout of a saga that has just been granted its locks. See `locks.GRANTED_TIMEOUT_US`.
 """
 
 from __future__ import annotations
@@ -11,6 +13,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from amends_coordinator.core import guards
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.plan import PollPlan
 from amends_coordinator.core.model.states import Direction, IntentState, StepKind
@@ -18,7 +21,7 @@ from amends_coordinator.core.model.states import Direction, IntentState, StepKin
 if TYPE_CHECKING:
     from amends_coordinator.core.draft import Draft
     from amends_coordinator.core.model.plan import StepPlan
-    from amends_coordinator.core.model.saga import Intent
+    from amends_coordinator.core.model.saga import Intent, Saga
 
 _OPEN = frozenset({IntentState.PENDING, IntentState.UNKNOWN, IntentState.PARKED})
 
@@ -29,7 +32,7 @@ SKEW_US = 1_000_000
 def clamp_future_times(draft: Draft) -> None:
     """Limit the saga's deadline, retries and polls, and the attempts from which settle delays and effects count."""
     now = draft.at.now
-    timeout_us = draft.plan.longest_timeout_us if draft.saga.point_of_no_return_passed else draft.plan.timeout_us
+    timeout_us = _longest_time_left_us(draft.saga)
     if draft.saga.deadline_time > now + timeout_us:
         draft.change(deadline_time=Instant(now + timeout_us))
     for found in draft.intents:
@@ -45,6 +48,12 @@ def clamp_future_times(draft: Draft) -> None:
             draft.put(intent, attempts=(*intent.attempts[:-1], last))
             if _key_can_expire(draft.plan.by_name[found.step], intent) and (intent.unsettled or intent.in_flight):
                 draft.change(unproven=True)  # the key's age is unknown, so it may have expired
+
+
+def _longest_time_left_us(saga: Saga) -> int:
+    if guards.awaits_locks(saga):
+        return saga.plan.lock_timeout_us
+    return saga.plan.longest_timeout_us if saga.point_of_no_return_passed else saga.plan.timeout_us
 
 
 def key_age_is_unknown(step: StepPlan, intent: Intent, now: Instant) -> bool:

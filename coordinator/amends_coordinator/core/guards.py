@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.answer import AttemptResult
     from amends_coordinator.core.model.client import AddStep, ClientSession, Report
     from amends_coordinator.core.model.events import AttemptEnded, EventContext
-    from amends_coordinator.core.model.ids import Instant
+    from amends_coordinator.core.model.ids import Instant, SagaId
     from amends_coordinator.core.model.links import ChildFacts, Parent
     from amends_coordinator.core.model.plan import CallPlan, ForEachPlan, Plan, StepPlan
     from amends_coordinator.core.model.saga import DeadLetter, Intent, Saga
@@ -398,3 +398,18 @@ def is_own_child(found: Saga, link: Parent) -> bool:
 def is_current_child(call: Intent, child: ChildFacts) -> bool:
     """Whether a report is from the child that a call waits for. After a rejection, a retry starts another one."""
     return call.child_id == child.id and call.attempts[-1].outcome not in REFUSALS
+
+
+def awaits_locks(saga: Saga) -> bool:
+    """Whether a saga must not start a step, because it does not have its locks yet (S14)."""
+    return saga.lock_time is None and bool(saga.plan.lock_names) and saga.state is RUNNING
+
+
+def has_left_queues(saga: Saga) -> bool:
+    """Whether a saga neither has nor awaits its locks any more. A rollback keeps those that it has (S14)."""
+    return saga.state.ended or (saga.lock_time is None and saga.state is not RUNNING)
+
+
+def may_grant_locks(saga_id: SagaId, first_in_queues: Iterable[SagaId]) -> bool:
+    """Whether a saga is first in the queue of each of its locks (S14)."""
+    return all(first == saga_id for first in first_in_queues)

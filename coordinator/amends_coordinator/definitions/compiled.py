@@ -39,6 +39,7 @@ from amends_coordinator.definitions.bindings.response_reads import response_read
 from amends_coordinator.definitions.bindings.sizes import TemplateSize
 from amends_coordinator.definitions.builders import builders_of, function_services
 from amends_coordinator.definitions.errors import BindingError, DescriptorError, PayloadError, listing, quote
+from amends_coordinator.definitions.locks import LockReader
 from amends_coordinator.definitions.payloads.completion import Path, Sender, complete
 from amends_coordinator.definitions.payloads.repeats import is_repeat, with_removed_fields
 from amends_coordinator.definitions.payloads.serialization import LARGE_MESSAGE_BYTES
@@ -133,6 +134,7 @@ class CompiledDefinition:
             for step in definition.steps
             if time_source(step).HasField("input") and step.when.WhichOneof("source") in (None, "input")
         }
+        self.locks = LockReader(definition.locks, scope.input)
         self.descendant_names = tuple(sorted({child.name for child in descendants(definition)}))
 
     def for_saga(self, saga: Saga) -> CompiledDefinition:

@@ -9,7 +9,7 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
-from amends._shared.child_sagas import descendants, has_default_timeout
+from amends._shared.child_sagas import descendants, has_default_timeout, needs_format_7
 from amends._shared.step_forms import Form, form_of, time_source
 from amends.v1 import annotations_pb2, code_changes_pb2
 from amends.v1 import saga_definition_pb2 as pb
@@ -37,7 +37,7 @@ from amends_coordinator.definitions.payloads.repeats import is_repeat, with_defa
 from amends_coordinator.definitions.protobuf.schema import Schema
 from amends_coordinator.definitions.validation.codes import code_name
 from amends_coordinator.definitions.validation.durations import CALL_TIMEOUT_US, LONG_BUDGET, REFUSAL_COUNT
-from amends_coordinator.definitions.validation.registration import dead_letter_saga
+from amends_coordinator.definitions.validation.registration import dead_letter_saga, failure_policy_of
 from amends_coordinator.definitions.validation.step_calls import annotation_of
 
 if TYPE_CHECKING:
@@ -57,7 +57,6 @@ _CHILD_RETRY = RetryPlan(
 def plan_of(definition: pb.SagaDefinition, schema: Schema | None = None) -> Plan:
     """Return a resolved definition's plan. `schema` tells whether methods declare their guarantees."""
     schema = schema or Schema(definition.descriptors)
-    policy = pb.CompensationFailurePolicy.Name(definition.compensation_failure_policy).removesuffix("_EXTENDED")
     read = frozenset(_steps_whose_response_is_read(definition))
     flow = FlowReaders(definition, schema)
     return Plan(
@@ -65,7 +64,7 @@ def plan_of(definition: pb.SagaDefinition, schema: Schema | None = None) -> Plan
         version=DefinitionVersion(definition.version),
         steps=tuple(_with_flow(_step_plan(step, read, schema), step, flow, schema) for step in definition.steps),
         timeout_us=definition.timeout.ToMicroseconds(),
-        failure_policy=FailurePolicy(policy.removeprefix("COMPENSATION_FAILURE_POLICY_")),
+        failure_policy=FailurePolicy(failure_policy_of(definition)),
         on_compensated=tuple(
             _with_flow(_step_plan(step, read, schema), step, flow, schema) for step in definition.on_compensated
         ),
@@ -73,6 +72,9 @@ def plan_of(definition: pb.SagaDefinition, schema: Schema | None = None) -> Plan
         on_dead_letter=as_stored(dead_letter_saga(definition)) if definition.HasField("on_dead_letter") else None,
         child_call_count=sum(1 for _ in descendants(definition)),
         has_default_timeout=has_default_timeout(definition),
+        lock_names=tuple(dict.fromkeys(lock.name for lock in definition.locks)),
+        lock_timeout_us=definition.lock_timeout.ToMicroseconds(),
+        needs_lock_format=needs_format_7(definition),
     )
 
 

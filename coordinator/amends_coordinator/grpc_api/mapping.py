@@ -13,6 +13,7 @@ from amends._shared.payloads.marks import add_marks, has_sdk_fields
 from amends.v1 import operator_service_pb2, registry_service_pb2, saga_definition_pb2, saga_pb2
 from amends_coordinator.auth.caller import current_caller
 from amends_coordinator.auth.redaction import redact, redacted
+from amends_coordinator.core import guards
 from amends_coordinator.core.model.client import ClientPlan
 from amends_coordinator.core.model.ids import StepName
 from amends_coordinator.core.model.plan import SleepPlan
@@ -27,6 +28,7 @@ from amends_coordinator.core.model.states import (
 )
 from amends_coordinator.definitions.bindings.keys import key_uuid
 from amends_coordinator.definitions.compiled import calls_of
+from amends_coordinator.definitions.errors import PayloadError, quote
 from amends_coordinator.definitions.payloads.wire import detached
 from amends_coordinator.definitions.protobuf.schema import Schema
 from amends_coordinator.engine.registry.connections import connection_message
@@ -36,7 +38,7 @@ from amends_coordinator.ports.ledger.holds import Hold, HoldScope
 from amends_coordinator.ports.ledger.waiting import WaitKind
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Mapping, Sequence
 
     from google.protobuf.duration_pb2 import Duration
 
@@ -48,6 +50,7 @@ if TYPE_CHECKING:
     from amends_coordinator.ports.ledger import AuditEntry, LetterGroup, NodeRow, StoredSaga
 
 TYPE_PREFIX = "type.googleapis.com/"
+LOCK_VALUE_LENGTH = 256
 _MICROS = 1_000_000
 
 SAGA_STATES: Mapping[SagaState, saga_pb2.Saga.State.ValueType] = {
@@ -116,8 +119,8 @@ def write_summary(
         _write_any(message.input, definition.input_type, saga.input, definition.schema)
     if stored.purged is not None:
         message.purged = True
-    if stored.waits_for is not None and stored.waits_for.kind is WaitKind.LINE:
-        message.waits_for = stored.waits_for.name.partition(" (")[0]  # without the notes on its quota
+    if stored.waits_for is not None or plan.lock_names:
+        _write_waits(message, stored, definition)
     if saga.links is not None and (parent := saga.links.parent) is not None:
         message.parent_saga_id, message.parent_step = parent.saga_id, parent.step
         message.ancestor_definition_names.extend(saga.ancestors)
@@ -130,6 +133,54 @@ def write_summary(
     _write_times(message, stored)
     if saga.output is not None and definition.output_type is not None:
         _write_any(message.output, definition.output_type, saga.output, definition.schema, result_of=plan.name)
+
+
+def _write_waits(message: saga_pb2.Saga, stored: StoredSaga, definition: CompiledDefinition) -> None:
+    if stored.waits_for is not None and stored.waits_for.kind is WaitKind.LINE:
+        message.waits_for = stored.waits_for.name.partition(" (")[0]  # without the notes on its quota
+    if stored.saga.plan.lock_names:
+        _write_locks(message, stored, definition)
+
+
+def _write_locks(message: saga_pb2.Saga, stored: StoredSaga, definition: CompiledDefinition) -> None:
+    saga = stored.saga
+    if saga.lock_time is not None:
+        _write_time(message.lock_time, saga.lock_time)
+    if stored.purged is not None:
+        return
+    try:
+        locks = definition.locks.read(saga.input)
+    except PayloadError:  # The input is damaged, or the saga was aborted before its start.
+        return
+    is_waiter = guards.awaits_locks(saga)
+    is_holder = not is_waiter and not guards.has_left_queues(saga)
+    blockers = {blocker.lock_id: blocker for blocker in saga.blockers} if is_waiter else {}
+    for lock in locks:
+        shown = message.locks.add(name=lock.name, value=lock.value[:LOCK_VALUE_LENGTH])
+        blocker = blockers.get(lock.id) if blockers else None
+        if is_holder:
+            shown.holder_saga_id = saga.id
+        elif blocker is not None and blocker.is_holder:
+            shown.holder_saga_id = blocker.saga_id
+        elif blocker is not None:
+            shown.next_saga_id = blocker.saga_id
+    if is_waiter:
+        message.waits_for = _awaited_lock(message.locks)
+
+
+def _awaited_lock(locks: Sequence[saga_pb2.SagaLock]) -> str:
+    """Describe what a waiter waits for. A lock that another saga has explains the most."""
+    for lock in locks:
+        if lock.holder_saga_id:
+            return f"{_lock_text(lock)}, which saga {lock.holder_saga_id} has"
+    for lock in locks:
+        if lock.next_saga_id:
+            return f"{_lock_text(lock)}, which saga {lock.next_saga_id} gets first"
+    return "its locks"
+
+
+def _lock_text(lock: saga_pb2.SagaLock) -> str:
+    return f"the lock {lock.name} {quote(lock.value)}" if lock.value else f"the lock {lock.name}"
 
 
 def _write_times(message: saga_pb2.Saga, stored: StoredSaga) -> None:
@@ -327,7 +378,7 @@ def _attempt(attempt: Attempt) -> saga_pb2.Attempt:
 
 
 def _dead_letter(stored: StoredSaga, letter: DeadLetter) -> saga_pb2.DeadLetter:
-    return found_letter_message(FoundLetter.of(stored.saga, letter))
+    return found_letter_message(FoundLetter.of(stored.saga, letter, stored.lock_waiter_count))
 
 
 def found_letter_message(found: FoundLetter) -> saga_pb2.DeadLetter:
@@ -346,6 +397,7 @@ def found_letter_message(found: FoundLetter) -> saga_pb2.DeadLetter:
         last_status_code=found.last_code,
         error_reason=letter.error_reason,
         participant=found.participant,
+        lock_waiter_count=found.lock_waiter_count if letter.closed_time is None else 0,
     )
 
 

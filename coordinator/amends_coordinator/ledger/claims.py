@@ -41,6 +41,7 @@ class ClaimSelector:
         self._small_bytes = self._large_bytes = 0
         self._is_cut_short = self._lacks_room = self._skipped_oversized = False
         self.skipped_large = False
+        self.locks_pending = False
         self.picked: dict[SagaId, None] = {}
         self.saturated: set[WaitReason] = {queue for queue, left in room.left.items() if left <= 0}
         """The queues from which no more sagas fit."""
@@ -67,7 +68,11 @@ class ClaimSelector:
         """Return the claim of the picked sagas that could be loaded."""
         has_more = self.wanted <= 0 or (self._lacks_room and self._large_bytes < self._room.large_bytes)
         return Claimed(
-            sagas, has_more=has_more, skipped_large=self._lacks_room, skipped_oversized=self._skipped_oversized
+            sagas,
+            has_more=has_more,
+            skipped_large=self._lacks_room,
+            skipped_oversized=self._skipped_oversized,
+            locks_pending=self.locks_pending,
         )
 
     def considers(self, saga_id: SagaId, waits_for: WaitReason | None) -> bool:

@@ -42,6 +42,8 @@ class SagaSpec(NamedTuple):
     steps_once_compensated: Sequence[Step[Any, Any]]
     built_by: Service | None
     handler: Step[Any, Any] | None
+    locks: Sequence[saga_definition_pb2.Lock]
+    lock_timeout: timedelta | None
 
 
 def build_definition(saga: SagaSpec) -> saga_definition_pb2.SagaDefinition:
@@ -58,6 +60,8 @@ def build_definition(saga: SagaSpec) -> saga_definition_pb2.SagaDefinition:
         input_type=saga.input_type.DESCRIPTOR.full_name,
         steps=_steps(saga.steps, inline_marks=False),
         timeout=duration_message(saga.timeout),
+        locks=saga.locks,
+        lock_timeout=duration_message(saga.lock_timeout),
         on_compensated=_steps(saga.steps_once_compensated, inline_marks=False),
         compensation_failure_policy=saga.policy or saga_definition_pb2.COMPENSATION_FAILURE_POLICY_UNSPECIFIED,
     )
@@ -96,6 +100,8 @@ def _missing(saga: SagaSpec) -> Iterator[str]:
     if saga.output_type is not None and saga.output_template is None:
         name = saga.output_type.DESCRIPTOR.name
         yield f"its output is not bound; call output({name})(...), or remove output="
+    if saga.lock_timeout is not None and not saga.locks:
+        yield "it has a lock_timeout but no lock; call lock(), or remove lock_timeout="
     yield from _missing_calls(saga.steps)
 
 

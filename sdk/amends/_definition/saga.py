@@ -16,6 +16,7 @@ from amends._definition.conditions import data_source, response_condition
 from amends._definition.definition import SagaSpec, build_definition, duration_message
 from amends._definition.descriptors import descriptor_of
 from amends._definition.functions import Service
+from amends._definition.locks import LockValue, declared_locks
 from amends._definition.methods import Child, check_call, declarations
 from amends._definition.options import CompensationFailurePolicy, Retry, check_duration, check_identifier, check_type
 from amends._definition.order import NewStep
@@ -47,7 +48,7 @@ from amends.errors import DefinitionError
 from amends.v1 import saga_definition_pb2
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
+    from collections.abc import Callable, Collection, Iterable, Sequence
     from datetime import datetime
 
     from google.protobuf.duration_pb2 import Duration
@@ -120,6 +121,7 @@ class Saga(Generic[In, Out]):
         timeout: timedelta | None = None,
         compensation_failure_policy: CompensationFailurePolicy | None = None,
         built_by: Service | None = None,
+        lock_timeout: timedelta | None = None,
     ) -> None: ...
 
     @overload
@@ -132,6 +134,7 @@ class Saga(Generic[In, Out]):
         timeout: timedelta | None = None,
         compensation_failure_policy: CompensationFailurePolicy | None = None,
         built_by: Service | None = None,
+        lock_timeout: timedelta | None = None,
     ) -> None: ...
 
     def __init__(
@@ -143,6 +146,7 @@ class Saga(Generic[In, Out]):
         timeout: timedelta | None = None,
         compensation_failure_policy: CompensationFailurePolicy | None = None,
         built_by: Service | None = None,
+        lock_timeout: timedelta | None = None,
     ) -> None:
         """Create a saga with no steps.
 
@@ -158,10 +162,14 @@ class Saga(Generic[In, Out]):
                 payload that is sent as JSON. Its validators and default factories then run as in plain Python. They
                 refuse a payload by raising `ValueError`, and must have no side effects. While the service is down, a
                 JSON start fails with `BUILDER_UNAVAILABLE`.
+            lock_timeout: How long the saga waits for its locks before it rolls back with `LOCK_TIMED_OUT`. With zero it
+                does not wait. `timeout` begins only after this wait. At most 366 days. Default: `timeout`.
         """
         check_identifier("saga", name)
         check_type("compensation_failure_policy", compensation_failure_policy, CompensationFailurePolicy)
         check_duration(f"saga {name!r}: timeout", timeout)
+        if lock_timeout != timedelta(0):
+            check_duration(f"saga {name!r}: lock_timeout", lock_timeout)
         check_type(f"saga {name!r}: built_by", built_by, Service)
         # The classes as declared, then the protobuf classes that carry them.
         self.name, self.input_class, self.output_class = name, input, output
@@ -169,6 +177,8 @@ class Saga(Generic[In, Out]):
         self.output_type = None if output is None else _message_class(f"saga {name!r}: output", output)
         self.timeout, self.compensation_failure_policy = timeout, compensation_failure_policy
         self.built_by = built_by
+        self.lock_timeout = lock_timeout
+        self._locks: list[saga_definition_pb2.Lock] = []
         self._declare_payload(input)
         self.output_template: Template | None = None
         # Any: each step has its own request and response types.
@@ -252,6 +262,24 @@ class Saga(Generic[In, Out]):
     def failure(self) -> FailureReference:
         """References to the cause of the rollback, for compensations and `on_compensated` steps."""
         return FailureReference(self._scope)
+
+    def lock(self, name: str, *values: LockValue | Collection[LockValue]) -> None:
+        """Take turns with the other sagas that lock the same value: `pay.lock("account", pay.input.account)`.
+
+        The saga takes all its locks together before its first step, and keeps them until it has committed or rolled
+        back. Sagas get a lock in the order of their starts, and cannot deadlock. A lock binds only the sagas that
+        declare it, so other programs can still read and write the data.
+
+        Args:
+            name: Matches `[a-z][a-z0-9_-]{0,63}`. All sagas share these names.
+            values: Fields of the input: strings, integers, UUIDs, dates, or lists of them. Each value is one lock. A
+                start fails for `None`, for "", and for over 100 values. Without a field, the name alone is the lock.
+        """
+        check_identifier("lock", name)
+        if self._steps:
+            raise DefinitionError(f"lock {name!r} covers the whole saga, so add it before the first step")
+        self._locks += declared_locks(self._scope, name, values)
+        self._scope.changes += 1
 
     def step(  # noqa: PLR0913 - each option has a default and is given by name
         self,
@@ -741,6 +769,8 @@ class Saga(Generic[In, Out]):
             self.steps_once_compensated,
             self.built_by,
             self._handler,
+            self._locks,
+            self.lock_timeout,
         )
 
     def _add(

@@ -42,6 +42,11 @@ def descendants(definition: SagaDefinition) -> Iterator[SagaDefinition]:
         yield from descendants(call.saga)
 
 
+def needs_format_7(definition: SagaDefinition) -> bool:
+    """Whether a definition or a descendant has an option that a coordinator before 0.5.0 would ignore."""
+    return any(member.locks for member in (definition, *descendants(definition)))
+
+
 def is_reference(child: SagaDefinition) -> bool:
     """Whether a child only names a registered definition."""
     return bool(child.name) and all(field.name in ("name", "version") for field, _ in child.ListFields())

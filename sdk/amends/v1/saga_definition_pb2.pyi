@@ -107,6 +107,12 @@ class _CompensationFailurePolicyEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrap
     """
     COMPENSATION_FAILURE_POLICY_HALT_EXTENDED: _CompensationFailurePolicy.ValueType  # 4
     """`HALT` in such a definition. Registration sets this value for the same reason."""
+    COMPENSATION_FAILURE_POLICY_CONTINUE_FORMAT_7: _CompensationFailurePolicy.ValueType  # 5
+    """`CONTINUE` in a definition with `locks` or `Signal.until`, or with such a descendant. Registration sets this value,
+    so that a coordinator before 0.5.0 refuses the definition.
+    """
+    COMPENSATION_FAILURE_POLICY_HALT_FORMAT_7: _CompensationFailurePolicy.ValueType  # 6
+    """`HALT` in such a definition. Registration sets this value for the same reason."""
 
 class CompensationFailurePolicy(_CompensationFailurePolicy, metaclass=_CompensationFailurePolicyEnumTypeWrapper):
     """What happens to the compensations of earlier steps when a compensation is parked."""
@@ -122,6 +128,12 @@ COMPENSATION_FAILURE_POLICY_CONTINUE_EXTENDED: CompensationFailurePolicy.ValueTy
 coordinator on the same ledger refuses the definition instead of ignoring those fields.
 """
 COMPENSATION_FAILURE_POLICY_HALT_EXTENDED: CompensationFailurePolicy.ValueType  # 4
+"""`HALT` in such a definition. Registration sets this value for the same reason."""
+COMPENSATION_FAILURE_POLICY_CONTINUE_FORMAT_7: CompensationFailurePolicy.ValueType  # 5
+"""`CONTINUE` in a definition with `locks` or `Signal.until`, or with such a descendant. Registration sets this value,
+so that a coordinator before 0.5.0 refuses the definition.
+"""
+COMPENSATION_FAILURE_POLICY_HALT_FORMAT_7: CompensationFailurePolicy.ValueType  # 6
 """`HALT` in such a definition. Registration sets this value for the same reason."""
 Global___CompensationFailurePolicy: _TypeAlias = CompensationFailurePolicy  # noqa: Y015
 
@@ -215,6 +227,8 @@ class SagaDefinition(_message.Message):
     BUILT_BY_FIELD_NUMBER: _builtins.int
     ON_DEAD_LETTER_FIELD_NUMBER: _builtins.int
     EXPLICIT_TIMEOUT_FIELD_NUMBER: _builtins.int
+    LOCKS_FIELD_NUMBER: _builtins.int
+    LOCK_TIMEOUT_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Set by the client: `[a-z][a-z0-9_-]{0,63}`, for example "order". Required."""
     version: _builtins.str
@@ -276,6 +290,18 @@ class SagaDefinition(_message.Message):
         `name` and `kind` may be omitted. Optional.
         """
 
+    @_builtins.property
+    def locks(self) -> _containers.RepeatedCompositeFieldContainer[Global___Lock]:
+        """The locks that the saga takes together before its first step, and keeps until it is `COMMITTED` or `COMPENSATED`.
+        At most 100. A saga with locks must not wait for a descendant that has locks. Optional.
+        """
+
+    @_builtins.property
+    def lock_timeout(self) -> _duration_pb2.Duration:
+        """How long the saga waits for its locks before it rolls back with `LOCK_TIMED_OUT`. Zero: it does not wait. At most
+        366 days. `timeout` begins only after this wait. Allowed only with `locks`. Unset: `timeout`.
+        """
+
     def __init__(
         self,
         *,
@@ -293,14 +319,45 @@ class SagaDefinition(_message.Message):
         built_by: _builtins.str = ...,
         on_dead_letter: Global___Step | None = ...,
         explicit_timeout: _builtins.bool = ...,
+        locks: _abc.Iterable[Global___Lock] | None = ...,
+        lock_timeout: _duration_pb2.Duration | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "descriptors", b"descriptors", "on_dead_letter", b"on_dead_letter", "output", b"output", "timeout", b"timeout"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "descriptors", b"descriptors", "lock_timeout", b"lock_timeout", "on_dead_letter", b"on_dead_letter", "output", b"output", "timeout", b"timeout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["built_by", b"built_by", "compensation_failure_policy", b"compensation_failure_policy", "create_time", b"create_time", "descriptors", b"descriptors", "explicit_timeout", b"explicit_timeout", "input_type", b"input_type", "name", b"name", "on_compensated", b"on_compensated", "on_dead_letter", b"on_dead_letter", "output", b"output", "output_type", b"output_type", "steps", b"steps", "timeout", b"timeout", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["built_by", b"built_by", "compensation_failure_policy", b"compensation_failure_policy", "create_time", b"create_time", "descriptors", b"descriptors", "explicit_timeout", b"explicit_timeout", "input_type", b"input_type", "lock_timeout", b"lock_timeout", "locks", b"locks", "name", b"name", "on_compensated", b"on_compensated", "on_dead_letter", b"on_dead_letter", "output", b"output", "output_type", b"output_type", "steps", b"steps", "timeout", b"timeout", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___SagaDefinition: _TypeAlias = SagaDefinition  # noqa: Y015
+
+@_typing.final
+class Lock(_message.Message):
+    """Sagas that have a lock with the same name and value run one at a time, in the order of their starts."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    INPUT_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """`[a-z][a-z0-9_-]{0,63}`, for example "account". All definitions share these names. Required."""
+    input: _builtins.str
+    """Dotted path of the input's field that gives the value: a string, an integer or a list of them. Each item of a list
+    is one lock. `StartSaga` fails for an unset field, for "", and for more than 100 values in all. Empty: the name
+    alone is the lock.
+    """
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        input: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["input", b"input", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Lock: _TypeAlias = Lock  # noqa: Y015
 
 @_typing.final
 class Step(_message.Message):

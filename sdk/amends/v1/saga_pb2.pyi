@@ -255,6 +255,8 @@ class Saga(_message.Message):
     PARENT_STEP_FIELD_NUMBER: _builtins.int
     WAITS_FOR_FIELD_NUMBER: _builtins.int
     ANCESTOR_DEFINITION_NAMES_FIELD_NUMBER: _builtins.int
+    LOCK_TIME_FIELD_NUMBER: _builtins.int
+    LOCKS_FIELD_NUMBER: _builtins.int
     saga_id: _builtins.str
     """The id chosen by the client, or a generated UUIDv7."""
     definition_name: _builtins.str
@@ -308,8 +310,9 @@ class Saga(_message.Message):
     parent_step: _builtins.str
     """The parent's step that started this saga. Empty for an `on_dead_letter` step."""
     waits_for: _builtins.str
-    """Set while the saga does nothing but wait for a slot at a participant, such as "a slot for mail.v1.Mail/Send at
-    mail". Such a saga is not stalled. The text is for people, and may change.
+    """Set while the saga does nothing but wait for a slot at a participant or for its locks, such as "a slot for
+    mail.v1.Mail/Send at mail" or "the lock account 'A7', which saga t-1 has". Such a saga is not stalled. The text is
+    for people, and may change.
     """
     @_builtins.property
     def input(self) -> _any_pb2.Any:
@@ -348,7 +351,9 @@ class Saga(_message.Message):
 
     @_builtins.property
     def deadline_time(self) -> _timestamp_pb2.Timestamp:
-        """When the saga times out. It then rolls back unless it has passed the point of no return."""
+        """When the saga times out. It then rolls back unless it has passed the point of no return. While it waits for its
+        locks, this is the end of its `lock_timeout`.
+        """
 
     @_builtins.property
     def intents(self) -> _containers.RepeatedCompositeFieldContainer[Global___Intent]:
@@ -387,6 +392,14 @@ class Saga(_message.Message):
     @_builtins.property
     def ancestor_definition_names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The definition names of the sagas above a child, outermost first. A hold on any of them covers this saga too."""
+
+    @_builtins.property
+    def lock_time(self) -> _timestamp_pb2.Timestamp:
+        """When the saga got its locks. Unset if its definition has none, while it waits for them, and if it never got them."""
+
+    @_builtins.property
+    def locks(self) -> _containers.RepeatedCompositeFieldContainer[Global___SagaLock]:
+        """The locks that the saga's input asks for, also after it has released them. Empty once `purged`."""
 
     def __init__(
         self,
@@ -431,14 +444,52 @@ class Saga(_message.Message):
         parent_step: _builtins.str = ...,
         waits_for: _builtins.str = ...,
         ancestor_definition_names: _abc.Iterable[_builtins.str] | None = ...,
+        lock_time: _timestamp_pb2.Timestamp | None = ...,
+        locks: _abc.Iterable[Global___SagaLock] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "deadline_time", b"deadline_time", "due_time", b"due_time", "end_time", b"end_time", "failure", b"failure", "idle_timeout", b"idle_timeout", "input", b"input", "output", b"output", "pause_time", b"pause_time", "progress_time", b"progress_time", "sleep_end_time", b"sleep_end_time", "update_time", b"update_time"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "deadline_time", b"deadline_time", "due_time", b"due_time", "end_time", b"end_time", "failure", b"failure", "idle_timeout", b"idle_timeout", "input", b"input", "lock_time", b"lock_time", "output", b"output", "pause_time", b"pause_time", "progress_time", b"progress_time", "sleep_end_time", b"sleep_end_time", "update_time", b"update_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort_requested", b"abort_requested", "ancestor_definition_names", b"ancestor_definition_names", "attention_required", b"attention_required", "client_driven", b"client_driven", "compensations_owed", b"compensations_owed", "create_time", b"create_time", "dead_letters", b"dead_letters", "deadline_time", b"deadline_time", "definition_name", b"definition_name", "definition_version", b"definition_version", "due_time", b"due_time", "end_time", b"end_time", "failed_steps", b"failed_steps", "failure", b"failure", "idle_timeout", b"idle_timeout", "input", b"input", "intents", b"intents", "labels", b"labels", "metadata", b"metadata", "node", b"node", "omitted_dead_letter_count", b"omitted_dead_letter_count", "omitted_intent_count", b"omitted_intent_count", "output", b"output", "parent_saga_id", b"parent_saga_id", "parent_step", b"parent_step", "pause_time", b"pause_time", "point_of_no_return_passed", b"point_of_no_return_passed", "progress_time", b"progress_time", "purged", b"purged", "saga_id", b"saga_id", "sleep_end_time", b"sleep_end_time", "state", b"state", "step_count", b"step_count", "succeeded_step_count", b"succeeded_step_count", "trace_id", b"trace_id", "traceparent", b"traceparent", "unproven", b"unproven", "update_time", b"update_time", "waits_for", b"waits_for", "write_count", b"write_count"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort_requested", b"abort_requested", "ancestor_definition_names", b"ancestor_definition_names", "attention_required", b"attention_required", "client_driven", b"client_driven", "compensations_owed", b"compensations_owed", "create_time", b"create_time", "dead_letters", b"dead_letters", "deadline_time", b"deadline_time", "definition_name", b"definition_name", "definition_version", b"definition_version", "due_time", b"due_time", "end_time", b"end_time", "failed_steps", b"failed_steps", "failure", b"failure", "idle_timeout", b"idle_timeout", "input", b"input", "intents", b"intents", "labels", b"labels", "lock_time", b"lock_time", "locks", b"locks", "metadata", b"metadata", "node", b"node", "omitted_dead_letter_count", b"omitted_dead_letter_count", "omitted_intent_count", b"omitted_intent_count", "output", b"output", "parent_saga_id", b"parent_saga_id", "parent_step", b"parent_step", "pause_time", b"pause_time", "point_of_no_return_passed", b"point_of_no_return_passed", "progress_time", b"progress_time", "purged", b"purged", "saga_id", b"saga_id", "sleep_end_time", b"sleep_end_time", "state", b"state", "step_count", b"step_count", "succeeded_step_count", b"succeeded_step_count", "trace_id", b"trace_id", "traceparent", b"traceparent", "unproven", b"unproven", "update_time", b"update_time", "waits_for", b"waits_for", "write_count", b"write_count"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Saga: _TypeAlias = Saga  # noqa: Y015
+
+@_typing.final
+class SagaLock(_message.Message):
+    """One lock of a saga."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    HOLDER_SAGA_ID_FIELD_NUMBER: _builtins.int
+    NEXT_SAGA_ID_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """The lock's name, such as "account"."""
+    value: _builtins.str
+    """The lock's value as text, cut after 256 characters. Empty if the name alone is the lock."""
+    holder_saga_id: _builtins.str
+    """The saga that has the lock: this one, or one that this one waits for. Empty if the lock is free, and once this saga
+    no longer needs it.
+    """
+    next_saga_id: _builtins.str
+    """Set if the lock is free but an earlier saga gets it first. That saga still waits for another lock."""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        value: _builtins.str = ...,
+        holder_saga_id: _builtins.str = ...,
+        next_saga_id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["holder_saga_id", b"holder_saga_id", "name", b"name", "next_saga_id", b"next_saga_id", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SagaLock: _TypeAlias = SagaLock  # noqa: Y015
 
 @_typing.final
 class OmittedPayload(_message.Message):
@@ -890,6 +941,7 @@ class DeadLetter(_message.Message):
     COMPENSATION_REQUEST_FIELD_NUMBER: _builtins.int
     PARTICIPANT_FIELD_NUMBER: _builtins.int
     ERROR_REASON_FIELD_NUMBER: _builtins.int
+    LOCK_WAITER_COUNT_FIELD_NUMBER: _builtins.int
     dead_letter_id: _builtins.str
     """The dead letter's id."""
     saga_id: _builtins.str
@@ -912,6 +964,8 @@ class DeadLetter(_message.Message):
     """The parked call's participant, if any."""
     error_reason: _builtins.str
     """The `ErrorInfo.reason` of the parked call's last attempt, if it had one."""
+    lock_waiter_count: _builtins.int
+    """While it is open: the number of sagas that wait behind its saga for one of that saga's locks."""
     @_builtins.property
     def open_time(self) -> _timestamp_pb2.Timestamp:
         """When it was opened."""
@@ -941,10 +995,11 @@ class DeadLetter(_message.Message):
         compensation_request: _any_pb2.Any | None = ...,
         participant: _builtins.str = ...,
         error_reason: _builtins.str = ...,
+        lock_waiter_count: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["close_time", b"close_time", "compensation_request", b"compensation_request", "open_time", b"open_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["close_time", b"close_time", "compensation_request", b"compensation_request", "dead_letter_id", b"dead_letter_id", "definition_name", b"definition_name", "direction", b"direction", "error_reason", b"error_reason", "last_error", b"last_error", "last_status_code", b"last_status_code", "method", b"method", "open_time", b"open_time", "participant", b"participant", "reason", b"reason", "saga_id", b"saga_id", "step", b"step"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["close_time", b"close_time", "compensation_request", b"compensation_request", "dead_letter_id", b"dead_letter_id", "definition_name", b"definition_name", "direction", b"direction", "error_reason", b"error_reason", "last_error", b"last_error", "last_status_code", b"last_status_code", "lock_waiter_count", b"lock_waiter_count", "method", b"method", "open_time", b"open_time", "participant", b"participant", "reason", b"reason", "saga_id", b"saga_id", "step", b"step"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -490,6 +490,8 @@ class ListSagasRequest(_message.Message):
     STALLED_FOR_FIELD_NUMBER: _builtins.int
     PARENT_SAGA_ID_FIELD_NUMBER: _builtins.int
     WITHOUT_PARENT_FIELD_NUMBER: _builtins.int
+    LOCK_NAME_FIELD_NUMBER: _builtins.int
+    LOCK_VALUE_FIELD_NUMBER: _builtins.int
     page_size: _builtins.int
     """The page size. Default 100, at most 1,000."""
     page_token: _builtins.str
@@ -515,6 +517,13 @@ class ListSagasRequest(_message.Message):
     """
     without_parent: _builtins.bool
     """Only sagas that have no parent. Cannot be combined with `parent_saga_id`. Default: all."""
+    lock_name: _builtins.str
+    """Only sagas that have or await the lock with this name and `lock_value`. They are listed in the order of the lock's
+    queue, so the holder is first. Cannot be combined with `parent_saga_id`. Empty: all. An older coordinator ignores
+    this field, so check `Saga.locks` in the response.
+    """
+    lock_value: _builtins.str
+    """The lock's value, an integer in decimal. Requires `lock_name`. Empty: the lock that has no value."""
     @_builtins.property
     def states(self) -> _containers.RepeatedScalarFieldContainer[_saga_pb2.Saga.State.ValueType]:
         """Only sagas in one of these states. Empty: all."""
@@ -542,7 +551,8 @@ class ListSagasRequest(_message.Message):
     @_builtins.property
     def stalled_for(self) -> _duration_pb2.Duration:
         """Only sagas with pending work and no progress (`Saga.progress_time`) for at least this long. A sleep counts
-        as progress until `Saga.sleep_end_time`, and so does a first attempt's wait for a slot. Optional.
+        as progress until `Saga.sleep_end_time`, and so does a wait for locks or a first attempt's wait for a slot.
+        Optional.
         """
 
     def __init__(
@@ -565,10 +575,12 @@ class ListSagasRequest(_message.Message):
         stalled_for: _duration_pb2.Duration | None = ...,
         parent_saga_id: _builtins.str = ...,
         without_parent: _builtins.bool = ...,
+        lock_name: _builtins.str = ...,
+        lock_value: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["earliest_create_time", b"earliest_create_time", "earliest_update_time", b"earliest_update_time", "latest_create_time", b"latest_create_time", "latest_update_time", b"latest_update_time", "stalled_for", b"stalled_for"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attention_required", b"attention_required", "compensations_owed", b"compensations_owed", "definition_name", b"definition_name", "definition_version", b"definition_version", "earliest_create_time", b"earliest_create_time", "earliest_update_time", b"earliest_update_time", "labels", b"labels", "latest_create_time", b"latest_create_time", "latest_update_time", b"latest_update_time", "page_size", b"page_size", "page_token", b"page_token", "parent_saga_id", b"parent_saga_id", "participant", b"participant", "stalled_for", b"stalled_for", "states", b"states", "unproven", b"unproven", "without_parent", b"without_parent"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attention_required", b"attention_required", "compensations_owed", b"compensations_owed", "definition_name", b"definition_name", "definition_version", b"definition_version", "earliest_create_time", b"earliest_create_time", "earliest_update_time", b"earliest_update_time", "labels", b"labels", "latest_create_time", b"latest_create_time", "latest_update_time", b"latest_update_time", "lock_name", b"lock_name", "lock_value", b"lock_value", "page_size", b"page_size", "page_token", b"page_token", "parent_saga_id", b"parent_saga_id", "participant", b"participant", "stalled_for", b"stalled_for", "states", b"states", "unproven", b"unproven", "without_parent", b"without_parent"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -586,7 +598,7 @@ class ListSagasResponse(_message.Message):
     """Token for the next page. Only an empty token marks the last page; a short page does not."""
     @_builtins.property
     def sagas(self) -> _containers.RepeatedCompositeFieldContainer[_saga_pb2.Saga]:
-        """The sagas, newest first, without their intents. Unreadable sagas are omitted."""
+        """The sagas, newest first unless `lock_name` is set, without their intents. Unreadable sagas are omitted."""
 
     def __init__(
         self,

@@ -28,11 +28,19 @@ _RETRY = RetryPlan(initial_delay_us=1, maximum_delay_us=2, total_timeout_us=3, m
 
 
 def plan_of(definition: StoredDefinition) -> Plan:
-    """Return a plan with three retriable steps."""
+    """Return a plan with three retriable steps. That of a "transfer" has locks."""
     calls = CallPlan(method="shop.v1.ShopService/Do", timeout_us=5, retry=_RETRY)
     names = (StepName("reserve"), StepName("authorize"), StepName("ship"))
     steps = tuple(StepPlan(name=name, kind=StepKind.RETRIABLE, after=(), action=calls) for name in names)
-    return Plan(name=definition.name, version=definition.version, steps=steps, timeout_us=6)
+    lock_names = ("account",) if definition.name == "transfer" else ()
+    return Plan(
+        name=definition.name,
+        version=definition.version,
+        steps=steps,
+        timeout_us=6,
+        lock_names=lock_names,
+        lock_timeout_us=1_000 if lock_names else 0,
+    )
 
 
 DEFINITION = StoredDefinition(

@@ -425,6 +425,12 @@ class Plan:
     """The calls that are sagas, in this definition and those below it. A fan-out counts as one item."""
     has_default_timeout: bool = False
     """Whether a parent's timeout equals its default. A stored definition does not say whether it was given."""
+    lock_names: tuple[str, ...] = ()
+    """The names of the locks that the saga takes before its first step. Its input gives their values."""
+    lock_timeout_us: int = 0
+    """How long the saga waits for its locks."""
+    needs_lock_format: bool = False
+    """Whether this definition or one below it has an option of `LOCK_FORMAT`."""
     source: StoredDefinition | None = field(default=None, compare=False, repr=False)
     """Set on a step template, so that it can be compiled again without a ledger read."""
 

@@ -30,12 +30,13 @@ if TYPE_CHECKING:
 
     from amends_coordinator.core.model.client import ClientSession
     from amends_coordinator.core.model.links import Links
+    from amends_coordinator.core.model.locks import Blocker
     from amends_coordinator.core.model.plan import Plan
 
 FIRST_ATTEMPTS_KEPT = 5
 LAST_ATTEMPTS_KEPT = 20
 
-FORMAT = 6
+FORMAT = 7
 """The newest `Saga.format` that this release can run. Nodes claim and read only formats that they know.
 
 A saga has format 1 until it needs a rule that older nodes lack. Require a newer format only for an option that those
@@ -56,6 +57,9 @@ LINK_FORMAT = 5
 
 LONG_SLEEP_FORMAT = 6
 """Adds a sleep from data that outlasts the timeout. An older node would shorten the deadline that it has postponed."""
+
+LOCK_FORMAT = 7
+"""Adds locks, and waits with `until`. An older node would run a saga that waits for its locks."""
 
 NONE_LEFT_OUT: Mapping[str, int] = MappingProxyType({})
 NO_LABELS: Mapping[str, str] = MappingProxyType({})
@@ -395,6 +399,10 @@ class Saga(Struct, frozen=True, kw_only=True, weakref=True):
     client: ClientSession | None = None
     links: Links | None = None
     format: int = 1
+    lock_time: Instant | None = None
+    """When it got its locks. Only its start and the ledger's grant write this: see `core.locks`."""
+    blockers: tuple[Blocker, ...] = ()
+    """The sagas that it waits behind, at most one for each lock. The ledger finds them when it loads a waiter."""
 
     def intent(self, step: StepName, direction: Direction) -> Intent | None:
         return self.intents.by_key.find((step, direction))

@@ -18,7 +18,13 @@ from cachetools import LRUCache, cached
 from google.protobuf.descriptor_pb2 import FileDescriptorSet
 from google.protobuf.unknown_fields import UnknownFieldSet
 
-from amends._shared.child_sagas import DEAD_LETTER_PREFIX, child_calls, default_timeout_us, has_default_timeout
+from amends._shared.child_sagas import (
+    DEAD_LETTER_PREFIX,
+    child_calls,
+    default_timeout_us,
+    has_default_timeout,
+    needs_format_7,
+)
 from amends._shared.payloads.rules import is_repeated
 from amends._shared.step_forms import Form, form_of
 from amends._shared.waits import LONGEST_SAGA_US
@@ -33,6 +39,7 @@ from amends_coordinator.definitions.errors import (
     ViolationList,
     quote,
 )
+from amends_coordinator.definitions.locks import check_locks
 from amends_coordinator.definitions.protobuf.compatibility import clashing_classes
 from amends_coordinator.definitions.protobuf.descriptors import (
     file_digest,
@@ -262,6 +269,7 @@ class _Resolution:
         order = fill_order(definition, self._violations)
         rule = DurationRule(path="timeout", default_us=default_timeout_us(definition), longest_us=LONGEST_SAGA_US)
         rule.fill(definition.timeout, self._violations, given=definition.HasField("timeout"))
+        check_locks(definition, self._input, self._violations)
         for index, step in enumerate(definition.steps):
             path = f"steps[{index}]"
             check_form(step, path, self._violations)
@@ -462,9 +470,18 @@ class _Resolution:
 
 def _mark_policy(definition: pb.SagaDefinition) -> None:
     """Give a definition that an older node would run incompletely a policy that such a node cannot read."""
-    policy = pb.CompensationFailurePolicy.Name(definition.compensation_failure_policy).removesuffix("_EXTENDED")
-    suffix = "_EXTENDED" if definition.built_by or definition.HasField("on_dead_letter") else ""
-    definition.compensation_failure_policy = pb.CompensationFailurePolicy.Value(policy + suffix)
+    policy = f"COMPENSATION_FAILURE_POLICY_{failure_policy_of(definition)}"
+    if needs_format_7(definition):
+        policy += "_FORMAT_7"
+    elif definition.built_by or definition.HasField("on_dead_letter"):
+        policy += "_EXTENDED"
+    definition.compensation_failure_policy = pb.CompensationFailurePolicy.Value(policy)
+
+
+def failure_policy_of(definition: pb.SagaDefinition) -> str:
+    """Return "CONTINUE" or "HALT", without the mark of `_mark_policy`."""
+    name = pb.CompensationFailurePolicy.Name(definition.compensation_failure_policy)
+    return name.removeprefix("COMPENSATION_FAILURE_POLICY_").partition("_")[0]
 
 
 def check_files(files: FileDescriptorSet, violations: ViolationList) -> None:

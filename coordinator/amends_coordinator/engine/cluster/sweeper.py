@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 from amends_coordinator.engine.execution.backlogs import LEAST_REFILL
 from amends_coordinator.engine.execution.quota_keys import QuotaKey
-from amends_coordinator.ports.ledger import ClaimQuota, LedgerUnavailableError, UnreadableSagaError
+from amends_coordinator.ports.ledger import UNLIMITED_QUOTA, ClaimQuota, LedgerUnavailableError, UnreadableSagaError
 from amends_coordinator.ports.ledger.waiting import WaitKind
 from amends_coordinator.ports.participants import service_of
 
@@ -38,7 +38,11 @@ DEBOUNCE_S = 0.05
 
 
 class Sweeper:
-    """One node's sweep loop."""
+    """One node's sweep loop.
+
+    Attributes:
+        on_locks_pending: Called when a claim finds that locks may have to be granted.
+    """
 
     def __init__(self, context: DriverContext, supervisor: Supervisor) -> None:
         self._context = context
@@ -54,6 +58,7 @@ class Sweeper:
         """Whether sagas may be waiting in the ledger for memory."""
         self.last_pass_time: Instant | None = None
         self.last_pass_failed = False
+        self.on_locks_pending: Callable[[], None] = lambda: None
 
     def stop(self) -> None:
         """Make `run` return. Idempotent."""
@@ -210,6 +215,26 @@ class Sweeper:
             await self._adopt(stored)
         if memory.large_backlogged and memory.large.room_bytes > 0:  # memory was freed during the claim
             self.sweep_soon()
+        if claimed.locks_pending:
+            self.on_locks_pending()
+        return claimed
+
+    async def claim_granted(self) -> Claimed:
+        """Grant locks, and adopt the sagas that get them. A later sweep finds those for which there is no room."""
+        context = self._context
+        claimed = await context.ledger.grant_locks(
+            now=context.clock.now(),
+            limit=min(self.free_slots(), CLAIM_BATCH_SIZE),
+            held=self._supervisor.held,
+            room=context.memory.restrict(UNLIMITED_QUOTA),
+        )
+        for stored in claimed:
+            await self._adopt(stored)
+        if claimed.skipped_large or claimed.skipped_oversized:
+            self.mark_large_backlog()
+        elif claimed.has_more:
+            self.mark_backlog()
+            self.on_slots_freed()
         return claimed
 
     def _is_paused(self, head: QuotaKey, heads: Container[QuotaKey]) -> bool:

@@ -13,6 +13,7 @@ from amends.v1 import saga_service_pb2 as pb
 from amends.v1.saga_definition_pb2 import SagaDefinition
 from amends_coordinator.core.model.client import CLIENT_PREFIX
 from amends_coordinator.core.model.ids import Instant
+from amends_coordinator.core.model.locks import Lock, LockId
 from amends_coordinator.grpc_api.mapping import STATES_BY_NUMBER, definition_message, write_summary
 from amends_coordinator.grpc_api.reflection.unreadable_payloads import show_as_bytes
 from amends_coordinator.grpc_api.validation import NAME, page_token
@@ -84,12 +85,24 @@ def saga_query(checks: Checks, request: pb.ListSagasRequest, *, now: Instant) ->
             stalled_since=None if stalled_us is None else Instant(now - stalled_us),
             parent_id=parent_id,
             without_parent=request.without_parent,
+            lock_id=_lock_id(checks, request),
         ),
         participant=request.participant,
         size=checks.page_size("page_size", request.page_size),
         before=checks.saga_page_token("page_token", request.page_token, fingerprint),
         fingerprint=fingerprint,
     )
+
+
+def _lock_id(checks: Checks, request: pb.ListSagasRequest) -> LockId | None:
+    if not request.lock_name:
+        if request.lock_value:
+            checks.fault("lock_value", "requires lock_name")
+        return None
+    checks.text("lock_name", request.lock_name, NAME, example="account")
+    if request.parent_saga_id:
+        checks.fault("lock_name", "cannot be combined with parent_saga_id")
+    return Lock(request.lock_name, request.lock_value).id
 
 
 async def saga_page(
@@ -109,7 +122,7 @@ async def saga_page(
             page_bytes += await _add_summary(page, stored, definitions, done)
             if page_bytes >= PAGE_LIMIT_BYTES:
                 is_short = True
-                following = batch.next if number == len(batch.sagas) else (stored.saga.created_time, stored.saga.id)
+                following = batch.next if number == len(batch.sagas) else batch.cursor_after(stored.saga)
                 break
     page.next_page_token = page_token(following and (*following, query.fingerprint))
     return page

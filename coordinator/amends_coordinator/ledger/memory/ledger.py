@@ -15,7 +15,9 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from amends_coordinator.core import guards, locks
 from amends_coordinator.core.model.ids import Instant
+from amends_coordinator.core.model.locks import LockId, name_of
 from amends_coordinator.core.model.progress import SagaProgress, progress_of
 from amends_coordinator.core.model.saga import NO_INTENTS
 from amends_coordinator.core.model.states import DeadLetterReason, Outcome, SagaState
@@ -51,7 +53,7 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.plan import Plan, StoredDefinition
     from amends_coordinator.core.model.saga import Saga
     from amends_coordinator.ports.ledger import Claimed, ClaimQuota, InstanceRow, NewSaga, ParticipantRow, Write
-    from amends_coordinator.ports.ledger.filters import SagaFilter
+    from amends_coordinator.ports.ledger.filters import Position, SagaFilter
 
 __all__ = ["MemoryLedger", "MemoryStore"]
 
@@ -97,6 +99,10 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
                 f"saga {new.saga.id} was not stored: the ledger has no definition {plan.name} {plan.version}, "
                 "register it first"
             )
+        queues = self.store.lock_queues() if new.lock_ids else {}
+        last_positions = [queues[lock_id][-1].lock_position for lock_id in new.lock_ids if lock_id in queues]
+        if last_positions:
+            new = new.as_waiter()
         stored = StoredSaga(saga=new.saga, version=1, owner=new.owner)
         self.store.records[new.saga.id] = Record(
             stored=stored,
@@ -106,6 +112,8 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
             goes_first=goes_first(new.saga),
             waits_for=new.waits_for,
             written_by=node,
+            lock_ids=new.lock_ids,
+            lock_position=1 + max(last_positions, default=0),
         )
         return Started(started=True, stored=replace(stored, waits_for=new.waits_for))
 
@@ -164,6 +172,40 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
             is_exempt = _has_timed_out(record.stored.saga, now) and not record.is_suspect
             if selector.considers(saga_id, queue := None if is_exempt else record.waits_for):
                 selector.offer(saga_id, queue, saga_bytes(record.stored.saga))
+        selector.locks_pending = bool(self._grantable())
+        return self._take(selector, node, now)
+
+    async def grant_locks(
+        self, *, now: Instant, limit: int, held: frozenset[SagaId], room: ClaimQuota = UNLIMITED_QUOTA
+    ) -> Claimed:
+        node = await self._writing()
+        granted = self._grantable()
+        for record in granted:
+            stored = record.stored
+            record.stored = replace(
+                stored, saga=locks.granted(stored.saga, now), version=stored.version + 1, owner=None
+            )
+        refused = [record for record in self.store.records.values() if _is_new_and_overdue(record, now)]
+        selector = ClaimSelector(limit=limit, held=held, room=room)
+        for record in (*granted, *refused):
+            saga = record.stored.saga
+            if record.stored.paused_time is None and record.waits_for is None and selector.considers(saga.id, None):
+                selector.offer(saga.id, None, saga_bytes(saga))
+        return self._take(selector, node, now)
+
+    def _grantable(self) -> list[Record]:
+        """Return the waiters that may get their locks."""
+        queues = self.store.lock_queues()
+        waiters = (record for record in self.store.records.values() if record.awaits_locks)
+        grantable: list[Record] = []
+        for record in waiters:
+            firsts = (queues[lock_id][0].stored.saga.id for lock_id in record.lock_ids)
+            if guards.may_grant_locks(record.stored.saga.id, firsts):
+                grantable.append(record)
+        return grantable
+
+    def _take(self, selector: ClaimSelector, node: NodeId, now: Instant) -> Claimed:
+        """Give a node the sagas that a selector has picked."""
         claimed: list[StoredSaga] = []
         for saga_id in selector.picked:
             record = self.store.records[saga_id]
@@ -177,7 +219,7 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
                 continue
             if stored.owner != node:
                 stored = replace(stored, owner=node, version=stored.version + 1)
-            record.stored = stored
+            record.stored = replace(record.stored, owner=node, version=stored.version)
             claimed.append(replace(stored, waits_for=record.waits_for))
         return selector.result(claimed)
 
@@ -254,6 +296,8 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
 
     async def list_sagas(self, wanted: SagaFilter, *, limit: int, before: tuple[Instant, SagaId] | None) -> Page:
         await self._reading()
+        if wanted.lock_id is not None:
+            return self._list_queue(wanted, wanted.lock_id, limit=limit, after=before)
         found = sorted(
             (
                 replace(record.stored, waits_for=record.waits_for)
@@ -267,8 +311,22 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
         )
         shown = found[:limit]
         further = _position(shown[-1]) if shown and len(found) > limit else None
-        steps_done = {stored.saga.id: stored.saga.steps_done for stored in shown if stored.saga.steps_done}
-        return Page(sagas=tuple(self._summaries(shown)), next=further, steps_done=steps_done)
+        return Page(sagas=tuple(self._summaries(shown)), next=further, steps_done=_steps_done(shown))
+
+    def _list_queue(self, wanted: SagaFilter, lock_id: LockId, *, limit: int, after: Position | None) -> Page:
+        found = {
+            (Instant(record.lock_position), record.stored.saga.id): replace(record.stored, waits_for=record.waits_for)
+            for record in self.store.lock_queues().get(lock_id, ())
+            if _matches(wanted, record) and not self._awaits_busy_child(wanted, record.stored.saga)
+        }
+        cursors = [cursor for cursor in found if after is None or cursor > after]
+        shown = [found[cursor] for cursor in cursors[:limit]]
+        return Page(
+            sagas=tuple(self._summaries(shown)),
+            next=cursors[limit - 1] if len(cursors) > limit else None,
+            steps_done=_steps_done(shown),
+            queue_positions={saga_id: position for position, saga_id in cursors[:limit]},
+        )
 
     async def write_counts(self, ids: Sequence[SagaId], *, is_poll: bool = False) -> dict[SagaId, int]:
         await self._reading()
@@ -404,8 +462,17 @@ def _position(stored: StoredSaga) -> tuple[Instant, SagaId]:
     return (stored.saga.created_time, stored.saga.id)
 
 
+def _steps_done(shown: Sequence[StoredSaga]) -> dict[SagaId, frozenset[StepName]]:
+    return {stored.saga.id: stored.saga.steps_done for stored in shown if stored.saga.steps_done}
+
+
 def _definition_position(stored: StoredDefinition) -> tuple[Instant, str, DefinitionVersion]:
     return (stored.created_time, stored.name, stored.version)
+
+
+def _is_new_and_overdue(record: Record, now: Instant) -> bool:
+    """Whether a waiter that no node has claimed yet is past its `lock_timeout`."""
+    return record.awaits_locks and record.stored.version == 1 and record.stored.saga.deadline_time <= now
 
 
 def _is_purgeable(stored: StoredSaga) -> bool:
@@ -447,7 +514,17 @@ def measures_of(records: Sequence[Record], now: Instant) -> Measures:
         ),
         oldest_stalled_time=min((each.saga.progress_time for each in unheld if _retries(each.saga)), default=None),
         queued=Counter(lines),
+        oldest_lock_wait_times=_oldest_lock_wait_times(records),
     )
+
+
+def _oldest_lock_wait_times(records: Sequence[Record]) -> dict[str, Instant]:
+    oldest: dict[str, Instant] = {}
+    for record in records:
+        created_time = record.stored.saga.created_time
+        for name in map(name_of, record.lock_ids if record.awaits_locks else ()):
+            oldest[name] = min(created_time, oldest.get(name, created_time))
+    return oldest
 
 
 def _retries(saga: Saga) -> bool:
@@ -497,4 +574,4 @@ def _is_stalled(wanted: SagaFilter, record: Record) -> bool:
 
 def _is_busy(record: Record, since: Instant) -> bool:
     """A sleeping saga counts as busy, because its `progress_time` is the end of its sleep."""
-    return record.stored.saga.progress_time > since or record.is_queued
+    return record.stored.saga.progress_time > since or record.is_queued or record.awaits_locks

@@ -188,7 +188,8 @@ class MemoryOperatorStore(MemoryAccess):
         for record in self.store.records.values():
             saga = record.stored.saga
             if wanted.saga_id in (None, saga.id):
-                found = (FoundLetter.of(saga, letter) for letter in saga.dead_letters)
+                waiter_count = self.store.lock_waiter_count(record)
+                found = (FoundLetter.of(saga, letter, waiter_count) for letter in saga.dead_letters)
                 yield from (each for each in found if _is_wanted(each, wanted))
 
 

@@ -11,9 +11,10 @@ from typing import TYPE_CHECKING, TypeVar
 from msgspec import Struct
 from msgspec.structs import replace
 
-from amends_coordinator.core.guards import may_have_been_sent
+from amends_coordinator.core import guards
 from amends_coordinator.core.model.client import AddedStep, ClientPlan
 from amends_coordinator.core.model.ids import DefinitionVersion, Instant, NodeId, SagaId
+from amends_coordinator.core.model.locks import Blocker, LockId
 from amends_coordinator.core.model.plan import StoredDefinition
 from amends_coordinator.core.model.saga import NO_INTENTS, DeadLetter, IndexedDeadLetters, IndexedIntents, Intent, Saga
 from amends_coordinator.core.model.states import IntentState, SagaState
@@ -63,6 +64,9 @@ class Record:
     written_by: NodeId | None = None
     write_number: int | None = None
     crash_progress_time: Instant | None = None
+    lock_ids: tuple[LockId, ...] = ()
+    lock_position: int = 0
+    """Its place in the queue of each of its locks. A later start has a higher one."""
 
     @property
     def is_suspect(self) -> bool:
@@ -81,6 +85,12 @@ class Record:
         return self.waits(WaitKind.LINE) and not saga.written_since_progress
 
     @property
+    def awaits_locks(self) -> bool:
+        """Whether the saga is in the queue of a lock, without having it. This is the ledger's view, not the core's."""
+        saga = self.stored.saga
+        return bool(self.lock_ids) and saga.lock_time is None and saga.state is SagaState.RUNNING
+
+    @property
     def has_call_in_flight(self) -> bool:
         return any(intent.in_flight and not intent.by_client for intent in self.stored.saga.pending)
 
@@ -90,7 +100,7 @@ class Record:
         saga = self.stored.saga
         timers = (each for each in saga.intents if each.state in (IntentState.PENDING, IntentState.WAITING))
         return self.written_by != self.stored.owner or any(
-            may_have_been_sent(each) or each.updated_time > saga.updated_time for each in timers
+            guards.may_have_been_sent(each) or each.updated_time > saga.updated_time for each in timers
         )
 
     def waits(self, kind: WaitKind) -> bool:
@@ -133,6 +143,37 @@ class MemoryStore:
     def is_restoring(self) -> bool:
         return any(hold.after_restore for hold in self.holds.values())
 
+    def lock_queues(self) -> dict[LockId, list[Record]]:
+        """Return the sagas that have or await each lock, first to last. `records` is in the order of the starts."""
+        queues: dict[LockId, list[Record]] = {}
+        for record in self.records.values():
+            if record.lock_ids and not guards.has_left_queues(record.stored.saga):
+                for lock_id in record.lock_ids:
+                    queues.setdefault(lock_id, []).append(record)
+        return queues
+
+    def lock_waiter_count(self, record: Record) -> int:
+        """Implement `StoredSaga.lock_waiter_count`."""
+        saga = record.stored.saga
+        if not (record.lock_ids and saga.attention_required) or guards.has_left_queues(saga):
+            return 0
+        queues = self.lock_queues()
+        others = (other for lock_id in record.lock_ids for other in queues[lock_id])
+        return len({other.stored.saga.id for other in others if other.lock_position > record.lock_position})
+
+    def blockers(self, record: Record) -> tuple[Blocker, ...]:
+        """Implement `Saga.blockers`."""
+        waiter = record.stored.saga
+        if not guards.awaits_locks(waiter):
+            return ()
+        queues = self.lock_queues()
+        firsts = {lock_id: queues[lock_id][0].stored.saga for lock_id in sorted(record.lock_ids)}
+        return tuple(
+            Blocker(lock_id, first.id, is_holder=first.lock_time is not None)
+            for lock_id, first in firsts.items()
+            if first.id != waiter.id
+        )
+
     def fence(self, node: NodeId) -> None:
         self.nodes[node].fenced = True
 
@@ -168,7 +209,12 @@ class MemoryAccess:
         plan = stored.saga.plan
         if isinstance(plan, ClientPlan):
             return stored
-        return replace(stored, saga=replace(stored.saga, plan=self._plan(plan.name, plan.version)))
+        saga = replace(stored.saga, plan=self._plan(plan.name, plan.version))
+        if not plan.lock_names:
+            return replace(stored, saga=saga)
+        record = self.store.records[saga.id]
+        saga = replace(saga, blockers=self.store.blockers(record))
+        return replace(stored, saga=saga, lock_waiter_count=self.store.lock_waiter_count(record))
 
     def _plan(self, name: str, version: DefinitionVersion) -> Plan:
         plan = self._plans.get((name, version))
@@ -258,6 +304,8 @@ def merged(old: Saga, write: Write) -> Saga:
         tracestate=old.tracestate,
         baggage=old.baggage,
         metadata=old.metadata,
+        lock_time=old.lock_time,
+        blockers=(),
         intents=old.intents.updated({intent.key: intent for intent in write.intents}),
         dead_letters=IndexedDeadLetters.of(old.dead_letters).updated(write.dead_letters),
     )

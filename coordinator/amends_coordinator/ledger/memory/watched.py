@@ -95,10 +95,19 @@ class WatchedLedger(MemoryLedger):
         self, *, now: Instant, limit: int, held: frozenset[SagaId], room: ClaimQuota = UNLIMITED_QUOTA
     ) -> Claimed:
         claimed = await super().claim(now=now, limit=limit, held=held, room=room)
+        if claimed.locks_pending:
+            return claimed
         due_time, began_s = self._next_due_time(), self._clock.elapsed_s()
         await self._idle(due_time)  # A claimed saga is due, so only an empty result is delayed.
         if due_time is not None:
             self._watcher.skipped(self._clock.elapsed_s() - began_s)
+        return claimed
+
+    async def grant_locks(
+        self, *, now: Instant, limit: int, held: frozenset[SagaId], room: ClaimQuota = UNLIMITED_QUOTA
+    ) -> Claimed:
+        claimed = await super().grant_locks(now=now, limit=limit, held=held, room=room)
+        self._written.set()  # A saga may be due now that this node has no room for.
         return claimed
 
     async def heartbeat(self, now: Instant) -> None:

@@ -114,6 +114,7 @@ def stored_saga(
         client=None if session is None else msgspec.json.decode(session, type=ClientSession),
         links=None if row["links"] is None else msgspec.json.decode(row["links"], type=Links),
         format=row["format"],
+        lock_time=row["lock_time"],
     )
     owner = None if row["is_released"] else row["owner"]
     return StoredSaga(

@@ -59,6 +59,8 @@ def delete_expired(connection: Connection, ids: Sequence[SagaId], *, written_bef
     expired = select(_SAGA.id).where(_SAGA.id.in_(ids), _has_expired(written_before)).with_for_update(skip_locked=True)
     if holds.is_restoring(connection) or len(connection.execute(expired).all()) < len(ids):
         return False
+    if connection.execute(select(schema.saga_lock).where(schema.saga_lock.c.saga_id.in_(ids)).limit(1)).first():
+        return False  # only a grant may remove these rows, because it also finds the sagas behind them
     for table in schema.metadata.sorted_tables:
         if "saga_id" in table.c:
             connection.execute(delete(table).where(table.c.saga_id.in_(ids)))

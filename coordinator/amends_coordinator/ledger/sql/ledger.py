@@ -27,7 +27,7 @@ from amends_coordinator.ledger.sql.read.progress import count_progress
 from amends_coordinator.ledger.sql.read.reads import PlanCache
 from amends_coordinator.ledger.sql.recent_sagas import MIN_INTENTS, RecentSagas
 from amends_coordinator.ledger.sql.schema import REVISION
-from amends_coordinator.ledger.sql.write import commands, tasks
+from amends_coordinator.ledger.sql.write import commands, locks, tasks
 from amends_coordinator.ledger.sql.write.batch import WRITTEN, Verdict
 from amends_coordinator.ledger.sql.write.commands import SagaLockedError
 from amends_coordinator.ledger.sql.write.writer import BatchWritten, Statistics, Writer
@@ -308,7 +308,10 @@ class SqlLedger:
     async def start(self, new: NewSaga) -> Started:
         saga = new.saga
         verdict = await self._opened().writer.start(new, state_bytes(saga))
-        if verdict is not WRITTEN:
+        if verdict is Verdict.WRITTEN_AS_WAITER:
+            new = new.as_waiter()
+            saga = new.saga
+        elif verdict is not WRITTEN:
             if (stored := await self.load(saga.id)) is None:
                 raise LedgerUnavailableError(f"retention has just deleted an earlier saga {saga.id}; try again")
             return Started(started=verdict is Verdict.WRITTEN_EARLIER, stored=stored)
@@ -376,6 +379,23 @@ class SqlLedger:
             if not resumed_all:
                 selector.cut_short()
         self._notify_opened(DeadLetterReason.DRIVER_FAILED, letters, CRASH_LOOP_ERROR)
+        return await self._load_picked(selector, now)
+
+    async def grant_locks(
+        self, *, now: Instant, limit: int, held: frozenset[SagaId], room: ClaimQuota = UNLIMITED_QUOTA
+    ) -> Claimed:
+        access = self._opened()
+
+        def grant(connection: Connection) -> ClaimSelector:
+            selector = ClaimSelector(limit=limit, held=held, room=room)
+            locks.grant(connection, self._dialect, access.node, now, selector)
+            return selector
+
+        return await self._load_picked(await access.writer.run(grant), now)
+
+    async def _load_picked(self, selector: ClaimSelector, now: Instant) -> Claimed:
+        """Load the sagas that a claim has taken. An unreadable one gets a dead letter, and is postponed."""
+        access = self._opened()
         if not (ids := list(selector.picked)):
             return selector.result(())
         found = await self._load_claimed(ids)

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 VERSION_TABLE = "amends_version"
 
-REVISION = "0023"
+REVISION = "0024"
 """The newest revision in `migrations`."""
 
 ACTIVE = "(state NOT IN ('COMMITTED', 'COMPENSATED') OR due_time IS NOT NULL)"
@@ -259,6 +259,7 @@ saga = Table(
         comment="Its parent, and what it has told that parent and its dead letter handler, as JSON; null: it has "
         "neither.",
     ),
+    _instant("lock_time", "When it got its locks (UTC); null: it has none, or hasn't got them.", nullable=True),
     ForeignKeyConstraint(
         ["definition_name", "definition_version"], ["saga_definition.name", "saga_definition.version"]
     ),
@@ -499,6 +500,30 @@ large_saga = Table(
     # SQLite would read a saga's whole input to reach a further column of its row.
     Column("saga_id", _id_of_saga(), primary_key=True, comment="The saga's id."),
     comment="The large sagas that have waited for memory. A claim without room skips them.",
+)
+
+saga_lock = Table(
+    "amends_lock",
+    metadata,
+    Column("saga_id", _id_of_saga(), primary_key=True, comment="The saga's id."),
+    Column("lock_id", _id_of_saga(), primary_key=True, comment="The lock's name, a colon and a digest of its value."),
+    Column(
+        "position", BigInteger(), nullable=True, comment="The lowest is first in the queue; null: not numbered yet."
+    ),
+    Index("ix_amends_lock_queue", "lock_id", "position", "saga_id"),
+    comment="The queues of the locks that sagas have or wait for.",
+)
+
+lock_check = Table(
+    "amends_lock_check",
+    metadata,
+    Column("saga_id", _id_of_saga(), primary_key=True, comment="The saga's id."),
+    Column(
+        "is_waiting", Boolean(), primary_key=True, comment="True: it may get its locks; false: it has left its queues."
+    ),
+    _instant("created_time", "When the saga was started (UTC)."),
+    Index("ix_amends_lock_check_order", "is_waiting", "created_time", "saga_id"),
+    comment="The sagas that the next grant of locks must look at.",
 )
 
 PAUSED_TIME = select(paused_saga.c.paused_time).where(paused_saga.c.saga_id == saga.c.id).scalar_subquery()

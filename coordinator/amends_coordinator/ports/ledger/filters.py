@@ -12,9 +12,10 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from amends_coordinator.core.model.ids import DefinitionVersion, Instant, SagaId
+    from amends_coordinator.core.model.locks import LockId
 
     Position = tuple[Instant, SagaId]
-    """A list cursor: a saga's creation time and id."""
+    """A list cursor: a saga's creation time and id. In the queue of a lock, its position stands for the time."""
 
 ROLLING_BACK = frozenset({SagaState.COMPENSATING, SagaState.COMPENSATION_FAILED})
 """The only states in which compensations are owed."""
@@ -53,8 +54,9 @@ class SagaFilter:
     """Matches the sagas that satisfy every field that is set.
 
     `definition_version` requires `definition_name`. `stalled_since` selects unfinished sagas with no later progress,
-    unless they have only waited for a slot since, or only wait for children while a descendant is not stalled.
-    `parent_id` relies on each child having a `derived_id`. A purged saga keeps its parent.
+    unless they wait for locks, have only waited for a slot since, or only wait for children while a descendant is not
+    stalled. `parent_id` relies on each child having a `derived_id`. A purged saga keeps its parent. `lock_id` selects
+    the queue of a lock, in its own order, and excludes `parent_id`.
     """
 
     states: frozenset[SagaState] = frozenset()
@@ -70,6 +72,7 @@ class SagaFilter:
     stalled_since: Instant | None = None
     parent_id: SagaId | None = None
     without_parent: bool = False
+    lock_id: LockId | None = None
 
     @property
     def possible_states(self) -> frozenset[SagaState]:

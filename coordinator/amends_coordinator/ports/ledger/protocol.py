@@ -157,6 +157,7 @@ class Ledger(DeploymentStore, ClusterStore, HoldStore, OperatorStore, Protocol):
         """Insert a saga unless its id exists.
 
         Exactly one of several concurrent starts wins. A resend with the same `start_token` reports `started` again.
+        A saga that is stored as `NewSaga.waiter` has no `lock_time` in the result.
         """
         ...
 
@@ -209,6 +210,22 @@ class Ledger(DeploymentStore, ClusterStore, HoldStore, OperatorStore, Protocol):
 
         Once the hold that paused them is gone, up to `limit` paused sagas are first resumed with `core.restore`. One
         stays paused until its owner has been fenced or has written a heartbeat, so that it loses no time to a lease.
+        """
+        ...
+
+    async def grant_locks(
+        self, *, now: Instant, limit: int, held: frozenset[SagaId], room: ClaimQuota = UNLIMITED_QUOTA
+    ) -> Claimed:
+        """Give waiters that are first in all their queues their locks, as `core.locks.granted` does, and claim them.
+
+        It also claims new waiters that are due at once, but reads no other saga. A grant takes a saga from its owner
+        and increments `version`. What does not fit `limit` or `room` is left unowned and due, for `claim`.
+
+        A node calls this after it has started a waiter, after one of its writes has made a saga leave its queues, and
+        when a result has `locks_pending`. A `claim` reports what other nodes have left undone, so no grant is lost.
+
+        Raises:
+            LedgerUnavailableError: Also if another node is changing the queues. Try again soon.
         """
         ...
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from sqlalchemy import ColumnElement, Select, and_, bindparam, func, literal, or_, select, true, tuple_
@@ -13,6 +14,7 @@ from amends_coordinator.ledger.sql.decode import check_types, describe_corruptio
 from amends_coordinator.ledger.sql.encode import clean
 from amends_coordinator.ledger.sql.encryption import keyring_of
 from amends_coordinator.ledger.sql.instants import InstantType
+from amends_coordinator.ledger.sql.read import locks
 from amends_coordinator.ledger.sql.read.payloads import outline_columns
 from amends_coordinator.logger import get_logger
 from amends_coordinator.ports.ledger import (
@@ -69,7 +71,7 @@ def find(connection: Connection, letter_id: DeadLetterId) -> FoundLetter | None:
     """Return a dead letter. Raises `UnreadableSagaError` if its row is corrupt."""
     try:
         row = connection.execute(_FOUND_BY_ID, {"id": letter_id}).mappings().first()
-        return None if row is None else _found(connection, row)
+        return None if row is None else _with_waiter_counts(connection, [_found(connection, row)])[0]
     except Exception as error:
         problem = describe_corruption(error)
         if problem is None:
@@ -102,8 +104,14 @@ def _page(
     rows = connection.execute(statement).mappings().all()
     shown = rows[:limit]
     further = (shown[-1]["opened_time"], DeadLetterId(shown[-1]["id"])) if len(rows) > limit else None
-    readable = (letter for row in shown if (letter := _found_or_logged(connection, row)) is not None)
-    return LetterPage(letters=tuple(readable), next=further)
+    readable = [letter for row in shown if (letter := _found_or_logged(connection, row)) is not None]
+    return LetterPage(letters=_with_waiter_counts(connection, readable), next=further)
+
+
+def _with_waiter_counts(connection: Connection, letters: Sequence[FoundLetter]) -> tuple[FoundLetter, ...]:
+    saga_ids = sorted({found.saga_id for found in letters if found.letter.closed_time is None})
+    counts = locks.waiter_counts(connection, saga_ids)
+    return tuple(replace(found, lock_waiter_count=counts.get(found.saga_id, 0)) for found in letters)
 
 
 def groups(connection: Connection, wanted: LetterFilter) -> Sequence[LetterGroup]:

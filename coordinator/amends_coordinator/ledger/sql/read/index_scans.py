@@ -83,6 +83,10 @@ def window(wanted: SagaFilter) -> Values:
     return _ends(wanted.updated, "updated")
 
 
+def creation_range(wanted: SagaFilter) -> Values:
+    return _ends(wanted.created, "created")
+
+
 def plans(wanted: SagaFilter) -> list[QueryPlan]:
     """Return the candidate plans, except that of `window_plan`."""
     if wanted.parent_id is not None:

@@ -9,6 +9,7 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from sqlalchemy import (
+    BigInteger,
     BindParameter,
     ColumnElement,
     Integer,
@@ -27,6 +28,7 @@ from amends_coordinator.core.model.states import IntentState, SagaState
 from amends_coordinator.ledger.sql import schema
 from amends_coordinator.ledger.sql.decode import is_valid_time
 from amends_coordinator.ledger.sql.instants import InstantType
+from amends_coordinator.ledger.sql.read import locks
 from amends_coordinator.ports.ledger.waiting import IN_LINE
 
 if TYPE_CHECKING:
@@ -105,7 +107,7 @@ INDEXES: dict[str, Index] = {
 
 _READ_BY_CONDITIONS = (
     "state", "definition_name", "definition_version", "attention_required", "unproven", "compensations_owed",
-    "updated_time", "progress_time", "due_time", "waits_for", "links",
+    "updated_time", "progress_time", "due_time", "waits_for", "links", "lock_time",
 )  # fmt: skip
 
 
@@ -131,6 +133,27 @@ def filtered_rows(
     number = func.row_number().over(order_by=(found.created_time.desc(), found.id.desc()))
     each = select(found.created_time, found.id, is_wanted.label("is_wanted"), number.label("number")).subquery().c
     return select(*each).where(or_(each.is_wanted, each.number == size)).order_by(each.number)
+
+
+@lru_cache(CACHED)
+def queue_rows(shapes: tuple[Shape, ...]) -> Select[*tuple[Any, ...]]:
+    """Select the position and id of `size` matching sagas in the queue of a lock, from behind `after_*`."""
+    queued = schema.saga_lock.alias("queued").c
+    position = locks.listed_position(queued)
+    was_created = _saga.c.created_time.between(_instant("created_earliest"), _instant("created_latest"))
+    conditions = (_condition(shape, _saga.c) for shape in shapes)
+    is_wanted = select(and_(was_created, *conditions)).select_from(_saga).where(_saga.c.id == queued.saga_id)
+    is_further = tuple_(position, queued.saga_id) > tuple_(
+        bindparam("after_position", type_=BigInteger()), bindparam("after_id")
+    )
+    return (
+        select(position, queued.saga_id)
+        .where(
+            queued.lock_id == bindparam("lock_id"), is_further, locks.is_in_queue(queued), is_wanted.scalar_subquery()
+        )
+        .order_by(position, queued.saga_id)
+        .limit(bindparam("size", type_=Integer()))
+    )
 
 
 @lru_cache(1)
@@ -189,6 +212,7 @@ _OF_THE_ROW: dict[str, Callable[[Columns], ColumnElement[bool]]] = {
         row.progress_time <= _instant("of_stalled_since"),
         _is_unfinished(row),
         ~_is_queued(row),
+        ~locks.awaits_locks(row),
         ~_awaits_busy_child(row),
     ),
 }
@@ -205,7 +229,7 @@ def _awaits_busy_child(row: Columns) -> ColumnElement[bool]:
     is_own = call.saga_id == row.id
     child = _looked_up(is_own, call.state == IntentState.WAITING.value, call.method.startswith(CHILD_PREFIX))
     other = _looked_up(is_own, or_(call.state == IntentState.PENDING.value, call.next_attempt_time.is_not(None)))
-    is_busy = or_(below.progress_time > _instant("of_stalled_since"), _is_queued(below))
+    is_busy = or_(below.progress_time > _instant("of_stalled_since"), _is_queued(below), locks.awaits_locks(below))
     busy = _looked_up(below.id > row.id + "~", below.id < row.id + "~\x7f", is_busy)
     has_child, has_other, has_busy = (
         each.correlate_except(schema.intent, below.id.table).scalar_subquery().is_not(None)

@@ -9,7 +9,8 @@
    resumes there. This happens only when each filter matches many sagas but together they match few.
 
 A saga's parent has no index. The children of one saga are found by the prefix of their ids and sorted, so their cost
-depends on the size of the family. Sagas without a parent are found by skipping the others.
+depends on the size of the family. Sagas without a parent are found by skipping the others. The queue of a lock is
+sorted too, so its cost depends on its length.
 """
 
 from __future__ import annotations
@@ -79,12 +80,30 @@ def find(
     connection: Connection, wanted: SagaFilter, *, limit: int, before: Position | None, time_check: str = NO_TIME_CHECK
 ) -> Found:
     """Find the sagas of one page. See `skipping_corrupt_times` for `time_check`."""
+    if wanted.lock_id is not None:
+        return _find_in_queue(connection, wanted, limit=limit, after=before)
     latest = wanted.latest_created_time
     everything = _Bounds(before, wanted.created.earliest)
     bounds = everything if latest is None else everything.skip_to((latest, SagaId("")))
     return (
         _PageSearch(connection, wanted, limit, time_check).page(bounds) if wanted.possible_states else Found([], None)
     )
+
+
+def _find_in_queue(connection: Connection, wanted: SagaFilter, *, limit: int, after: Position | None) -> Found:
+    conditions = index_scans.conditions(wanted).values()
+    statement = list_statements.queue_rows(tuple(condition.shape for condition in conditions))
+    after_position, after_id = after or (-1, "")
+    values = {
+        **{name: value for condition in conditions for name, value in condition.values.items()},
+        **index_scans.creation_range(wanted),
+        "lock_id": wanted.lock_id,
+        "after_position": after_position,
+        "after_id": after_id,
+        "size": limit + 1,
+    }
+    rows = [(position, saga_id) for position, saga_id in connection.execute(statement, values)]
+    return Found(rows[:limit], rows[limit - 1] if len(rows) > limit else None)
 
 
 class _PageSearch:

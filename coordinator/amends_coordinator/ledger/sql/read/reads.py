@@ -22,7 +22,7 @@ from amends_coordinator.ledger.sql.encode import clean
 from amends_coordinator.ledger.sql.encryption import keyring_of
 from amends_coordinator.ledger.sql.instants import InstantType
 from amends_coordinator.ledger.sql.membership import IS_UNOWNED
-from amends_coordinator.ledger.sql.read import listing
+from amends_coordinator.ledger.sql.read import listing, locks
 from amends_coordinator.ledger.sql.read.payloads import (
     ChildRows,
     LiveSagas,
@@ -121,6 +121,7 @@ def _load_chunk(
             stored = found[saga_id] = decoded(live.with_output(connection, row), children=children)
             if isinstance(stored, StoredSaga):
                 live.add(stored.saga, is_whole=is_whole)
+    locks.add_queue_facts(connection, found)
     return found
 
 
@@ -153,7 +154,9 @@ def load_steps(
         children = children.with_leading_steps(connection, live.newest(saga_id), names, limit_bytes)
         return {saga_id: _saga(connection, row, plans, (), children)}
 
-    return _bisect([saga_id], read)
+    found = _bisect([saga_id], read)
+    locks.add_queue_facts(connection, found)
+    return found
 
 
 def _set_page_cache(connection: Connection, size_kib: int) -> None:
@@ -268,7 +271,8 @@ def list_sagas(
     for start in range(0, len(unfinished), CHUNK):
         steps |= _steps_done(connection, unfinished[start : start + CHUNK])
     sagas = tuple(found[saga_id] for saga_id in ids if saga_id in found)
-    return Page(sagas=sagas, next=following, steps_done=steps)
+    queue_positions = {saga_id: position for position, saga_id in positions} if wanted.lock_id else {}
+    return Page(sagas=sagas, next=following, steps_done=steps, queue_positions=queue_positions)
 
 
 def _fitting_count(connection: Connection, ids: Sequence[SagaId]) -> int:
@@ -286,12 +290,14 @@ def _summaries(connection: Connection, ids: Sequence[SagaId], plans: PlanCache, 
     chunk = {"ids": list(ids)}
     labels, letters = _by_saga(connection, _LABELS, chunk), _by_saga(connection, _DEAD_LETTERS, chunk)
     rows = connection.execute(_SAGAS, chunk).mappings().all()
-    return {
+    found = {
         SagaId(row["id"]): _summary(
             connection, row, plans, live, labels=labels.get(row["id"], ()), letters=letters.get(row["id"], ())
         )
         for row in rows
     }
+    locks.add_queue_facts(connection, found)
+    return found
 
 
 def _summary(
@@ -545,6 +551,7 @@ def measure(connection: Connection, now: Instant) -> Measures:
         oldest_compensating_time=connection.execute(compensating).scalar(),
         oldest_stalled_time=_oldest_stalled_time(connection),
         queued=_queued(connection, now),
+        oldest_lock_wait_times=locks.oldest_wait_times(connection),
     )
 
 

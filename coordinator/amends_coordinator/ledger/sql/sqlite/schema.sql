@@ -75,6 +75,7 @@ CREATE TABLE saga (
     call_metadata TEXT DEFAULT '' NOT NULL,
     failure_metadata TEXT DEFAULT '' NOT NULL,
     links TEXT,
+    lock_time DATETIME,
     CONSTRAINT pk_saga PRIMARY KEY (id),
     CONSTRAINT fk_saga_definition_name_definition_version FOREIGN KEY(definition_name, definition_version) REFERENCES saga_definition (name, version)
 );
@@ -215,8 +216,8 @@ CREATE TABLE "audit_entry" (
     CONSTRAINT pk_audit_entry PRIMARY KEY (id),
     CONSTRAINT fk_audit_entry_saga_id FOREIGN KEY(saga_id) REFERENCES saga (id)
 );
-CREATE INDEX ix_audit_entry_saga_id ON audit_entry (saga_id);
 CREATE INDEX ix_audit_entry_created ON audit_entry (created_time, id);
+CREATE INDEX ix_audit_entry_saga_id ON audit_entry (saga_id);
 CREATE TABLE amends_paused_saga (
     saga_id VARCHAR(128) NOT NULL,
     paused_time DATETIME NOT NULL,
@@ -235,5 +236,19 @@ CREATE TABLE amends_deployment (
     content BLOB NOT NULL,
     CONSTRAINT pk_amends_deployment PRIMARY KEY (id)
 );
+CREATE TABLE amends_lock (
+    saga_id VARCHAR(128) NOT NULL,
+    lock_id VARCHAR(128) NOT NULL,
+    position BIGINT,
+    CONSTRAINT pk_amends_lock PRIMARY KEY (saga_id, lock_id)
+);
+CREATE INDEX ix_amends_lock_queue ON amends_lock (lock_id, position, saga_id);
+CREATE TABLE amends_lock_check (
+    saga_id VARCHAR(128) NOT NULL,
+    is_waiting BOOLEAN NOT NULL,
+    created_time DATETIME NOT NULL,
+    CONSTRAINT pk_amends_lock_check PRIMARY KEY (saga_id, is_waiting)
+);
+CREATE INDEX ix_amends_lock_check_order ON amends_lock_check (is_waiting, created_time, saga_id);
 INSERT INTO "amends_compatibility" VALUES('0006',0,NULL,'');
-INSERT INTO "amends_version" VALUES('0023');
+INSERT INTO "amends_version" VALUES('0024');

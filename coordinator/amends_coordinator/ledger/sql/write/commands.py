@@ -93,6 +93,8 @@ def _store(connection: Connection, dialect: SqlDialect, write: Write) -> None:
     for kind in (encode.INTENTS, encode.DEAD_LETTERS):
         if rows[kind]:
             connection.execute(_upsert(dialect, kind), rows[kind])
+    for check in rows[encode.LOCK_CHECKS]:  # a command can end a saga, or roll a waiter back
+        connection.execute(dialect.insert_new(schema.lock_check), check)
 
 
 def _merge_signal(connection: Connection, dialect: SqlDialect, write: Write) -> bool:

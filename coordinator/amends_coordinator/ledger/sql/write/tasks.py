@@ -34,6 +34,7 @@ from amends_coordinator.ledger.sql.decode import is_valid_time, skipping_corrupt
 from amends_coordinator.ledger.sql.encode import clean
 from amends_coordinator.ledger.sql.membership import IS_SUSPECT, IS_UNOWNED, update_sagas
 from amends_coordinator.ledger.sql.read import reads
+from amends_coordinator.ledger.sql.write import locks
 from amends_coordinator.ledger.sql.write.commands import put_dead_letter, record_audit
 from amends_coordinator.ports.ledger import UNLIMITED_QUOTA
 from amends_coordinator.ports.ledger.defaults import ANONYMOUS, OPERATOR, Registrant
@@ -96,6 +97,7 @@ def claim(
                 selector.cut_short()
     if claimed := [saga_id for saga_id in selector.picked if saga_id in unowned]:
         connection.execute(update(saga).where(saga.c.id.in_(claimed)).values(owner=node_id, version=saga.c.version + 1))
+    selector.locks_pending = locks.is_pending(connection)
     return selector
 
 

@@ -1,0 +1,1 @@
+"""Locks, from the builder to the ledger."""
