@@ -9,14 +9,15 @@ from __future__ import annotations
 import argparse
 import asyncio
 
+from benchmarks import lock_queues
 from benchmarks.effects import create_tables
-from benchmarks.load import client_driven, declared, inserting
+from benchmarks.load import client_driven, declared, inserting, locking
 from benchmarks.measuring import Figures, Load, Rounds, after_silence, publish
 from benchmarks.participant import Behaviour
 from benchmarks.testbed import Testbed, has_postgres, running
 from tests.support.telemetry.receiver import receiver
 
-LATENCY_VARIANTS = ("bare", "stream", "unary", "postgres", "client_driven", "compensated")
+LATENCY_VARIANTS = ("bare", "stream", "unary", "postgres", "postgres_locks", "client_driven", "compensated")
 SILENCE_S = 0.6
 """The pause before an order at low traffic. It is longer than a call stream stays open without calls."""
 QUIET_ORDERS_PER_ROUND = 3
@@ -36,6 +37,7 @@ async def variants(testbed: Testbed, *, postgres: bool) -> tuple[dict[str, Load]
     )
     loads = {"unary": unary.load(), "telemetry": telemetry.load(), "stream": stream.load(), "bare": testbed.bare()}
     if postgres:
+        loads["postgres_locks"] = (await testbed.node(LEDGER_URL=testbed.database())).load(locking)
         loads["postgres"] = (await testbed.node(LEDGER_URL=testbed.database())).load()
         loads["postgres_2_workers"] = (await testbed.node(LEDGER_URL=testbed.database(), WORKERS="2")).load()
         url = create_tables(testbed.database(migrated=False))
@@ -55,7 +57,11 @@ async def measure(*, in_flight: int, seconds: float, rounds: int, starts: int, p
             await busy.run(loads, in_flight, seconds, rounds)
             await alone.run({name: loads[name] for name in LATENCY_VARIANTS if name in loads}, 1, seconds / 3, rounds)
             await quiet.run(quiet_loads, 1, 0, rounds * QUIET_ORDERS_PER_ROUND)
-    return {"method": f"{starts * rounds} rounds of {seconds:g} s"} | report(busy, alone, quiet, in_flight)
+    figures = {"method": f"{starts * rounds} rounds of {seconds:g} s"} | report(busy, alone, quiet, in_flight)
+    if postgres:
+        async with running() as testbed:
+            figures |= await lock_queues.measure(testbed, waiters=5_000, backlog=10_000, rounds=rounds, postgres=True)
+    return figures
 
 
 def report(busy: Rounds, alone: Rounds, quiet: Rounds, in_flight: int) -> Figures:
@@ -76,6 +82,9 @@ def report(busy: Rounds, alone: Rounds, quiet: Rounds, in_flight: int) -> Figure
     }
     figures |= {f"latency_{name}_vs_bare_1": alone.ratio(name, "bare", "p50_ms") for name in alone if name != "bare"}
     figures["ratio_barrier_vs_plain"] = busy.ratio("barrier", "plain") if "barrier" in busy else "missing"
+    if "postgres_locks" in busy:
+        figures[f"ratio_free_locks_vs_none_{in_flight}"] = busy.ratio("postgres_locks", "postgres")
+        figures["latency_free_lock_vs_none_1"] = alone.ratio("postgres_locks", "postgres", "p50_ms")
     figures["ratio_telemetry_vs_stream"] = kept = busy.ratio("telemetry", "stream")
     return figures | {"telemetry_cost": 1 - kept}
 

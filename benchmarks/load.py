@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from datetime import timedelta
-from itertools import cycle
+from itertools import count, cycle
 
 import grpc
 
@@ -21,9 +21,13 @@ CALL_TIMEOUT = timedelta(minutes=1)
 RETRY = Retry(maximum_delay=timedelta(hours=1), total_timeout=timedelta(hours=6))
 
 
-def order_saga(steps: int = 3, participants: Sequence[str | None] = NAMES) -> Saga[ScenarioInput, ScenarioOutput]:
+def order_saga(
+    steps: int = 3, participants: Sequence[str | None] = NAMES, *, locks_note: bool = False
+) -> Saga[ScenarioInput, ScenarioOutput]:
     """Return a chain of steps that take turns at the participants. Each request and response carries `input.note`."""
     saga = Saga(f"bench-order-{steps}", input=ScenarioInput, output=ScenarioOutput, timeout=timedelta(hours=12))
+    if locks_note:
+        saga.lock("account", saga.input.note)
     for number in range(steps):
         call = Do(name=saga.input.note, amount=saga.input.amount)
         participant = participants[number % len(participants)]
@@ -48,6 +52,18 @@ def declared(
     async def one() -> None:
         outcome = await client.run(saga, ScenarioInput(amount=amount, note=note))
         assert isinstance(outcome, Committed) != rejected, f"unexpected outcome: {outcome}"
+
+    return one
+
+
+def locking(client: SagaClient) -> OneOrder:
+    """Run orders as declared sagas that each lock a value which no other order has."""
+    saga = order_saga(locks_note=True)
+    numbers = count()
+
+    async def one() -> None:
+        outcome = await client.run(saga, ScenarioInput(amount=Behaviour.SUCCEED, note=f"{next(numbers):05}"))
+        assert isinstance(outcome, Committed), f"unexpected outcome: {outcome}"
 
     return one
 

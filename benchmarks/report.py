@@ -50,6 +50,11 @@ Client-driven sagas: {ratio_client_driven_vs_bare_64}.
 * OTLP metrics with 1% of traces leave {ratio_telemetry_vs_stream} of the throughput.
 * Async handlers that insert one row into PostgreSQL behind the barrier reach {ratio_barrier_vs_plain} of the \
 throughput of a plain transaction.
+* On PostgreSQL, sagas with a free lock reach {ratio_free_locks_vs_none_64} of the throughput of those without. A lone \
+one takes {latency_free_lock_vs_none_1} times as long.
+* One-step sagas in a queue of 50 pass their lock on every {lock_hand_over_ms_short} ms. A queue of 5,000 takes \
+{lock_hand_over_long_vs_short} times as long, or {lock_hand_over_long_beside_backlog_vs_short} times beside 10,000 \
+held sagas.
 """
 GROWTH = """`make bench-growth` ({method}; {machine}):
 

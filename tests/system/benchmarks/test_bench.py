@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from benchmarks import bench, bench_growth, bench_peers, report
+from benchmarks import bench, bench_growth, bench_peers, lock_queues, report
 from benchmarks.measuring import Measured, Rounds, lines_of
+from benchmarks.testbed import running
 
 MAGNITUDE = 0.02
 """A saga that costs fifty times its calls is a fault on any machine."""
@@ -17,6 +18,13 @@ async def test_bench_measures_sagas_against_bare_calls():
         assert figures[f"ratio_{variant}_vs_bare_16"] > MAGNITUDE
     assert figures["ratio_postgres_vs_bare_16"] == "missing"
     assert MAGNITUDE < figures["latency_stream_vs_unary_quiet"] < 1 / MAGNITUDE
+
+
+@pytest.mark.exhaustive
+async def test_lock_queues_are_compared_by_length():
+    async with running() as testbed:
+        figures = await lock_queues.measure(testbed, waiters=100, backlog=100, rounds=1, postgres=False)
+    assert MAGNITUDE < figures["lock_hand_over_long_beside_backlog_vs_short"] < 1 / MAGNITUDE
 
 
 @pytest.mark.exhaustive

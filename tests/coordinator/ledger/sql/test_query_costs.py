@@ -1,7 +1,7 @@
 """The ledger's frequent queries cost about the same when it holds ten times as many sagas.
 
 The tests count work, because the text of a plan changes between versions of a database. SQLite's work is the steps of
-its virtual machine. PostgreSQL's is the rows and index entries that it reads from the table `saga`.
+its virtual machine. PostgreSQL's is the rows and index entries that it reads from `saga` and `amends_lock`.
 """
 
 import asyncio
@@ -10,16 +10,18 @@ from functools import partial
 from itertools import count
 
 import pytest
+from msgspec.structs import replace
 from sqlalchemy import insert, select
 
 from amends_coordinator.core.model.ids import NodeId
 from amends_coordinator.core.model.states import SagaState
+from amends_coordinator.ledger.claims import ClaimSelector
 from amends_coordinator.ledger.factory import dialect_of, upgrade
 from amends_coordinator.ledger.sql import encode, expiry, handover, schema
 from amends_coordinator.ledger.sql.ledger import SqlLedger
 from amends_coordinator.ledger.sql.read import reads
 from amends_coordinator.ledger.sql.sqlite import direct
-from amends_coordinator.ledger.sql.write import tasks
+from amends_coordinator.ledger.sql.write import locks, tasks
 from amends_coordinator.ports.ledger import UNLIMITED_QUOTA, ClaimQuota
 from amends_coordinator.ports.ledger.filters import SagaFilter
 from amends_coordinator.ports.ledger.waiting import from_column
@@ -44,7 +46,8 @@ KINDS = {
 
 POSTGRESQL_READS = """
     SELECT sum(pg_stat_get_xact_tuples_returned(oid)) FROM pg_class
-    WHERE oid = 'saga'::regclass OR oid IN (SELECT indexrelid FROM pg_index WHERE indrelid = 'saga'::regclass)
+    WHERE coalesce((SELECT indrelid FROM pg_index WHERE indexrelid = oid), oid)
+        IN ('saga'::regclass, 'amends_lock'::regclass)
 """
 
 
@@ -145,6 +148,37 @@ def test_claim(dialect, room):
             pytest.skip("PostgreSQL 12 has no incremental sort, so a claim sorts all due sagas")
     claim = partial(tasks.claim, node_id=NODE, now=NOW, limit=PAGE, held=frozenset(), room=room)
     assert_constant_cost(dialect, claim)
+
+
+def add_waiters(dialect, numbers):
+    """Put the running sagas with these numbers in the queue of one lock, behind the saga "original"."""
+    rows = [{"saga_id": f"RUNNING-{number}", "lock_id": "account:1", "position": number + 1} for number in numbers]
+    with connected(dialect.writer_engine()) as connection:
+        dialect.begin_write(connection)
+        connection.execute(insert(schema.saga_lock), rows)
+        dialect.commit(connection)
+
+
+@pytest.mark.parametrize("action", ["hand over", "start"])
+def test_queue_of_a_lock(dialect, action):
+    """Neither the length of a queue nor other due sagas slow its next grant, or a start that joins it."""
+
+    def hand_over(connection):
+        connection.execute(insert(schema.saga_lock), {"saga_id": "original", "lock_id": "account:1", "position": 0})
+        connection.execute(insert(schema.lock_check), {"saga_id": "original", "is_waiting": False, "created_time": NOW})
+        selector = ClaimSelector(limit=PAGE, held=frozenset(), room=UNLIMITED_QUOTA)
+        locks.grant(connection, dialect, NODE, NOW, selector)
+        assert list(selector.picked) == ["RUNNING-0"]
+
+    def start(connection):
+        assert locks.find_blocked(connection, dialect, [replace(new(saga("new")), lock_ids=("account:1",))]) == [True]
+
+    costs = []
+    for numbers in (range(FEW), range(FEW, MANY)):
+        add_sagas(dialect, KINDS, numbers)
+        add_waiters(dialect, numbers)
+        costs.append(cost(dialect, hand_over if action == "hand over" else start, is_read=False))
+    assert 0 < costs[1] < 2 * costs[0]
 
 
 def test_draining_node_does_not_sort_its_backlog(dialect):
