@@ -15,7 +15,7 @@ class SagaFailure:
     step: str
     """The step that failed. Empty if the saga as a whole failed, for example by timing out."""
     reason: str
-    """A reason code, such as a participant's "CARD_DECLINED", or "TIMED_OUT"."""
+    """A reason code, such as a participant's "CARD_DECLINED", "TIMED_OUT" or "LOCK_TIMED_OUT"."""
     status_code: str
     """The name of the participant's gRPC status code. Empty if no response caused the failure."""
     message: str
@@ -25,6 +25,8 @@ class SagaFailure:
 
     The coordinator keeps up to 2,048 bytes, and drops the entries that do not fit. When a barrier repeats a stored
     rejection, it includes the metadata of a `Rejected`, but not details that were set on the gRPC context.
+
+    After `LOCK_TIMED_OUT`, "lock" is the lock's name, and "saga_id" is the saga that was ahead.
     """
 
     def __str__(self) -> str:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import reprlib
+from datetime import date, datetime
+from enum import Enum
 from typing import Any, TypeVar
 from uuid import UUID
 
@@ -12,6 +14,7 @@ from google.protobuf.message import EncodeError, Message
 from opentelemetry import baggage, context
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
+from amends._definition.payloads.value_types import stored_text
 from amends._shared.formats import parse_enum
 from amends.errors import DefinitionError, FieldFault, InvalidRequestError
 from amends.v1.saga_pb2 import Saga
@@ -83,6 +86,23 @@ def parent_id_text(parent: str | UUID | None) -> str | None:
     if parent == "":
         raise invalid_argument("parent", "is empty", "Pass a saga id, or without_parent=True.")
     return str(parent) if isinstance(parent, UUID) else parent
+
+
+def lock_filter(lock: object) -> dict[str, str]:
+    """Return the request fields that select a lock's queue. A value becomes the text that an input stores."""
+    match lock:
+        case None:
+            return {}
+        case str() if lock:
+            return {"lock_name": lock}
+        case (str(name), str() | int() | UUID() | date() | Enum() as value) if not isinstance(value, bool | datetime):
+            text = stored_text(value)
+            if name and text:
+                return {"lock_name": name, "lock_value": text}
+        case _:
+            pass
+    advice = 'Pass a name, or a pair such as ("account", "A7") with a string, an integer, a UUID or a date.'
+    raise invalid_argument("lock", f"is invalid: {reprlib.repr(lock)}", advice)
 
 
 def saga_id_text(saga_id: object) -> str:

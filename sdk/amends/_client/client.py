@@ -21,6 +21,7 @@ from amends._client.arguments import (
     build_request,
     either,
     invalid_argument,
+    lock_filter,
     parent_id_text,
     saga_id_text,
     saga_states,
@@ -46,6 +47,7 @@ from amends._client.step_requests import StepRequests, handler_fields
 from amends._client.transport import BUSY_LIMIT_S, LARGE_INPUT_BYTES, Timeouts, Transport, matching_sagas
 from amends._connection.channel import AnyCredentials, check_target
 from amends._connection.credentials import Credentials
+from amends._definition.locks import LockValue
 from amends._definition.methods import Compensation
 from amends._definition.options import (
     CompensationFailurePolicy,
@@ -473,6 +475,7 @@ class SagaClient:
         stalled_for: timedelta | None = None,
         parent: str | UUID | None = None,
         without_parent: bool = False,
+        lock: str | tuple[str, LockValue] | None = None,
         page_size: int = 0,
     ) -> AsyncIterator[saga_pb2.Saga]:
         """Yield the sagas that match all filters, newest first and without intents. Pages are fetched on demand.
@@ -493,12 +496,14 @@ class SagaClient:
             stalled_for: Has work left and has made no progress for this long.
             parent: Was started by the saga with this id, as a child or to call its `on_dead_letter` step.
             without_parent: Was not started by another saga.
+            lock: Has or waits for this lock, such as `("account", "A7")`. A name alone is the lock without a value.
+                The sagas come in the order of the lock's queue, so the holder is first.
             page_size: Sagas per request, up to 1,000. 0 means 100.
 
         Raises:
             InvalidRequestError: A filter is invalid or contradicts another.
             DefinitionError: A time has no time zone, or `stalled_for` is not a positive timedelta.
-            NotYetError: The coordinator is too old to filter by parent. Every saga that was yielded did match.
+            NotYetError: The coordinator is too old to filter by parent or lock. Every saga that was yielded did match.
         """
         check_duration("stalled_for", stalled_for)
         times = {"since": since, "until": until, "updated_since": updated_since, "updated_until": updated_until}
@@ -522,6 +527,7 @@ class SagaClient:
             stalled_for=stalled_for,
             parent_saga_id=parent_id_text(parent),
             without_parent=without_parent,
+            **lock_filter(lock),
         )
         async for saga in matching_sagas(self._connection(), request):
             yield saga

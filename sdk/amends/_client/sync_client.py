@@ -364,12 +364,14 @@ class SyncSagaClient:
         stalled_for: Has work left and has made no progress for this long.
         parent: Was started by the saga with this id, as a child or to call its `on_dead_letter` step.
         without_parent: Was not started by another saga.
+        lock: Has or waits for this lock, such as `("account", "A7")`. A name alone is the lock without a value.
+            The sagas come in the order of the lock's queue, so the holder is first.
         page_size: Sagas per request, up to 1,000. 0 means 100.
 
     Raises:
         InvalidRequestError: A filter is invalid or contradicts another.
         DefinitionError: A time has no time zone, or `stalled_for` is not a positive timedelta.
-        NotYetError: The coordinator is too old to filter by parent. Every saga that was yielded did match.
+        NotYetError: The coordinator is too old to filter by parent or lock. Every saga that was yielded did match.
     """
 
 

@@ -487,11 +487,16 @@ async def matching_sagas(transport: Transport, request: ListSagasRequest) -> Asy
 
 
 def require_filtered(request: ListSagasRequest, page: ListSagasResponse) -> None:
-    """Refuse a page that has a saga with the wrong parent. Check each page, because each may come from another node."""
-    is_asked = request.without_parent or request.parent_saga_id
-    if is_asked and any(saga.parent_saga_id != request.parent_saga_id for saga in page.sagas):
-        raise NotYetError(
-            "the coordinator is too old to filter sagas by parent; upgrade it",
-            reason="NOT_YET",
-            status_code=grpc.StatusCode.UNIMPLEMENTED,
-        )
+    """Refuse a page for which a filter was ignored. Check each page, because each may come from another node."""
+    filters_by_parent = request.without_parent or request.parent_saga_id
+    if filters_by_parent and any(saga.parent_saga_id != request.parent_saga_id for saga in page.sagas):
+        ignored = "parent"
+    elif request.lock_name and not all(saga.locks or saga.HasField("lock_time") for saga in page.sagas):
+        ignored = "lock"
+    else:
+        return
+    raise NotYetError(
+        f"the coordinator is too old to filter sagas by {ignored}; upgrade it",
+        reason="NOT_YET",
+        status_code=grpc.StatusCode.UNIMPLEMENTED,
+    )

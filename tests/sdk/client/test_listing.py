@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, date, datetime, timedelta, timezone
+from enum import Enum
 from typing import Any, cast
 from uuid import UUID
 
@@ -88,3 +89,43 @@ async def test_a_later_page_that_ignores_the_parent_is_refused_whole(client, coo
     assert [(await anext(listed)).saga_id for _ in range(2)] == ["s0", "s1"]
     with pytest.raises(NotYetError, match="too old to filter sagas by parent"):
         await anext(listed)
+
+
+class Tier(str, Enum):  # noqa: UP042 - its str() is "Tier.GOLD", unlike that of a StrEnum
+    GOLD = "gold"
+
+
+@pytest.mark.parametrize(
+    ("lock", "value"),
+    [
+        ("account", ""),
+        (("account", " A=7 "), " A=7 "),
+        (("account", 0), "0"),
+        (("account", UUID(int=10)), "00000000-0000-0000-0000-00000000000a"),
+        (("account", date(2027, 1, 2)), "2027-01-02"),
+        (("account", Tier.GOLD), "gold"),
+    ],
+)
+async def test_a_lock_is_sent_as_text(client, coordinator, lock, value):
+    assert [saga async for saga in client.list(lock=lock)] == []
+    sent = coordinator.received[0].request
+    assert (sent.lock_name, sent.lock_value) == ("account", value)
+
+
+@pytest.mark.parametrize("value", ["", None, True, 1.5, ["a"], datetime(2027, 1, 2, tzinfo=UTC), "\ud800"])
+async def test_an_invalid_lock_value_is_refused(client, coordinator, value):
+    with pytest.raises(InvalidRequestError, match="lock"):
+        await anext(client.list(lock=("account", value)))
+    assert coordinator.methods() == []
+
+
+@pytest.mark.parametrize("lock", ["", (), ("", "a"), ("account", "a", "b"), 7])
+async def test_an_invalid_lock_does_not_list_everything(client, lock):
+    with pytest.raises(InvalidRequestError, match="lock is invalid"):
+        await anext(client.list(lock=lock))
+
+
+async def test_a_page_that_ignores_the_lock_is_refused(client, coordinator):
+    coordinator.sagas["other"] = saga_pb2.Saga(saga_id="other")
+    with pytest.raises(NotYetError, match="too old to filter sagas by lock"):
+        await anext(client.list(lock=("account", "A7")))
