@@ -68,7 +68,7 @@ def needs_lookup_first(saga: Saga, letter_id: DeadLetterId) -> bool:
 
 
 def decide_command(saga: Saga, command: Command) -> Decision:
-    """Decide a command. The decision has no effects and makes the saga due now, unless it repeats a delivery.
+    """Decide a command. The decision has no effects and makes the saga due now, unless a delivery is not news.
 
     The caller must write it only if `saga` is still the stored version.
 
@@ -87,7 +87,7 @@ def decide_command(saga: Saga, command: Command) -> Decision:
             _resolve(draft, _open_letter(draft, command.letter), command)
         case Signal() | ReportChildren():
             if not (record_signal(draft, command) if isinstance(command, Signal) else _apply_reports(draft, command)):
-                return Draft(saga, command.at).finished(saga.due_time)  # A repeat does not even restart the timeout.
+                return Draft(saga, command.at).finished(saga.due_time)  # This does not even restart the timeout.
         case RunNow():
             _run_now(draft)
         case Terminate():

@@ -97,7 +97,7 @@ def stop_flow(draft: Draft) -> None:
 
 
 def record_signal(draft: Draft, signal: Signal) -> bool:
-    """Store a signal for the driver to act on. Return False if it is already stored.
+    """Store a signal for the driver to act on. Return False if it is already stored, or if the step ignores it.
 
     Raises:
         CommandRefusedError: The step has another signal or can no longer use one.
@@ -105,6 +105,8 @@ def record_signal(draft: Draft, signal: Signal) -> bool:
     saga, step = draft.saga, draft.plan.by_name[signal.step]
     if not isinstance(step.form, SignalPlan):
         raise CommandRefusedError(Refusal.SIGNAL_NOT_EXPECTED, f"step {step.name} takes no signal")
+    if step.form.ignores(signal.payload):
+        return False
     action = draft.intent(step.name, ACTION) or new_intent(draft, step, ACTION, QUEUED)
     if action.signal == signal.payload:
         return False

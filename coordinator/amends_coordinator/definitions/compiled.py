@@ -51,7 +51,7 @@ from amends_coordinator.definitions.protobuf.schema import Schema
 from amends_coordinator.definitions.validation.durations import readable
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterator, Sequence
 
     from google.protobuf.descriptor import Descriptor
     from google.protobuf.message import Message
@@ -59,6 +59,7 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.ids import Instant
     from amends_coordinator.core.model.plan import Plan, StoredDefinition
     from amends_coordinator.core.model.saga import Saga
+    from amends_coordinator.definitions.payloads.completion import Gap
 
 __all__ = ["BindingError", "CompiledDefinition", "PayloadError", "compile_definition"]
 
@@ -262,6 +263,13 @@ class CompiledDefinition:
         wait = self.plan.by_name.get(StepName(step))
         return self.response_type(wait.name, ACTION) if wait and isinstance(wait.form, SignalPlan) else None
 
+    def _waits(self) -> dict[str, SignalPlan]:
+        return {step.name: step.form for step in self.plan.steps if isinstance(step.form, SignalPlan)}
+
+    def ignores_signal(self, step: str, canonical: bytes) -> bool:
+        """Whether a wait's `until` ignores a signal that `canonical_signal` has returned."""
+        return self._waits()[step].ignores(canonical)
+
     def canonical_signal(
         self,
         step: str,
@@ -278,7 +286,7 @@ class CompiledDefinition:
         `is_declared` says that the step takes `type_name` in another version of this definition. For `unbuilt`, see
         `canonical_input`.
         """
-        waits = [each.name for each in self.plan.steps if isinstance(each.form, SignalPlan)]
+        waits = list(self._waits())
         if step in self.plan.sleeps:
             raise PayloadError(f"step {step} is a sleep, which takes no signal; signals: {listing(waits)}", path="step")
         if step not in waits:
@@ -297,9 +305,24 @@ class CompiledDefinition:
             return stored
         if unbuilt:
             require_builder(parsed, gaps, "payload")
-        self._check_answers(StepName(step), parsed, "payload")
-        self._entry_checks[step].check(parsed, gaps, "payload")
+        self._check_signal(step, parsed, gaps, canonical)
         return canonical
+
+    def _check_signal(self, step: str, parsed: Message, gaps: Sequence[Gap], canonical: bytes) -> None:
+        """Later steps never get a signal that is ignored or rejects, so it may lack the fields that they need."""
+        wait = self._waits()[step]
+        checks = self._entry_checks[step]
+        checks.check_conditions(parsed, gaps)
+        try:
+            if wait.ignores(canonical):
+                return
+            is_rejection = wait.rejects is not None and wait.rejects(canonical)
+        except UnreadableResponseError as error:
+            raise PayloadError(str(error), path="payload") from error
+        self._check_answers(StepName(step), parsed, "payload")
+        checks.check_gaps(parsed, gaps)  # An `on_compensated` step may read a rejection.
+        if not is_rejection:
+            checks.check_fits(parsed, "payload")
 
     def canonical_response(self, step: StepName, value: bytes) -> bytes:
         """Complete an action's response that an operator supplies, and that parses. Raises `PayloadError`."""

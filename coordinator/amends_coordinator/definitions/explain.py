@@ -187,6 +187,8 @@ def _form_notes(step: pb.Step, failure: str) -> Iterator[str]:
             yield f"waits for the signal {step.signal.message_type}{answer}; after {timeout} {then}"
             if step.signal.HasField("rejected_if"):
                 yield f"if {condition_text(step.signal.rejected_if)}, {failure}"
+            if step.signal.HasField("until"):
+                yield f"ignores other signals until {condition_text(step.signal.until)}"
         case Form.SLEEP if step.HasField("sleep"):
             yield f"sleeps for {readable(step.sleep.ToMicroseconds())}"
         case Form.SLEEP:

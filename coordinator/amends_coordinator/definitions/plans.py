@@ -134,6 +134,7 @@ def _with_flow(plan: StepPlan, step: pb.Step, flow: FlowReaders, schema: Schema)
             form = SignalPlan(
                 timeout_us=signal.timeout.ToMicroseconds(),
                 rejects=response_test(signal.rejected_if, message) if signal.HasField("rejected_if") else None,
+                is_done=response_test(signal.until, message) if signal.HasField("until") else None,
                 single_answer=signal.single_answer,
                 continues_on_timeout=signal.continue_on_timeout,
             )

@@ -442,6 +442,8 @@ class SagaClient:
     ) -> saga_pb2.Saga:
         """Deliver the signal of a `wait_for` step and return the saga. It may be early and is safe to repeat.
 
+        A signal that the step's `until` ignores changes nothing, and is acknowledged even after the saga has ended.
+
         Args:
             saga_id: A saga that has been started.
             step: The step, which lets type checkers check the message, or its name.

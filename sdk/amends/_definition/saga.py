@@ -574,13 +574,14 @@ class Saga(Generic[In, Out]):
         options = StepOptions(when=when, form=form)
         return self._add(NewStep(self.name, name, StepKind.READ_ONLY), None, after, options, reads=reads)
 
-    def wait_for(
+    def wait_for(  # noqa: PLR0913 - each option has a default and is given by name
         self,
         name: str,
         message: type[Res],
         *,
         timeout: timedelta | None = None,
         on_timeout: OnTimeout = "fail",
+        until: Callable[[Res], bool | Condition] | None = None,
         rejected_if: Callable[[Res], bool | Condition] | None = None,
         after: Sequence[Step[Any, Any]] | None = None,
         when: bool | Condition | None = None,
@@ -596,6 +597,9 @@ class Saga(Generic[In, Out]):
                 an operator. With "continue", it goes on, later steps can test `Step.timed_out`, and `timeout` counts
                 like a `sleep`. A step or output that then read the signal would take an empty value for an answer. So
                 it must be guarded by `when=is_set(...)`, or receive the value in a field that can be None or unset.
+            until: Waits for a signal that matches, as in `lambda payment: is_one_of(payment.status, "paid")`.
+                `rejected_if` is tested first. A signal that matches neither is acknowledged in any state of the saga.
+                It is not stored or audited, and does not extend `timeout`. Default: the first signal is the answer.
             rejected_if: Rejects the step with `SIGNAL_REJECTED` if the signal matches, as in
                 `lambda decision: not_(decision.approved)`.
             after: As in `step`.
@@ -605,19 +609,26 @@ class Saga(Generic[In, Out]):
         where = f"step {name!r}"
         kind = descriptor_of(_message_class(f"{where}: message", message))
         form = wait_form(
-            kind, where, timeout=timeout, on_timeout=on_timeout, rejected_if=rejected_if, single_answer=False
+            kind,
+            where,
+            timeout=timeout,
+            on_timeout=on_timeout,
+            until=until,
+            rejected_if=rejected_if,
+            single_answer=False,
         )
         declaring_sagas.setdefault((str(name), message), set()).add(self.name)
         options = StepOptions(when=when, best_effort=best_effort, form=form, signal_class=message)
         return self._add(NewStep(self.name, name, StepKind.READ_ONLY), None, after, options)
 
-    def wait_for_first(
+    def wait_for_first(  # noqa: PLR0913 - each option has a default and is given by name
         self,
         name: str,
         message: type[Res],
         *,
         timeout: timedelta | None = None,
         on_timeout: OnTimeout = "fail",
+        until: Callable[[Res], bool | Condition] | None = None,
         rejected_if: Callable[[Res], bool | Condition] | None = None,
         after: Sequence[Step[Any, Any]] | None = None,
         when: bool | Condition | None = None,
@@ -632,13 +643,19 @@ class Saga(Generic[In, Out]):
         message they are the members of its one oneof, or else the fields with presence. Other fields, such as the
         sender's name, may accompany any answer. `0`, `""`, `[]` and `False` are answers too.
 
-        A signal that does not set exactly one answer is refused, and the step keeps waiting. See `wait_for` for the
-        arguments.
+        A signal that does not set exactly one answer is refused, unless `until` ignores it. The step keeps waiting.
+        See `wait_for` for the arguments.
         """
         where = f"step {name!r}"
         kind = descriptor_of(_message_class(f"{where}: message", message))
         form = wait_form(
-            kind, where, timeout=timeout, on_timeout=on_timeout, rejected_if=rejected_if, single_answer=True
+            kind,
+            where,
+            timeout=timeout,
+            on_timeout=on_timeout,
+            until=until,
+            rejected_if=rejected_if,
+            single_answer=True,
         )
         declaring_sagas.setdefault((str(name), message), set()).add(self.name)
         options = StepOptions(when=when, best_effort=best_effort, form=form, signal_class=message)

@@ -67,6 +67,7 @@ def wait_form(
     *,
     timeout: timedelta | None,
     on_timeout: str,
+    until: object,
     rejected_if: object,
     single_answer: bool,
 ) -> pb.Step:
@@ -87,6 +88,8 @@ def wait_form(
         single_answer=single_answer,
         continue_on_timeout=on_timeout == "continue",
     )
+    if until is not None:
+        signal.until.CopyFrom(response_condition(until, message, f"{where}: until", rejects=False))
     if rejected_if is not None:
         signal.rejected_if.CopyFrom(response_condition(rejected_if, message, f"{where}: rejected_if"))
     return pb.Step(signal=signal)

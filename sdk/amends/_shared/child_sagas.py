@@ -44,7 +44,10 @@ def descendants(definition: SagaDefinition) -> Iterator[SagaDefinition]:
 
 def needs_format_7(definition: SagaDefinition) -> bool:
     """Whether a definition or a descendant has an option that a coordinator before 0.5.0 would ignore."""
-    return any(member.locks for member in (definition, *descendants(definition)))
+    return any(
+        member.locks or any(step.signal.HasField("until") for step in member.steps)
+        for member in (definition, *descendants(definition))
+    )
 
 
 def is_reference(child: SagaDefinition) -> bool:

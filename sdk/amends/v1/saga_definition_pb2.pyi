@@ -653,6 +653,7 @@ class Signal(_message.Message):
     REJECTED_IF_FIELD_NUMBER: _builtins.int
     SINGLE_ANSWER_FIELD_NUMBER: _builtins.int
     CONTINUE_ON_TIMEOUT_FIELD_NUMBER: _builtins.int
+    UNTIL_FIELD_NUMBER: _builtins.int
     message_type: _builtins.str
     """Full name of the message type. Required."""
     single_answer: _builtins.bool
@@ -673,6 +674,12 @@ class Signal(_message.Message):
     def rejected_if(self) -> Global___Condition:
         """A signal that matches rejects the step. Past the point of no return this requires `best_effort`. Optional."""
 
+    @_builtins.property
+    def until(self) -> Global___Condition:
+        """Only a signal that matches this or `rejected_if` is the step's answer. `SignalSaga` acknowledges and ignores any
+        other. Optional.
+        """
+
     def __init__(
         self,
         *,
@@ -681,10 +688,11 @@ class Signal(_message.Message):
         rejected_if: Global___Condition | None = ...,
         single_answer: _builtins.bool = ...,
         continue_on_timeout: _builtins.bool = ...,
+        until: Global___Condition | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["rejected_if", b"rejected_if", "timeout", b"timeout"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["rejected_if", b"rejected_if", "timeout", b"timeout", "until", b"until"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["continue_on_timeout", b"continue_on_timeout", "message_type", b"message_type", "rejected_if", b"rejected_if", "single_answer", b"single_answer", "timeout", b"timeout"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["continue_on_timeout", b"continue_on_timeout", "message_type", b"message_type", "rejected_if", b"rejected_if", "single_answer", b"single_answer", "timeout", b"timeout", "until", b"until"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -852,6 +852,9 @@ class SignalSagaResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     SAGA_FIELD_NUMBER: _builtins.int
+    IGNORED_FIELD_NUMBER: _builtins.int
+    ignored: _builtins.bool
+    """The step has `Signal.until`, and the signal matches neither it nor `rejected_if`. Nothing was stored."""
     @_builtins.property
     def saga(self) -> _saga_pb2.Saga:
         """The saga after the signal was recorded, with its dead letters."""
@@ -860,10 +863,11 @@ class SignalSagaResponse(_message.Message):
         self,
         *,
         saga: _saga_pb2.Saga | None = ...,
+        ignored: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["saga", b"saga"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["saga", b"saga"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ignored", b"ignored", "saga", b"saga"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -205,8 +205,8 @@ class SagaServiceServicer(object):
 
     def SignalSaga(self, request, context):
         """Delivers the signal of a step and returns once it is durable. The signal may arrive before the step starts. Safe to
-        retry: an equal payload returns OK in any state until the saga is purged. Fails with `SIGNAL_CONFLICT`,
-        `SIGNAL_NOT_EXPECTED` or `BUILDER_UNAVAILABLE`.
+        retry: an equal payload returns OK in any state until the saga is purged, and so does one that `Signal.until`
+        ignores. Fails with `SIGNAL_CONFLICT`, `SIGNAL_NOT_EXPECTED` or `BUILDER_UNAVAILABLE`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -50,8 +50,8 @@ class SagaServiceStub:
     """
     SignalSaga: _aio.UnaryUnaryMultiCallable[_saga_service_pb2.SignalSagaRequest, _saga_service_pb2.SignalSagaResponse]
     """Delivers the signal of a step and returns once it is durable. The signal may arrive before the step starts. Safe to
-    retry: an equal payload returns OK in any state until the saga is purged. Fails with `SIGNAL_CONFLICT`,
-    `SIGNAL_NOT_EXPECTED` or `BUILDER_UNAVAILABLE`.
+    retry: an equal payload returns OK in any state until the saga is purged, and so does one that `Signal.until`
+    ignores. Fails with `SIGNAL_CONFLICT`, `SIGNAL_NOT_EXPECTED` or `BUILDER_UNAVAILABLE`.
     """
     OpenSaga: _aio.UnaryUnaryMultiCallable[_saga_service_pb2.OpenSagaRequest, _saga_service_pb2.OpenSagaResponse]
     """Opens a client-driven saga, whose client adds up to 2,000 steps and then commits or aborts. Fails with
@@ -181,8 +181,8 @@ class SagaServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _aio.ServicerContext[_saga_service_pb2.SignalSagaRequest, _abc.Awaitable[_saga_service_pb2.SignalSagaResponse]],
     ) -> _abc.Awaitable[_saga_service_pb2.SignalSagaResponse]:
         """Delivers the signal of a step and returns once it is durable. The signal may arrive before the step starts. Safe to
-        retry: an equal payload returns OK in any state until the saga is purged. Fails with `SIGNAL_CONFLICT`,
-        `SIGNAL_NOT_EXPECTED` or `BUILDER_UNAVAILABLE`.
+        retry: an equal payload returns OK in any state until the saga is purged, and so does one that `Signal.until`
+        ignores. Fails with `SIGNAL_CONFLICT`, `SIGNAL_NOT_EXPECTED` or `BUILDER_UNAVAILABLE`.
         """
 
     @_abc_1.abstractmethod

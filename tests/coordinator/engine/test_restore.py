@@ -102,6 +102,20 @@ async def test_signal_timeout_keeps_what_was_left(cluster, signalled):
     )
 
 
+@in_cluster
+async def test_ignored_signal_leaves_a_restored_saga_unchanged(cluster):
+    saga = order()
+    saga.wait_for("approval", DoResponse, timeout=2 * MINUTE, until=lambda response: is_set(response.name))
+    await start(node := await cluster.add(), saga)
+    node = await restore(cluster, node)
+    before = cluster.store.records["s"].stored
+    await node.engine.commands.signal("s", ACTOR, step="approval", payload=b"")
+    assert cluster.store.records["s"].stored == before
+    await release(node)
+    await asyncio.sleep(70)
+    assert cluster.saga().failure.reason == "SIGNAL_TIMED_OUT"
+
+
 @pytest.mark.parametrize("kind", ["retry", "poll"])
 @pytest.mark.parametrize("call_s", [0, 10])
 @in_cluster

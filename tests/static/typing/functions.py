@@ -94,6 +94,8 @@ class Reply:
 reply = trip.wait_for_first("reply", Reply)
 trip.step("chosen", book(not_none(reply.response.accepted)), when=is_set(reply.response.accepted))
 book(reply.response.accepted)  # M18 the answer may be None
+trip.wait_for("confirmed", Reply, until=lambda given: is_set(given.accepted))
+trip.wait_for("paid", Reply, until=lambda given: given.paid)  # M34 no such field in the signal
 
 
 class Desk:

@@ -188,12 +188,19 @@ class ForEachPlan:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SignalPlan:
-    """A wait for a signal. `rejects` tests the signal's payload."""
+    """A wait for a signal. `rejects` and `is_done` test the signal's payload."""
 
     timeout_us: int
     rejects: Callable[[bytes], bool] | None = field(default=None, compare=False)
+    is_done: Callable[[bytes], bool] | None = field(default=None, compare=False)
     single_answer: bool = False
     continues_on_timeout: bool = False
+
+    def ignores(self, payload: bytes) -> bool:
+        """Whether a signal neither rejects the step nor matches its `until`."""
+        if self.is_done is None or (self.rejects is not None and self.rejects(payload)):
+            return False
+        return not self.is_done(payload)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -81,12 +81,21 @@ class EntryChecks:
 
     def check(self, message: Message, gaps: Sequence[Gap], place: str) -> None:
         """Raise `PayloadError`, or `UnbuiltPayloadError`, for the first field that the saga could not pass on."""
+        self.check_gaps(message, gaps)
+        self.check_fits(message, place)
+
+    def check_conditions(self, message: Message, gaps: Sequence[Gap]) -> None:
+        """Like `check_gaps`, but only for the fields that a wait's `until` and `rejected_if` test."""
+        tests = [read for read in self._reads if read.step == self._step]
+        self.check_gaps(message, [gap for gap in gaps if any(self._problem(gap, test) for test in tests)])
+
+    def check_gaps(self, message: Message, gaps: Sequence[Gap]) -> None:
+        """Like `check`, but only for the values that the class's constructor would have to compute."""
         for gap, problem in self.problems(gaps) if gaps else ():
             if gap.need is Need.TELL_ABSENCE:
                 raise PayloadError(problem, path=gap.place)
             advice = f"Call builds({self._root.name}) on a function service of the saga, or {DECLARE}"
             require_builder(message, gaps, gap.place, f"{problem}. {advice}")
-        self.check_fits(message, place)
 
     def check_fits(self, message: Message, place: str, unknown: Container[str] = ()) -> None:
         """Raise `PayloadError` for a value that does not fit where it is bound. For `unknown`, see `complete`."""
@@ -159,8 +168,9 @@ class EntryChecks:
             tested = [self._path(as_binding(each), None) for each in (step.when, time_source(step))]
             if step.participant_input and not self._step:
                 tested.append(find_path(self._root, step.participant_input))
-            if step.name == self._step and step.signal.HasField("rejected_if"):
-                tested.append(find_path(self._root, step.signal.rejected_if.response))
+            if step.name == self._step:
+                conditions = (step.signal.rejected_if, step.signal.until)
+                tested += [find_path(self._root, test.response) for test in conditions if test.response]
             yield from (_Read(path, step.name, is_test=True) for path in (items, *tested) if path is not None)
             for call, acts in ((step.action, True), (step.compensation, False), (step.lookup, False)):
                 if call.method or call.HasField("saga"):

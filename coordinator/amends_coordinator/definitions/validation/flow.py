@@ -106,8 +106,9 @@ def check_flow_sources(step: pb.Step, scope: Scope, path: str, violations: Viola
         check_response_condition(step.action.rejected_if, response, f"{path}.action.rejected_if", violations)
     if form_of(step) is Form.POLL:
         check_response_condition(step.poll.until, response, f"{path}.poll.until", violations)
-    if step.signal.HasField("rejected_if"):
-        check_response_condition(step.signal.rejected_if, response, f"{path}.signal.rejected_if", violations)
+    for name in ("until", "rejected_if"):
+        if step.signal.HasField(name):
+            check_response_condition(getattr(step.signal, name), response, f"{path}.signal.{name}", violations)
     if step.HasField("for_each") and (shape := _shape(step.for_each, scope, f"{path}.for_each", violations)):
         if shape.form == "repeated":
             return replace(shape, form="single")

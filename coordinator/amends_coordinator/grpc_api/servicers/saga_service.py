@@ -162,7 +162,8 @@ class SagaService:
             stored = await signal(payload=payload)
         if stored is None:
             raise SagaNotFoundError(saga_id)
-        return pb.SignalSagaResponse(saga=show_as_bytes(saga_with_dead_letters(stored, definition), definition))
+        saga = show_as_bytes(saga_with_dead_letters(stored, definition), definition)
+        return pb.SignalSagaResponse(saga=saga, ignored=definition.ignores_signal(request.step, payload))
 
     async def _signal_to_store(
         self, saga_id: SagaId, request: pb.SignalSagaRequest, sender: Sender

@@ -204,7 +204,8 @@ def signal(
     definition = call(coordinator, lambda api: api.sagas.GetSagaDefinition, lookup).definition
     request = SignalSagaRequest(saga_id=saga_id, step=step, reason=reason, claimed_actor=login_name())
     request.payload.CopyFrom(pack_payload(definition, value, signal=step))
-    _report(call(coordinator, lambda api: api.sagas.SignalSaga, request).saga, "signal accepted")
+    response = call(coordinator, lambda api: api.sagas.SignalSaga, request)
+    _report(response.saga, "signal ignored, because it does not match until" if response.ignored else "signal accepted")
 
 
 @saga_commands.command()

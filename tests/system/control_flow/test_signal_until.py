@@ -1,0 +1,303 @@
+"""A wait with `until` acknowledges the signals that are not its answer, and they change nothing (S11, S12)."""
+
+import asyncio
+from contextlib import nullcontext
+from dataclasses import dataclass
+from datetime import timedelta
+
+import grpc
+import pytest
+from google.protobuf.any_pb2 import Any
+from google.protobuf.type_pb2 import Field
+
+from amends import (
+    Compensated,
+    CompensationFailed,
+    DefinitionError,
+    InvalidRequestError,
+    Saga,
+    Service,
+    SignalConflictError,
+    SignalNotExpectedError,
+    is_one_of,
+    is_set,
+    not_none,
+)
+from amends._definition.payloads import message_class
+from amends.testing import FaultMatrix, Rehearsal, Scenario, StandsStillError, run
+from amends.v1 import saga_definition_pb2
+from amends.v1.operator_service_pb2 import ListAuditEntriesRequest
+from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
+from amends.v1.saga_service_pb2 import SignalSagaRequest
+from amends.v1.saga_service_pb2_grpc import SagaServiceStub
+from amends_coordinator.definitions.errors import InvalidDefinitionError
+from amends_coordinator.definitions.explain import explain
+from amends_coordinator.definitions.validation.registration import resolve
+from tests.system.control_flow.workshop import Job, Order, log, rehearsed, states, work
+
+pytestmark = pytest.mark.virtual_time
+
+MINUTE = timedelta(minutes=1)
+
+
+@dataclass
+class Payment:
+    status: str
+    receipt: str | None = None
+
+
+PENDING = Payment("pending")
+PAID = Payment("paid", receipt="r1")
+DECLINED = Payment("declined")
+
+
+def is_paid(payment):
+    return is_one_of(payment.status, "paid")
+
+
+def is_declined(payment):
+    return is_one_of(payment.status, "declined")
+
+
+checkout = Saga("checkout", input=Order)
+checkout.step("hold", work(Job("slow")))
+paid = checkout.wait_for("payment", Payment, timeout=MINUTE, until=is_paid, rejected_if=is_declined)
+checkout.pivot("ship", work(Job(not_none(paid.response.receipt))))
+
+
+def waiting(**options):
+    saga = Saga("waiting", input=Order)
+    saga.wait_for("payment", Payment, timeout=MINUTE, until=is_paid, **options)
+    return saga
+
+
+async def assert_ignored(rehearsal, signal=PENDING):
+    """Send a signal twice to the saga "s", and check that neither the saga nor its audit log changes."""
+    operator = OperatorServiceStub(rehearsal.channel)
+    audit = ListAuditEntriesRequest(saga_id="s")
+    saga = await rehearsal.client.get("s")
+    entries = await operator.ListAuditEntries(audit)
+    for _ in range(2):
+        assert (await rehearsal.client.signal("s", "payment", signal)).write_count == saga.write_count
+    assert await rehearsal.client.get("s") == saga
+    assert await operator.ListAuditEntries(audit) == entries
+
+
+async def send_without_sdk(rehearsal, kind, **fields):
+    """Send a signal as grpcurl does: its class has not run, and the fields that are left out are unset."""
+    payload = Any()
+    payload.Pack(message_class(kind)(**fields))
+    request = SignalSagaRequest(saga_id="s", step="payment", payload=payload)
+    return await SagaServiceStub(rehearsal.channel).SignalSaga(request)
+
+
+@pytest.mark.parametrize(("delay_s", "state"), [(1, None), (30, "WAITING")])
+@rehearsed
+async def test_pending_is_ignored_before_and_after_the_answer(rehearsal, delay_s, state):
+    """It lacks the receipt that the next step needs."""
+    handle = await rehearsal.client.start(checkout, Order(), saga_id="s")
+    await asyncio.sleep(delay_s)
+    assert states(await handle.get()).get("payment") == state
+    await assert_ignored(rehearsal)
+    await handle.signal(paid, PAID)
+    await handle.signal(paid, PENDING)
+    await handle.result()
+    assert log.done == ["slow", "r1"]
+    await assert_ignored(rehearsal)
+    with pytest.raises(SignalConflictError):
+        await handle.signal(paid, DECLINED)
+
+
+@rehearsed
+async def test_declined_after_pending_rolls_back(rehearsal):
+    """A rejection needs no receipt either."""
+    handle = await rehearsal.client.start(checkout, Order(), saga_id="s")
+    await asyncio.sleep(30)
+    await handle.signal(paid, PENDING)
+    await handle.signal(paid, DECLINED)
+    await asyncio.sleep(1.5)
+    rolling_back = await handle.get()
+    assert rolling_back.state == rolling_back.STATE_COMPENSATING
+    await assert_ignored(rehearsal)
+    assert ((await handle.wait()).reason, log.undone) == ("SIGNAL_REJECTED", ["slow"])
+    await assert_ignored(rehearsal)
+
+
+@rehearsed
+async def test_rejected_if_is_tested_first(rehearsal):
+    handle = await rehearsal.client.start(waiting(rejected_if=lambda payment: is_set(payment.receipt)), Order())
+    await handle.signal("payment", PAID)
+    assert (await handle.wait()).reason == "SIGNAL_REJECTED"
+
+
+@rehearsed
+async def test_pending_does_not_extend_the_timeout(rehearsal):
+    handle = await rehearsal.client.start(waiting(), Order(), saga_id="s")
+    for _ in range(5):
+        await asyncio.sleep(11)
+        await assert_ignored(rehearsal)
+    async with asyncio.timeout(15):
+        assert (await handle.wait()).reason == "SIGNAL_TIMED_OUT"
+    await assert_ignored(rehearsal)
+    with pytest.raises(SignalNotExpectedError):
+        await handle.signal("payment", PAID)
+
+
+@pytest.mark.parametrize(
+    ("options", "state"),
+    [({"on_timeout": "continue"}, "TIMED_OUT"), ({"best_effort": True}, "FAILED"), ({}, "SKIPPED")],
+)
+@rehearsed
+async def test_pending_is_ignored_after_a_wait_has_ended_without_an_answer(rehearsal, options, state):
+    saga = Saga("s", input=Order)
+    saga.wait_for("payment", Payment, timeout=MINUTE, until=is_paid, when=saga.input.rush, **options)
+    saga.sleep("rest", 10 * MINUTE)
+    handle = await rehearsal.client.start(saga, Order(rush=state != "SKIPPED"), saga_id="s")
+    await asyncio.sleep(120)
+    assert states(await handle.get())["payment"] == state
+    await assert_ignored(rehearsal)
+
+
+@rehearsed
+async def test_only_the_answer_closes_the_dead_letter_of_a_parked_wait(rehearsal):
+    saga = Saga("s", input=Order)
+    saga.pivot("ship", work(Job()))
+    saga.wait_for("payment", Payment, timeout=MINUTE, until=is_paid)
+    with pytest.raises(StandsStillError, match="payment BUDGET_SPENT"):
+        await rehearsal.run(saga, Order(), saga_id="s")
+    await assert_ignored(rehearsal)
+    await rehearsal.client.signal("s", "payment", PAID)
+    ended = await rehearsal.settled("s")
+    assert (ended.state, ended.attention_required) == (ended.STATE_COMMITTED, False)
+
+
+@dataclass
+class Reply:
+    receipt: str | None = None
+    refusal: str | None = None
+    progress: str | None = None
+
+
+@rehearsed
+async def test_first_of_several_answers_needs_one_answer_only_from_a_signal_that_counts(rehearsal):
+    saga = Saga("s", input=Order)
+    saga.wait_for_first("payment", Reply, until=lambda reply: is_set(reply.receipt))
+    handle = await rehearsal.client.start(saga, Order(), saga_id="s")
+    await asyncio.sleep(10)
+    for signal in (Reply(), Reply(progress="sent")):
+        await assert_ignored(rehearsal, signal)
+    with pytest.raises(InvalidRequestError, match="exactly one"):
+        await handle.signal("payment", Reply(receipt="r1", refusal="no"))
+    await handle.signal("payment", Reply(receipt="r1"))
+    await handle.result()
+
+
+@rehearsed
+async def test_until_tests_an_enum_of_a_protobuf_signal(rehearsal):
+    saga = Saga("s", input=Order)
+    answer = saga.wait_for("payment", Field, until=lambda field: is_one_of(field.kind, Field.TYPE_BOOL))
+    handle = await rehearsal.client.start(saga, Order(), saga_id="s")
+    await asyncio.sleep(10)
+    await assert_ignored(rehearsal, Field())
+    await handle.signal(answer, Field(kind=Field.TYPE_BOOL))
+    assert await handle.step_response(answer) == Field(kind=Field.TYPE_BOOL)
+
+
+@rehearsed
+async def test_response_says_whether_the_signal_was_ignored(rehearsal):
+    await rehearsal.client.start(checkout, Order(), saga_id="s")
+    assert (await send_without_sdk(rehearsal, Payment, status="pending")).ignored
+    with pytest.raises(grpc.aio.AioRpcError, match="receipt"):
+        await send_without_sdk(rehearsal, Payment, status="paid")
+    for _ in range(2):
+        assert not (await send_without_sdk(rehearsal, Payment, status="paid", receipt="r1")).ignored
+
+
+@dataclass
+class Notice:
+    status: str
+
+    def __post_init__(self):
+        self.status = self.status.lower()
+
+
+provider = Service("until.Provider", barrier=False)
+provider.builds(Job)
+provider.builds(Notice)
+
+
+@provider.step
+async def announce(job: Job) -> None:
+    pass
+
+
+def noticing(**options):
+    saga = Saga("noticing", input=Job, **options)
+    saga.read_only("announce", announce(saga.input))
+    saga.wait_for("payment", Notice, timeout=MINUTE, until=is_paid, rejected_if=is_declined)
+    return saga
+
+
+@pytest.mark.parametrize("options", [{"built_by": provider}, {}], ids=["declared", "inferred"])
+def test_until_tests_the_value_that_the_constructor_gives(options):
+    saga = noticing(**options)
+
+    async def main():
+        async with Rehearsal({"provider": [provider]}) as rehearsal:
+            handle = await rehearsal.client.start(saga, Job(), saga_id="s")
+            assert (await send_without_sdk(rehearsal, Notice, status="PENDING")).ignored
+            assert not (await send_without_sdk(rehearsal, Notice, status="PAID")).ignored
+            await handle.result()
+
+    run(main)
+
+
+class Provider:
+    def participants(self):
+        return {"provider": [provider]}
+
+    def check(self, end):
+        assert not isinstance(end, CompensationFailed)
+
+
+@pytest.mark.slow
+def test_fault_matrix_passes_with_each_kind_of_signal():
+    scenarios = [
+        Scenario(status, signals={"payment": Notice(status)}, expect=Compensated) for status in ("pending", "declined")
+    ]
+    matrix = FaultMatrix(
+        noticing(),
+        input=Job(),
+        world=lambda: nullcontext(Provider()),
+        signals={"payment": Notice("paid")},
+        scenarios=scenarios,
+    )
+    assert {case.call for case in matrix.cases()} >= {"signal"}
+    for case in matrix.cases():
+        result = matrix.run(case)
+        assert result.consistent, result.report()
+
+
+def test_older_nodes_cannot_read_a_definition_with_until_or_its_parent():
+    parent = Saga("parent", input=Order)
+    parent.read_only("child", waiting()(parent.input))
+    for saga in (waiting(), parent):
+        policy = resolve(saga.definition()).compensation_failure_policy
+        assert policy == saga_definition_pb2.COMPENSATION_FAILURE_POLICY_CONTINUE_FORMAT_7
+
+
+def test_explanation_names_both_conditions_in_the_order_of_their_tests():
+    _, rejection, until = explain(resolve(checkout.definition())).steps[1].flow
+    assert "declined" in rejection
+    assert until.startswith("ignores other signals until response.status")
+
+
+def test_until_must_test_a_field_of_the_signal():
+    saga = Saga("s", input=Order)
+    with pytest.raises(DefinitionError, match="until must test a field of its argument"):
+        saga.wait_for("payment", Payment, until=lambda _: saga.input.rush)
+    definition = saga_definition_pb2.SagaDefinition()
+    definition.CopyFrom(waiting().definition())
+    definition.steps[0].signal.until.response = "state"
+    with pytest.raises(InvalidDefinitionError, match=r"steps\[0\].signal.until.response"):
+        resolve(definition)
