@@ -21,6 +21,7 @@ from cachetools import LRUCache
 from amends_coordinator.calls.fixed_channels import FixedChannels
 from amends_coordinator.calls.reflection import Reflection
 from amends_coordinator.calls.tls import Secrets
+from amends_coordinator.core.guards import awaits_locks
 from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.ids import Instant, NodeId, SagaId
 from amends_coordinator.core.model.plan import SleepPlan
@@ -64,6 +65,7 @@ __all__ = [
     "RehearsedCoordinator",
     "RehearsedIds",
     "RehearsedParticipant",
+    "awaits_locks",
     "refused_settings",
     "sleeps_ending_before",
 ]

@@ -839,6 +839,11 @@ def timeout_of(saga: Saga[Any, Any]) -> timedelta:
     return saga.timeout or timedelta(microseconds=default_timeout_us(saga.definition()))
 
 
+def has_locks(saga: Saga[Any, Any]) -> bool:
+    """Whether a saga declares a lock. Unlike `definition`, this accepts a saga that is not complete yet."""
+    return bool(saga._locks)  # noqa: SLF001 - same module  # pyright: ignore[reportPrivateUsage]
+
+
 def _message_class(what: str, given: object) -> type[Message]:
     if isinstance(given, Message):
         raise DefinitionError(f"{what} is a message: pass its class, {given.DESCRIPTOR.name}")

@@ -61,6 +61,7 @@ class WatchedLedger(MemoryLedger):
         self._clock = clock
         self._is_dead = False
         self._written = asyncio.Event()
+        self._joining_queues = asyncio.Lock()
 
     def die(self) -> None:
         """Simulate a kill. Later reads and writes block forever."""
@@ -68,6 +69,14 @@ class WatchedLedger(MemoryLedger):
         self.abandon()
 
     async def start(self, new: NewSaga) -> Started:
+        if not new.lock_ids:
+            return await self._start(new)
+        # The hook must see what is stored, so decide now whether the saga waits.
+        async with self._joining_queues:
+            is_free = self.store.lock_queues().keys().isdisjoint(new.lock_ids)
+            return await self._start(new if is_free else new.as_waiter())
+
+    async def _start(self, new: NewSaga) -> Started:
         write = LedgerWrite(saga=new.saga, intents=tuple(new.saga.intents))
         return await self._around(write, lambda: super(WatchedLedger, self).start(new))
 

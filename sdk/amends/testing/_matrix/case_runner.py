@@ -133,11 +133,13 @@ class CaseRunner:
 
     Attributes:
         script: The `Fault` to install in the environment.
+        started: Set once the coordinator has acknowledged the saga's start.
     """
 
     def __init__(self, matrix: MatrixSpec, case: FaultCase, *, seed: int, timing: Timing | None = None) -> None:
         self._matrix, self._case, self._seed, self._timing = matrix, case, seed, timing or Timing()
         self.script = Script(case.troubles(), self, matrix.saga, self._serve_waits)
+        self.started = asyncio.Event()
         self._active_environment: Environment | None = None
         self._begin_s, self._saga_id = 0.0, matrix.saga_id
         self._delayed: list[Send] = []
@@ -206,6 +208,7 @@ class CaseRunner:
     async def _run(self, environment: Environment, world: World) -> None:
         try:
             handle = await self._start(world)
+            self.started.set()
             self._serve_waits(None)
             saga = await self._until_ended()
             for fault in environment.coordinator_faults():
@@ -660,7 +663,11 @@ class Script:
         if site.saga_id not in self.relatives:
             self.relatives[site.saga_id] = self._new_relative(site, path)
             self._started(self.relatives[site.saga_id])
-        call = self.relatives[site.saga_id].call
+        relative = self.relatives[site.saga_id]
+        if relative.awaits_locks or site.awaits_locks:
+            now_s = asyncio.get_running_loop().time()
+            self.relatives[site.saga_id] = replace(relative, begin_s=now_s, awaits_locks=site.awaits_locks)
+        call = relative.call
         if call is not None and not call.outcome and site.state in EITHER:
             call.outcome, call.end_order = SEALED if site.state == COMPENSATED else SUCCEEDED, self._next()
             for injector in self.injectors if call.outcome == SUCCEEDED else ():

@@ -3,6 +3,9 @@
 Each saga is a lane of the scheduler and has its own `CaseRunner`, which checks the coordinator's invariants. The cases
 differ in which sagas are forced to roll back, and in whether the sagas call one replica or two. Any saga may also be
 rejected because of another, so only the world's `check_all` judges the results.
+
+Sagas that share a lock run in the order of their starts, whatever the schedule. So the sagas with locks start one after
+another, beginning with the schedule's first lane, and each of them is first in some run.
 """
 
 from __future__ import annotations
@@ -12,9 +15,10 @@ from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, 
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, replace
 from functools import partial
+from itertools import pairwise
 from typing import TYPE_CHECKING, TypeAlias, TypeVar, cast
 
-from amends._definition.saga import Saga
+from amends._definition.saga import Saga, has_locks
 from amends.errors import DefinitionError
 from amends.testing._matrix.case_runner import CaseRunner
 from amends.testing._matrix.cases import EITHER, AnySaga, Cases, FaultCase, InjectorFactory
@@ -95,6 +99,7 @@ class ConcurrentSagas:
         names = {name for name, _ in waits}
         if signals.keys() | {name for name, step in waits if step.continues_on_timeout} != names:
             raise DefinitionError(f"signals= must have exactly the wait_for steps of the sagas: {sorted(names)}")
+        self._with_locks = [number for number, member in enumerate(members) if _has_locks(member)]
         self._plans = {case.name: (case, plan) for case, plan in self._all_plans()}
 
     def cases(self) -> tuple[FaultCase, ...]:
@@ -126,9 +131,12 @@ class ConcurrentSagas:
         last: dict[int, InjectorFactory] = {}
         for number, member in enumerate(self._members):
             rollbacks = _rollbacks(member)
+            firsts = [number]
+            if _has_locks(member):
+                firsts += [other for other in self._with_locks if other != number]
             for step, rollback in rollbacks.items():
                 last[number], after = rollback, f"-after-{step}" if len(rollbacks) > 1 else ""
-                plan = _Plan({number: rollback}, Search(firsts=(number,), is_tried=_concerns_rollback))
+                plan = _Plan({number: rollback}, Search(firsts=firsts, is_tried=_concerns_rollback))
                 story = f"{_saga_id(number)} rolls back while the others run"
                 plans.append((f"{_saga_id(number)}-rolls-back{after}", story, plan))
         for fault, story, plan in plans:
@@ -150,7 +158,10 @@ class ConcurrentSagas:
             self._runner(number, replace(case, troubles=plan.rollbacks.get(number, tuple)), seed)
             for number in range(len(self._members))
         ]
-        together, findings, warnings = _Together(runners, scheduler), list[str](), list[str]()
+        start_order = sorted(self._with_locks, key=lambda number: number < scheduler.first)
+        together = _Together(runners, scheduler, start_order)
+        findings: list[str] = []
+        warnings: list[str] = []
 
         async def main() -> None:
             async with open_world(self._world, together) as (world, rehearsal):
@@ -195,6 +206,11 @@ def _pair(member: object) -> tuple[AnySaga, object] | None:
     return cast("tuple[AnySaga, object]", member) if isinstance(member, tuple) else None
 
 
+def _has_locks(member: Member) -> bool:
+    pair = _pair(member)
+    return pair is not None and has_locks(pair[0])
+
+
 def _saga_id(number: int) -> str:
     return f"saga-{number + 1}"
 
@@ -228,10 +244,15 @@ def _run_program(program: Program, client: SagaClient, share: _Share) -> Awaitab
 
 
 class _Together:
-    """One run of the sagas, and the `Fault` that gives each call and write to its saga's runner and lane."""
+    """One run of the sagas, and the `Fault` that gives each call and write to its saga's runner and lane.
 
-    def __init__(self, runners: Sequence[CaseRunner], scheduler: Scheduler) -> None:
-        self._runners, self._scheduler = runners, scheduler
+    Each saga in `start_order` starts after the one before it. The others start at once.
+    """
+
+    def __init__(self, runners: Sequence[CaseRunner], scheduler: Scheduler, start_order: Sequence[int]) -> None:
+        self._runners = runners
+        self._scheduler = scheduler
+        self._starts_after = {later: runners[earlier] for earlier, later in pairwise(start_order)}
 
     async def run(self, environment: Environment, world: ConcurrentWorld) -> list[str]:
         """Run the sagas, and return what the world's check finds."""
@@ -241,9 +262,9 @@ class _Together:
             )
         shares, tasks = [_Share(world) for _ in self._runners], list[asyncio.Task[None]]()
         lanes = self._scheduler.open([runner.saga_id for runner in self._runners])
-        for runner, lane, share in zip(self._runners, lanes, shares, strict=True):
+        for lane, share in zip(lanes, shares, strict=True):
             with lane.entered():
-                tasks.append(asyncio.create_task(runner.run(environment, share), name=lane.name))
+                tasks.append(asyncio.create_task(self._run_saga(lane.number, environment, share), name=lane.name))
         try:
             await asyncio.gather(*tasks)
         finally:
@@ -253,6 +274,11 @@ class _Together:
             raise DefinitionError("the programs of a concurrent matrix must open sagas with different IDs")
         ends = [share.end for share in shares if share.end is not None]
         return await findings_of(lambda: world.check_all(ends), "check_all") if len(ends) == len(shares) else []
+
+    async def _run_saga(self, number: int, environment: Environment, share: _Share) -> None:
+        if (earlier := self._starts_after.get(number)) is not None:
+            await earlier.started.wait()
+        await self._runners[number].run(environment, share)
 
     async def call(self, site: CallSite, send: Send) -> Answer:
         """See `Fault`."""

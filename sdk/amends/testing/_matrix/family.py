@@ -32,7 +32,9 @@ class Relative:
     Attributes:
         saga: Its definition, or None if it calls a handler.
         path: What precedes the names of its steps.
+        begin_s: When its timeout began.
         call: Its parent's call. None if it calls a handler.
+        awaits_locks: Whether its last write left it waiting for its locks. Its timeout begins after that.
     """
 
     saga_id: str
@@ -41,6 +43,7 @@ class Relative:
     path: str
     begin_s: float
     call: ObservedCall | None = None
+    awaits_locks: bool = False
 
 
 def path_of(step: str, direction: str) -> str:

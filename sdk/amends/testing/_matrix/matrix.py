@@ -179,6 +179,7 @@ class FaultMatrix(Generic[In, Out]):
             FaultMatrix.concurrent([(order, first), (refund, second), program], world=office)
 
         Some cases force sagas to roll back. The world's `check_all` gets the results in the order of the inputs.
+        Sagas with locks start in several orders, so any of them may get a lock first.
 
         Each program must open its own saga id. Most cases run on one replica and again on two, which finds per-replica
         locks and stale caches. The second run is skipped if the servicers hold the data, because two replicas would not

@@ -78,6 +78,7 @@ class WriteSite:
         parent_saga_id: The saga that started this one, if any.
         parent_call: The step and direction of the parent's call. None for a saga that calls a dead letter handler.
         queued: Describes each call that the write leaves waiting for a slot.
+        awaits_locks: Whether the saga does not have its locks yet.
     """
 
     saga_id: str
@@ -87,9 +88,13 @@ class WriteSite:
     parent_saga_id: str = ""
     parent_call: tuple[str, Direction] | None = None
     queued: tuple[str, ...] = ()
+    awaits_locks: bool = False
 
     def __str__(self) -> str:
-        return ", ".join((self.verb or self.state, *map(str, self.changes), *self.queued))
+        parts = [self.verb or self.state, *map(str, self.changes), *self.queued]
+        if self.awaits_locks:
+            parts.append(f"{self.saga_id} waits for its locks")
+        return ", ".join(parts)
 
 
 class Fault(Protocol):

@@ -19,7 +19,7 @@ from amends.testing._runtime.journal import (
     ResultReceived,
     Written,
 )
-from amends_coordinator.rehearsal import CoordinatorHooks
+from amends_coordinator.rehearsal import CoordinatorHooks, awaits_locks
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -162,4 +162,5 @@ def _write_site(write: LedgerWrite) -> WriteSite:
         parent_saga_id=parent.saga_id if parent else "",
         parent_call=(parent.step, Direction(parent.direction.value.lower())) if parent and parent.step else None,
         queued=tuple(f"{each.step}/{each.direction.value.lower()} waits for {each.waits_for}" for each in queued),
+        awaits_locks=awaits_locks(write.saga),
     )

@@ -161,6 +161,11 @@ class Scheduler:
         self._running = self.lanes[self._schedule.first]
         return self.lanes
 
+    @property
+    def first(self) -> int:
+        """The number of the lane that runs first."""
+        return self._schedule.first
+
     def pause_task(self, lane: Lane, place: Place, *, continues: bool = False) -> asyncio.Future[None] | None:
         """Report a point on the event loop. If the lane must pause, return the future to await."""
         with self._lock:
