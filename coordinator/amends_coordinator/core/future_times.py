@@ -32,9 +32,7 @@ SKEW_US = 1_000_000
 def clamp_future_times(draft: Draft) -> None:
     """Limit the saga's deadline, retries and polls, and the attempts from which settle delays and effects count."""
     now = draft.at.now
-    timeout_us = _longest_time_left_us(draft.saga)
-    if draft.saga.deadline_time > now + timeout_us:
-        draft.change(deadline_time=Instant(now + timeout_us))
+    clamp_deadline(draft)
     for found in draft.intents:
         if found.state not in _OPEN:
             continue
@@ -48,6 +46,13 @@ def clamp_future_times(draft: Draft) -> None:
             draft.put(intent, attempts=(*intent.attempts[:-1], last))
             if _key_can_expire(draft.plan.by_name[found.step], intent) and (intent.unsettled or intent.in_flight):
                 draft.change(unproven=True)  # the key's age is unknown, so it may have expired
+
+
+def clamp_deadline(draft: Draft) -> None:
+    """Limit the saga's deadline to a whole timeout from now."""
+    latest_time = Instant(draft.at.now + _longest_time_left_us(draft.saga))
+    if draft.saga.deadline_time > latest_time:
+        draft.change(deadline_time=latest_time)
 
 
 def _longest_time_left_us(saga: Saga) -> int:

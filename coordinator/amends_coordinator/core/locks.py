@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 LOCK_TIMED_OUT = "LOCK_TIMED_OUT"
 
 GRANTED_TIMEOUT_US = 367 * 86_400_000_000
-"""A grant does not know a saga's timeout, so it stores one that is too long. `clamp_future_times` corrects it."""
+"""A grant does not know a saga's timeout, so it stores one that is too long. `clamp_deadline` corrects it."""
 
 GRANT_DELAY_US = 1_000_000
 """A waiter whose time is up, but whom no saga blocks, is about to get its locks. It is due again after this."""
