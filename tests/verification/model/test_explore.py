@@ -7,6 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from tests.verification.model.explore.explorer import explore
+from tests.verification.model.explore.overlaps import CHAIN, explore_overlaps
 from tests.verification.model.explore.scenarios import EVERYTHING, SAMPLE, SLICE, legal_orders
 from tests.verification.model.explore.shapes import Scenario
 from tests.verification.model.explore.walks import random_walks
@@ -23,7 +24,7 @@ MIXED = 24
 def test_no_interleaving_of_the_sample_breaks_a_promise(
     scenario: Scenario, record_property: Callable[[str, object], None]
 ) -> None:
-    """S1 to S6, S8 to S13, L1."""
+    """S1 to S6, S8 to S14, L1."""
     findings = explore(scenario)
     assert not findings.broken, "\n\n".join(findings.broken)
     record_property("explored_states", findings.states)
@@ -33,7 +34,7 @@ def test_no_interleaving_of_the_sample_breaks_a_promise(
 @pytest.mark.parametrize("shard", range(SHARDS))
 @pytest.mark.exhaustive
 def test_no_interleaving_breaks_a_promise(shard: int, record_property: Callable[[str, object], None]) -> None:
-    """S1 to S6, S8 to S13, L1."""
+    """S1 to S6, S8 to S14, L1."""
     states = 0
     for scenario in SLICE[shard::SHARDS]:
         findings = explore(scenario)
@@ -41,6 +42,14 @@ def test_no_interleaving_breaks_a_promise(shard: int, record_property: Callable[
         states += findings.states
     record_property("explored_states", states)
     assert states >= MIN_STATES // SHARDS
+
+
+@pytest.mark.slow
+def test_sagas_that_share_locks_take_turns(record_property: Callable[[str, object], None]) -> None:
+    """S14, L1."""
+    findings = explore_overlaps(CHAIN)
+    assert not findings.broken, "\n\n".join(findings.broken)
+    record_property("explored_states", findings.states)
 
 
 @pytest.mark.slow

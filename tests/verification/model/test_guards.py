@@ -25,6 +25,7 @@ from amends_coordinator.core import (
     forward,
     future_times,
     guards,
+    locks,
     lost_outcomes,
     outages,
     restore,
@@ -40,6 +41,8 @@ from amends_coordinator.core.transitions import IntentMove
 from tests.verification.model.client_rules import CLIENT_RULES, RESTORE_RULES
 from tests.verification.model.explore.deliveries import DeliveryScenario, explore_deliveries
 from tests.verification.model.explore.explorer import Explorer, explore
+from tests.verification.model.explore.locking import BLOCKERS
+from tests.verification.model.explore.overlaps import CHAIN, explore_overlaps
 from tests.verification.model.explore.parent_scenarios import ABORTED, FAULTY
 from tests.verification.model.explore.parent_scenarios import RESTORED as RESTORED_PARENT
 from tests.verification.model.explore.parents import explore_parent
@@ -131,7 +134,9 @@ DECLINES = Scenario(shape="C", declines=True, released=True, outages=False)
 ADDED = replace(ALONE, redeploys=True, outages=False)
 QUEUED = replace(CALM, shape="C", lookup=False, queues=True)
 OLD_ROWS = Scenario(shape="C", old_rows="another request", outages=False)
+LOCKED = Scenario(shape="C", lookup=False, outages=False, locks="wait")
 WITHOUT = (
+    Without("awaits_locks", _never, LOCKED, "S14"),
     Without("was_turned_away", _never, QUEUED, "S13"),
     Without("was_turned_away", _whenever_unanswered, QUEUED, "S2"),
     Without("sleep_has_ended", _always, Scenario(shape="S"), "S3"),
@@ -188,7 +193,7 @@ WITHOUT = (
 @pytest.mark.parametrize("without", WITHOUT, ids=lambda row: row.guard)
 @pytest.mark.slow
 def test_violation_is_found_without_the_guard(without: Without, monkeypatch: pytest.MonkeyPatch) -> None:
-    """S2, S3, S4, S5, S6, S8, S12, S13, L1."""
+    """S2, S3, S4, S5, S6, S8, S12, S13, S14, L1."""
     monkeypatch.setattr(guards, without.guard, without.wrong)
     broken = Explorer(without.scenario, max_states=60_000, wanted=without.promise).explore().broken
     promises = {trace.partition(":")[0] for trace in broken}
@@ -198,7 +203,7 @@ def test_violation_is_found_without_the_guard(without: Without, monkeypatch: pyt
 @pytest.mark.parametrize("scenario", {row.scenario: None for row in WITHOUT}, ids=str)
 @pytest.mark.slow
 def test_nothing_is_found_with_all_guards(scenario: Scenario) -> None:
-    """S1 to S6, S8, S10 to S13, L1: the control for the test above."""
+    """S1 to S6, S8, S10 to S14, L1: the control for the test above."""
     found = explore(scenario, max_states=3_000).broken
     assert [trace for trace in found if not trace.startswith("more than")] == []
 
@@ -246,6 +251,14 @@ def _take_back_the_doubt_too(draft, call, place, take_back=decide.take_back):
     return draft.put(take_back(draft, call, place), unsettled=False)
 
 
+def _even_if_nobody_blocks(waiter, now, failure=locks.timeout_failure):
+    return failure(structs.replace(waiter, blockers=BLOCKERS), now)
+
+
+def _keep_the_deadline(waiter, now, grant=locks.granted):
+    return structs.replace(grant(waiter, now), deadline_time=waiter.deadline_time)
+
+
 REPLAYED = replace(CALM, shape="C", guarantee=KEY, lookup=False, replays=True)
 STOPPED = Scenario(
     shape="P-R-R", lookup=False, operator=True, terminate=True, crashes=False, aborts=False, timeouts=False
@@ -290,6 +303,11 @@ PLANTED = (
     (decide, "_first_retry_time", _wake_queued_calls_too, QUEUED, "L1"),
     (decide, "stop_pending", _nothing, QUEUED, "S6"),
     (decide, "_give_up_expired", _nothing, replace(ALONE, shape="(C|C)", window=True, rounds=2), "S2"),
+    (locks, "timeout_failure", _even_if_nobody_blocks, LOCKED, "S12"),
+    (locks, "timeout_failure", _nothing, LOCKED, "L1"),
+    (locks, "granted", _keep_the_deadline, LOCKED, "S12"),
+    (decide, "clamp_deadline", _nothing, LOCKED, "L1"),
+    (locks, "due_time", lambda waiter, _: waiter.deadline_time, LOCKED, "L1"),
 )
 
 
@@ -371,13 +389,45 @@ def test_violation_is_found_without_a_rule_of_children(module, name, wrong, prom
     assert promise in {trace.partition(":")[0] for trace in broken}, "\n\n".join(broken) or "nothing was found"
 
 
+def _when_rollback_begins(saga):
+    return saga.state is not SagaState.RUNNING
+
+
+def _if_first_anywhere(saga_id, first_in_queues):
+    return saga_id in first_in_queues
+
+
+def _even_with_a_dead_letter(saga, has_left=guards.has_left_queues):
+    return has_left(saga) or saga.state is SagaState.COMPENSATION_FAILED
+
+
+LOCK_RULES = (
+    (guards, "may_grant_locks", _always, "S14"),
+    (guards, "may_grant_locks", _if_first_anywhere, "S14"),
+    (guards, "may_grant_locks", _never, "L1"),
+    (guards, "has_left_queues", _when_rollback_begins, "S14"),
+    (guards, "has_left_queues", _even_with_a_dead_letter, "S14"),
+    (guards, "has_left_queues", _never, "L1"),
+)
+
+
+@pytest.mark.parametrize(("module", "name", "wrong", "promise"), LOCK_RULES, ids=[row[1] for row in LOCK_RULES])
+@pytest.mark.slow
+def test_violation_is_found_without_a_rule_of_locks(module, name, wrong, promise, monkeypatch) -> None:
+    """S14, L1. `test_explore.py` has the control."""
+    monkeypatch.setattr(module, name, wrong)
+    broken = explore_overlaps(CHAIN).broken
+    assert promise in {trace.partition(":")[0] for trace in broken}, "\n\n".join(broken) or "nothing was found"
+
+
 def test_every_guard_has_a_removal_case() -> None:
     named = {
         name
         for name, value in inspect.getmembers(guards, inspect.isfunction)
         if value.__module__ == guards.__name__ and not name.startswith("_")
     }
-    others = {name for module, name, *_ in (*CLIENT_RULES, *RESTORE_RULES, *CHILD_RULES) if module is guards}
+    rules = (*CLIENT_RULES, *RESTORE_RULES, *CHILD_RULES, *LOCK_RULES)
+    others = {name for module, name, *_ in rules if module is guards}
     assert {row.guard for row in WITHOUT} | others == named
 
 

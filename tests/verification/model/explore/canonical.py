@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from amends_coordinator.core.budget import unanswered
 from amends_coordinator.core.guards import REFUSALS
+from amends_coordinator.core.locks import GRANTED_TIMEOUT_US
 from amends_coordinator.core.model.barrier import KEY_REUSED
 from amends_coordinator.core.model.ids import DeadLetterId, Instant, NodeId, SagaId, StepName
 from amends_coordinator.core.model.links import LOST_OUTCOME
@@ -26,6 +27,7 @@ from amends_coordinator.core.model.states import (
     Resolution,
     SagaState,
 )
+from tests.verification.model.explore.locking import BLOCKERS, has_grant_deadline
 from tests.verification.model.explore.shapes import FAR_US, GRACE_US, REDEPLOYED, TICK_US
 
 NODE = NodeId("node-1")
@@ -98,6 +100,9 @@ class SagaKey(NamedTuple):
     letters: tuple[LetterKey, ...]
     intents: tuple[IntentKey, ...]
     until: int | None
+    has_locks: bool
+    is_blocked: bool
+    has_grant_deadline: bool
 
 
 def key_of(saga: Saga, now: int, *, turn_aways: bool = False) -> SagaKey:
@@ -141,6 +146,9 @@ def key_of(saga: Saga, now: int, *, turn_aways: bool = False) -> SagaKey:
         tuple(sorted(letters, key=str)),
         tuple(sorted(intents, key=_row_order)),
         max(0, int(saga.input) - now) if saga.input else None,
+        saga.lock_time is not None,
+        running and bool(saga.blockers),
+        has_grant_deadline(saga, now),
     )
 
 
@@ -150,6 +158,7 @@ def saga_from(key: SagaKey, plan: Plan) -> Saga:
     failure = None
     if key.failed is not None:
         failure = Failure(step=None, reason="", status_code="", message="", time=Instant(key.failed))
+    timeout_us = GRANTED_TIMEOUT_US if key.has_grant_deadline else FAR_US
     return Saga(
         id=SagaId("s"),
         plan=plan,
@@ -167,7 +176,9 @@ def saga_from(key: SagaKey, plan: Plan) -> Saga:
         updated_time=Instant(-1),
         progress_time=Instant(-1),
         ended_time=zero if key.state.ended else None,
-        deadline_time=Instant(0 if key.is_late else FAR_US),
+        deadline_time=Instant(0 if key.is_late else timeout_us),
+        lock_time=zero if key.has_locks else None,
+        blockers=BLOCKERS if key.is_blocked else (),
     )
 
 

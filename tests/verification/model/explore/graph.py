@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace
 
-from amends_coordinator.core import barrier, restore
+from amends_coordinator.core import barrier, locks, restore
 from amends_coordinator.core.abort import abort_failure, accept_abort
 from amends_coordinator.core.command_rules import decide_command
 from amends_coordinator.core.commands import ChildReport, Command, CommandRefusedError, Refusal, ReportChildren, Signal
@@ -24,7 +24,7 @@ from amends_coordinator.core.model.saga import IndexedIntents, Intent, Saga
 from amends_coordinator.core.model.states import Direction, IntentState, Resolution, SagaState
 from amends_coordinator.core.transitions import IllegalTransitionError
 from tests.verification.model.answers import OK
-from tests.verification.model.explore import inputs, queueing
+from tests.verification.model.explore import inputs, locking, queueing
 from tests.verification.model.explore.canonical import CHILD_ID, OPEN_STATES, SagaKey, key_of, saga_from
 from tests.verification.model.explore.flow import flow_violations
 from tests.verification.model.explore.inputs import LONG_US, NOW, answer_times, describe, moment
@@ -116,12 +116,19 @@ class Graph:
     def starts(self) -> Iterator[Edge]:
         """Yield the initial transitions."""
         saga = new_saga(self._declared)
+        if self.scenario.locks:
+            yield Edge("Started as a waiter", self.waiter(), ())
+            saga = locks.as_holder(saga)
         yield from self._decided(saga, Started(NOW), "Started")
         if self.plan.has_flow:  # a queued saga can be aborted, terminated or signalled before its first decision
             for label, written in inputs.written_by_others(saga, self.scenario):
                 yield from self._decided(written, Adopted(NOW), label)
             for command in inputs.commands(saga, dataclasses.replace(self.scenario, operator=False)):
                 yield from self._commanded(saga, command)
+
+    def waiter(self) -> int:
+        """Return the saga as the ledger stores it if it has to wait for its locks."""
+        return self._number(locks.as_waiter(new_saga(self._declared)), 0)
 
     def answered(
         self, number: int, place: CallKey, answer: AttemptResult, *, barrier_changed: bool = False
@@ -215,6 +222,8 @@ class Graph:
             return self.answered(number, facts.in_flight[0], OK)[0].target
         if saga.due_time is None:
             return None
+        if locking.is_waiter(saga) and not saga.blockers:
+            return self._number(locks.granted(saga, NOW.now), 0)
         woken = Woken(moment(max(0, saga.due_time)))
         return next(self._decided(saga, woken, describe(woken))).target
 
@@ -271,6 +280,8 @@ class Graph:
         if self.scenario.queues and not is_command:
             found = queueing.violations(move.before, move.cause, move.decision, move.announcing)
             self.broken.extend((violation, label) for violation in found)
+        if self.scenario.locks:
+            self.broken.extend((violation, label) for violation in locking.violations(move))
         self.broken.extend((violation, label) for violation in flow_violations(move))
         self.broken.extend((violation, label) for violation in violations(move, is_command=is_command))
 
@@ -311,11 +322,22 @@ class Graph:
         for step in self.steps:
             for direction in Direction:
                 self._probe_call(saga, step.name, direction)
-        self._require_illegal(saga, Started(NOW), "S9: the saga starts a second time")
+        is_new = self.scenario.locks and saga.state is SagaState.RUNNING and not saga.intents  # it has only waited
+        if not is_new:
+            self._require_illegal(saga, Started(NOW), "S9: the saga starts a second time")
         self._probe_abort(saga)
         self._probe_timers(saga)
         if self.scenario.clock_faults and saga.due_time is not None:
             self._probe_earlier_clock(saga)
+        if locking.is_waiter(saga):
+            self._probe_grant(saga)
+
+    def _probe_grant(self, waiter: Saga) -> None:
+        """A saga has its whole timeout after the grant, however long it has waited."""
+        adopted = Adopted(moment(LONG_US))
+        holder = decide(locks.granted(waiter, adopted.at.now), adopted).saga
+        if holder.deadline_time < adopted.at.now + waiter.plan.timeout_us:
+            self.broken.append(("S12: the wait for the locks counts against the timeout", locking.GRANTED))
 
     def _probe_earlier_clock(self, saga: Saga) -> None:
         """After a restart with an earlier clock, no call waits for the clock to catch up."""

@@ -30,7 +30,7 @@ from amends_coordinator.core.model.events import (
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.plan import SignalPlan, SleepPlan
 from amends_coordinator.core.model.states import ACTION, Resolution, SagaState
-from tests.verification.model.explore import queueing
+from tests.verification.model.explore import locking, queueing
 from tests.verification.model.explore.canonical import NODE
 from tests.verification.model.explore.shapes import FAR_US, GRACE_US, TICK_US
 
@@ -95,7 +95,7 @@ def _is_at_rest(saga: Saga) -> bool:
 
 
 def written_by_others(saga: Saga, scenario: Scenario) -> Iterator[tuple[str, Saga]]:
-    """Yield the changes made without a decision: an accepted abort and an expired deadline."""
+    """Yield the changes made without a decision: an accepted abort, an expired deadline and a moving queue."""
     if scenario.aborts and not saga.abort_requested:
         aborted = accept_abort(saga, abort_failure("", Instant(0)))
         if aborted is not None and aborted is not saga:
@@ -103,6 +103,7 @@ def written_by_others(saga: Saga, scenario: Scenario) -> Iterator[tuple[str, Sag
     if scenario.timeouts and saga.state is SagaState.RUNNING and saga.deadline_time > 0:
         late = replace(saga, deadline_time=Instant(0), due_time=Instant(0))
         yield "the saga's time is up", late
+    yield from locking.queue_changes(saga)
 
 
 def commands(saga: Saga, scenario: Scenario) -> Iterator[Command]:

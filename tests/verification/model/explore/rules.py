@@ -383,7 +383,8 @@ def own_faults_roll_nothing_back(move: Move) -> Iterator[str]:
     if not isinstance(move.cause, Adopted) or before.state is not SagaState.RUNNING or saga.state is SagaState.RUNNING:
         return
     once = any(intent.state is IntentState.PENDING and _runs_once(move, intent) for intent in before.intents)
-    is_late = move.cause.at.now >= before.deadline_time
+    may_not_wait = bool(before.blockers) and before.plan.lock_timeout_us == 0
+    is_late = move.cause.at.now >= before.deadline_time or may_not_wait
     unbuilt = saga.failure is not None and saga.failure.reason in DATA_FAILURES
     if saga.state is not SagaState.COMMITTED and not (once or is_late or unbuilt or before.abort_requested):
         yield "a crash alone has rolled a healthy saga back"

@@ -13,6 +13,7 @@ from functools import partial
 from tests.verification.model.explore.client_driven import CLIENT_SCENARIOS, ClientScenario, explore_client
 from tests.verification.model.explore.deliveries import DELIVERY_SCENARIOS, DeliveryScenario, explore_deliveries
 from tests.verification.model.explore.explorer import Findings, explore
+from tests.verification.model.explore.overlaps import OVERLAP_SCENARIOS, OverlapScenario, explore_overlaps
 from tests.verification.model.explore.parent_scenarios import PARENT_SCENARIOS
 from tests.verification.model.explore.parents import ParentScenario, explore_parent
 from tests.verification.model.explore.restored_clients import RESTORED_SCENARIOS, RestoredScenario, explore_restored
@@ -24,6 +25,17 @@ MIB = 1024
 WALKS = 60
 """Random walks per mixed saga."""
 
+SCENARIOS = (
+    *PARENT_SCENARIOS,
+    *DELIVERY_SCENARIOS,
+    *EVERYTHING,
+    *OVERLAP_SCENARIOS,
+    *CLIENT_SCENARIOS,
+    *RESTORED_SCENARIOS,
+)
+Search = Scenario | ClientScenario | DeliveryScenario | OverlapScenario | int
+"""A scenario, or the seed of a mixed saga."""
+
 
 def main() -> int:
     """Return 0 if no promise was violated."""
@@ -34,11 +46,7 @@ def main() -> int:
     parser.add_argument("--mixed", type=int, default=100, help="how many mixed sagas (default: 100; none with --only)")
     arguments = parser.parse_args()
     explored = partial(_explored, max_states=arguments.max_states)
-    chosen: list[Scenario | ClientScenario | DeliveryScenario | int] = [
-        scenario
-        for scenario in (*PARENT_SCENARIOS, *DELIVERY_SCENARIOS, *EVERYTHING, *CLIENT_SCENARIOS, *RESTORED_SCENARIOS)
-        if arguments.only in str(scenario)
-    ]
+    chosen: list[Search] = [scenario for scenario in SCENARIOS if arguments.only in str(scenario)]
     chosen += [] if arguments.only else range(arguments.mixed)
     states = violations = 0
     begin = time.monotonic()
@@ -62,9 +70,7 @@ def print_line(line: str) -> None:
     sys.stdout.flush()
 
 
-def _explored(
-    chosen: Scenario | ClientScenario | DeliveryScenario | int, *, max_states: int
-) -> tuple[str, Findings, int]:
+def _explored(chosen: Search, *, max_states: int) -> tuple[str, Findings, int]:
     """Run a scenario or a seed's walks. Return its description, the findings and the peak memory in MiB."""
     if isinstance(chosen, int):
         scenario, findings = random_walks(chosen, walks=WALKS)
@@ -73,6 +79,8 @@ def _explored(
         findings, description = explore_parent(chosen), str(chosen)
     elif isinstance(chosen, DeliveryScenario):
         findings, description = explore_deliveries(chosen), str(chosen)
+    elif isinstance(chosen, OverlapScenario):
+        findings, description = explore_overlaps(chosen), str(chosen)
     elif isinstance(chosen, RestoredScenario):
         findings, description = explore_restored(chosen), str(chosen)
     elif isinstance(chosen, ClientScenario):

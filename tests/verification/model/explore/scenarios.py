@@ -8,7 +8,7 @@ from itertools import product
 
 from amends_coordinator.core.model.states import FailurePolicy, Guarantee
 from tests.support.combinations import covering
-from tests.verification.model.explore.shapes import Scenario
+from tests.verification.model.explore.shapes import LOCK_TIMEOUTS_US, Scenario
 
 KINDS_ALONE = ("C", "P", "R", "O")
 REMEMBERING = (Guarantee.BARRIER, Guarantee.KEY)
@@ -353,10 +353,30 @@ def _queues() -> list[Scenario]:
     ]
 
 
+def _locks() -> list[Scenario]:
+    """A saga that finds its locks free or waits for them, with each kind of first step, command and fault."""
+    found: list[Scenario] = []
+    for locks in LOCK_TIMEOUTS_US:
+        base = replace(PLAIN, lookup=False, locks=locks)
+        operator = replace(base, operator=True, terminate=True)
+        calm = replace(base, crashes=False, timeouts=False, aborts=False, restores=True)
+        found += [
+            *(replace(operator, shape=shape) for shape in (*KINDS_ALONE, "W", "T", "S", "A", "U-O", "C!-P", "O-W")),
+            *(replace(base, shape=shape) for shape in ("C-P", "(C|O)", "O2", "L")),
+            replace(operator, shape="O", follow_up=True, driver_fails=True, bindings=True),
+            replace(base, shape="C", lookup=True, clock_faults=True, late=True),
+            replace(base, shape="C", queues=True),
+            replace(calm, shape="P", crashes=True, timeouts=True, aborts=True),
+            replace(calm, shape="C", aborts=True),
+            replace(calm, shape="W", timeouts=True, terminate=True),
+        ]
+    return found
+
+
 TIMERS = (*_timers(), *_sleeps_from_data())
 FLOW, BARRIERS = (*_flow(), *TIMERS), (*_barriers(), *_midway(), *_replays(), *_old_rows())
 EVERYTHING = (*FLOW, *BARRIERS, *_restores(), *_environment(), *_alone(), *_chains(), *_branches(), *_arbitrary())
-EVERYTHING += tuple(_queues())
+EVERYTHING += (*_queues(), *_locks())
 _FLOW, _BARRIERS = frozenset(FLOW), frozenset(BARRIERS)
 
 
@@ -370,7 +390,7 @@ def _is_in_the_slice(scenario: Scenario) -> bool:
         return scenario.shape in KINDS_ALONE and not scenario.lookup
     if scenario.restores:
         return scenario.shape in ("P", "W")
-    if scenario.arbitrary or scenario.undeclared or scenario.clock_faults or scenario.try_later:
+    if scenario.arbitrary or scenario.undeclared or scenario.clock_faults or scenario.try_later or scenario.locks:
         return True
     if scenario.shape in KINDS_ALONE:
         return scenario.guarantee is Guarantee.BARRIER or (scenario.elsewhere and scenario.guarantee is Guarantee.KEY)

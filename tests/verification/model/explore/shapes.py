@@ -30,6 +30,8 @@ TICK_US = 1_000_000
 FAR_US = 1_000_000 * TICK_US
 """The saga's deadline, until the explorer moves it to the present."""
 
+LOCK_TIMEOUTS_US = {"wait": FAR_US, "refuse": 0}
+
 ELSEWHERE = "other.Other/Find"
 """The lookup of another participant."""
 
@@ -98,6 +100,8 @@ class Scenario:
         old_rows: Step b, or a saga's only step, meets the rows of an earlier saga with the same id: of "another
             request", or of the same request that was "undone".
         queues: Calls wait for a slot, or are turned away (see queueing.py).
+        locks: The saga has a lock, and may start as a waiter (see locking.py). It will "wait" for as long as its own
+            timeout, or "refuse" to wait.
         attempts: The `maximum_attempts` of every call.
     """
 
@@ -144,6 +148,7 @@ class Scenario:
     restores: bool = False
     old_rows: str = ""
     queues: bool = False
+    locks: str = ""
     attempts: int = 0
 
     def __str__(self) -> str:
@@ -172,6 +177,8 @@ def plan_of(scenario: Scenario) -> Plan:
         frontier = tuple(ends)
     follow_up = (step_of(StepName("z"), StepKind.RETRIABLE, (), scenario),) if scenario.follow_up else ()
     plan = Plan("small", DefinitionVersion("0" * 16), tuple(steps), FAR_US, scenario.policy, follow_up)
+    if scenario.locks:
+        plan = replace(plan, lock_names=("account",), lock_timeout_us=LOCK_TIMEOUTS_US[scenario.locks])
     return count_child_calls(plan)
 
 
