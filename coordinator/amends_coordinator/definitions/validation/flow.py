@@ -101,19 +101,23 @@ def check_flow_sources(step: pb.Step, scope: Scope, path: str, violations: Viola
             fields = find_path(message, source.path or step.when.input)
             _check_outcome(step.when, fields, f"{path}.when", violations, may_be_missing=bool(source.step))
     _check_time_source(step, scope, path, violations)
-    response = scope.steps[step.name].response
-    if step.action.HasField("rejected_if"):
-        check_response_condition(step.action.rejected_if, response, f"{path}.action.rejected_if", violations)
-    if form_of(step) is Form.POLL:
-        check_response_condition(step.poll.until, response, f"{path}.poll.until", violations)
-    for name in ("until", "rejected_if"):
-        if step.signal.HasField(name):
-            check_response_condition(getattr(step.signal, name), response, f"{path}.signal.{name}", violations)
+    _check_own_conditions(step, scope.steps[step.name].response, path, violations)
     if step.HasField("for_each") and (shape := _shape(step.for_each, scope, f"{path}.for_each", violations)):
         if shape.form == "repeated":
             return replace(shape, form="single")
         violations.add(f"{path}.for_each", f"the field is of type {shape}; name a repeated field")
     return None
+
+
+def _check_own_conditions(step: pb.Step, response: Descriptor | None, path: str, violations: ViolationList) -> None:
+    if step.action.HasField("rejected_if"):
+        check_response_condition(step.action.rejected_if, response, f"{path}.action.rejected_if", violations)
+    if form_of(step) is Form.POLL:
+        check_response_condition(step.poll.until, response, f"{path}.poll.until", violations)
+    if step.signal.HasField("until"):
+        check_response_condition(step.signal.until, response, f"{path}.signal.until", violations)
+    if step.signal.HasField("rejected_if"):
+        check_response_condition(step.signal.rejected_if, response, f"{path}.signal.rejected_if", violations)
 
 
 def check_response_condition(
