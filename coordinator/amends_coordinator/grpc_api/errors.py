@@ -21,7 +21,7 @@ from amends_coordinator.auth.errors import (
     UnauthenticatedError,
 )
 from amends_coordinator.core.commands import CommandRefusedError, Refusal
-from amends_coordinator.definitions.errors import InvalidDefinitionError, PayloadError, Violation, quote
+from amends_coordinator.definitions.errors import InvalidDefinitionError, PayloadError, Violation, listing, quote
 from amends_coordinator.engine.registry.errors import (
     DescriptorConflictError,
     NameTakenError,
@@ -85,6 +85,16 @@ class DefinitionNotFoundError(ApiError):
     def __init__(self, name: str, version: str) -> None:
         self.resource = f"{name} {version}".rstrip()
         super().__init__(f"saga definition {self.resource} not found in this ledger; register it first")
+
+
+class NodeTooOldError(ApiError):
+    """A running node could not read the definition, so registration waits for the end of the upgrade."""
+
+    def __init__(self, name: str, node_ids: Sequence[str]) -> None:
+        super().__init__(
+            f"saga definition {name} uses locks or a wait with until, which need amends 0.5.0 on every node;"
+            f" first upgrade or stop each older node: {listing(node_ids)}"
+        )
 
 
 class SagaIdInUseError(ApiError):
@@ -225,6 +235,11 @@ TABLE: Mapping[type[Exception], Rule] = {
         _Code.FAILED_PRECONDITION,
         ErrorReason.ERROR_REASON_DESCRIPTOR_CONFLICT,
         lambda error: _precondition("DESCRIPTOR_CONFLICT", "descriptors", error.contradictions),
+    ),
+    NodeTooOldError: Rule(
+        _Code.FAILED_PRECONDITION,
+        ErrorReason.ERROR_REASON_NODE_TOO_OLD,
+        lambda error: _precondition("NODE_TOO_OLD", "nodes", [str(error)]),
     ),
     NameTakenError: _OTHER_KIND,
     NotStaticError: _OTHER_KIND,

@@ -10,10 +10,13 @@ from typing import TYPE_CHECKING
 
 from cachetools import LRUCache
 
+from amends._shared.child_sagas import needs_format_7
 from amends_coordinator.core.model.ids import DefinitionVersion
+from amends_coordinator.core.model.saga import LOCK_FORMAT
+from amends_coordinator.definitions.compiled import parse_definition
 from amends_coordinator.definitions.errors import DescriptorError
 from amends_coordinator.engine.commands import ShieldedTasks
-from amends_coordinator.grpc_api.errors import DefinitionNotFoundError
+from amends_coordinator.grpc_api.errors import DefinitionNotFoundError, NodeTooOldError
 from amends_coordinator.ports.ledger import UnreadableDefinitionError
 from amends_coordinator.ports.ledger.defaults import ANONYMOUS, Registrant
 
@@ -88,10 +91,16 @@ class KnownDefinitions:
     async def register(
         self, definition: StoredDefinition, *, make_default: bool, registrant: Registrant = ANONYMOUS
     ) -> StoredDefinition:
-        """Store a definition as `Ledger.put_definition` does, unless `check_plan` raises."""
+        """Store a definition as `Ledger.put_definition` does, unless `check_plan` raises.
+
+        Raises:
+            NodeTooOldError: The version is new, and a running node could not read it.
+        """
         if self._check_plan is not None:
             for plan in self.plans(definition):
                 self._check_plan(plan)
+        if needs_format_7(parse_definition(definition)):
+            await self._refuse_beside_older_nodes(definition)
 
         async def store() -> StoredDefinition:
             try:
@@ -103,3 +112,16 @@ class KnownDefinitions:
         stored = await self._shielded.run(store())  # The write continues if the client cancels.
         self._cache[stored.name, stored.version] = stored
         return stored
+
+    async def _refuse_beside_older_nodes(self, definition: StoredDefinition) -> None:
+        """Tell the user now, because requests that reach an older node would fail later.
+
+        An older node can still join afterwards. Safety rests on the saga's format, so this check needs no transaction.
+        A stored version passes, because every client registers its definitions again after a restart.
+        """
+        if await self._ledger.get_definition(definition.name, definition.version) is not None:
+            return
+        nodes = await self._ledger.list_nodes()
+        older = [node.node_id for node in nodes if not node.fenced and node.format < LOCK_FORMAT]
+        if older:
+            raise NodeTooOldError(definition.name, older)

@@ -419,6 +419,7 @@ _ADVICE = {
     "BUILDER_UNAVAILABLE": "Nothing was stored. Send it again when the service is back. If a validator raised, the "
     "same payload may fail again: raise ValueError to refuse a payload.",
     "INVALID_DEFINITION": "Correct the saga at the named paths and start it again.",
+    "NODE_TOO_OLD": "No saga was started. Start it again when the upgrade has ended.",
     "TOO_MANY_WATCHERS": "Use `SagaHandle.wait`, or watch fewer sagas at once.",
     "NO_ANSWER": "The request may have taken effect. It is safe to retry.",
     "NOT_A_COORDINATOR": "Check that an amends coordinator of this release listens at that address.",

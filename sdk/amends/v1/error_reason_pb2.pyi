@@ -132,6 +132,10 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     """UNAVAILABLE: The service that builds the definition's JSON payloads gave no result, and nothing was stored. Start
     or repair that service, then send the request again.
     """
+    ERROR_REASON_NODE_TOO_OLD: _ErrorReason.ValueType  # 38
+    """FAILED_PRECONDITION: The definition has an option, such as a lock, that a running node is too old for. Nothing was
+    stored. Upgrade or stop the node that the message names, then register the definition again.
+    """
     ERROR_REASON_UNAUTHENTICATED: _ErrorReason.ValueType  # 50
     """UNAUTHENTICATED: The token or client certificate is missing, invalid, expired or revoked. Send valid credentials."""
     ERROR_REASON_PERMISSION_DENIED: _ErrorReason.ValueType  # 51
@@ -255,6 +259,10 @@ ERROR_REASON_SIGNAL_NOT_EXPECTED: ErrorReason.ValueType  # 36
 ERROR_REASON_BUILDER_UNAVAILABLE: ErrorReason.ValueType  # 37
 """UNAVAILABLE: The service that builds the definition's JSON payloads gave no result, and nothing was stored. Start
 or repair that service, then send the request again.
+"""
+ERROR_REASON_NODE_TOO_OLD: ErrorReason.ValueType  # 38
+"""FAILED_PRECONDITION: The definition has an option, such as a lock, that a running node is too old for. Nothing was
+stored. Upgrade or stop the node that the message names, then register the definition again.
 """
 ERROR_REASON_UNAUTHENTICATED: ErrorReason.ValueType  # 50
 """UNAUTHENTICATED: The token or client certificate is missing, invalid, expired or revoked. Send valid credentials."""

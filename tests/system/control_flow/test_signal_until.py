@@ -1,6 +1,9 @@
 """A wait with `until` acknowledges the signals that are not its answer, and they change nothing (S11, S12)."""
 
 import asyncio
+import json
+import subprocess
+import sys
 from contextlib import nullcontext
 from dataclasses import dataclass
 from datetime import timedelta
@@ -33,6 +36,7 @@ from amends.v1.saga_service_pb2_grpc import SagaServiceStub
 from amends_coordinator.definitions.errors import InvalidDefinitionError
 from amends_coordinator.definitions.explain import explain
 from amends_coordinator.definitions.validation.registration import resolve
+from tests.support.scenarios.coordinator import in_process_coordinator
 from tests.system.control_flow.workshop import Job, Order, log, rehearsed, states, work
 
 pytestmark = pytest.mark.virtual_time
@@ -211,6 +215,17 @@ async def test_response_says_whether_the_signal_was_ignored(rehearsal):
         await send_without_sdk(rehearsal, Payment, status="paid")
     for _ in range(2):
         assert not (await send_without_sdk(rehearsal, Payment, status="paid", receipt="r1")).ignored
+
+
+@pytest.mark.slow
+async def test_command_says_whether_the_signal_was_ignored(tmp_path):
+    async with in_process_coordinator(tmp_path) as node:
+        handle = await node.client.start(waiting(), Order(), saga_id="s")
+        for status, result in (("pending", b"signal ignored"), ("paid", b"signal accepted")):
+            arguments = "saga", "signal", "s", "payment", "--payload", json.dumps({"status": status})
+            command = sys.executable, "-m", "amends.cli", *arguments, "--coordinator", node.address
+            assert result in await asyncio.to_thread(subprocess.check_output, command)
+        await handle.result()
 
 
 @dataclass

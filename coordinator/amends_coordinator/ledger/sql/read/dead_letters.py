@@ -205,6 +205,7 @@ def _nodes(connection: Connection, time_check: str) -> Sequence[NodeRow]:
             started_time=row["started_time"],
             heartbeat_time=row["heartbeat_time"],
             fenced=row["fenced"],
+            format=row["format"],
         )
         for row in rows
     ]
