@@ -207,6 +207,7 @@ class Operator:
             return True
         is_last = all(task.done() for task in self._tasks)
         found = await self._host.client.get(self._evidence.saga_id)
+        self._evidence.acknowledge(self._host.now())
         if not (found.purged and self._has_seen_end):
             self._evidence.summary = _summary(self._host, found)
         self._evidence.letters |= {letter.dead_letter_id: _letter(letter) for letter in found.dead_letters}
@@ -349,6 +350,21 @@ def _summary(host, saga):
     state, letters = saga_pb2.Saga.State.Name(saga.state).removeprefix("STATE_"), tuple(map(_letter, saga.dead_letters))
     failure = saga.failure
     failure_s = max(0, failure.failure_time.ToMilliseconds() - saga.create_time.ToMilliseconds()) / 1_000
-    failed_at_s = failure.failure_time.ToMicroseconds() / 1e6 - host.databases["left"].epoch_s
     cause = (failure.step, failure.reason, tuple(saga.failed_steps))
-    return Summary(state, saga.unproven, *cause, letters, failure_s, saga.purged, failed_at_s)
+    return Summary(
+        state,
+        saga.unproven,
+        *cause,
+        letters,
+        failure_s,
+        saga.purged,
+        failed_at_s=_time_s(host, failure.failure_time),
+        created_at_s=_time_s(host, saga.create_time),
+        locked_at_s=_time_s(host, saga.lock_time) if saga.HasField("lock_time") else None,
+        ended_at_s=_time_s(host, saga.end_time),
+        blocker_id=failure.metadata.get("saga_id", ""),
+    )
+
+
+def _time_s(host, timestamp):
+    return timestamp.ToMicroseconds() / 1e6 - host.databases["left"].epoch_s

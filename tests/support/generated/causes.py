@@ -50,6 +50,15 @@ class Causes:
     def can_shorten_timers(self):
         return any(kind.startswith("clock") for kind in self._kinds)
 
+    @property
+    def can_turn_clock_back(self):
+        return "clock_correction" in self._kinds
+
+    @property
+    def can_delay_locks(self):
+        """Whether a grant or the end of a wait for locks can be late, or seem so."""
+        return bool(self.is_interrupted or self.can_shorten_timers or self._scenario.capacity)
+
     def can_miss_signal(self, step):
         """A child gets its signals only after its operator has found it."""
         return self._is_relative or step.signal_s is None or step.signal_s + self._stall_s() >= step.wait_s
@@ -175,7 +184,8 @@ class Causes:
 
     def _step_s(self, step):
         if step.child:
-            return Causes(step.child, self._scenario, is_relative=True)._longest_s()
+            lock_wait_s = 3_600 if step.child.locks else 0  # a saga's own wait does not count
+            return lock_wait_s + Causes(step.child, self._scenario, is_relative=True)._longest_s()
         if step.form in ("wait_for", "poll", "sleep") and not step.faults and not step.behavior:
             wait_s = max(0, step.wait_s) + SLACK_S
         elif step.best_effort and step.retry == "short" and not step.lookup:

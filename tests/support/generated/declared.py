@@ -49,12 +49,16 @@ class Order:
     legacy: str = "legacy"
     delay: timedelta = timedelta()
     due: datetime = datetime(2000, 1, 1, tzinfo=UTC)
+    account: str = ""
+    account_number: int = 0
+    accounts: list[str] = field(default_factory=list)
 
 
 @dataclass
 class Decision:
     ticket: str
     approved: bool
+    is_final: bool = True
 
 
 @dataclass
@@ -71,7 +75,9 @@ class Builder:
     def __init__(self, saga, *, is_child=False):
         self._saga, self._steps = saga, {}
         output = Receipt if saga.output or is_child else None
-        self.built = amends.Saga(saga.name, input=Order, output=output, **options.saga_options(saga))
+        saga_options = options.saga_options(saga) | options.lock_options(saga)
+        self.built = amends.Saga(saga.name, input=Order, output=output, **saga_options)
+        self._add_locks()
         forms = {"undo_only": self._undo_only, "wait_for": self._wait_for, "poll": self._poll, "sleep": self._sleep}
         for step in saga.steps:
             self._steps[step.name] = forms.get(step.form, self._call)(step)
@@ -81,6 +87,17 @@ class Builder:
         if handler := saga.handler:
             chosen = given(timeout=seconds(handler.timeout_s), retry=RETRIES[handler.retry])
             self.built.on_dead_letter(options.handler_of(saga), **chosen, participant=options.participant_of(handler))
+
+    def _add_locks(self):
+        saga = self._saga
+        order = self.built.input
+        if saga.lock_fields:
+            fields = (order.account, order.account_number)
+            self.built.lock("account", *fields[: len(saga.lock_fields)])
+        if saga.lock_list is not None:
+            self.built.lock("account", order.accounts)
+        if saga.locks_name:
+            self.built.lock("bank")
 
     def _call(self, step):
         chosen = self._flow(step) | self._side_arguments(step)
@@ -168,6 +185,8 @@ class Builder:
         checks = step.checks_response or step.behavior == "decline"
         chosen = given(rejected_if=(lambda decision: not_(decision.approved)) if checks else None)
         chosen |= {"on_timeout": "continue" if step.continues else "fail", **self._flow(step)}
+        if step.pending_s:
+            chosen["until"] = lambda decision: decision.is_final
         if step.answer:
             return self.built.wait_for_first(step.name, Reply, timeout=seconds(step.wait_s), **chosen)
         return self.built.wait_for(step.name, Decision, timeout=seconds(step.wait_s), **chosen)
@@ -250,7 +269,10 @@ def build(saga, *, is_child=False):
     """Return the `amends.Saga` and its input."""
     lists = {_list_name(saga, step): list(step.names) for step in saga.steps if step.items is not None}
     delays = [seconds(step.wait_s) for step in saga.steps if (step.form, step.reads) == ("sleep", "input")]
-    return Builder(saga, is_child=is_child).built, Order(Lists(**lists), delay=next(iter(delays), timedelta()))
+    order = Order(Lists(**lists), delay=next(iter(delays), timedelta()), accounts=list(saga.lock_list or ()))
+    if saga.lock_fields:
+        order = replace(order, account=saga.lock_fields[0], account_number=int(saga.lock_fields[-1]))
+    return Builder(saga, is_child=is_child).built, order
 
 
 def _build_for(evidence):
@@ -287,18 +309,20 @@ async def record_outcome(host, evidence):
     """Start the saga, or repeat its start, and wait for it."""
     with suppress(SagaCompensationFailed):
         try:
-            end = await _outcome(host.client_of(evidence.saga), evidence)
+            end = await _outcome(host, evidence)
         except OutputPurgedError as error:
             end = error.end
         host.record(evidence, end)
 
 
-async def _outcome(client, evidence):
+async def _outcome(host, evidence):
+    client = host.client_of(evidence.saga)
     saga, timeout = evidence.saga, given(timeout=seconds(evidence.saga.wait_timeout_s))
     (definition, order), wait = _build_for(evidence), given(wait_timeout=timeout.get("timeout"))
     if saga.waits_by == "run":
         return await client.run(definition, order, saga_id=evidence.saga_id, **options.start_options(saga), **wait)
     handle = await start(client, evidence)
+    evidence.acknowledge(host.now())
     if saga.waits_by == "name":  # the first start registered the definition
         await start(client, evidence, by_name=True)
         chosen = {"saga_id": evidence.saga_id, "output": definition.output_class, **options.start_options(saga)}
@@ -319,10 +343,31 @@ async def send_signals(client, evidence, *, at_once=False):
         for step in evidence.saga.steps:
             if step.form == "wait_for" and step.signal_s is not None:
                 group.create_task(_signal(client, evidence, step, 0 if at_once else step.signal_s))
+            for delay_s in () if at_once else step.pending_s:
+                group.create_task(_signal_pending(client, evidence, step, delay_s))
+
+
+async def _signal_pending(client, evidence, step, delay_s):
+    """The oracle would notice if this signal became the answer. It must be acknowledged until the saga is purged."""
+    kind = Reply if step.answer else Decision
+    pending = kind("pending", approved=True, is_final=False)
+    await asyncio.sleep(delay_s)
+    while True:
+        try:
+            await client.signal(evidence.saga_id, step.name, pending)
+        except SagaNotFoundError:
+            await asyncio.sleep(0.5)
+            continue
+        except SignalNotExpectedError:
+            if not (await client.get(evidence.saga_id)).purged:
+                raise
+        return
 
 
 async def _signal(client, evidence, step, delay_s):
-    decision = Decision(f"{evidence.saga_id}/{step.name}#1", approved=step.behavior != "decline")
+    is_approved = step.behavior != "decline"
+    # A refusal does not match `until`, so it counts only because `rejected_if` is tested first.
+    decision = Decision(f"{evidence.saga_id}/{step.name}#1", approved=is_approved, is_final=is_approved)
     handle = client.handle(build(evidence.saga, is_child="~" in evidence.saga_id)[0], evidence.saga_id)
     await asyncio.sleep(delay_s)
     if step.answer:

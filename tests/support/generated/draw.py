@@ -4,6 +4,7 @@ import random
 from dataclasses import replace
 
 from tests.support.generated.draw_families import Families
+from tests.support.generated.draw_locks import Locks
 from tests.support.generated.scenario import (
     ANSWERS,
     NEVER,
@@ -52,9 +53,23 @@ LOST_WRITES_EVERY = 20
 """One seed in this many restores a backup that lacks the last writes."""
 CHILDREN_EVERY = 5
 """In one seed of this many, a parent replaces the first two sagas."""
+LOCKS_EVERY = 7
+"""Two seeds in this many have locks. It shares no factor with the numbers above, so locks meet each kind of seed."""
+
+
+def has_locks(seed):
+    return seed % LOCKS_EVERY in (2, 5)
 
 
 def draw_scenario(seed):
+    scenario = _draw_without_locks(seed)
+    dice = Dice(f"{seed} locks and signals")
+    if has_locks(seed):
+        scenario = Locks(dice).added_to(scenario)
+    return replace(scenario, sagas=tuple(map(dice.with_pending_signals, scenario.sagas)))
+
+
+def _draw_without_locks(seed):
     dice = Dice(seed)
     scenario = replace(_draw_sagas_and_faults(dice, seed), declares=dice.chance(0.5))
     scenario = replace(scenario, has_limits=seed % LIMITS_EVERY == 0)
@@ -248,6 +263,16 @@ class Dice(random.Random):
             tenant=self.maybe(0.3, ("acme",)),
             operator=self.choice(("retry", "retry", "force", "resolve", "by_hand")),
         )
+
+    def with_pending_signals(self, saga):
+        """Give some waits `until=`, and send them signals that it ignores: early, during the wait and after the end."""
+        steps = []
+        for step in saga.steps:
+            count = self.choice((0, 0, 1, 2)) if step.form == "wait_for" else 0
+            pending_s = tuple(self.sample((0, 0.05, 0.5, 2, 9, 20), count))
+            child = step.child and self.with_pending_signals(step.child)
+            steps.append(replace(step, pending_s=pending_s, child=child))
+        return replace(saga, steps=tuple(steps))
 
     def _forms(self, size, before, after):
         forms = [self.choice(before) for _ in range(self.randint(1, size))]

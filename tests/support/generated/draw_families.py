@@ -62,9 +62,9 @@ class Families:
         for step in saga.steps:
             name, changed = f"{saga.name}_{step.name}", step
             if step.form in CALL_FORMS and step.name not in lists and dice.chance(probability):
-                changed = self._as_child(saga, step, self._child(name, generations - 1))
+                changed = self._as_child(saga, step, self.child(name, generations - 1))
             if step.form in ("step", "undo_only") and dice.chance(probability * 0.8):
-                changed = _undone_by(changed, self._child(f"{name}_undo", generations - 1))
+                changed = _undone_by(changed, self.child(f"{name}_undo", generations - 1))
             steps.append(changed)
         saga = replace(saga, steps=tuple(steps))
         timers_s = sum(max(0, step.wait_s) for step in saga.all_steps() if step.is_timer)
@@ -87,7 +87,7 @@ class Families:
         can_detach = step.form in ("retriable", "on_compensated") and not is_read
         return replace(kept, detached=can_detach and self._dice.chance(0.4))
 
-    def _child(self, name, generations):
+    def child(self, name, generations):
         """A child has no client, so it has no undo-only step and is not started again."""
         dice, saga = self._dice, None
         while saga is None or saga.steps[0].form == "undo_only" or len(saga.steps) > 4:
@@ -100,11 +100,11 @@ class Families:
         commands = tuple(command for command in saga.commands if command.kind != "start")
         saga = replace(saga, steps=tuple(steps), commands=commands, start_s=0, output="", tenant="")
         saga = replace(saga, waits_by="run", wait_timeout_s=None)
-        saga = _slowed(saga) if dice.chance(0.4) else saga
+        saga = slowed(saga) if dice.chance(0.4) else saga
         return self.with_extras(self._with_children(saga, generations, 0.15) if generations else saga, is_child=True)
 
 
-def _slowed(saga):
+def slowed(saga):
     """Begin with a sleep, so that an abort finds the child before its point of no return."""
     steps = [
         s if s.after is None or s.form == "on_compensated" else replace(s, after=("pause", *s.after))

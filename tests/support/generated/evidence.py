@@ -1,5 +1,6 @@
 """What the oracle may read: the participants' own rows, and what clients and operators were told."""
 
+import math
 from collections import Counter
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -59,7 +60,8 @@ class Letter(NamedTuple):
 class Summary(NamedTuple):
     """The last reply of `GetSaga`, without its intents. `failure_s` counts from the saga's start.
 
-    `failed_at_s` is the same moment on the participants' clock.
+    `failed_at_s` is the same moment on the participants' clock, as are the other times. `locked_at_s` is None unless
+    the saga got locks. `blocker_id` is the saga that its failure names.
     """
 
     state: str
@@ -71,6 +73,10 @@ class Summary(NamedTuple):
     failure_s: float = 0
     purged: bool = False
     failed_at_s: float = 0
+    created_at_s: float = 0
+    locked_at_s: float | None = None
+    ended_at_s: float = math.inf
+    blocker_id: str = ""
 
 
 class Pause(NamedTuple):
@@ -103,6 +109,7 @@ class Evidence:
             "waive:STEP".
         started_s: When the client began. A sleep until a time from the input counts from then.
         started_at: The same moment as a date.
+        acknowledged_s: When a reply first showed that the saga had started.
         letters: Each dead letter that any reply showed, by its id.
         relatives: The evidence of each child and each handler's saga that exists, by its label.
     """
@@ -125,12 +132,16 @@ class Evidence:
     accepted: set[str] = field(default_factory=set)
     started_s: float = 0
     started_at: datetime | None = None
+    acknowledged_s: float = math.inf
     letters: dict[str, Letter] = field(default_factory=dict)
     relatives: dict[str, "Evidence"] = field(default_factory=dict)
 
     @property
     def committed(self):
         return self.summary is not None and self.summary.state == "COMMITTED"
+
+    def acknowledge(self, now_s):
+        self.acknowledged_s = min(self.acknowledged_s, now_s)
 
     def started_by(self, name, role):
         """Return the relatives that one call started. See `call_of`."""

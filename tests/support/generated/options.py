@@ -51,6 +51,10 @@ def saga_options(saga, timeout="timeout"):
     return given(**{timeout: seconds(saga.timeout_s)}, compensation_failure_policy=policy)
 
 
+def lock_options(saga):
+    return given(lock_timeout=seconds(saga.lock_timeout_s)) if saga.declares_locks else {}
+
+
 def start_options(saga):
     """Return labels and metadata. One header tells real participants which replies to drop."""
     resets = " ".join(

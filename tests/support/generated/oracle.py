@@ -25,7 +25,7 @@ The rules, by the names that a violation prints:
 * `undo-held-up`: another participant's outage delayed a compensation for much longer than one budget.
 * `unfinished`: the saga or its client had work left at the end of the run.
 
-`relatives` has the rules for children and dead letter handlers.
+`relatives` has the rules for children and dead letter handlers, and `locks` those for sagas that share a lock.
 """
 
 import math
@@ -34,6 +34,7 @@ from typing import NamedTuple
 
 from tests.support.generated.causes import Causes
 from tests.support.generated.evidence import BY_HAND, live_tickets
+from tests.support.generated.locks import LOCK_TIMED_OUT, Contender, Work, check_locks
 from tests.support.generated.relatives import Relatives
 from tests.support.generated.scenario import LONGEST_DELAY_S, NEVER, UNGUARDED, ancestors, call_of
 
@@ -57,11 +58,12 @@ def judge(scenario, evidences, rows):
     for row in rows:
         by_saga[row.saga_id].append(row)
     found = []
+    contenders = []
 
-    def visit(evidence, *, may_be_aborted=False):
+    def visit(evidence, sent_s, *, may_be_aborted=False):
         """Judge a saga after its relatives, and return its oracle."""
         below = {
-            relative.saga_id: visit(relative, may_be_aborted=_may_abort(evidence, label))
+            relative.saga_id: visit(relative, sent_s, may_be_aborted=_may_abort(evidence, label))
             for label, relative in evidence.relatives.items()
         }
         is_paused, is_relative = evidence.pause is not None, "~" in evidence.saga_id
@@ -70,10 +72,14 @@ def judge(scenario, evidences, rows):
         oracle = Oracle(evidence, rows, causes, Relatives(evidence, below, causes), may_be_aborted=may_be_aborted)
         if evidence.finished or not is_relative:
             found.extend(Violation(rule, evidence.saga_id, message) for rule, message in oracle.check())
+        if evidence.saga.locks and evidence.finished and evidence.summary:
+            contenders.append(Contender(evidence, oracle.work(), causes, sent_s))
         return oracle
 
     for evidence in evidences:
-        visit(evidence)
+        visit(evidence, evidence.started_s)
+    if all(evidence.finished for evidence in evidences):
+        found += map(Violation._make, check_locks(contenders))
     return found + [Violation("unknown-saga", saga_id, "nobody started it, but it made calls") for saga_id in by_saga]
 
 
@@ -106,6 +112,27 @@ class Oracle:
         steps = [step for step in self._saga.steps if step.form != "on_compensated"]
         names = [name for step in steps for name in step.names if not self._is_unordered(step, name)]
         return max((row.time_s for name in names for row in self._changes(name)), default=-math.inf)
+
+    def work(self):
+        """Return the times of the rows that the saga's locks must cover. See `locks`."""
+        steps = [step for step in self._saga.steps if step.form != "on_compensated"]
+        works = [self._work_of(step, name) for step in steps if step.form != "undo_only" for name in step.names]
+        if any(work.all_s for work in works):
+            works += [self._work_of(step, step.name) for step in steps if step.form == "undo_only"]
+        return Work.joined(works)
+
+    def _work_of(self, step, name):
+        rows = [row for row in self._all_rows if row.step == name]
+        if step.form == "undo_only":  # the client did that work before the start
+            rows = [row for row in rows if row.kind != "do"]
+        if not any(fault.kind in ("late", "duplicate") for fault in step.faults):
+            prompt = rows
+        elif self._is_unordered(step, name):
+            prompt = []
+        else:
+            prompt = [row for row in rows if row.kind in ("do", "undo")]
+        own = Work([row.time_s for row in rows], [row.time_s for row in prompt])
+        return Work.joined([own, *self._relatives.work_of(name)])
 
     def check(self):
         if errors := list(self._check_errors()):
@@ -464,6 +491,7 @@ class Oracle:
             "ABORTED": is_aborted or gave_up or effect_fails or drops_steps,
             "TERMINATED": "terminate" in evidence.accepted,
             "TIMED_OUT": self._can_time_out(),
+            LOCK_TIMED_OUT: bool(saga.locks),  # `locks` checks the cause
             "IDLE_TIMEOUT": causes.can_go_idle() or (any(run.attach for run in saga.runs) and (gave_up or impatient)),
         }.get(summary.failure_reason)
         if summary.failure_step:

@@ -43,6 +43,10 @@ class Relatives:
         children = self._evidence.started_by(letter.step, letter.direction)
         return letter.reason == "REFUSED" and any(not child.committed for child in children)
 
+    def work_of(self, name):
+        """Return the `locks.Work` of each child that a step or its compensation awaits."""
+        return [self._oracles[child.saga_id].work() for step, _, child in self._awaited if step == name]
+
     def as_rows(self, own_rows):
         """Describe the children as rows of their steps.
 

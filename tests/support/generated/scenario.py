@@ -38,6 +38,7 @@ NEVER = 1_000
 """A count of attempts or polls that no run reaches."""
 HANDLER = "on_dead_letter"
 """The name of a dead letter handler's step."""
+COMMANDS = ("abort", "terminate", "run_now", "start", "hold")
 
 
 @dataclass(frozen=True)
@@ -83,6 +84,7 @@ class Step:
         answer: One of `ANSWERS`, which the client sends. It makes a `wait_for` a `wait_for_first`.
         continues: The wait continues on its timeout.
         signal_s: When the client sends the signal, or None for never.
+        pending_s: When the client sends signals that are no answer. With any, the wait has `until=`.
         polls: The number of the first poll that finds the operation done.
         parallel: The client runs this step concurrently with the previous one.
         caller: The client asks "twice" from two tasks. Or it cancels its call, and then "repeats" or "abandons" it.
@@ -137,6 +139,7 @@ class Step:
     child: "Saga | None" = None
     detached: bool = False
     undo_child: "Saga | None" = None
+    pending_s: tuple[float, ...] = ()
 
     @property
     def is_timer(self):
@@ -206,6 +209,9 @@ class Saga:
             work "by_hand".
         blocking: The client is a `SyncSagaClient`. Its thread needs real time.
         handler: The `on_dead_letter` step.
+        lock_fields: The accounts that it locks through a string field and, if there is a second, an integer field.
+        lock_list: The accounts that it locks through a list, or None.
+        locks_name: It has the lock without a value.
     """
 
     name: str
@@ -224,6 +230,27 @@ class Saga:
     operator: str = "retry"
     blocking: bool = False
     handler: Step | None = None
+    lock_fields: tuple[str, ...] = ()
+    lock_list: tuple[str, ...] | None = None
+    locks_name: bool = False
+    lock_timeout_s: float | None = None
+
+    @property
+    def locks(self):
+        """The values that it locks. "" is the lock without a value."""
+        accounts = {*self.lock_fields, *(self.lock_list or ())}
+        return accounts | {""} if self.locks_name else accounts
+
+    @property
+    def declares_locks(self):
+        """An empty list is declared, but locks nothing."""
+        return bool(self.locks) or self.lock_list is not None
+
+    @property
+    def awaits_saga_with_locks(self):
+        children = [step.child for step in self.steps if step.child and not step.detached]
+        children += [step.undo_child for step in self.steps if step.undo_child]
+        return any(child.declares_locks or child.awaits_saga_with_locks for child in children)
 
     def step(self, name):
         """Return the step with this name, or the step that has this item."""

@@ -28,11 +28,12 @@ def shrink(scenario, fails):
 
 
 def _is_valid(scenario):
-    """A step whose participant lacks its service would fail for a reason of its own."""
+    """A step whose participant lacks its service, or a refused definition, would fail for a reason of its own."""
     steps = [step for saga in scenario.sagas for step in saga.all_steps()]
     sagas = [*scenario.sagas, *(child for step in steps for child in (step.child, step.undo_child) if child)]
     is_served = all(step.guard in model.PARTICIPANTS[step.participant] for step in steps)
-    return is_served and scenario.sagas and all(saga.steps for saga in sagas)
+    can_deadlock = any(saga.declares_locks and saga.awaits_saga_with_locks for saga in sagas)
+    return is_served and not can_deadlock and scenario.sagas and all(saga.steps for saga in sagas)
 
 
 def _simpler(value):

@@ -12,8 +12,9 @@ from collections import Counter
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import nullcontext
 
-from tests.support.generated.draw import draw_scenario
+from tests.support.generated.draw import draw_scenario, has_locks
 from tests.support.generated.evidence import count_outcomes
+from tests.support.generated.locks import WAITER_COUNTS, count_waiters
 from tests.support.generated.shrink import decode, describe, encode, shrink
 from tests.verification.generated.nesting import compare
 from tests.verification.generated.pairs import draw_pair
@@ -31,7 +32,8 @@ def check(scenario, *, trace=False):
         raise
     if trace:
         print(describe(scenario), report.trace, sep="\n")
-    return report.violations, {"sagas": len(report.evidences), **count_outcomes(report.evidences)}
+    waiters = count_waiters(scenario, report.evidences)
+    return report.violations, {"sagas": len(report.evidences), **count_outcomes(report.evidences), **waiters}
 
 
 def check_seed(seed):
@@ -109,6 +111,7 @@ def main(arguments=None) -> int:
     parser.add_argument("--shrink", type=int, default=3, metavar="N", help="shrink at most N failures")
     parser.add_argument("--replay", metavar="SCENARIO", help="run a printed scenario, and show every call and write")
     parser.add_argument("--only-pairs", action="store_true", help="run only the comparison with child sagas")
+    parser.add_argument("--only-locks", action="store_true", help="skip the seeds without locks, and the pairs")
     parser.add_argument("--replay-pair", type=int, metavar="SEED", help="run one pair, and show every call and write")
     options = parser.parse_args(arguments)
     if options.seeds < 1:
@@ -116,7 +119,11 @@ def main(arguments=None) -> int:
     if options.replay_pair is not None:
         return report_pairs([(options.replay_pair, check_pair(options.replay_pair, trace=True))])
     seeds = range(options.first, options.first + options.seeds)
-    pairs = in_workers(check_pair, [seed for seed in seeds if seed % PAIR_EVERY == 0], options.workers)
+    pair_seeds = [seed for seed in seeds if seed % PAIR_EVERY == 0]
+    if options.only_locks:
+        seeds = list(filter(has_locks, seeds))
+        pair_seeds = []
+    pairs = in_workers(check_pair, pair_seeds, options.workers)
     if options.only_pairs:
         return int(bool(report_pairs(pairs)))
     if options.replay is None:
@@ -132,7 +139,8 @@ def main(arguments=None) -> int:
     for violations, counts in results:
         totals.update(counts)
         rules.update(violation.rule for violation in violations)
-    sagas, unfinished = totals.pop("sagas"), rules.pop("unfinished", 0)
+    sagas, unfinished = totals.pop("sagas", 0), rules.pop("unfinished", 0)
+    print("lock waiters:", *(f"{name}={totals.pop(name, 0)}" for name in WAITER_COUNTS))
     print("outcomes:", *(f"{name}={count}" for name, count in totals.items()))
     different = options.replay is None and report_pairs(pairs)
     print(f"generated: sagas={sagas} violations={rules.total()} unfinished={unfinished}")
