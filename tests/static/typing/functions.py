@@ -1,14 +1,17 @@
 """Function steps. Both checkers must infer these types and reject exactly the marked lines. This file never runs."""
 
 from dataclasses import dataclass
-from datetime import datetime, timedelta
+from datetime import date, datetime, timedelta
+from decimal import Decimal
+from enum import StrEnum
 from typing import assert_type
+from uuid import UUID
 
 from pydantic import BaseModel, Field
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
-from amends import DeadLetterNotice, FunctionStep, Saga, SagaClient, Service, Step, is_set, not_none
+from amends import DeadLetterNotice, FunctionStep, Saga, SagaClient, Service, Step, SyncSagaClient, is_set, not_none
 from typed.v1.typed_pb2 import BookRequest
 
 
@@ -216,3 +219,40 @@ async def log_responses(client: SagaClient) -> None:
     handle = await client.start(trip, Stay("Oslo"))
     assert_type(await handle.step_response(room), Booking)
     print(await handle.step_response(room))  # noqa: T201 - the line under test
+
+
+class Wing(StrEnum):
+    EAST = "east"
+
+
+@dataclass
+class Visit:
+    guest: UUID
+    day: date
+    wing: Wing
+    rooms: list[int]
+    stay: Stay
+    coupon: str | None
+    price: Decimal
+    share: float
+    stays: list[Stay]
+
+
+visit = Saga("visit", input=Visit, lock_timeout=timedelta(0))
+visit.lock("hotel")
+visit.lock("room", visit.input.guest, visit.input.day, visit.input.wing, visit.input.rooms, visit.input.stay.city)
+visit.lock("coupon", not_none(visit.input.coupon))
+visit.lock("room", visit.input.room)  # M34 no such field
+visit.lock("room", visit.input.stay)  # M35 an object
+visit.lock("room", visit.input.stays)  # M36 a list of objects
+visit.lock("room", visit.input.coupon)  # M37 it may be None
+visit.lock("room", visit.input.price)  # M38 a Decimal
+visit.lock("room", visit.input.share)  # M39 a float
+visit.lock(visit.input.guest)  # M40 a value without a name
+Saga("visit", input=Visit, lock_timeout=5)  # M41 seconds for a timedelta
+
+
+def list_queues(client: SagaClient, blocking: SyncSagaClient, guest: UUID) -> None:
+    client.list(lock="hotel")
+    blocking.list(lock=("room", guest))
+    blocking.list(lock=("room", 1.5))  # M42 a float

@@ -52,12 +52,12 @@ DECLARE = "declare Saga(..., built_by=service)"
 
 @dataclass(frozen=True, slots=True)
 class _Read:
-    """One use of a field. `step` is empty for the output.
+    """One use of a field. `step` is empty for the output and for a lock.
 
     Attributes:
         certain: The read happens in every saga that commits, and its failure would stop the saga.
         by_action: The step's action gets the value, and its validators then run.
-        is_test: The coordinator itself uses the value, in a condition or as the list of a fan-out.
+        is_test: The coordinator itself uses the value, in a condition, as the list of a fan-out or as a lock.
     """
 
     path: tuple[FieldDescriptor, ...]
@@ -66,6 +66,7 @@ class _Read:
     certain: bool = False
     by_action: bool = False
     is_test: bool = False
+    lock: str = ""
 
 
 class EntryChecks:
@@ -162,6 +163,8 @@ class EntryChecks:
         )
 
     def _find_reads(self, definition: pb.SagaDefinition) -> Iterator[_Read]:
+        locks = [lock for lock in definition.locks if lock.input and not self._step]
+        yield from (_Read(find_path(self._root, lock.input), "", is_test=True, lock=lock.name) for lock in locks)
         for step in (*definition.steps, *definition.on_compensated):
             certain = not (step.HasField("when") or step.best_effort) and step in definition.steps
             items = self._path(as_binding(step.for_each), None)
@@ -221,6 +224,8 @@ def _ambiguity(gap: Gap) -> str:
 
 
 def _reader(read: _Read) -> str:
+    if read.lock:
+        return f"the lock {read.lock}"
     return f"step {read.step}" if read.step else "the output"
 
 
