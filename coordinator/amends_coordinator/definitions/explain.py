@@ -15,6 +15,8 @@ from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.json_format import MessageToDict
 
 from amends._shared.child_sagas import child_calls
+from amends._shared.formats import enum_word
+from amends._shared.payloads.rules import field_rule
 from amends._shared.step_forms import Form, form_of, time_source
 from amends.v1 import annotations_pb2
 from amends.v1 import saga_definition_pb2 as pb
@@ -28,6 +30,7 @@ from amends_coordinator.definitions.bindings.flow import as_binding
 from amends_coordinator.definitions.errors import Violation, clip
 from amends_coordinator.definitions.plans import plan_of
 from amends_coordinator.definitions.protobuf.descriptors import message_class
+from amends_coordinator.definitions.protobuf.fields import field_shape, find_path
 from amends_coordinator.definitions.protobuf.schema import Schema
 from amends_coordinator.definitions.validation.durations import readable
 from amends_coordinator.definitions.validation.registration import dead_letter_saga
@@ -94,6 +97,8 @@ class Explanation:
     warnings: tuple[Violation, ...]
     on_dead_letter: StepExplanation | None = None
     children: tuple[Explanation, ...] = ()
+    locks: tuple[str, ...] = ()
+    lock_timeout: str = ""
 
 
 def explain(resolved: pb.SagaDefinition, explained: set[str] | None = None) -> Explanation:
@@ -130,7 +135,21 @@ def explain(resolved: pb.SagaDefinition, explained: set[str] | None = None) -> E
         warnings=tuple(warnings),
         on_dead_letter=on_dead_letter,
         children=tuple(children),
+        locks=tuple(_lock(lock, schema.message(resolved.input_type)) for lock in resolved.locks),
+        lock_timeout=readable(plan.lock_timeout_us) if resolved.locks else "",
     )
+
+
+def _lock(lock: pb.Lock, input_type: Descriptor) -> str:
+    """Describe a lock, such as "account = input.source (string)". The type decides how a value is spelled."""
+    if not lock.input:
+        return lock.name
+    field = find_path(input_type, lock.input)[-1]
+    kind = str(field_shape(field))
+    rule = field_rule(field)
+    if rule is not None and rule.value.format:
+        kind += ", " + enum_word(annotations_pb2.PayloadValue.Format.DESCRIPTOR, rule.value.format).lower()
+    return f"{lock.name} = input.{lock.input} ({kind})"
 
 
 def _steps(path: str, steps: Iterable[pb.Step], plan: Plan, schema: Schema) -> Iterator[StepExplanation]:

@@ -1,4 +1,4 @@
-"""Warns when a wait is blocked by a coordinator outage, a failing step or a dead letter.
+"""Warns when a wait is blocked by a coordinator outage, a failing step, a dead letter or a stuck lock holder.
 
 Without these warnings, a stopped service looks like a slow saga. To keep an outage from flooding the log, each client
 inspects one saga at a time and does not repeat an unchanged warning. Dead letters also arrive with every long poll, so
@@ -13,7 +13,7 @@ from collections import Counter, OrderedDict
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, suppress
 
-from amends._shared.formats import cut, enum_word
+from amends._shared.formats import LONGEST_WAIT, cut, enum_word
 from amends._shared.repair import INFORMATIONAL, repair_advice
 from amends._shared.tracing import untraced
 from amends.errors import AmendsError, CoordinatorUnavailableError
@@ -103,8 +103,8 @@ class Notices:
                     saga = await self._get_saga(saga.saga_id)
             if cause := blocked_child(saga):
                 return f"{cause}; repair it, then {wait_again}"
-            slot = next((each.waits_for for each in saga.intents if each.waits_for), saga.waits_for)
-            return f"it waits for {cut(slot, 256)}; {wait_again}" if slot else wait_again
+            awaited = next((intent.waits_for for intent in saga.intents if intent.waits_for), saga.waits_for)
+            return f"it waits for {cut(awaited, LONGEST_WAIT)}; {wait_again}" if awaited else wait_again
         more = f". It has {len(letters)} open dead letters" if len(letters) > 1 else ""
         goes_on = f". The saga continues; {wait_again}" if _reason(letters[0]) in INFORMATIONAL else ""
         return f"it {self._describe(letters[0])}{more}{goes_on}"
@@ -145,11 +145,24 @@ class Notices:
         except AmendsError:
             return  # the wait itself reports the error
         self.report_dead_letters(saga)
-        if warning := blocked_message(saga):
+        if warning := blocked_message(saga) or await self._blocked_holder(saga):
             self._next_check_s = asyncio.get_running_loop().time() + MAX_CHECK_INTERVAL_S
             if warning != self._last_warning:
                 self._last_warning = warning
                 self.warn(warning)
+
+    async def _blocked_holder(self, waiter: Saga) -> str:
+        """Describe the holder of a lock if it is blocked too. A log must not get the lock's value."""
+        lock = next((lock for lock in waiter.locks if lock.holder_saga_id not in ("", waiter.saga_id)), None)
+        if lock is None:
+            return ""
+        try:
+            holder = await self._get_saga(lock.holder_saga_id)
+        except AmendsError:
+            return ""  # the holder may belong to another team
+        letters = _open_letters(holder)
+        cause = f"saga {holder.saga_id!r} {self._describe(letters[0])}" if letters else blocked_message(holder)
+        return cause and f"saga {waiter.saga_id!r} waits for the lock {lock.name}, whose holder is blocked: {cause}"
 
 
 class _Wait:

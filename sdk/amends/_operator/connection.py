@@ -31,7 +31,7 @@ class Connection(Transport):
         self.notices.warn = partial(print, file=sys.stderr, flush=True)
 
     async def newest_sagas(self, filters: ListSagasRequest, limit: int) -> AsyncGenerator[Saga]:
-        """Yield up to `limit` matching sagas, newest first."""
+        """Yield up to `limit` matching sagas, newest first or in the order of a lock's queue."""
         request = ListSagasRequest(page_size=min(limit, MAX_PAGE_SIZE))
         request.MergeFrom(filters)
         async with aclosing(matching_sagas(self, request)) as sagas:

@@ -45,6 +45,7 @@ def saga_filters(  # noqa: PLR0913 - one argument per filter
     stalled_for: str = "",
     parent: str | None = None,
     without_parent: bool = False,
+    lock: str | None = None,
 ) -> ListSagasRequest:
     """Build a request from the text of the filters, which errors name as CLI options."""
     if parent is not None and not clean(parent):
@@ -61,6 +62,8 @@ def saga_filters(  # noqa: PLR0913 - one argument per filter
         parent_saga_id=clean(parent or ""),
         without_parent=without_parent,
     )
+    if lock is not None:
+        request.lock_name, request.lock_value = _read_lock(lock)
     now = datetime.now(UTC)
     for field, option, text in (
         (request.earliest_create_time, "--since", since),
@@ -75,6 +78,14 @@ def saga_filters(  # noqa: PLR0913 - one argument per filter
     if stalled_for:
         request.stalled_for.FromTimedelta(read_duration("--stalled-for", stalled_for))
     return request
+
+
+def _read_lock(text: str) -> tuple[str, str]:
+    """Parse NAME or NAME=VALUE. The value is taken as it is. An unset shell variable must not select other sagas."""
+    name, equals, value = text.partition("=")
+    if not name.strip() or (equals and not value):
+        raise CommandError(f"Invalid --lock {cut(text)!r}: expected NAME=VALUE or NAME.", exit_code=USAGE)
+    return name.strip(), value
 
 
 def letter_filters(values: Mapping[str, str], causes: Iterable[str], cause_option: str) -> ListDeadLettersRequest:

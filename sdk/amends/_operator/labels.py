@@ -1,7 +1,7 @@
-"""Words for an intent that depend on its step's form, so that the CLI, the console and the timeline agree."""
+"""Words for intents and locks, so that the CLI, the console and the timeline agree."""
 
 from amends._shared.formats import duration, enum_word
-from amends.v1.saga_pb2 import Intent
+from amends.v1.saga_pb2 import DeadLetter, Intent, Saga
 
 
 def is_sleep(intent: Intent) -> bool:
@@ -38,3 +38,22 @@ def work_label(intent: Intent) -> str:
     if intent.child_saga_id:
         return f"{intent.method}  child {intent.child_saga_id}"
     return f"(a sleep of {duration(intent.sleep_duration.ToMicroseconds())})" if is_sleep(intent) else intent.method
+
+
+def awaits_locks(saga: Saga) -> bool:
+    return saga.state == Saga.STATE_RUNNING and bool(saga.locks) and not saga.HasField("lock_time")
+
+
+def unheld_label(saga: Saga) -> str:
+    """Describe a lock of this saga that names no holder and no next saga."""
+    if saga.HasField("lock_time"):
+        return "released"
+    return "free" if awaits_locks(saga) else "never taken"
+
+
+def waiters_label(letter: DeadLetter) -> str:
+    """Say how many sagas wait behind a dead letter's saga. Return "" if none does."""
+    count = letter.lock_waiter_count
+    if not count:
+        return ""
+    return "1 saga waits for its locks" if count == 1 else f"{count:,} sagas wait for its locks"

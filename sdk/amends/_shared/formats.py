@@ -13,6 +13,8 @@ from amends.v1.saga_pb2 import Saga
 
 LONGEST_TEXT = 160
 LONGEST_NAME = 64
+LONGEST_WAIT = 512
+"""`waits_for` may name a lock, its value and a saga."""
 
 
 def enum_word(kind: EnumDescriptor, number: int) -> str:

@@ -68,6 +68,9 @@ def _saga_filters(  # noqa: PLR0913, PLR0917 - one argument per option
     stalled_for: Annotated[str, typer.Option(metavar="DURATION", help="No progress for this long: 5m, 1h30m.")] = "",
     parent: Annotated[str | None, typer.Option(metavar="ID", help="Started by this saga: its children.")] = None,
     without_parent: Annotated[bool, typer.Option("--without-parent", help="Not started by another saga.")] = False,
+    lock: Annotated[
+        str | None, typer.Option(metavar="NAME[=VALUE]", help="Has or waits for this lock. The holder is first.")
+    ] = None,
 ) -> ListSagasRequest:
     return saga_filters(
         state=state or [],
@@ -85,6 +88,7 @@ def _saga_filters(  # noqa: PLR0913, PLR0917 - one argument per option
         stalled_for=stalled_for,
         parent=parent,
         without_parent=without_parent,
+        lock=lock,
     )
 
 

@@ -3,7 +3,11 @@
 import pytest
 from playwright.async_api import expect
 
-from tests.sdk.console.site import MARKUP, Note, waiting
+from amends import Saga
+from amends.v1.operator_service_pb2 import TerminateSagaRequest
+from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
+from tests.sdk.console.site import MARKUP, Forget, Note, waiting
+from tests.support.security import Store
 
 pytestmark = [pytest.mark.console, pytest.mark.slow, pytest.mark.asyncio(loop_scope="module")]
 
@@ -110,3 +114,36 @@ async def test_bulk_retry_can_be_stopped_and_repeated(page, site):
     await page.goto("/sagas?state=compensated")
     await expect(page.locator("tbody tr")).to_have_count(3)
     assert sorted(site.vault.undone) == ["s1", "s2", "s3"]
+
+
+async def test_operator_follows_a_waiter_to_its_holder(page, site):
+    locking = Saga("locking", input=Note)
+    locking.lock("line", locking.input.lines)
+    locking.step("store", Store(owner="first")).compensated_by(Forget(), by_key=True)
+    locking.wait_for("approval", Note)
+    value = f"{MARKUP} &a=b#"
+    holder = await site.sagas.start(locking, Note([value]), saga_id="holder")
+    await holder.step_response("store")
+    await site.sagas.start(locking, Note([value, "free"]), saga_id="waiter")
+    await site.sagas.start(locking, Note(["unrelated"]), saga_id="unrelated")
+    await sign_in(page, site, "viewer", "/sagas/waiter")
+    await expect(page.get_by_text("Stops waiting")).to_be_visible()
+    await expect(page.get_by_role("row", name="free")).to_contain_text("Free")
+    await shows_markup_as_text(page)
+    await follow(page, "holder")
+    await expect(page.get_by_role("row", name="This saga")).to_contain_text(value)
+    await follow(page, "Queue")
+    await expect(page.locator("tbody td:nth-child(2)")).to_have_text(["holder", "waiter"])
+    await expect(page.get_by_role("textbox", name="Lock")).to_have_value(f"line={value}")
+    await shows_markup_as_text(page)
+
+    await page.goto("/sagas?stalled_for=1ms")
+    await expect(page.locator("tbody td:nth-child(2)")).to_have_text(["unrelated", "holder"])
+    await page.goto("/definitions/locking")
+    await expect(page.locator("dl")).to_contain_text("line = input.lines")
+
+    async with site.channel("operator") as channel:
+        await OperatorServiceStub(channel).TerminateSaga(TerminateSagaRequest(saga_id="holder", reason="test"))
+    for path in ("/dead-letters", "/sagas/holder"):
+        await page.goto(path)
+        await expect(page.locator("main")).to_contain_text("1 saga waits for its locks")

@@ -52,6 +52,7 @@ async def saga_list(visit: Visit) -> Response:
     filters: dict[str, Any] = {name: query.get(name, "").strip() for name in TEXT_FILTERS}
     filters |= {name: name in query for name in ("attention", "unproven", "without_parent")}
     filters["parent"] = query.get("parent")
+    filters["lock"] = query.get("lock")
     try:
         request = saga_filters(state=query.getlist("state"), label=query.getlist("label"), **filters)
         request.page_size, request.page_token = PAGE_SIZE, query.get("page", "")

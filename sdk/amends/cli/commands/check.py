@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import nullcontext
 from copy import deepcopy
 from dataclasses import replace
@@ -78,8 +79,10 @@ def check(
     wsgi.py. Each Saga that exists by then is matched to the running sagas by name; if two share a name and differ in
     their output, that output is not compared.
 
-    With authentication, use a viewer's token, or the participant's own with --participant. The latter compares signals
-    and outputs only for the sagas in its definitions grant.
+    It warns if a saga's locks differ from those of the version that it replaces, or of one with unfinished sagas.
+
+    With authentication, use a viewer's token, or the participant's own with --participant. The latter compares no
+    locks, and signals and outputs only for the sagas in its definitions grant.
     """
     if participant and against is None:
         raise CommandError("--participant needs --against.", exit_code=USAGE)
@@ -88,6 +91,10 @@ def check(
         given = list(candidates(targets, described_types(descriptors, proto, include), services))
         found = checked_together(given, None if against is None else clean(against))
         found = [replace(each, faults=each.unbuilt, explanation=None) if each.unbuilt else each for each in found]
+        if against is not None:
+            from amends.cli.commands.lock_changes import with_lock_warnings  # loads the coordinator
+
+            found = asyncio.run(with_lock_warnings(found, clean(against)))
         report: dict[str, object] = {"definitions": [as_json(each) for each in found]}
         findings = None
         has_code = not all(each.lower().endswith(".json") for each in targets)

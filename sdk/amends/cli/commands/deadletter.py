@@ -21,6 +21,7 @@ from amends._operator.bulk import (
 )
 from amends._operator.errors import USAGE, CommandError
 from amends._operator.filters import as_filter, complete_method, read_enum
+from amends._operator.labels import waiters_label
 from amends._operator.letter_groups import by_cause
 from amends._operator.payloads import pack_response, read_payload
 from amends._shared.formats import LONGEST_NAME, cut, enum_word, escape, instant, some_of
@@ -72,7 +73,7 @@ def list_dead_letters(
     if not page.dead_letters:
         typer.echo("no dead letters" if closed else "no open dead letters", err=True)
         return
-    titles = ["DEAD LETTER", "SAGA", "CALL", "REASON", "OPENED", "ERROR"]
+    titles = ["DEAD LETTER", "SAGA", "CALL", "REASON", "OPENED", "ERROR", ""]
     print_lines([*_group_lines(page.groups), Text(), *columns(titles, [*map(_cells, page.dead_letters)])])
     if page.next_page_token:
         typer.echo(f"these are the oldest {limit}; --limit shows more", err=True)
@@ -249,4 +250,5 @@ def _cells(letter: DeadLetter) -> list[Text]:
         Text(f"{closed}{enum_word(DeadLetter.Reason.DESCRIPTOR, letter.reason)}"),
         Text(instant(letter.open_time)),
         Text(f"{cut(letter.last_status_code, LONGEST_NAME)} {cut(letter.last_error)}".strip(), QUIET),
+        Text(waiters_label(letter), BAD),
     ]

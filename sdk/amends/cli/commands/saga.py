@@ -155,7 +155,7 @@ def list_sagas(
     """List the sagas that match all filters, newest first.
 
     For --stalled-for, a sleep counts as progress, and a retry does not. A parent that only waits for children has their
-    progress. A saga whose first attempt is queued at a busy participant is not stalled.
+    progress. A saga that waits for locks, or whose first attempt is queued at a busy participant, is not stalled.
     """
     table: list[Saga] = []
 
@@ -175,8 +175,10 @@ def list_sagas(
         print_lines(saga_rows(table[:limit], console(), shows_progress_time=filters.HasField("stalled_for")))
     if not count:
         typer.echo("no sagas match the filters" if filters.ByteSize() else "no sagas", err=True)
+        if filters.lock_name and not filters.lock_value:
+            typer.echo(f"if the lock has values, name one: --lock {cut(filters.lock_name)}=VALUE", err=True)
     elif count > limit:
-        typer.echo(f"these are the newest {limit}; --limit shows more", err=True)
+        typer.echo(f"these are the {'first' if filters.lock_name else 'newest'} {limit}; --limit shows more", err=True)
 
 
 saga_commands.command()(watch)

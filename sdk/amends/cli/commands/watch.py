@@ -3,15 +3,17 @@
 import asyncio
 import signal
 import threading
-from collections.abc import Awaitable, Sequence
-from contextlib import aclosing
+from collections.abc import AsyncGenerator, Awaitable, Sequence
+from contextlib import aclosing, suppress
 from typing import Annotated
 
 import typer
 
 from amends._client.handle import watch_saga
 from amends._client.transport import Outage
+from amends._operator.connection import Connection
 from amends._operator.errors import CommandError
+from amends._operator.labels import awaits_locks
 from amends._operator.payloads import SagaEncoder
 from amends.cli.connection import DEFAULT_COORDINATOR, Coordinator, connect
 from amends.cli.options import DEFAULT_LIMIT, AllCalls, Steps, TraceUrl, trimmed, with_filters
@@ -73,7 +75,7 @@ def run_until_interrupted(work: Awaitable[int], *, code: int = 128 + signal.SIGI
 
 async def follow_saga(address: str, saga_id: str, display: Display, steps: Sequence[str], *, as_json: bool) -> int:
     """Show each change of a saga until it ends, and return the exit code. `steps` are the values of --step."""
-    async with connect(address) as api, aclosing(watch_saga(api, saga_id)) as changes:
+    async with connect(address) as api, aclosing(_changes(api, saga_id)) as changes:
         saga, encoder, is_first = Saga(), SagaEncoder(api), True
         with open_view(display, redraw=not as_json) as view:
             api.notices.on_outage = view.show_outage
@@ -88,6 +90,23 @@ async def follow_saga(address: str, saga_id: str, display: Display, steps: Seque
     if not as_json:
         require_calls(saga, steps)
     return int(saga.state != Saga.STATE_COMMITTED)
+
+
+async def _changes(api: Connection, saga_id: str) -> AsyncGenerator[Saga]:
+    """Yield each version of a saga. A waiter is also polled, because nothing writes it when its lock changes hands."""
+    async with aclosing(watch_saga(api, saga_id)) as versions:
+        async for saga in versions:
+            yield saga
+            shown = saga
+            with suppress(CoordinatorUnavailableError):  # the stream deals with an outage
+                while awaits_locks(shown):
+                    await asyncio.sleep(POLL_INTERVAL_S)
+                    current = await api.get(saga_id)
+                    if current.write_count != saga.write_count:
+                        break
+                    if current.locks != shown.locks:
+                        yield current
+                    shown = current
 
 
 async def _follow_list(address: str, filters: ListSagasRequest, limit: int) -> int:

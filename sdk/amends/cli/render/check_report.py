@@ -114,6 +114,10 @@ def _steps(explanation: Explanation) -> Iterator[Text]:
     yield Text(f"  {takes}, else rolls back or, past its point of no return, calls an operator", QUIET)
     if explanation.built_by:
         yield Text(f"  {explanation.built_by} builds an input or signal that is sent as JSON", QUIET)
+    if explanation.locks:
+        wait = f"waits at most {explanation.lock_timeout} for them, else rolls back; the timeout begins afterwards"
+        yield Text.assemble("  ", ("locks", "bold"), f", held until the saga ends; {wait}")
+        yield from (Text(f"      {cut(lock, LONGEST_SENTENCE)}") for lock in explanation.locks)
     for step in explanation.steps:
         yield from _step(step, step.kind.lower().replace("_", "-"))
     for step in explanation.on_compensated:

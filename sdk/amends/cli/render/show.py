@@ -16,11 +16,22 @@ from rich.console import Console
 from rich.text import Text
 from rich.tree import Tree
 
-from amends._operator.labels import awaits_child, due_label, intent_state, work_label
+from amends._operator.labels import awaits_child, due_label, intent_state, unheld_label, waiters_label, work_label
 from amends._operator.summary import Fold, Summary, summarize
 from amends._operator.timeline import split_attempts
-from amends._shared.formats import LONGEST_NAME, cut, duration, enum_word, escape, instant, micros, some_of, trace_id_of
-from amends.v1.saga_pb2 import Attempt, DeadLetter, Direction, Failure, Intent, Outcome, Resolution, Saga
+from amends._shared.formats import (
+    LONGEST_NAME,
+    LONGEST_WAIT,
+    cut,
+    duration,
+    enum_word,
+    escape,
+    instant,
+    micros,
+    some_of,
+    trace_id_of,
+)
+from amends.v1.saga_pb2 import Attempt, DeadLetter, Direction, Failure, Intent, Outcome, Resolution, Saga, SagaLock
 
 # Piped output is not wrapped, so that grep finds whole lines.
 PIPE_WIDTH = 1_000
@@ -101,7 +112,7 @@ def columns(titles: Sequence[str], rows: Sequence[Sequence[Text]], *, may_break:
 def saga_tree(saga: Saga, summary: Summary | None = None, *, trace_url: str = "") -> Tree:
     """Render a saga with its intents in ledger order. `trace_url` has the placeholder {trace_id}."""
     tree, summary = Tree(_headline(saga), guide_style=QUIET), summary or summarize(saga)
-    for line in (*_parent_line(saga), *_queue_line(saga), *_notes(saga)):
+    for line in (*_parent_line(saga), *_queue_line(saga), *_lock_lines(saga), *_notes(saga)):
         tree.add(line)
     if trace_id := trace_id_of(saga):
         is_active = saga.state in (Saga.STATE_RUNNING, Saga.STATE_COMPENSATING)
@@ -169,6 +180,22 @@ def _parent_line(saga: Saga) -> Iterator[Text]:
 def _queue_line(saga: Saga) -> Iterator[Text]:
     if saga.waits_for and not any(each.waits_for for each in saga.intents):
         yield Text(wait_text(saga), BUSY)
+
+
+def _lock_lines(saga: Saga) -> Iterator[Text]:
+    for lock in saga.locks:
+        value = f"={escape(lock.value)}" if lock.value else ""
+        yield Text(f"lock: {escape(lock.name)}{value}  {_lock_state(saga, lock)}")
+
+
+def _lock_state(saga: Saga, lock: SagaLock) -> str:
+    if lock.holder_saga_id == saga.saga_id:
+        return f"held by this saga since {instant(saga.lock_time)}"
+    if lock.holder_saga_id:
+        return f"held by saga {escape(lock.holder_saga_id)}"
+    if lock.next_saga_id:
+        return f"free, but saga {escape(lock.next_saga_id)} gets it first"
+    return unheld_label(saga)
 
 
 def _notes(saga: Saga) -> Iterator[Text]:
@@ -269,8 +296,8 @@ def due_text(intent: Intent) -> str:
 
 
 def wait_text(waiter: Saga | Intent) -> str:
-    """Describe a wait for a slot. Return "" if there is none."""
-    return f"waits for {cut(waiter.waits_for, 256)}" if waiter.waits_for else ""
+    """Describe a wait for a slot or for locks. Return "" if there is none."""
+    return f"waits for {cut(waiter.waits_for, LONGEST_WAIT)}" if waiter.waits_for else ""
 
 
 def _attempt_cells(saga: Saga, attempt: Attempt) -> list[str]:
@@ -312,6 +339,8 @@ def _dead_letter_line(saga: Saga, letter: DeadLetter) -> Text:
         line.append(f"  {_offset(saga, letter.open_time)}")
     if letter.last_error:
         line.append(f"  {cut(letter.last_error)}")
+    if letter.lock_waiter_count:
+        line.append(f"  {waiters_label(letter)}", BAD)
     return line.append(f"  {cut(letter.dead_letter_id, 256)}", QUIET)
 
 

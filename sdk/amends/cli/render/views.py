@@ -13,7 +13,7 @@ from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderR
 from rich.live import Live
 from rich.text import Text
 
-from amends._operator.labels import awaits_child, intent_state
+from amends._operator.labels import awaits_child, awaits_locks, intent_state, waiters_label
 from amends._operator.summary import WHOLE_INTENTS, Fold, Summary, has_failed, summarize
 from amends._operator.timeline import MAX_LANES, timeline
 from amends._shared.formats import LONGEST_NAME, cut, enum_word, instant, micros
@@ -179,6 +179,8 @@ def _change_lines(before: Saga | None, saga: Saga, summary: Summary, grown: set[
     if before is None:
         yield _line(saga.create_time, Text.assemble((cut(saga.saga_id), "bold"), f"  {cut(saga.definition_name)}"))
     known = Saga() if before is None else before
+    if awaits_locks(known) and saga.HasField("lock_time"):
+        yield _line(saga.lock_time, Text("got its locks"))
     intents = {(intent.step, intent.direction): intent for intent in known.intents}
     for row in summary.rows:
         if isinstance(row, Fold):
@@ -195,7 +197,7 @@ def _change_lines(before: Saga | None, saga: Saga, summary: Summary, grown: set[
     for letter in summary.letters:
         if letters.get(letter.dead_letter_id) != letter.HasField("close_time"):
             yield _dead_letter(letter)
-    if known.state != saga.state:
+    if known.state != saga.state or (awaits_locks(saga) and known.waits_for != saga.waits_for):
         yield _state(saga)
 
 
@@ -240,6 +242,8 @@ def _dead_letter(letter: DeadLetter) -> Text:
     closed = letter.HasField("close_time")
     line = Text.assemble("dead letter ", ("closed", GOOD) if closed else ("open", BAD))
     line.append(f"  {enum_word(DeadLetter.Reason.DESCRIPTOR, letter.reason)}  {cut(letter.dead_letter_id, 256)}")
+    if letter.lock_waiter_count:
+        line.append(f"  {waiters_label(letter)}", BAD)
     return _line(letter.close_time if closed else letter.open_time, line)
 
 
@@ -249,6 +253,6 @@ def _state(saga: Saga) -> Text:
         line.append(f"  {age(saga)}")
     elif saga.HasField("failure"):
         line.append(f"  {cut(saga.failure.step, LONGEST_NAME)} {cut(saga.failure.reason, LONGEST_NAME)}".rstrip())
-    elif saga.waits_for and not saga.intents:
+    elif awaits_locks(saga) or (saga.waits_for and not saga.intents):
         line.append(f"  {wait_text(saga)}", BUSY)
     return _line(saga.update_time, line)
