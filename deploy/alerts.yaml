@@ -91,6 +91,9 @@ groups:
       - record: amends:hold_oldest_age_seconds:max
         expr: max by (job, scope) (amends_hold_oldest_age_seconds)
 
+      - record: amends:lock_wait_oldest_age_seconds:max
+        expr: max by (job, lock) (amends_lock_wait_oldest_age_seconds)
+
       - record: amends:due_lag_seconds:max
         expr: max by (job) (amends_due_lag_seconds)
 
@@ -109,7 +112,7 @@ groups:
           severity: ticket
         annotations:
           summary: "{{ $value }} dead letters are open"
-          description: A saga needs an operator's decision. Other sagas are not affected.
+          description: A saga needs an operator's decision. Other sagas are affected only if they share its locks.
           runbook: docs/guides/alerts.md#amendsdeadletteropen
 
       # Half of the participants' key retention (`older_than` of `barrier.purge`), assumed to be 60 days.
@@ -140,6 +143,16 @@ groups:
           summary: "a saga has retried a call for {{ $value | humanizeDuration }}"
           description: A participant is missing, unreachable or keeps asking for a retry.
           runbook: docs/guides/alerts.md#amendssagastalled
+
+      # Keep this below your `lock_timeout`. A waiter that times out raises AmendsSagasGivenUp instead.
+      - alert: AmendsLockWaitOld
+        expr: last_over_time(amends:lock_wait_oldest_age_seconds:max[10m]) > 900
+        labels:
+          severity: page
+        annotations:
+          summary: "a saga has waited for the lock {{ $labels.lock }} for {{ $value | humanizeDuration }}"
+          description: The saga that has the lock is stuck or slow, or the queue is long.
+          runbook: docs/guides/alerts.md#amendslockwaitold
 
       # Held calls count as not sent, so a hold silences this alert.
       - alert: AmendsCallsFailing

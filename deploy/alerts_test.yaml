@@ -46,7 +46,7 @@ tests:
           - exp_labels: {severity: ticket, job: shop}
             exp_annotations:
               summary: 1 dead letters are open
-              description: A saga needs an operator's decision. Other sagas are not affected.
+              description: A saga needs an operator's decision. Other sagas are affected only if they share its locks.
               runbook: docs/guides/alerts.md#amendsdeadletteropen
       - alertname: AmendsDeadLetterOld
         eval_time: 30s
@@ -317,6 +317,27 @@ tests:
               summary: "a participant has been on hold for 31m 0s"
               description: Its sagas wait or time out until an operator releases the hold.
               runbook: docs/guides/alerts.md#amendsholdold
+
+  - name: a long wait for a lock pages until it ends
+    interval: 1m
+    input_series:
+      - series: amends_lock_wait_oldest_age_seconds{job="shop", instance="n-1", lock="account"}
+        values: 0+60x20 0x10
+      - series: amends_lock_wait_oldest_age_seconds{job="shop", instance="n-1", lock="room"}
+        values: 5x30
+    alert_rule_test:
+      - alertname: AmendsLockWaitOld
+        eval_time: 15m
+      - alertname: AmendsLockWaitOld
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: {severity: page, job: shop, lock: account}
+            exp_annotations:
+              summary: "a saga has waited for the lock account for 16m 0s"
+              description: The saga that has the lock is stuck or slow, or the queue is long.
+              runbook: docs/guides/alerts.md#amendslockwaitold
+      - alertname: AmendsLockWaitOld
+        eval_time: 21m
 
   - name: only a method without any answer and without a hold fails
     interval: 1m

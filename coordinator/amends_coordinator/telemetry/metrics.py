@@ -13,6 +13,7 @@ from opentelemetry.metrics import CallbackOptions, Observation
 
 from amends_coordinator.core.client_driven import IDLE_TIMEOUT
 from amends_coordinator.core.decide import TIMED_OUT
+from amends_coordinator.core.locks import LOCK_TIMED_OUT
 from amends_coordinator.core.model.states import DeadLetterReason, Direction, Outcome, SagaState
 from amends_coordinator.ports.ledger.holds import HoldScope
 from amends_coordinator.telemetry import names
@@ -46,7 +47,7 @@ OUTCOMES = {
 }
 """A repaired saga is counted twice: as compensation_failed and as compensated."""
 
-TIMEOUT_REASONS = {TIMED_OUT: "saga_timeout", IDLE_TIMEOUT: "idle_timeout"}
+TIMEOUT_REASONS = {TIMED_OUT: "saga_timeout", IDLE_TIMEOUT: "idle_timeout", LOCK_TIMED_OUT: "lock_timeout"}
 CALL_FAILED = "call_failed"
 _FAULTS = frozenset({Outcome.UNKNOWN, Outcome.NOT_SENT, Outcome.WIRING_FAULT})
 
@@ -192,7 +193,8 @@ def _give_up_reason(saga: Saga) -> str:
     if (failure := saga.failure) is None:
         return ""
     if failure.step is None:
-        return TIMEOUT_REASONS.get(failure.reason, "")
+        is_refusal = failure.reason == LOCK_TIMED_OUT and not saga.plan.lock_timeout_us  # the definition asks for it
+        return "" if is_refusal else TIMEOUT_REASONS.get(failure.reason, "")
     action = saga.intent(failure.step, Direction.ACTION)
     if action is None or action.by_client:
         return ""
@@ -214,6 +216,8 @@ def _observe(meter: Meter, gauges: Gauges) -> None:
     gauge(names.METRIC_IN_FLIGHT, "{call}", "Calls in flight.", participant, gauges.in_flight)
     gauge(names.METRIC_QUEUE, "{call}", "Calls that wait for a slot in this node's memory.", participant, gauges.queued)
     gauge(names.METRIC_HOLD_OLDEST_AGE, "s", "Age of the oldest hold, or 0.", names.LABEL_SCOPE, gauges.oldest_holds)
+    waited = "Age of the oldest saga that waits for its locks, or 0."
+    gauge(names.METRIC_LOCK_WAIT_OLDEST_AGE, "s", waited, names.LABEL_LOCK, gauges.oldest_lock_waits)
     used = "Share of the validity period that the node's TLS certificate has spent, or 0."
     gauge(names.METRIC_CERTIFICATE_USED, "{lifetime}", used, "", lambda: {"": gauges.certificate_lifetime_used})
     for name, description, read in (
@@ -244,6 +248,8 @@ class Gauges:
         self.certificate_lifetime_used = 0.0
         self._measures: Measures | None = None
         self._holds: Sequence[Hold] = ()
+        self._lock_names = Label()
+        self._lock_wait_times: Mapping[str, Instant | None] = {}
         self._last_pass: Callable[[], Instant | None] = lambda: None
         self._loads: Callable[[], Iterable[tuple[str, int, int]]] = lambda: ()
 
@@ -259,7 +265,17 @@ class Gauges:
         self._measures, self._last_pass, self._loads = None, last_pass, loads
 
     def measured(self, measures: Measures | None, holds: Sequence[Hold] = ()) -> None:
+        if measures is not None:
+            self._lock_wait_times = self._by_lock_label(measures.oldest_lock_wait_times)
         self._measures, self._holds = measures, holds
+
+    def _by_lock_label(self, wait_times: Mapping[str, Instant]) -> Mapping[str, Instant | None]:
+        """Keep the labels whose waits have ended. An alert would use the last value of a series that vanishes."""
+        oldest: dict[str, Instant | None] = dict.fromkeys(self._lock_wait_times)
+        for name, time in wait_times.items():
+            label = self._lock_names.of(name)
+            oldest[label] = min(time, oldest.get(label) or time)
+        return oldest
 
     def running(self) -> Mapping[str, float]:
         measures = self._measures
@@ -292,6 +308,11 @@ class Gauges:
             return {}
         oldest = {hold.key.scope: hold.created_time for hold in reversed(self._holds)}
         return {scope.lower(): self._age_s(oldest.get(scope)) for scope in HoldScope}
+
+    def oldest_lock_waits(self) -> Mapping[str, float]:
+        if self._measures is None:
+            return {}
+        return {label: self._age_s(time) for label, time in self._lock_wait_times.items()}
 
     def due_lag(self) -> Mapping[str, float]:
         measures = self._measures

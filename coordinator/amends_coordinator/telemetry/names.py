@@ -136,6 +136,7 @@ TRACE_VERSION = "amends.saga.definition_version"
 TRACE_STATE = "amends.saga.state"
 TRACE_UNPROVEN = "amends.saga.unproven"
 TRACE_LEFT_OUT = "amends.saga.attempts_left_out"
+TRACE_LOCK_NAMES = "amends.lock.names"
 TRACE_STEP = "amends.step"
 TRACE_STEP_STATE = "amends.step.state"
 TRACE_DIRECTION = "amends.direction"
@@ -161,6 +162,7 @@ METRIC_UNPROVEN = "amends.saga.unproven"
 METRIC_GIVEN_UP = "amends.saga.given_up"
 METRIC_STALLED_OLDEST_AGE = "amends.saga.stalled.oldest_age"
 METRIC_HOLD_OLDEST_AGE = "amends.hold.oldest_age"
+METRIC_LOCK_WAIT_OLDEST_AGE = "amends.lock.wait.oldest_age"
 METRIC_CERTIFICATE_USED = "amends.certificate.lifetime_used"
 METRIC_RUNNING = "amends.saga.running"
 METRIC_QUEUED = "amends.saga.queued"
@@ -190,6 +192,7 @@ LABEL_OUTCOME = "outcome"
 LABEL_STATE = "state"
 LABEL_REASON = "reason"
 LABEL_SCOPE = "scope"
+LABEL_LOCK = "lock"
 LABEL_METHOD = "method"
 LABEL_DIRECTION = "direction"
 LABEL_PARTICIPANT = "participant"
@@ -200,6 +203,7 @@ LABELS: Mapping[str, tuple[str, ...]] = {
     METRIC_UNPROVEN: (LABEL_DEFINITION,),
     METRIC_GIVEN_UP: (LABEL_DEFINITION, LABEL_REASON),
     METRIC_HOLD_OLDEST_AGE: (LABEL_SCOPE,),
+    METRIC_LOCK_WAIT_OLDEST_AGE: (LABEL_LOCK,),
     METRIC_RUNNING: (LABEL_STATE,),
     METRIC_QUEUED: (LABEL_METHOD,),
     METRIC_DURATION: (LABEL_DEFINITION, LABEL_OUTCOME),

@@ -149,6 +149,8 @@ class SagaTraces:
             return
         limits = self._limits
         root_id, state = saga_span_id(saga), TraceState.from_header([saga.tracestate])
+        if saga.plan.lock_names and any(span.span_id == root_id for span in spans):
+            spans += _lock_wait_spans(saga)
 
         def context(span_id: str) -> SpanContext:
             # Always flagged as sampled, because processors drop other spans.
@@ -356,6 +358,22 @@ def _saga_spans(saga: Saga, *, has_root: bool, was_running: bool) -> Iterator[_S
         # Adoption changes `updated_time`, which would give a replayed span a second id.
         rest = rest._replace(end_time=saga.ended_time or saga.progress_time)
         yield rest._replace(span_id=blake2b(repr(rest).encode(), digest_size=8).hexdigest())
+
+
+def _lock_wait_spans(saga: Saga) -> Iterator[_SpanData]:
+    """Yield the wait for locks, if there was one. No decision writes a grant, so it is exported with the saga span."""
+    if saga.lock_time is not None:
+        end_time = saga.lock_time
+        error = None
+    elif saga.failure is not None:
+        end_time = saga.failure.time
+        error = saga.failure.reason
+    else:
+        return
+    if end_time > saga.created_time:
+        attributes: _Attributes = {names.TRACE_SAGA_ID: saga.id, names.TRACE_LOCK_NAMES: ",".join(saga.plan.lock_names)}
+        span_id = attempt_span_id(saga, StepName("(locks)"), Direction.ACTION, 0)
+        yield _SpanData("wait for locks", span_id, saga.created_time, end_time, attributes, [], error)
 
 
 def _events(saga: Saga) -> Iterator[_Event]:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import grpc
 import pytest
 
-from amends import Retry
+from amends import Retry, Saga
 from amends.v1 import operator_service_pb2, operator_service_pb2_grpc, saga_service_pb2
 from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.support.processes import free_port
@@ -79,6 +79,14 @@ async def alert_scenario(data: Path) -> AsyncGenerator[AlertScenario]:
         letters = (await operator.ListDeadLetters(operator_service_pb2.ListDeadLettersRequest())).dead_letters
         (letter,) = (each.dead_letter_id for each in letters)
         yield AlertScenario(coordinator=coordinator, participant=participant, metrics_port=metrics_port, letter=letter)
+
+
+def locking(lock_timeout: timedelta | None = None) -> Saga[ScenarioInput, None]:
+    """Build a saga that keeps its lock until it gets the signal "go"."""
+    saga = Saga("locking", input=ScenarioInput, lock_timeout=lock_timeout)
+    saga.lock("note", saga.input.note)
+    saga.wait_for("go", ScenarioInput)
+    return saga
 
 
 async def run(coordinator: InProcessCoordinator, saga_id: str, *names: str) -> None:

@@ -33,7 +33,7 @@ from tests.coordinator.telemetry.queries import (
     dashboard_queries,
     query_terms,
 )
-from tests.coordinator.telemetry.scenario import FULL, STUCK, AlertScenario, alert_scenario
+from tests.coordinator.telemetry.scenario import FULL, STUCK, AlertScenario, alert_scenario, locking
 from tests.coordinator.telemetry.scrape import Samples, scrape, value
 from tests.support.processes import free_port, spawn_async
 from tests.support.scenarios.sagas import steps
@@ -138,6 +138,8 @@ async def test_queries_and_exported_metrics_cover_each_other(tmp_path: Path) -> 
     async with alert_scenario(tmp_path) as scene:
         scene.participant.plan["queued/action"] = [FULL]
         await scene.coordinator.client.start(steps("queued"), ScenarioInput())
+        for _ in range(2):
+            await scene.coordinator.client.start(locking(), ScenarioInput(note="a"))
         page = await page_with_everything(scene.metrics_port)
     queries = [*dashboard_queries(), *(alert.expression for alert in alerts(ALERTS.read_text("utf-8")))]
     assert {query: found for query in queries if (found := [*faults(query, page)])} == {}
