@@ -498,8 +498,7 @@ class SagaClient:
             stalled_for: Has work left and has made no progress for this long.
             parent: Was started by the saga with this id, as a child or to call its `on_dead_letter` step.
             without_parent: Was not started by another saga.
-            lock: Has or waits for this lock, such as `("account", "A7")`. A name alone is the lock without a value.
-                The sagas come in the order of the lock's queue, so the holder is first.
+            lock: Has or awaits this lock: `("account", "A7")`, or a name if it has no value. The holder is first.
             page_size: Sagas per request, up to 1,000. 0 means 100.
 
         Raises:
@@ -507,10 +506,7 @@ class SagaClient:
             DefinitionError: A time has no time zone, or `stalled_for` is not a positive timedelta.
             NotYetError: The coordinator is too old to filter by parent or lock. Every saga that was yielded did match.
         """
-        check_duration("stalled_for", stalled_for)
-        times = {"since": since, "until": until, "updated_since": updated_since, "updated_until": updated_until}
-        for name, time in times.items():
-            check_instant(name, time)
+        _check_times(stalled_for, since=since, until=until, updated_since=updated_since, updated_until=updated_until)
         request = build_request(
             ListSagasRequest,
             states=saga_states(states),
@@ -597,3 +593,9 @@ class SagaClient:
 def _check_type(name: str, value: object, expected: type) -> None:
     if not isinstance(value, expected):
         raise DefinitionError(f"{name} must be a {expected.__name__}, got {type(value).__name__}")
+
+
+def _check_times(stalled_for: timedelta | None, **instants: datetime | None) -> None:
+    check_duration("stalled_for", stalled_for)
+    for name, instant in instants.items():
+        check_instant(name, instant)

@@ -316,6 +316,8 @@ class SyncSagaClient:
     signal = _blocking(SagaClient.signal)
     """Deliver the signal of a `wait_for` step and return the saga. It may be early and is safe to repeat.
 
+    A signal that the step's `until` ignores changes nothing, and is acknowledged even after the saga has ended.
+
     Args:
         saga_id: A saga that has been started.
         step: The step, which lets type checkers check the message, or its name.
@@ -364,8 +366,7 @@ class SyncSagaClient:
         stalled_for: Has work left and has made no progress for this long.
         parent: Was started by the saga with this id, as a child or to call its `on_dead_letter` step.
         without_parent: Was not started by another saga.
-        lock: Has or waits for this lock, such as `("account", "A7")`. A name alone is the lock without a value.
-            The sagas come in the order of the lock's queue, so the holder is first.
+        lock: Has or awaits this lock: `("account", "A7")`, or a name if it has no value. The holder is first.
         page_size: Sagas per request, up to 1,000. 0 means 100.
 
     Raises:

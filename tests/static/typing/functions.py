@@ -226,7 +226,7 @@ class Wing(StrEnum):
 
 
 @dataclass
-class Visit:
+class Lodging:
     guest: UUID
     day: date
     wing: Wing
@@ -238,18 +238,19 @@ class Visit:
     stays: list[Stay]
 
 
-visit = Saga("visit", input=Visit, lock_timeout=timedelta(0))
-visit.lock("hotel")
-visit.lock("room", visit.input.guest, visit.input.day, visit.input.wing, visit.input.rooms, visit.input.stay.city)
-visit.lock("coupon", not_none(visit.input.coupon))
-visit.lock("room", visit.input.room)  # M34 no such field
-visit.lock("room", visit.input.stay)  # M35 an object
-visit.lock("room", visit.input.stays)  # M36 a list of objects
-visit.lock("room", visit.input.coupon)  # M37 it may be None
-visit.lock("room", visit.input.price)  # M38 a Decimal
-visit.lock("room", visit.input.share)  # M39 a float
-visit.lock(visit.input.guest)  # M40 a value without a name
-Saga("visit", input=Visit, lock_timeout=5)  # M41 seconds for a timedelta
+lodging = Saga("lodging", input=Lodging, lock_timeout=timedelta(0))
+lodging.lock("hotel")
+lodging.lock("room", lodging.input.guest, lodging.input.day, lodging.input.wing)
+lodging.lock("room", lodging.input.rooms, lodging.input.stay.city)
+lodging.lock("coupon", not_none(lodging.input.coupon))
+lodging.lock("room", lodging.input.room)  # M34 no such field
+lodging.lock("room", lodging.input.stay)  # M35 an object
+lodging.lock("room", lodging.input.stays)  # M36 a list of objects
+lodging.lock("room", lodging.input.coupon)  # M37 it may be None
+lodging.lock("room", lodging.input.price)  # M38 a Decimal
+lodging.lock("room", lodging.input.share)  # M39 a float
+lodging.lock(lodging.input.guest)  # M40 a value without a name
+Saga("lodging", input=Lodging, lock_timeout=5)  # M41 seconds for a timedelta
 
 
 def list_queues(client: SagaClient, blocking: SyncSagaClient, guest: UUID) -> None:

@@ -17,6 +17,7 @@ from amends._operator.payloads import dump_json
 from amends._shared.child_sagas import CHILDREN_LIMIT_BYTES, REGISTRATION_LIMIT_BYTES, child_calls, is_reference
 from amends._shared.inputs import clean
 from amends.cli.commands.definition_files import Descriptors, Includes, Protos, described_types
+from amends.cli.commands.lock_changes import with_lock_warnings
 from amends.cli.commands.targets import Candidate, candidates
 from amends.cli.connection import call, is_ledger_url
 from amends.cli.render.check_report import Checked, as_json, print_report
@@ -92,8 +93,6 @@ def check(
         found = checked_together(given, None if against is None else clean(against))
         found = [replace(each, faults=each.unbuilt, explanation=None) if each.unbuilt else each for each in found]
         if against is not None:
-            from amends.cli.commands.lock_changes import with_lock_warnings  # loads the coordinator
-
             found = asyncio.run(with_lock_warnings(found, clean(against)))
         report: dict[str, object] = {"definitions": [as_json(each) for each in found]}
         findings = None

@@ -11,8 +11,6 @@ from amends.cli.connection import connect
 from amends.errors import PermissionDeniedError
 from amends.v1.saga_pb2 import Saga
 from amends.v1.saga_service_pb2 import GetSagaDefinitionRequest, ListSagaDefinitionsRequest, ListSagasRequest
-from amends_coordinator.definitions.errors import Violation
-from amends_coordinator.definitions.explain import explain
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Sequence
@@ -20,6 +18,7 @@ if TYPE_CHECKING:
     from amends._operator.connection import Connection
     from amends.cli.render.check_report import Checked
     from amends.v1.saga_definition_pb2 import SagaDefinition
+    from amends_coordinator.definitions.errors import Violation
     from amends_coordinator.definitions.explain import Explanation
 
 UNFINISHED = (Saga.STATE_RUNNING, Saga.STATE_COMPENSATING, Saga.STATE_COMPENSATION_FAILED)
@@ -44,6 +43,10 @@ async def with_lock_warnings(found: Sequence[Checked], address: str) -> list[Che
 
 async def _warnings(api: Connection, new: Explanation, stored: Sequence[SagaDefinition]) -> AsyncIterator[Violation]:
     """`stored` is sorted newest first. Until the new version is registered, the newest one still gets new sagas."""
+    # Imported here, so that other commands start without loading the coordinator.
+    from amends_coordinator.definitions.errors import Violation
+    from amends_coordinator.definitions.explain import explain
+
     versions = [definition for definition in stored if definition.name == new.name]
     is_registered = any(old.version == new.version for old in versions)
     for old in versions:
