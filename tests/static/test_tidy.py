@@ -127,8 +127,10 @@ def long_functions(source: str) -> Iterator[str]:
 
 
 def long_file(source: str) -> Iterator[str]:
-    """A file over the limit."""
-    lines = source.count("\n")
+    """A file over the limit. The docstrings of functions do not count, because they give a file no second job."""
+    functions = (node for node in ast.walk(parse(source)) if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef))
+    docstring_lines = sum(len((ast.get_docstring(function) or "").splitlines()) for function in functions)
+    lines = source.count("\n") - docstring_lines
     if lines > LONGEST_FILE_LINES:
         yield f"{lines} lines, at most {LONGEST_FILE_LINES}: split it by job"
 

@@ -39,7 +39,6 @@ from amends_coordinator.definitions.errors import (
     ViolationList,
     quote,
 )
-from amends_coordinator.definitions.locks import check_locks
 from amends_coordinator.definitions.protobuf.compatibility import clashing_classes
 from amends_coordinator.definitions.protobuf.descriptors import (
     file_digest,
@@ -71,6 +70,7 @@ from amends_coordinator.definitions.validation.durations import (
     fill_retry,
 )
 from amends_coordinator.definitions.validation.flow import check_flow_sources, check_form, fill_flow
+from amends_coordinator.definitions.validation.locks import check_locks
 from amends_coordinator.definitions.validation.step_calls import CallResolver, fill_options
 from amends_coordinator.definitions.validation.step_order import check_names, fill_order
 from amends_coordinator.definitions.validation.templates import (
