@@ -58,6 +58,10 @@ docs: $(DOCS_VENV)/.ready ## Build the manual into build/docs; any warning fails
 
 ##@ Examples
 
+.PHONY: wallet-demo
+wallet-demo: $(VENV)/.ready ## Run 300 overlapping transfers without locks and with them; WALLET_POSTGRES_URL selects two nodes
+	@$(RUN)/python -m wallet.demo $(ARGS)
+
 .PHONY: examples
 examples: $(VENV)/.ready ## Run a checkout, a trip and a provisioning saga, each to success and to failure
 	@$(RUN)/python -m control_flow

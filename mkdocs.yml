@@ -62,6 +62,7 @@ nav:
       - guides/running-sagas.md
       - guides/control-flow.md
       - guides/child-sagas.md
+      - guides/overlapping-sagas.md
       - guides/client-driven.md
       - guides/resuming.md
       - guides/recipes.md

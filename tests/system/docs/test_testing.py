@@ -1,12 +1,13 @@
-"""Runs the guides on testing and on races."""
+"""Runs the guides on testing and on overlapping sagas."""
 
 import re
 
 import pytest
 
-from tests.support.docs.pages import DOCS, blocks, commands, matches, named_files
+from tests.support.docs.pages import DOCS, apply_diff, blocks, commands, matches, named_files
 
-GUIDE, RACES = DOCS / "guides" / "testing.md", DOCS / "guides" / "races.md"
+GUIDE = DOCS / "guides" / "testing.md"
+OVERLAP = DOCS / "guides" / "overlapping-sagas.md"
 
 
 @pytest.mark.timeout(300)
@@ -16,14 +17,25 @@ def test_examples_pass(terminal):
     assert "consistent=1" in terminal.run(f"python -m amends.testing test_faults:SALE --case {case}")
 
 
-@pytest.mark.timeout(300)
-def test_concurrent_sales_pass(terminal):
-    terminal.copy(GUIDE, RACES)
-    assert re.search(r"cases=([1-9]\d*) consistent=\1\b", terminal.run(commands(RACES)[0][0]))
-
-
 def test_freeing_one_seat_gives_the_report_that_the_page_shows(terminal):
     terminal.copy(GUIDE)
     correct, (report,) = named_files(GUIDE)["tickets.py"], blocks(GUIDE, "text")
     terminal.write("tickets.py", correct.replace("sold - :seats", "sold - 1"))
     assert matches(f"{report}…\n", terminal.run(report.partition("  replay  ")[2].strip(), status=1))
+
+
+def test_overlapping_transfers_overdraw_an_account(terminal):
+    terminal.copy(OVERLAP)
+    ((command, shown),) = commands(OVERLAP)
+    assert matches(shown, terminal.run(command, status=1))
+
+
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("cure", [slice(0, 1), slice(1, None)], ids=["lock", "pending-state"])
+def test_each_cure_alone_prevents_the_overdraft(terminal, cure):
+    terminal.copy(OVERLAP)
+    for diff in blocks(OVERLAP, "diff")[cure]:
+        apply_diff(terminal.folder / "money.py", diff)
+    ((command, _),) = commands(OVERLAP)
+    assert re.search(r"cases=([1-9]\d*) consistent=\1\b", terminal.run(command))
+    terminal.run("amends check --strict money.py")

@@ -1,0 +1,96 @@
+"""The accounts' tables, and the steps that change a balance. The barrier makes each step safe to repeat."""
+
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+
+from sqlalchemy import update
+from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_async_engine
+from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
+
+from amends import Rejected, Service, barrier, current_step
+
+
+class Base(DeclarativeBase):
+    pass
+
+
+class Account(Base):
+    __tablename__ = "account"
+
+    name: Mapped[str] = mapped_column(primary_key=True)
+    cents: Mapped[int]
+
+
+class Entry(Base):
+    """One line of an account's statement."""
+
+    __tablename__ = "entry"
+
+    id: Mapped[int] = mapped_column(primary_key=True)
+    account: Mapped[str]
+    saga_id: Mapped[str]
+    cents: Mapped[int]
+    balance: Mapped[int]
+
+
+@dataclass
+class Amount:
+    account: str
+    cents: int
+
+
+sessions = async_sessionmaker()
+service = Service("wallet.Accounts", barrier=sessions)
+
+
+@asynccontextmanager
+async def connect(url: str) -> AsyncGenerator[None]:
+    """Bind `sessions` to a database. A deployed application creates the tables with its migrations instead."""
+    engine = create_async_engine(url)
+    sessions.configure(bind=engine)
+    try:
+        async with engine.begin() as connection:
+            await connection.run_sync(Base.metadata.create_all)
+            await connection.run_sync(barrier.TABLES.create_all)
+        yield
+    finally:
+        await engine.dispose()
+
+
+async def book(session: AsyncSession, account: str, cents: int) -> int:
+    """Add to a balance, and return the new one."""
+    add = update(Account).where(Account.name == account).values(cents=Account.cents + cents)
+    balance: int | None = await session.scalar(add.returning(Account.cents))
+    if balance is None:
+        raise Rejected(f"there is no account {account}", reason="NO_ACCOUNT")
+    session.add(Entry(account=account, saga_id=current_step().saga_id, cents=cents, balance=balance))
+    return balance
+
+
+@service.transaction
+async def debit(amount: Amount, session: AsyncSession) -> None:
+    balance = await book(session, amount.account, -amount.cents)
+    if balance < 0:
+        raise Rejected("the balance is too low", reason="NO_FUNDS")  # This rolls the transaction back.
+
+
+@debit.compensate
+async def undo_debit(amount: Amount, _: None, session: AsyncSession) -> None:
+    await book(session, amount.account, amount.cents)
+
+
+@service.transaction
+async def credit(amount: Amount, session: AsyncSession) -> None:
+    await book(session, amount.account, amount.cents)
+
+
+@credit.compensate
+async def undo_credit(amount: Amount, _: None, session: AsyncSession) -> None:
+    """Take the money back. It is still there, because every saga that spends locks the account."""
+    await book(session, amount.account, -amount.cents)
+
+
+@service.transaction
+async def refund(amount: Amount, session: AsyncSession) -> None:
+    await book(session, amount.account, amount.cents)

@@ -1,0 +1,102 @@
+"""Follows the wallet's README, and checks what its demo does not reach. CI runs the demo itself in its own stage."""
+
+import shutil
+import signal
+
+import httpx
+import pytest
+
+from amends import SyncSagaClient, embedded_address
+from tests.support.docs.pages import CHECKOUT, DOCS, blocks, commands, matches
+from tests.support.waiting import eventually_blocking
+from wallet.accounts import Entry
+from wallet.app import OPENING_CENTS
+from wallet.demo import audit
+from wallet.fake_provider import FakeProvider, Server
+from wallet.sagas import Transfer
+from wallet.settings import WEBHOOK_SECRET
+
+WALLET = CHECKOUT / "participants" / "wallet"
+README = WALLET / "README.md"
+SERVE_PROVIDER, SERVE_WALLET = blocks(README, "sh")[0].replace(" &", "").splitlines()
+
+
+def serve_wallet(terminal):
+    wallet = terminal.start(SERVE_WALLET)
+    wallet.wait_for("Uvicorn running on")
+    return wallet
+
+
+@pytest.mark.skipif(not shutil.which("curl"), reason="needs curl")
+def test_readme_runs_without_inference(terminal, no_inference):
+    terminal.environment["WALLET_PROVIDER_URL"] = f"http://{terminal.address(7300)}"
+    terminal.start(f"{SERVE_PROVIDER} --wallet http://{terminal.address(7101)}").wait_for("listening on")
+    wallet = serve_wallet(terminal)
+    for command, shown in commands(README):
+        assert matches(shown, terminal.run(command))
+    wallet.process.send_signal(signal.SIGINT)
+    wallet.finish()
+    no_inference.check("wallet.app:app")
+
+
+def test_a_paid_payout_that_rolls_back_is_not_refunded(terminal):
+    provider = FakeProvider()
+    terminal.environment["WALLET_PROVIDER_URL"] = terminal.enter_context(Server(provider.answer)).url
+    serve_wallet(terminal)
+    http = terminal.enter_context(httpx.Client(base_url=f"http://{terminal.address(7101)}", timeout=60))
+    sagas = terminal.enter_context(SyncSagaClient(embedded_address(f"sqlite:///{terminal.folder}/sagas.db")))
+
+    def put_payout(cents=300, *, wait=True):
+        return http.put("/accounts/ann/payouts/1", params={"wait": wait}, json={"iban": "valid", "cents": cents})
+
+    def notify(status, reference="payout-ann-1", secret=WEBHOOK_SECRET):
+        event = {"reference": reference, "status": status}
+        return http.post("/webhooks/payouts", json=event, headers={"Webhook-Secret": secret})
+
+    http.put("/accounts/ann")
+    assert put_payout(wait=False).status_code == 202
+    assert put_payout(cents=301).status_code == 422
+    eventually_blocking(provider.settle, what="the bank pays", bound_s=60)
+
+    assert notify("paid", secret="guess").status_code == 401
+    assert notify("paid", reference="payout-ann-2").status_code == 404
+    assert notify("paid", reference="payout-ann-1~withdraw").status_code == 422
+    assert notify("pending").json() == {"accepted": True}
+    sagas.abort("payout-ann-1", "no webhook arrived")
+    eventually_blocking(lambda: put_payout().status_code == 500, what="the cancellation fails", bound_s=100)
+    assert notify("paid").json() == {"accepted": False}
+    assert http.get("/accounts/ann").json() == {"cents": OPENING_CENTS - 300}
+
+
+@pytest.mark.timeout(300)
+def test_fault_matrices_pass(terminal):
+    selection = "all_or_nothing or paid_or_refunded or (saga-1-rolls-back and not replicas)"
+    job = terminal.start(f"python -m pytest -q -p no:cacheprovider {WALLET}/test_faults.py -k '{selection}'")
+    assert " passed" in job.finish(bound_s=280)
+
+
+@pytest.mark.parametrize("matrix", ["SPENDING", "CASHING_OUT"])
+def test_fault_matrices_find_a_missing_lock(terminal, matrix):
+    copy = shutil.copytree(WALLET, terminal.folder / "wallet")
+    source = (copy / "sagas.py").read_text("utf-8")
+    (copy / "sagas.py").write_text(source.replace("transfer.lock(", "# transfer.lock("), "utf-8")
+    case = f"{matrix.lower().replace('_', '-')}/saga-1-rolls-back"
+    command = f"python -m amends.testing wallet.test_faults:{matrix} --case {case}"
+    assert "overdrawn: ['bob']" in terminal.run(command, status=1)
+
+
+def test_recipe_quotes_the_webhook():
+    assert blocks(DOCS / "guides" / "recipes.md", "python")[-1] in (WALLET / "app.py").read_text("utf-8")
+
+
+def test_audit_finds_an_overdraft_and_a_wrong_balance():
+    balances = dict.fromkeys(audit.ACCOUNTS, OPENING_CENTS)
+    balances["a0"] -= 5
+    entries = [Entry(account="a2", balance=-1), Entry(account="a3", balance=0)]
+    assert audit.wrong_accounts([Transfer("a0", "a1", 5, "valid")], balances, entries) == {"a1", "a2"}
+
+
+def test_audit_finds_a_transfer_that_was_overtaken_on_its_own_account():
+    writes = [("a0", 1), ("a1", 3), ("a0", 2), ("a0", 1)]
+    entries = [Entry(account=account, saga_id=f"transfer-a9-{number}") for account, number in writes]
+    assert audit.out_of_order(entries) == {1}
