@@ -1,4 +1,4 @@
-"""The multi-node simulation passes, repeats itself, and detects a ledger without fencing."""
+"""The multi-node simulation passes, repeats itself, and detects planted bugs."""
 
 import re
 import subprocess
@@ -8,6 +8,7 @@ import pytest
 
 from amends_coordinator.core import guards
 from amends_coordinator.engine.execution import admission
+from amends_coordinator.ledger.memory.store import MemoryStore
 from tests.support.processes import CHECKOUT
 from tests.verification.model.simulation.__main__ import main
 from tests.verification.model.simulation.simulation import FAULTS, simulate
@@ -20,7 +21,9 @@ def test_invariants_hold_under_every_fault(capsys):
     assert main(["--seeds", "8"]) == 0
     events, summary = capsys.readouterr().out.splitlines()
     assert summary == "simulate: seeds=8 violations=0 unfinished=0"
-    assert {*FAULTS, "fence", "lost_reply", "abort", "no_slot", "turn_away"} <= set(re.findall(r"(\w+)=", events))
+    kinds = set(re.findall(r"(\w+)=", events))
+    assert {*FAULTS, "fence", "lost_reply", "abort", "no_slot", "turn_away"} <= kinds
+    assert {"grant", "lost_grant", "lock_timeout"} <= kinds
 
 
 @pytest.mark.slow
@@ -35,6 +38,30 @@ def test_invariants_hold_under_every_fault(capsys):
 )
 def test_planted_bug_in_the_queue_is_found(owner, name, wrong, violation, monkeypatch):
     """S13."""
+    monkeypatch.setattr(owner, name, wrong)
+    assert any(re.match(violation, found) for seed in range(40) for found in simulate(seed).violations)
+
+
+def _newest_waiter_first(store, lock_queues=MemoryStore.lock_queues):
+    queues = lock_queues(store)
+    for queue in queues.values():
+        queue.reverse()
+        queue.sort(key=lambda record: record.stored.saga.lock_time is None)
+    return queues
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("owner", "name", "wrong", "violation"),
+    [
+        (guards, "may_grant_locks", lambda *_: True, "S14: .* overlaps"),
+        (guards, "has_left_queues", lambda saga: saga.state != "RUNNING", "S14: the effects on"),
+        (MemoryStore, "lock_queues", _newest_waiter_first, "S14: .* has passed"),
+    ],
+    ids=["grant_without_check", "rollback_without_locks", "newest_first"],
+)
+def test_planted_bug_in_the_locks_is_found(owner, name, wrong, violation, monkeypatch):
+    """S14."""
     monkeypatch.setattr(owner, name, wrong)
     assert any(re.match(violation, found) for seed in range(40) for found in simulate(seed).violations)
 

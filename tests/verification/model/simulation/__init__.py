@@ -10,5 +10,8 @@ saga must reach its expected state and match the participant's effects. An attem
 when it is sent. Only a node's fault or a lost reply may leave it unsent. Once all sagas have ended, no node may hold a
 ticket, a slot or a place in a quota.
 
+Another 14 sagas lock up to three of five accounts. Most wait for as long as it takes, some for 3 s and some not at all.
+`turns.py` checks that they never overlap, and that they keep the order of their acknowledged starts.
+
 `--no-fencing` substitutes a test ledger that accepts writes from fenced nodes, and must report violations of S7.
 """

@@ -52,14 +52,17 @@ class RemoteLedger:
             result = await operation(*args, **kwargs)
             if name in ("start", "append", "append_command"):
                 world.check_write(node, args[0].saga.id)
+            elif name == "grant_locks" and result:
+                world.record("grant", " ".join([node.id, *(stored.saga.id for stored in result)]))
             elif name == "fence" and result:
                 suspect = args[0].node_id
                 world.record("fence", f"{node.id} fenced {suspect}")
                 world.require(suspect in world.disturbed_nodes, f"healthy node {suspect} was fenced")
             await asyncio.sleep(world.random.expovariate(50))
-            if name in ("open", "close") or not world.chance(0.03):
+            is_grant = name == "grant_locks" and bool(result)  # These are few, so more of them are lost.
+            if name in ("open", "close") or not world.chance(0.2 if is_grant else 0.03):
                 return result
-            world.record("lost_reply", f"{node.id} {name}")
+            world.record("lost_grant" if is_grant else "lost_reply", f"{node.id} {name}")
             if name in ("start", "append"):
                 world.lost_writes.add((node.id, args[0].saga.id))
             if world.chance(0.5):  # The SQL writer resends until its retry timeout.

@@ -7,6 +7,7 @@ from functools import partial
 
 from amends_coordinator.core.commands import CommandRefusedError
 from amends_coordinator.core.guards import has_outcome
+from amends_coordinator.core.locks import LOCK_TIMED_OUT
 from amends_coordinator.core.model.client import AddStep, Commit
 from amends_coordinator.core.model.states import Direction, IntentState, SagaState
 from amends_coordinator.ports.engine import Actor, SagaBusyError, StartRequest, StoppingError
@@ -17,6 +18,9 @@ from tests.verification.model.simulation.workload import Workload
 from tests.verification.model.simulation.world import LATEST_REQUEST_S, World
 
 NODES, SAGAS, FAULT_COUNT = 3, 20, 8
+LOCKING_SAGAS = 14
+ACCOUNTS = "ABCDE"
+PATIENCE = ("patient", "patient", "patient", "patient", "impatient", "refusing")
 FAULTY_S, RECOVERY_S = 30, 120
 TIMED_FAULTS = ("pause", "partition", "outage")
 FAULTS = (*TIMED_FAULTS, "crash", "drain", "node_clock_step", "database_clock_step")
@@ -51,6 +55,7 @@ class Simulation:
         world, spawn = self.world, self.world.network.spawn
         supervisors = [spawn(self._keep_running(f"n{index}")) for index in range(NODES)]
         clients = {f"s{index}": spawn(self._client(f"s{index}")) for index in range(SAGAS)}
+        clients |= {f"k{index}": spawn(self._client(f"k{index}", has_locks=True)) for index in range(LOCKING_SAGAS)}
         try:
             await asyncio.gather(asyncio.sleep(FAULTY_S), *(self._inject() for _ in range(FAULT_COUNT)))
             world.faulty = False
@@ -66,6 +71,7 @@ class Simulation:
             for saga_id, client in clients.items():
                 if client.done():
                     self._audit(saga_id, client)
+            world.turns.check_effects()
             return Report(world.violations[:], unfinished, dict(world.counts), world.trace[:])
         finally:
             await self._shut_down()
@@ -123,13 +129,15 @@ class Simulation:
                 return reply.result()[0]
             await asyncio.sleep(0.5)
 
-    async def _client(self, saga_id):
+    async def _client(self, saga_id, *, has_locks=False):
         """Run one saga, and return the state that it must reach and the state that the client saw."""
         await asyncio.sleep(self.random.uniform(0, FAULTY_S))
         rolls_back = self.random.random() < 0.25
         if rolls_back:
             self.world.refused.add((saga_id, self.random.choice("abc")))
-        if self.random.random() < 0.4:
+        if has_locks:
+            await self._start_with_locks(saga_id)
+        elif self.random.random() < 0.4:
             rolls_back |= not await self._drive(saga_id)
         else:
             start = StartRequest(saga_id=saga_id, definition=self.random.choice(Workload().declared), input=b"")
@@ -145,6 +153,15 @@ class Simulation:
             if found.saga.state.ended:
                 return SagaState.COMPENSATED if rolls_back else SagaState.COMMITTED, found.saga.state
             await asyncio.sleep(3)
+
+    async def _start_with_locks(self, saga_id):
+        accounts = self.random.sample(ACCOUNTS, self.random.choice((1, 1, 2, 2, 3)))
+        definition = Workload().locking[self.random.choice(PATIENCE)]
+        start = StartRequest(saga_id=saga_id, definition=definition, input=Workload().transfer(accounts))
+        self.world.record("start_with_locks", f"{saga_id} {definition.name} {''.join(accounts)}")
+        self.world.turns.note_start(saga_id, accounts)
+        await self._request(lambda engine: engine.start(start))
+        self.world.turns.note_acknowledgement(saga_id)
 
     async def _drive(self, saga_id):
         """Drive a saga with each request at a random node, and return whether the client committed it."""
@@ -187,6 +204,10 @@ class Simulation:
             world.require(False, f"the client of {saga_id} got {client.exception()!r}")
             return
         (expected, seen), saga = client.result(), world.store.records[saga_id].stored.saga
+        if saga.failure is not None and saga.failure.reason == LOCK_TIMED_OUT:
+            world.record("lock_timeout", saga_id)
+            world.turns.check_lock_timeout(saga)
+            expected = SagaState.COMPENSATED
         world.require(seen is saga.state, f"S11: the client saw {saga_id} {seen}, but it is {saga.state}")
         world.require(saga.state is expected, f"S10, S12: {saga_id} is {saga.state}, not {expected}: {saga.failure}")
         world.require(not saga.dead_letters and not saga.unproven, f"{saga_id} is unproven or has a dead letter")

@@ -1,23 +1,36 @@
 """The simulated sagas. Each has the compensatable steps a and b, the pivot c and the retriable step d."""
 
+from dataclasses import dataclass
 from datetime import timedelta
 from functools import cache
 
+from amends import Saga
 from amends_coordinator.core.model.client import StepRole
 from amends_coordinator.core.model.plan import StoredDefinition
 from amends_coordinator.definitions.catalog import Catalog
 from amends_coordinator.definitions.client_driven import RequestedSteps, empty_definition, resolve_header
+from amends_coordinator.definitions.protobuf.descriptors import message_class
 from amends_coordinator.definitions.validation.registration import resolve
 from tests.support.timelines.sagas import GUARDED, timeline
+
+TIMEOUT = timedelta(hours=1)
+LOCK_TIMEOUTS = {"patient": TIMEOUT, "impatient": timedelta(seconds=3), "refusing": timedelta(0)}
+
+
+@dataclass
+class Transfer:
+    accounts: list[str]
 
 
 @cache  # Compiling the definitions takes longer than running a seed.
 class Workload:
-    """Two declared sagas, and the header and steps of a client-driven one."""
+    """Two declared sagas, three with locks, and the header and steps of a client-driven one."""
 
     def __init__(self):
         self.catalog, self.definitions = Catalog(), {}
-        sequential, parallel = _definition("sequential", None), _definition("parallel", [])
+        sequential = _definition(timeline("sequential", timeout=TIMEOUT), after=None)
+        parallel = _definition(timeline("parallel", timeout=TIMEOUT), after=[])
+        self.locking = {name: self._store(resolve(_locking_definition(name))) for name in LOCK_TIMEOUTS}
         self.declared = [self._store(resolve(each)) for each in (sequential, parallel)]
         self.header = self._store(resolve_header(empty_definition("simulated")))
         for step in sequential.steps:
@@ -26,6 +39,12 @@ class Workload:
         steps, descriptors = sequential.steps, sequential.descriptors
         self.calls = [self._added(RequestedSteps(StepRole.CALL, [step]), descriptors)[0] for step in steps[:2]]
         self.commit_steps = self._added(RequestedSteps(StepRole.COMMIT, steps[2:]), descriptors)
+
+    def transfer(self, accounts):
+        """Return the input of a saga that locks these accounts."""
+        definition = self.catalog.compiled(self.locking["patient"])
+        transfer_class = message_class(definition.schema.message(definition.input_type))
+        return transfer_class(accounts=accounts).SerializeToString()
 
     def _added(self, requested, descriptors):
         return requested.instantiate(self.catalog.compiled(self._store(requested.template(descriptors, ()))))
@@ -37,8 +56,13 @@ class Workload:
         return self.definitions.setdefault((stored.name, stored.version), stored)
 
 
-def _definition(name, after):
-    saga = timeline(name, timeout=timedelta(hours=1))
+def _locking_definition(name):
+    saga = Saga(name, input=Transfer, timeout=TIMEOUT, lock_timeout=LOCK_TIMEOUTS[name])
+    saga.lock("account", saga.input.accounts)
+    return _definition(saga, after=[])
+
+
+def _definition(saga, *, after):
     first = [saga.step(step, GUARDED.do(name=step), after=after) for step in "ab"]
     for step in first:
         step.compensated_by(GUARDED.undo(name=step.name), by_key=True)

@@ -12,6 +12,7 @@ from amends_coordinator.core.model.states import Direction, Outcome
 from amends_coordinator.ledger.memory.store import MemoryStore
 from tests.support.timelines.stores import BarrierStore, Code, ReceivedCall, Result
 from tests.verification.model.simulation.scheduler import Process
+from tests.verification.model.simulation.turns import Turns
 
 EPOCH_S = 1_800_000_000
 LATEST_REQUEST_S = 20
@@ -26,6 +27,7 @@ class World:
         refused: The (saga id, step) pairs that the participant rejects.
         effects: How often each (saga id, step, direction) took effect.
         lost_writes: The (node id, saga id) pairs of writes whose reply was lost.
+        turns: The oracle of the sagas with locks.
     """
 
     def __init__(self, seed, *, fencing):
@@ -39,6 +41,7 @@ class World:
         self.refused, self.disturbed_nodes, self.lost_writes = set(), set(), set()
         self.effects, self.counts = Counter(), Counter()
         self.trace, self.violations = [], []
+        self.turns = Turns(self)
         self._barrier = BarrierStore()
         self._attempts, self._requests, self._end_states = set(), {}, {}
         self._in_flight, self._sent = {}, set()
@@ -65,6 +68,7 @@ class World:
         self.require(self._end_states.get(saga_id, saga.state) is saga.state, f"S8: {saga_id} changed after its end")
         if saga.state.ended:
             self._end_states[saga_id] = saga.state
+        self.turns.note_write(saga)
         slots = Counter(slot.line.method for slot in node.slots)
         in_flight = {(call.key, call.method, call.attempt) for call in saga.intents if call.in_flight}
         new = Counter(method for _, method, _ in in_flight - self._in_flight.get(saga_id, set()))
@@ -102,6 +106,7 @@ class World:
         self.require(not self.store.nodes[node_id].fenced, f"S7: fenced node {node_id} sent {attempt}")
         if request.direction is Direction.COMPENSATION:
             self.require(not saga.point_of_no_return_passed, f"S6: {attempt} is past the point of no return")
+        self.turns.check_call(node, saga)
 
     async def deliver(self, request) -> AttemptResult:
         """Carry a call to the participant. Only first attempts miss their deadline, so no retry budget runs out."""
@@ -128,4 +133,5 @@ class World:
         if (request.saga_id, request.step) in self.refused:
             return Result(code=Code.FAILED_PRECONDITION)
         self.effects[request.saga_id, request.step, request.direction] += 1
+        self.turns.note_effect(request.saga_id)
         return Result()
