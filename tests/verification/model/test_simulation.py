@@ -37,9 +37,10 @@ def test_invariants_hold_under_every_fault(capsys):
     ids=["attempt_without_slot", "turn_away_is_kept", "leak"],
 )
 def test_planted_bug_in_the_queue_is_found(owner, name, wrong, violation, monkeypatch):
-    """S13."""
+    """S13. Sagas with locks would only make each seed slower."""
     monkeypatch.setattr(owner, name, wrong)
-    assert any(re.match(violation, found) for seed in range(40) for found in simulate(seed).violations)
+    reports = (simulate(seed, locking_sagas=0) for seed in range(40))
+    assert any(re.match(violation, found) for report in reports for found in report.violations)
 
 
 def _newest_waiter_first(store, lock_queues=MemoryStore.lock_queues):

@@ -37,9 +37,9 @@ class Report:
     trace: list[str]
 
 
-def simulate(seed: int, *, fencing: bool = True) -> Report:
+def simulate(seed: int, *, fencing: bool = True, locking_sagas: int = LOCKING_SAGAS) -> Report:
     async def main():
-        return await Simulation(World(seed, fencing=fencing)).run()
+        return await Simulation(World(seed, fencing=fencing)).run(locking_sagas)
 
     with asyncio.Runner(loop_factory=ProcessLoop) as runner:
         return runner.run(main())
@@ -51,11 +51,11 @@ class Simulation:
         self.nodes = []
         world.store.definitions.update(Workload().definitions)
 
-    async def run(self) -> Report:
+    async def run(self, locking_sagas) -> Report:
         world, spawn = self.world, self.world.network.spawn
         supervisors = [spawn(self._keep_running(f"n{index}")) for index in range(NODES)]
         clients = {f"s{index}": spawn(self._client(f"s{index}")) for index in range(SAGAS)}
-        clients |= {f"k{index}": spawn(self._client(f"k{index}", has_locks=True)) for index in range(LOCKING_SAGAS)}
+        clients |= {f"k{index}": spawn(self._client(f"k{index}", has_locks=True)) for index in range(locking_sagas)}
         try:
             await asyncio.gather(asyncio.sleep(FAULTY_S), *(self._inject() for _ in range(FAULT_COUNT)))
             world.faulty = False
