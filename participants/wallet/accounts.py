@@ -41,7 +41,8 @@ class Amount:
 
 
 sessions = async_sessionmaker()
-service = Service("wallet.Accounts", barrier=sessions)
+# With a limit, a burst of sagas waits in the coordinator instead of competing for the database.
+service = Service("wallet.Accounts", barrier=sessions, concurrency=4)
 
 
 @asynccontextmanager

@@ -17,7 +17,7 @@ from wallet.demo import audit
 from wallet.demo.cluster import TIMEOUT_S, Cluster
 from wallet.sagas import Transfer
 
-STARTS_DURING_STALL = 15
+TRANSFER_COUNT = 300
 
 
 @dataclass(frozen=True)
@@ -63,20 +63,37 @@ class Customer:
                 raise DemoFailedError(f"PUT {path} got {answer}\n{self._cluster.log_tails()}")
 
 
+def start_all(transfers: Sequence[Transfer], customer: Customer, cluster: Cluster) -> None:
+    def start(first: int, end: int) -> None:
+        for number in range(first, end):
+            customer.start(number, transfers[number])
+
+    # The provider is slow to decline the first card. So on any machine, one recipient has time to spend the credit.
+    cluster.stall_provider()
+    start(0, 1)
+    cluster.wait_for_stalled_node()
+    start(1, 6)
+    cluster.resume_provider()
+    start(6, 150)
+
+    # It is slow again, so that the kill is sure to interrupt a saga.
+    cluster.stall_provider()
+    start(150, 165)
+    node_name = cluster.wait_for_stalled_node()
+    cluster.kill_and_restart(node_name)
+    print(f"  {node_name} gets SIGKILL during a request to the provider, and restarts", flush=True)
+    cluster.resume_provider()
+    start(165, TRANSFER_COUNT)
+
+
 def run(transfers: Sequence[Transfer], *, with_locks: bool) -> Result:
     started_s = time.monotonic()
-    stall_number = len(transfers) // 2
     with Cluster(with_locks=with_locks) as cluster, httpx.Client(timeout=TIMEOUT_S, trust_env=False) as http:
         print(f"{'With' if with_locks else 'Without'} locks, on {' and '.join(cluster.node_names)}", flush=True)
         cluster.start()
         customer = Customer(cluster, http)
         customer.open_accounts()
-        for number, transfer in enumerate(transfers):
-            if number == stall_number:
-                cluster.stall_provider()
-            if number == stall_number + STARTS_DURING_STALL:
-                print(f"  {cluster.kill_and_restart()} gets SIGKILL after {number} starts, and restarts", flush=True)
-            customer.start(number, transfer)
+        start_all(transfers, customer, cluster)
         outcomes = [customer.outcome(number, transfer) for number, transfer in enumerate(transfers)]
         balances, entries = cluster.read()
 
@@ -117,7 +134,7 @@ def find_problems(planned: list[str], unlocked: Result, locked: Result) -> list[
 def main() -> int:
     parser = argparse.ArgumentParser(prog="make wallet-demo", description=__doc__)
     parser.add_argument("--seed", type=int, default=0, help="chooses the transfers")
-    transfers, planned = audit.plan(300, parser.parse_args().seed)
+    transfers, planned = audit.plan(TRANSFER_COUNT, parser.parse_args().seed)
     for number in (signal.SIGTERM, signal.SIGHUP):  # Stop the nodes as on Ctrl-C.
         signal.signal(number, signal.default_int_handler)
     try:

@@ -27,9 +27,12 @@ def plan(count: int, seed: int) -> tuple[list[Transfer], list[str]]:
     while len(transfers) < count:
         source = choices.choice(ACCOUNTS)
         declined = Transfer(source, other_than(source), balances[source] // 2, DECLINED_CARD)
+        others = ["NO_FUNDS", "committed", "committed", "committed", "committed"]
+        if transfers:  # The first recipient spends at once.
+            choices.shuffle(others)
         transfers.append(declined)
         outcomes.append("CARD_DECLINED")
-        for outcome in choices.sample(["NO_FUNDS", "committed"], counts=[1, 4], k=5):
+        for outcome in others:
             if outcome == "NO_FUNDS":
                 source = declined.target
                 transfer = Transfer(source, other_than(source), balances[source] + declined.cents // 2, "valid")

@@ -50,10 +50,10 @@ class Cluster(ExitStack):
             self._environment["WALLET_POSTGRES_URL"] = self._database_url.replace("+psycopg://", "://")
             self._environment |= SHORT_LEASE
         self.read()  # This creates the tables, which two nodes must not do at once.
-        self._provider_answers.set()
+        self.resume_provider()
         self._environment["WALLET_PROVIDER_URL"] = self.enter_context(Server(self._answer)).url
         self.callback(lambda: stop_children(self._nodes.values()))
-        self.callback(self._provider_answers.set)
+        self.callback(self.resume_provider)
         for name in self.node_names:
             self._start_node(name)
 
@@ -67,18 +67,22 @@ class Cluster(ExitStack):
         return self._urls[name]
 
     def stall_provider(self) -> None:
-        """Leave the provider's requests unanswered until `kill_and_restart`."""
+        """Leave the provider's requests unanswered until `resume_provider`."""
+        self._stalled_nodes.clear()
         self._provider_answers.clear()
 
-    def kill_and_restart(self) -> str:
-        """SIGKILL a node in the middle of a saga, whose fee the provider has taken but not confirmed."""
-        self._wait_until(lambda: bool(self._stalled_nodes), "a request to the provider")
-        name = self._stalled_nodes[0]
-        self._nodes[name].kill()
+    def resume_provider(self) -> None:
         self._provider_answers.set()
+
+    def wait_for_stalled_node(self) -> str:
+        """Return a node that is in the middle of a saga, whose fee the provider has decided but not answered."""
+        self._wait_until(lambda: bool(self._stalled_nodes), "a request to the provider")
+        return self._stalled_nodes[0]
+
+    def kill_and_restart(self, name: str) -> None:
+        self._nodes[name].kill()
         self._urls.pop(name)
         self._start_node(name)
-        return name
 
     def read(self) -> tuple[dict[str, int], list[Entry]]:
         """Return the balances, and the entries in the order of their writes."""
