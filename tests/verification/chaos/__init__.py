@@ -9,6 +9,9 @@ Every 20th saga is a fixed parent with a fan-out of three children, a child as t
 handler. These parents take turns: one commits, one aborts its running children, and one undoes committed children and
 calls its handler.
 
+Every tenth saga also starts five transfers with locks: see `transfers.py`. Their audit reads the participant's own
+records for overlap and order, and requires the ledger's lock tables to end empty.
+
 A kill sends SIGKILL to the node with the most unfinished sagas, and every other kill waits for one that runs a child. A
 pause sends SIGSTOP until another node has fenced the paused one. A failover shuts the primary down at once, and then
 promotes the standby.
@@ -20,6 +23,7 @@ The audit prints the first failing sagas, but does not shrink them. It counts:
 * `inconsistent`: any other rule of the oracle failed, the ledger disagrees with a client, or a node failed by itself.
 * `on_killed_nodes`: unfinished children and handlers that a node owned when it was killed.
 * `streamed`: calls that reached a participant on a call stream.
+* `transfers`: how many found their locks `free`, `waited` for them, or `gave_up` after a timeout or an abort.
 * `takeover`: the time from a kill until all of that node's sagas have a new owner. The aim is the lease plus 3 s.
 
 `test_availability` uses the same load and audit for a rolling restart, and for a failover while commits wait for a

@@ -19,6 +19,7 @@ from tests.support.processes import CHECKOUT
 from tests.verification.chaos.audit import KINDS, audit
 from tests.verification.chaos.load import running_load
 from tests.verification.chaos.system import System, running_system
+from tests.verification.chaos.transfers import count_waits
 
 FAULTS = {
     "node_kills": System.kill_node,
@@ -46,11 +47,13 @@ async def run(options, data, package):
                 print(f"{elapsed_s:4.0f} s  sagas={load.finished_count} {kind}={injected[kind]}", flush=True)
             await load.progress(max(10, options.sagas - load.finished_count))
         findings = await audit(system, load)
+        waits = await count_waits(system, load.transfers)
     if times_s := system.takeovers_s:
         print(f"takeover: median={statistics.median(times_s):.1f}s max={max(times_s):.1f}s lease={options.lease:g}s")
         print(f"fencing: median={statistics.median(system.fencings_s):.1f}s kills={len(times_s)}")
     print(f"children: on_killed_nodes={system.interrupted_children}")
     print(f"calls: streamed={system.streamed_count}")
+    print("transfers:", _pairs(waits))
     print("kinds:", _pairs(Counter("driven" if each.saga.runs else "declared" for each in load.evidences)))
     print("clients:", _pairs(Counter("sync" if each.saga.blocking else "async" for each in load.evidences)))
     print("outcomes:", _pairs(count_outcomes(load.evidences)))

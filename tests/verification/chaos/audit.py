@@ -1,8 +1,9 @@
-"""Judges a run with the oracle of the generated sagas, and checks the ledger and the nodes."""
+"""Judges a run with the oracle of the generated sagas, and checks the transfers, the ledger and the nodes."""
 
 from tests.support.generated.oracle import judge
 from tests.support.generated.scenario import Incident, Scenario
 from tests.support.generated.shrink import describe
+from tests.verification.chaos.transfers import audit_transfers
 
 KINDS = ("inconsistent", "unfinished", "duplicated")
 DETAILED = 5
@@ -19,7 +20,8 @@ async def audit(system, load):
         kind, evidence = violation.rule if violation.rule in KINDS else "inconsistent", evidences.get(violation.saga_id)
         details = "" if evidence is None or len(findings) >= DETAILED else f"\n{describe(evidence.saga)}\n{evidence}"
         findings.append((kind, f"{violation}{details}"))
-    states = dict(await system.query("SELECT id, state FROM saga"))
+    findings += await audit_transfers(system, load.transfers)
+    states = dict(await system.query("SELECT id, state FROM saga WHERE id <> ALL(%s)", list(load.transfers.runs)))
     told = {each.saga_id: each.summary.state for each in evidences.values() if each.summary is not None}
     running = {each.saga_id for each in evidences.values() if not each.finished}
     # The oracle has reported each client that gave up. What such a client read last may be out of date.

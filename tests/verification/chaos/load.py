@@ -1,11 +1,11 @@
-"""Runs generated sagas through SDK clients at a steady rate."""
+"""Runs generated sagas and transfers through SDK clients at a steady rate."""
 
 import asyncio
 import itertools
 import random
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
+from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
 from datetime import timedelta
 
 import grpc
@@ -20,6 +20,7 @@ from tests.support.generated.scenario import PARTICIPANTS
 from tests.support.waiting import eventually
 from tests.verification.chaos.families import FAMILIES
 from tests.verification.chaos.threaded import Threaded
+from tests.verification.chaos.transfers import BANK, Bank, Transfers
 
 CLIENTS = 6
 SAGAS_PER_SHAPE = 12
@@ -27,6 +28,8 @@ SAGAS_PER_SHAPE = 12
 SHAPES_IN_USE = 8
 FAMILY_EVERY = 20
 """One saga in this many is a parent."""
+TRANSFERS_EVERY = 10
+"""A round of transfers starts with one generated saga in this many."""
 MAX_IN_FLIGHT = 64
 """On a slow machine this lowers the rate, so that overload does not look like a fault."""
 FINISH_BOUND_S = 150
@@ -38,7 +41,8 @@ DRIVER_PATIENCE = timedelta(minutes=1)
 class Load:
     """Starts sagas, and keeps what their clients were told."""
 
-    def __init__(self, hosts, databases):
+    def __init__(self, hosts, databases, transfers):
+        self.transfers = transfers
         self._hosts, self.databases = itertools.cycle(hosts), databases
         self.evidences, self.tasks = [], set()
 
@@ -60,6 +64,8 @@ class Load:
                 family, rest = divmod(len(self.evidences), FAMILY_EVERY)
                 saga = draw_real_time_saga(shape, f"s{shape}") if rest else FAMILIES[family % len(FAMILIES)]
                 self.add(Evidence(f"{saga.name}-{len(self.evidences)}", saga))
+                if len(self.evidences) % TRANSFERS_EVERY == 0:
+                    self.transfers.start_round(len(self.evidences))
             await asyncio.sleep(1 / rate)
 
     def add(self, evidence):
@@ -104,13 +110,18 @@ async def running_load(system, *, rate, seed=0, unavailable_timeout=None):
             host.blocking = Threaded(blocking, threads)
             return host
 
-        load = Load([await new_host() for _ in range(CLIENTS)], databases)
+        node_clients = [await cleanup.enter_async_context(SagaClient(address)) for address in addresses]
+        transfers = Transfers(Bank(databases[BANK]), node_clients, seed)
+        load = Load([await new_host() for _ in range(CLIENTS)], databases, transfers)
         generating = asyncio.create_task(load.generate(rate, seed))
         try:
             yield load
             generating.cancel()
-            await asyncio.wait([generating, *load.tasks], timeout=FINISH_BOUND_S)
+            with suppress(TimeoutError):  # the audit reports what is unfinished
+                async with asyncio.timeout(FINISH_BOUND_S):
+                    while unfinished := load.tasks | transfers.tasks:
+                        await asyncio.wait(unfinished)
         finally:
-            for task in (tasks := [generating, *load.tasks]):
+            for task in (tasks := [generating, *load.tasks, *transfers.tasks]):
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)

@@ -17,6 +17,7 @@ from tests.support.generated.options import RESETS_HEADER
 from tests.support.generated.participants import Database
 from tests.support.generated.scenario import STATIC
 from tests.support.generated.services import registration_of, services_of
+from tests.verification.chaos.transfers import BANK, Bank
 
 MAX_DELAY_S = 0.2
 """The delay before and after each commit. It keeps calls in flight for the faults to hit."""
@@ -81,6 +82,8 @@ async def serve_registered(name, coordinators, port, database, network):
     server = ParticipantServer(name, coordinator=coordinators, port=int(port), interceptors=[network])
     for service in services_of(database):
         server.add(service)
+    if name == BANK:
+        server.add(Bank(database).service)
     await server.start()
     print(f"listening on {server.address}", flush=True)  # noqa: T201 - the parent waits for this line
     await server.serve()
