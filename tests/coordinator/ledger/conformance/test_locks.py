@@ -247,6 +247,21 @@ async def test_a_waiter_is_not_stalled(queues):
     assert [stored.saga.id for stored in page.sagas] == ["holder", "without-locks"]
 
 
+@pytest.mark.parametrize("grants_between_pages", [False, True])
+async def test_a_list_has_new_waiters_in_the_order_of_their_starts(queues, grants_between_pages):
+    """A SQL ledger numbers a waiter only in the next pass."""
+    saga_ids = ["holder", "z", "y", "x", "w", "v"]
+    for saga_id in saga_ids:
+        await queues.start(saga_id, "a")
+    wanted = SagaFilter(lock_id=lock_id("a"))
+    first = await queues.ledger.list_sagas(wanted, limit=3, before=None)
+    if grants_between_pages:
+        await queues.grant()
+    second = await queues.ledger.list_sagas(wanted, limit=2, before=first.next)
+    third = await queues.ledger.list_sagas(wanted, limit=2, before=second.next)
+    assert [stored.saga.id for page in (first, second, third) for stored in page.sagas] == saga_ids
+
+
 async def test_a_dead_letter_counts_the_sagas_behind_it(queues):
     for saga_id, accounts in (("holder", "ab"), ("both", "ab"), ("gone", "a"), ("one", "b"), ("other", "c")):
         await queues.start(saga_id, accounts)

@@ -137,21 +137,24 @@ def filtered_rows(
 
 @lru_cache(CACHED)
 def queue_rows(shapes: tuple[Shape, ...]) -> Select[*tuple[Any, ...]]:
-    """Select the position and id of `size` matching sagas in the queue of a lock, from behind `after_*`."""
+    """Select the position, check time and id of `size` matching sagas in the queue of a lock.
+
+    They are behind `after_position`, and were started after `after_time` and `after_id`.
+    """
     queued = schema.saga_lock.alias("queued").c
     position = locks.listed_position(queued)
     was_created = _saga.c.created_time.between(_instant("created_earliest"), _instant("created_latest"))
     conditions = (_condition(shape, _saga.c) for shape in shapes)
-    is_wanted = select(and_(was_created, *conditions)).select_from(_saga).where(_saga.c.id == queued.saga_id)
-    is_further = tuple_(position, queued.saga_id) > tuple_(
-        bindparam("after_position", type_=BigInteger()), bindparam("after_id")
-    )
+    is_newer = tuple_(_saga.c.created_time, _saga.c.id) > tuple_(_instant("after_time"), bindparam("after_id"))
+    is_wanted = select(and_(was_created, is_newer, *conditions)).select_from(_saga).where(_saga.c.id == queued.saga_id)
+    is_further = position > bindparam("after_position", type_=BigInteger())
+    check_time = locks.check_time(queued).label("check_time")
     return (
-        select(position, queued.saga_id)
+        select(queued.position, check_time, queued.saga_id)
         .where(
             queued.lock_id == bindparam("lock_id"), is_further, locks.is_in_queue(queued), is_wanted.scalar_subquery()
         )
-        .order_by(position, queued.saga_id)
+        .order_by(position, check_time, queued.saga_id)
         .limit(bindparam("size", type_=Integer()))
     )
 

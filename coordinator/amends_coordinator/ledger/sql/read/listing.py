@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from amends_coordinator.core.model.ids import Instant, SagaId
 from amends_coordinator.ledger.sql.decode import NO_TIME_CHECK
 from amends_coordinator.ledger.sql.read import index_scans, list_statements
+from amends_coordinator.ledger.sql.read.locks import UNNUMBERED
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -91,18 +92,30 @@ def find(
 
 
 def _find_in_queue(connection: Connection, wanted: SagaFilter, *, limit: int, after: Position | None) -> Found:
+    """A cursor has a saga's position or, if it has none yet, `UNNUMBERED` plus its creation time.
+
+    A pass may number the remaining sagas before the next page. It does so in the order of those times.
+    """
     conditions = index_scans.conditions(wanted).values()
     statement = list_statements.queue_rows(tuple(condition.shape for condition in conditions))
-    after_position, after_id = after or (-1, "")
+    created = index_scans.creation_range(wanted)
     values = {
         **{name: value for condition in conditions for name, value in condition.values.items()},
-        **index_scans.creation_range(wanted),
+        **created,
         "lock_id": wanted.lock_id,
-        "after_position": after_position,
-        "after_id": after_id,
+        "after_position": -1,
+        "after_time": created["created_earliest"],
+        "after_id": "",
         "size": limit + 1,
     }
-    rows = [(position, saga_id) for position, saga_id in connection.execute(statement, values)]
+    if after is not None and after[0] >= UNNUMBERED:
+        values |= {"after_time": after[0] - UNNUMBERED, "after_id": after[1]}
+    elif after is not None:
+        values["after_position"] = after[0]
+    rows: list[Position] = []
+    for position, check_time, saga_id in connection.execute(statement, values):
+        place = UNNUMBERED + check_time if position is None else position
+        rows.append((Instant(place), saga_id))
     return Found(rows[:limit], rows[limit - 1] if len(rows) > limit else None)
 
 

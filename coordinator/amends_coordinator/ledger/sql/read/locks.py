@@ -24,6 +24,9 @@ if TYPE_CHECKING:
 
     from amends_coordinator.ports.ledger import UnreadableSagaError
 
+UNNUMBERED = 10**15
+"""Above every position in a queue."""
+
 
 def is_waiter(row: ColumnCollection[str, Any]) -> ColumnElement[bool]:
     """`guards.awaits_locks`, for a saga that is known to have locks."""
@@ -44,7 +47,13 @@ def is_in_queue(row: ColumnCollection[str, Any]) -> ColumnElement[bool]:
 
 def listed_position(row: ColumnCollection[str, Any]) -> ColumnElement[int]:
     """Return the position of a row of `amends_lock`. One that has none yet comes last."""
-    return func.coalesce(row.position, literal(10**15, BigInteger()))
+    return func.coalesce(row.position, literal(UNNUMBERED, BigInteger()))
+
+
+def check_time(row: ColumnCollection[str, Any]) -> ColumnElement[Instant]:
+    """Return the time by which a pass orders a row of `amends_lock` that has no position yet."""
+    time = select(lock_check.c.created_time).where(lock_check.c.saga_id == row.saga_id, lock_check.c.is_waiting)
+    return time.correlate_except(lock_check).scalar_subquery()
 
 
 _OWN = saga_lock.c
