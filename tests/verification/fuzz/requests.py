@@ -5,7 +5,7 @@ from datetime import timedelta
 from google.protobuf.message import DecodeError
 from google.protobuf.message_factory import GetMessageClass
 
-from amends import Retry
+from amends import Retry, Saga
 from amends._shared.batching import DescriptorSet
 from amends.internal.v1alpha1 import start_service_pb2
 from amends.v1 import operator_service_pb2, registry_service_pb2, saga_service_pb2
@@ -15,7 +15,7 @@ from tests.support.api.client_driven import DO, UNDO, call, commit_step, packed
 from tests.support.api.samples import files_of
 from tests.support.api.streamed import METHODS as STREAMED
 from tests.support.scenarios.coordinator import announcement
-from tests.support.scenarios.sagas import steps
+from tests.support.scenarios.sagas import Do, steps
 from tests.verification.fuzz.mutations import corrupt, mutate
 
 METHODS = [
@@ -26,7 +26,26 @@ METHODS = [
 ]
 BATCHED = [(0, saga_service_pb2.StartSagaRequest), *((method, kind) for kind, method in STREAMED.items())]
 FILES = DescriptorSet.of(files_of(scenario_pb2.DESCRIPTOR).SerializeToString())
-SAGAS = (steps("a", "b"), steps("a", "rejected"), steps("stuck", "rejected", undo_retry=Retry(maximum_refusal_count=1)))
+
+
+def locking(name, lock_timeout):
+    """The saga keeps its locks for a moment, so that others wait."""
+    saga = Saga(name, input=ScenarioInput, lock_timeout=lock_timeout)
+    saga.lock("account", saga.input.amount)
+    saga.lock("other")
+    saga.read_only("a", Do(name="a"))
+    saga.sleep("b", timedelta(milliseconds=200))
+    return saga
+
+
+SAGAS = (
+    steps("a", "b"),
+    steps("a", "rejected"),
+    steps("stuck", "rejected", undo_retry=Retry(maximum_refusal_count=1)),
+    locking("waiting", timedelta(seconds=5)),
+    locking("refusing", timedelta(0)),
+)
+LOCK_FILTERS = ({}, {"lock_name": "other"}, {"lock_name": "account", "lock_value": "0"})
 
 
 class Requests:
@@ -107,6 +126,7 @@ class Requests:
             "payload": packed(DoResponse()),
             "compensation": call(UNDO),
             "compensation_request": packed(UndoRequest(effect_id="e")),
+            **rng.choice(LOCK_FILTERS),
         }
         return GetMessageClass(descriptor)(
             **{name: values[name] for name in descriptor.fields_by_name if name in values}
