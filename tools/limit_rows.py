@@ -7,7 +7,7 @@ from amends._shared import batching, child_sagas, metadata, step_forms, waits
 from amends._shared.payloads import json as payload_json
 from amends._storage.outbox import rows as outbox_rows
 from amends_coordinator.core import text
-from amends_coordinator.core.model import client, plan, saga
+from amends_coordinator.core.model import client, locks, plan, saga
 from amends_coordinator.definitions.bindings import targets
 from amends_coordinator.definitions.protobuf import fields
 from amends_coordinator.definitions.validation import counts, durations, flow, step_order
@@ -62,7 +62,12 @@ ROWS = (
         f"{response_size.DEFINITION_LIMIT_BYTES:,} bytes",
         "The descriptors of child sagas count",
     ),
-    ("Timeout of a saga, a sleep or a wait for a signal", f"{waits.LONGEST_SAGA_US // durations.DAY_US:,} days", ""),
+    ("Locks that a definition declares", f"{locks.MAX_LOCKS:,}", ""),
+    (
+        "Timeout of a saga, a sleep, or a wait for a signal or for locks",
+        f"{waits.LONGEST_SAGA_US // durations.DAY_US:,} days",
+        "",
+    ),
     (
         "Generations of child sagas, and descendants",
         f"{child_sagas.MAX_DEPTH:,} and {plan.MAX_DESCENDANTS:,}",
@@ -81,6 +86,8 @@ ROWS = (
         f"{client.MAX_STEPS:,}, plus {step_order.MAX_STEPS:,} in its commit",
         "`TOO_MANY_STEPS`; the saga stays open",
     ),
+    ("Locks of a saga, with one for each value in a list", f"{locks.MAX_LOCKS:,}", ""),
+    ("Sagas that wait for one lock", "No limit", ""),
     ("Characters in a saga id", f"{longest_id:,}", ""),
     ("Labels", f"{metadata.LABEL_COUNT_LIMIT:,}, with values of {metadata.LABEL_VALUE_LIMIT:,} characters", ""),
     ("Metadata", f"{metadata.METADATA_COUNT_LIMIT:,} headers, {size(metadata.METADATA_LIMIT_BYTES)} in all", ""),
