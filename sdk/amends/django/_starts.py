@@ -57,7 +57,7 @@ def start_saga(
             choose it for the `amends` app. Each database needs its own relay.
 
     Raises:
-        InvalidRequestError: The id, labels or metadata are invalid.
+        InvalidRequestError: The id, labels or metadata are invalid, or the `Saga` locks a value that is unset or empty.
         OutboxUseError: There is no transaction, the tables are missing, or the input and definition exceed 1 MB.
     """
     row, block = start_row(saga, input, saga_id, labels, metadata), current_block()

@@ -41,7 +41,7 @@ def start_saga(
     less; the saga then runs the version that is the default at delivery.
 
     Raises:
-        InvalidRequestError: The id, labels or metadata are invalid.
+        InvalidRequestError: The id, labels or metadata are invalid, or the `Saga` locks a value that is unset or empty.
         OutboxUseError: There is no transaction, or the input and definition exceed `PAYLOAD_LIMIT_BYTES`.
     """
     row = start_row(saga, input, saga_id, labels, metadata)

@@ -12,6 +12,8 @@ from amends._client.arguments import invalid_argument
 from amends._client.client import SagaClient
 from amends._client.start_requests import StoredStart, start_request
 from amends._definition.options import check_identifier
+from amends._definition.saga import Saga, has_locks
+from amends._shared.locks import lock_values
 from amends._shared.metadata import LABEL_COUNT_LIMIT, LABEL_KEY, LABEL_VALUE_LIMIT, SAGA_ID, metadata_problems
 from amends._storage.outbox.errors import PublishError, PublisherUnavailableError
 from amends._storage.outbox.rows import Row, new_row
@@ -24,7 +26,6 @@ if TYPE_CHECKING:
     from uuid import UUID
 
     from amends._client.sync_client import SyncSagaClient
-    from amends._definition.saga import Saga
     from amends._storage.outbox.event import Event, Publisher
     from amends.v1.saga_service_pb2 import StartSagaRequest
 
@@ -44,6 +45,8 @@ def start_row(
     """Validate a start and return its row, whose key is the saga's id."""
     request = start_request(saga, saga_input, new_saga_id() if saga_id is None else saga_id, labels, metadata)
     _validate(request)
+    if isinstance(saga, Saga) and has_locks(saga):
+        _validate_locks(saga, request)
     return new_row(TOPIC, request.saga_id, StoredStart.encode(saga, request), CONTENT_TYPE)
 
 
@@ -60,6 +63,15 @@ def _validate(request: StartSagaRequest) -> None:
             raise invalid_argument("labels", f"key {key!r} {rule}")
     if problems := "; ".join(metadata_problems(request.metadata)):
         raise invalid_argument("metadata", problems)
+
+
+def _validate_locks(saga: Saga[Any, Any], request: StartSagaRequest) -> None:
+    saga_input = saga.input_type.FromString(request.input.value)
+    for lock in saga.definition().locks:
+        try:
+            lock_values(saga_input, lock.input)
+        except ValueError as error:
+            raise invalid_argument("input", f"is invalid: {error}") from error
 
 
 class Router:

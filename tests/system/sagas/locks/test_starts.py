@@ -147,6 +147,16 @@ async def test_an_outbox_start_takes_the_locks_of_an_sdk_start(client, tmp_path,
     await assert_same_locks(client)
 
 
+def test_the_outbox_refuses_an_empty_lock_value_before_the_commit(tmp_path):
+    engine = create_engine(f"sqlite:///{tmp_path}/app.db")
+    outbox.TABLES.create_all(engine)
+    with sessionmaker(engine).begin() as session:
+        outbox.start_saga(visit, Visit(GUEST, DAY, room=0), session=session)
+        with pytest.raises(amends.InvalidRequestError, match=r"locks input\.floor, so it must not be unset or empty"):
+            outbox.start_saga(visit, Visit(GUEST, DAY, floor=""), session=session)
+    engine.dispose()
+
+
 async def test_a_child_with_a_bound_input_takes_the_locks_of_an_sdk_start(client):
     member = locking(Member, "email")
     parent = Saga("parent", input=Computed)

@@ -1,0 +1,33 @@
+"""Reads the values of a lock from a saga's input. The outbox and the coordinator share this rule."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from amends._shared.payloads.rules import is_repeated
+
+if TYPE_CHECKING:
+    from google.protobuf.message import Message
+
+
+def lock_values(saga_input: Message, path: str) -> list[str]:
+    """Return the values at a dotted path as text. A lock without a path has the one value "".
+
+    Raises:
+        ValueError: A value is unset or empty.
+    """
+    if not path:
+        return [""]
+    found: Any = saga_input  # Any: each field has its own type
+    is_unset = False
+    is_list = False
+    for name in path.split("."):
+        field = found.DESCRIPTOR.fields_by_name[name]
+        is_unset |= field.has_presence and not found.HasField(name)
+        is_list = is_repeated(field)
+        found = getattr(found, name)
+    items = found if is_list else [found]
+    values = [str(item) for item in items]
+    if is_unset or "" in values:
+        raise ValueError(f"the saga locks input.{path}, so it must not be unset or empty")
+    return values
