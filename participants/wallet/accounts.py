@@ -4,7 +4,7 @@ from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 
-from sqlalchemy import update
+from sqlalchemy import func, select, update
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
@@ -52,6 +52,8 @@ async def connect(url: str) -> AsyncGenerator[None]:
     sessions.configure(bind=engine)
     try:
         async with engine.begin() as connection:
+            if connection.dialect.name == "postgresql":  # Workers that start together would create each table twice.
+                await connection.execute(select(func.pg_advisory_xact_lock(1)))
             await connection.run_sync(Base.metadata.create_all)
             await connection.run_sync(barrier.TABLES.create_all)
         yield

@@ -7,7 +7,7 @@ from datetime import timedelta
 from secrets import compare_digest
 from typing import Annotated, Any
 
-from fastapi import Body, Depends, FastAPI, Header, HTTPException, Request
+from fastapi import Body, Depends, FastAPI, Header, HTTPException, Path, Request
 from fastapi.responses import JSONResponse
 from sqlalchemy.exc import IntegrityError
 
@@ -40,6 +40,7 @@ async def get_client(request: Request) -> amends.SagaClient:
 logger = logging.getLogger(__name__)
 app = FastAPI(lifespan=lifespan)
 Client = Annotated[amends.SagaClient, Depends(get_client)]
+AccountName = Annotated[str, Path(pattern="^[A-Za-z0-9._-]{1,64}$")]  # It becomes part of a saga id.
 Text = Annotated[str, Body()]
 Cents = Annotated[int, Body(gt=0, le=1_000_000)]
 
@@ -70,14 +71,14 @@ async def outcome(saga: amends.SagaHandle[Any], *, wait: bool) -> JSONResponse:
 
 
 @app.put("/accounts/{account}", status_code=204)
-async def open_account(account: str) -> None:
+async def open_account(account: AccountName) -> None:
     with suppress(IntegrityError):  # The account exists.
         async with accounts.sessions.begin() as session:
             session.add(accounts.Account(name=account, cents=OPENING_CENTS))
 
 
 @app.get("/accounts/{account}")
-async def get_balance(account: str) -> dict[str, int]:
+async def get_balance(account: AccountName) -> dict[str, int]:
     """Locks do not bind a reader, so the balance can include a transfer that will be undone."""
     async with accounts.sessions() as session:
         found = await session.get(accounts.Account, account)
@@ -88,7 +89,7 @@ async def get_balance(account: str) -> dict[str, int]:
 
 @app.put("/accounts/{account}/transfers/{number}")
 async def put_transfer(
-    client: Client, account: str, number: int, *, target: Text, cents: Cents, card: Text, wait: bool = True
+    client: Client, account: AccountName, number: int, *, target: Text, cents: Cents, card: Text, wait: bool = True
 ) -> JSONResponse:
     transfer = sagas.Transfer(account, target, cents, card)
     saga = await client.start(sagas.transfer, transfer, saga_id=f"transfer-{account}-{number}")
@@ -97,7 +98,7 @@ async def put_transfer(
 
 @app.put("/accounts/{account}/payouts/{number}")
 async def put_payout(
-    client: Client, account: str, number: int, *, iban: Text, cents: Cents, wait: bool = True
+    client: Client, account: AccountName, number: int, *, iban: Text, cents: Cents, wait: bool = True
 ) -> JSONResponse:
     payout = sagas.Payout(account, iban, cents)
     saga = await client.start(sagas.payout, payout, saga_id=f"payout-{account}-{number}")

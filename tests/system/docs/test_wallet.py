@@ -1,5 +1,6 @@
 """Follows the wallet's README, and checks what its demo does not reach. CI runs the demo itself in its own stage."""
 
+import asyncio
 import shutil
 import signal
 
@@ -9,6 +10,7 @@ import pytest
 from amends import SyncSagaClient, embedded_address
 from tests.support.docs.pages import CHECKOUT, DOCS, blocks, commands, matches
 from tests.support.waiting import eventually_blocking
+from wallet import accounts
 from wallet.accounts import Entry
 from wallet.app import OPENING_CENTS
 from wallet.demo import audit
@@ -53,6 +55,7 @@ def test_a_paid_payout_that_rolls_back_is_not_refunded(terminal):
         event = {"reference": reference, "status": status}
         return http.post("/webhooks/payouts", json=event, headers={"Webhook-Secret": secret})
 
+    assert http.put("/accounts/ann@example.com").status_code == 422
     http.put("/accounts/ann")
     assert put_payout(wait=False).status_code == 202
     assert put_payout(cents=301).status_code == 422
@@ -66,6 +69,17 @@ def test_a_paid_payout_that_rolls_back_is_not_refunded(terminal):
     eventually_blocking(lambda: put_payout().status_code == 500, what="the cancellation fails", bound_s=100)
     assert notify("paid").json() == {"accepted": False}
     assert http.get("/accounts/ann").json() == {"cents": OPENING_CENTS - 300}
+
+
+async def test_workers_that_start_together_create_the_tables_once(postgres_database):
+    url = postgres_database.replace("postgresql://", "postgresql+psycopg://")
+
+    async def start_worker():
+        async with accounts.connect(url):
+            return "started"
+
+    outcomes = await asyncio.gather(start_worker(), start_worker(), start_worker(), return_exceptions=True)
+    assert outcomes == ["started"] * 3
 
 
 @pytest.mark.timeout(300)
