@@ -73,7 +73,7 @@ def timeout_failure(waiter: Saga, now: Instant) -> Failure | None:
         step=None,
         reason=LOCK_TIMED_OUT,
         status_code="",
-        message=f"the saga did not get its locks in time: saga {blocker.saga_id} {verb} its lock {lock_name}",
+        message=f"the saga did not get its locks in time: saga {blocker.saga_id} {verb} the lock {lock_name!r}",
         time=now,
         metadata=(("lock", lock_name), ("saga_id", blocker.saga_id)),
     )
