@@ -91,6 +91,8 @@ async def test_restarted_instance_is_streamed_again(frames):
         streams, port = call_stream.CallStreams(channel, receive_limit_bytes=1 << 20), first.port
         await until_streamed(caller(first), frames)
         await first.stop()
+        # A call on the old connection would rightly end with an unknown outcome.
+        await channel.wait_for_state_change(grpc.ChannelConnectivity.READY)
         async with participant(Handler(), port=port) as second:
             await until_streamed(caller(second), frames)
             await caller(second)()
