@@ -171,6 +171,7 @@ CALLS = {
     "remove_instance": lambda ledger: ledger.remove_instance("stock", "gone"),
     "remove_participant": lambda ledger: ledger.remove_participant("gone"),
     "claim": lambda ledger: ledger.claim(now=after(0), limit=1, held=frozenset()),
+    "grant_locks": lambda ledger: ledger.grant_locks(now=after(0), limit=1, held=frozenset()),
     "take_over": lambda ledger: ledger.take_over("new"),
     "heartbeat": lambda ledger: ledger.heartbeat(after(1)),
     "put_slots": lambda ledger: ledger.put_slots({}),
