@@ -209,6 +209,17 @@ async def test_a_claim_finds_the_grant_that_a_dead_node_owes(storage):
     await queues.ledger.close()
 
 
+async def test_retention_loses_no_grant(queues):
+    """It may reach an ended holder before any pass does, for example after a long outage."""
+    await queues.start("first", "a")
+    await queues.start("second", "a")
+    await queues.grant()
+    await queues.end("first")
+    assert await queues.ledger.purge(ended_before=after(100), limit=10) == 1
+    await queues.ledger.delete_expired([SagaId("first")], written_before=after(100))
+    assert await queues.grant() == ["second"]
+
+
 async def test_a_repeated_start_takes_no_lock(queues):
     await queues.start("first", "a")
     for accounts in ("a", "b"):
