@@ -13,6 +13,7 @@ import pytest
 from amends import DescriptorConflictError, ParticipantServer
 from tests.support.participant.calls import SERVICE, Inventory
 from tests.support.participant.registry import CONFLICT, Registry, serving_registry
+from tests.support.processes import free_port
 from tests.support.scenarios.frames import RawResponse, raw_response_server
 from tests.support.waiting import eventually
 
@@ -22,12 +23,6 @@ def inventory(registry_port: int, *, capacity: int = 0, advertise: str | None = 
     server = ParticipantServer("inventory", coordinator=coordinator, capacity=capacity, advertise=advertise)
     server.add(Inventory())
     return server
-
-
-async def free_port() -> int:
-    """A port that was free a moment ago."""
-    async with serving_registry(Registry()) as port:
-        return port
 
 
 async def test_ok_without_a_response_is_retried(caplog: pytest.LogCaptureFixture) -> None:
@@ -96,7 +91,7 @@ async def test_renews_after_a_third_of_the_lease() -> None:
 
 async def test_registers_with_a_coordinator_that_starts_later(caplog: pytest.LogCaptureFixture) -> None:
     """L1: the failure is logged once, not per attempt."""
-    port, registry = await free_port(), Registry()
+    port, registry = free_port(), Registry()
     with caplog.at_level(logging.INFO, "amends.participant"):
         async with inventory(port) as server:
             await eventually(lambda: "is not announced" in caplog.text, what="a line that says so")

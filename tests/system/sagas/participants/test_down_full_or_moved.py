@@ -14,6 +14,7 @@ import pytest
 from amends import Committed, Compensated, ParticipantServer, Saga
 from amends.v1 import saga_pb2
 from scenario.v1.scenario_pb2 import ScenarioInput
+from tests.support.processes import free_port
 from tests.support.scenarios.coordinator import InProcessCoordinator, in_process_coordinator
 from tests.support.scenarios.frames import never_respond, tcp_server
 from tests.support.scenarios.journal import Journal
@@ -41,18 +42,10 @@ async def once(coordinator: InProcessCoordinator, condition: Callable[[saga_pb2.
     return saga
 
 
-async def closed_port() -> int:
-    server = await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0)
-    port: int = server.sockets[0].getsockname()[1]
-    server.close()
-    await server.wait_closed()
-    return port
-
-
 @pytest.mark.parametrize("announced", [False, True])
 async def test_saga_commits_when_participant_starts_late(tmp_path: Path, *, announced: bool) -> None:
     """L1: unsent calls use no retry budget."""
-    port = await closed_port()
+    port = free_port()
     saga = steps("a", "b", timeout=timedelta(minutes=5))
     async with in_process_coordinator(tmp_path) as coordinator:
         if announced:
@@ -74,7 +67,7 @@ async def test_saga_times_out_when_participant_never_starts(tmp_path: Path) -> N
     """L1: an unsent call needs no compensation."""
     async with raw_steps() as participant, in_process_coordinator(tmp_path) as coordinator:
         await coordinator.announce("raw", participant.address)
-        await coordinator.announce("gone", f"127.0.0.1:{await closed_port()}")
+        await coordinator.announce("gone", f"127.0.0.1:{free_port()}")
         for timeout_s in GROWING_TIMEOUTS_S:
             saga = Saga("partly", input=ScenarioInput, timeout=timedelta(seconds=timeout_s))
             saga.step("a", Do(name="a"), participant="raw").compensated_by(Undo(name="a"))
@@ -118,7 +111,7 @@ async def test_one_of_three_instances_works(tmp_path: Path) -> None:
         tcp_server(never_respond) as silent,
         in_process_coordinator(tmp_path) as coordinator,
     ):
-        await coordinator.announce("raw", f"127.0.0.1:{await closed_port()}", instance_id="down")
+        await coordinator.announce("raw", f"127.0.0.1:{free_port()}", instance_id="down")
         await coordinator.announce("raw", silent, instance_id="silent")
         await coordinator.announce("raw", participant.address, instance_id="works")
         start, saga = coordinator.client.start, steps("a", "b", attempt_timeout=BOUND)
