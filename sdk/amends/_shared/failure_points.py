@@ -7,7 +7,7 @@ because a handler's own threads lose the context.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -24,12 +24,24 @@ class Failure:
         may_follow_effect: Whether the dependency may have done its work. If not, the error proves that it has not.
         suggests_absence: Whether a compensation or lookup could take it to mean that the action's work does not exist.
             No other call gets this failure.
+        means_key_in_use: Whether it says that an earlier request with this idempotency key is still running. Only a
+            repeated request gets it, and only where the matrix declares that the API answers so.
     """
 
     name: str
     error: Callable[[], BaseException]
     may_follow_effect: bool
     suggests_absence: bool = False
+    means_key_in_use: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class KeyedRequest:
+    """An HTTP request with an idempotency key. `fields` has the values of its path, query and body, and no header."""
+
+    host: str
+    key: str
+    fields: Mapping[str, object]
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,6 +50,8 @@ class Point:
 
     name: str
     failures: tuple[Failure, ...]
+    request: KeyedRequest | None = None
+    is_statement: bool = False
 
 
 AfterEffect: TypeAlias = Callable[[], None]

@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
+from datetime import date
+from decimal import Decimal
 from http import HTTPStatus
-from typing import Any
+from typing import Any, cast
+from uuid import UUID
 
 import httpx
 
-from amends._shared.failure_points import Failure, Point
-from amends.http._options import SAFE_METHODS
+from amends._shared.failure_points import Failure, KeyedRequest, Point
+from amends.http._options import HTTPX_OPTIONS, SAFE_METHODS
 
 _MESSAGE = "injected by the fault matrix"
 _ROUTE_WORD = re.compile(r"v\d+|[a-z]{0,15}(?:[_.:-][a-z]{1,15})*|(?:[A-Z]?[a-z]{2,15}){1,4}", re.ASCII)
@@ -36,6 +40,9 @@ _FAILURES = (
     Failure("404", lambda: InjectedError(status=HTTPStatus.NOT_FOUND), may_follow_effect=False, suggests_absence=True),
 )
 _FAILURES_OF_READS = tuple(replace(each, may_follow_effect=False) for each in _FAILURES)
+_KEY_IN_USE = Failure(
+    "409", lambda: InjectedError(status=HTTPStatus.CONFLICT), may_follow_effect=False, means_key_in_use=True
+)
 
 
 def point_of(method: str, url: httpx.URL) -> Point:
@@ -44,3 +51,26 @@ def point_of(method: str, url: httpx.URL) -> Point:
         each if len(each) <= _MAX_WORD_LENGTH and _ROUTE_WORD.fullmatch(each) else "_" for each in url.path.split("/")
     )
     return Point(f"{method}:{'/'.join(words)}", _FAILURES_OF_READS if method in SAFE_METHODS else _FAILURES)
+
+
+def keyed_point_of(method: str, url: httpx.URL, key: str | None, arguments: Mapping[str, Any]) -> Point:
+    """Like `point_of`, with what the matrix needs to know about a request that has an idempotency key."""
+    point = point_of(method, url)
+    if key is None:
+        return point
+    fields: dict[str, object] = {"url": url.raw_path}
+    for name in HTTPX_OPTIONS - {"auth"}:
+        fields.update(_fields(name, arguments.get(name)))
+    return Point(point.name, (*point.failures, _KEY_IN_USE), KeyedRequest(url.host, key, fields))
+
+
+def _fields(path: str, value: object) -> Iterator[tuple[str, object]]:
+    """Yield each plain value with its path. A file or a stream is left out, because reading would consume it."""
+    if isinstance(value, Mapping):
+        for name, item in cast("Mapping[object, object]", value).items():
+            yield from _fields(f"{path}.{name}", item)
+    elif isinstance(value, list | tuple):
+        for index, item in enumerate(cast("Iterable[object]", value)):
+            yield from _fields(f"{path}.{index}", item)
+    elif isinstance(value, str | bytes | int | float | Decimal | date | UUID):
+        yield path, value

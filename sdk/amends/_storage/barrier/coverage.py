@@ -22,10 +22,18 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
+statement_listeners: list[Callable[[Any, str], None]] = []
+"""Each gets the connection and the text of a statement that a handler is about to run. A fault matrix fails it."""
+
 
 def watch_other_connections(state: CallState, connection: object) -> None:
     """Watch the call's statements from now on. `connection` is the barrier's own."""
     state.barrier_connection = connection
+    watch_orms()
+
+
+def watch_orms() -> None:
+    """Install the hooks of SQLAlchemy and Django, if the application uses them."""
     if "sqlalchemy.event" in sys.modules:  # Nothing here imports an ORM before the application has.
         _watch_sqlalchemy()
     if django_connections.is_configured():
@@ -74,9 +82,13 @@ def _on_django_statement(run: Callable[..., T], sql: Any, params: Any, many: boo
 
 def _on_statement(connection: object, sql: str) -> None:
     step = current_step_or_none()
-    if step is None or step.state.barrier_connection is None:
+    if step is None:
         return
     state = step.state
+    if statement_listeners and not state.answered:
+        statement_listeners[-1](connection, sql)
+    if state.barrier_connection is None:
+        return
     if connection is state.barrier_connection:
         if not state.answered and is_commit(sql):
             state.is_covered = False

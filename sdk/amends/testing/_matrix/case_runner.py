@@ -6,6 +6,7 @@ After it ends, delayed requests reach restarted participants and some time passe
 * the saga ended in a state that the fault allows, or the fault never fired;
 * the operator closed every dead letter;
 * the coordinator's invariants hold, and the result has not changed since;
+* no handler gave an answer that the matrix knows to be false;
 * the user's checks pass.
 
 The operator also repairs the sagas that the saga has started. They must end too, and keep the same invariants.
@@ -29,11 +30,18 @@ from amends._definition.steps import child_of
 from amends.errors import AmendsError, SignalNotExpectedError
 from amends.participant._wire import error_reason
 from amends.results import Compensated
-from amends.testing._matrix.cases import COMPENSATED, COMPENSATION_FAILED, EITHER, Record
+from amends.testing._matrix.cases import COMPENSATED, COMPENSATION_FAILED, EITHER, NO_FAULT, Record
 from amends.testing._matrix.family import HANDLER, Relative, path_of, with_path
-from amends.testing._matrix.faults import ACTION, Delivery, SignalFault
+from amends.testing._matrix.faults import ACTION, COMPENSATION, LOOKUP, Delivery, SignalFault
 from amends.testing._matrix.invariants import REJECTIONS, SEALED, SUCCEEDED, UNKNOWN, History, ObservedCall, violations
-from amends.testing._matrix.outcomes import handlers_recovered, reached_limit
+from amends.testing._matrix.keyed_requests import KeyedRequests
+from amends.testing._matrix.outcomes import (
+    FALSE_ABSENCE,
+    FALSE_REJECTION,
+    handlers_recovered,
+    reached_limit,
+    unrecovered,
+)
 from amends.testing._matrix.point_faults import PointWatcher
 from amends.testing._matrix.report import Result, findings_of, letter_text, state_text
 from amends.testing._matrix.world import Trait
@@ -138,7 +146,8 @@ class CaseRunner:
 
     def __init__(self, matrix: MatrixSpec, case: FaultCase, *, seed: int, timing: Timing | None = None) -> None:
         self._matrix, self._case, self._seed, self._timing = matrix, case, seed, timing or Timing()
-        self.script = Script(case.troubles(), self, matrix.saga, self._serve_waits)
+        self._requests = KeyedRequests(matrix.key_conflicts, self.warn)
+        self.script = Script(case.troubles(), self, matrix.saga, self._serve_waits, self._requests)
         self.started = asyncio.Event()
         self._active_environment: Environment | None = None
         self._begin_s, self._saga_id = 0.0, matrix.saga_id
@@ -151,6 +160,7 @@ class CaseRunner:
         self._actions: dict[str, str] = {}
         self._resolved: set[tuple[str, str]] = set()
         self._findings: list[str] = []
+        self._warnings: set[str] = set()
 
     @property
     def saga_id(self) -> str:
@@ -219,12 +229,20 @@ class CaseRunner:
                 await self._check_relatives(saga)
                 await self._check_world(world, handle.end(saga))
         finally:
+            for task in self._tasks:
+                if task.done() and not task.cancelled() and task.exception():
+                    self.add_finding(f"a task of the case raised {task.exception()!r}")
             for waiting in (*self._tasks, *self._killed):
                 waiting.cancel()
 
     def add_finding(self, finding: str) -> None:
-        """Record a failed check."""
-        self._findings.append(finding)
+        """See `faults.Controls`."""
+        if finding not in self._findings:
+            self._findings.append(finding)
+
+    def warn(self, text: str) -> None:
+        """See `faults.Controls`."""
+        self._warnings.add(text)
 
     def result(self) -> Result:
         """Return the result of the case."""
@@ -235,6 +253,7 @@ class CaseRunner:
             findings=tuple(self._findings),
             timeline=self._active_environment.timeline() if self._active_environment is not None else "",
             met=self.script.triggered,
+            warnings=tuple(sorted(self._warnings)),
         )
 
     def record(self) -> Record:
@@ -396,6 +415,9 @@ class CaseRunner:
         )
         if self.script.triggered:
             self._check_demands(saga, seen)
+        if self._case.name == f"{self._matrix.saga.name}/{NO_FAULT}":
+            for host in self._requests.unused_hosts():
+                self.warn(f"key_conflicts= lists {host!r}, but the saga sends it no idempotency key without a fault")
         for violation in violations(seen):
             self.add_finding(violation)
 
@@ -434,8 +456,11 @@ class CaseRunner:
             self.add_finding(f"{who} must lead to {' or '.join(sorted(self._case.ends))}, and the saga is {seen.state}")
         if saga.unproven and Trait.UNPROVEN in self._matrix.forbid:
             self.add_finding("the end is unproven, which this matrix forbids")
-        if self._operator_rounds and Trait.PARKED in self._matrix.forbid and COMPENSATION_FAILED not in self._case.ends:
-            self.add_finding("the saga needed an operator, which this matrix forbids")
+        if self._operator_rounds and COMPENSATION_FAILED not in self._case.ends:
+            if Trait.PARKED in self._matrix.forbid:
+                self.add_finding("the saga needed an operator, which this matrix forbids")
+            elif not self.script.injectors:
+                self.warn(f"{self._case.name} needed an operator, although the matrix injected no fault")
 
     def _is_excused(self, saga: saga_pb2.Saga, seen: History) -> bool:
         """Whether correct code may end in this state, although the case expects another."""
@@ -547,17 +572,6 @@ def _action_states(saga: saga_pb2.Saga) -> dict[str, str]:
 T = TypeVar("T")
 
 
-async def _deliver(seen: ObservedCall, send: Send) -> Answer:
-    """Send one copy of a request, and record the handler's own outcome."""
-    outcome = UNKNOWN
-    try:
-        answer = await send()
-        outcome = str(answer.outcome)
-        return answer
-    finally:
-        seen.replies.append(outcome)
-
-
 class Script:
     """Combines the injectors of one case into a `Fault`.
 
@@ -566,6 +580,7 @@ class Script:
         controls: The actions available to them.
         saga: The case's saga.
         started: Called with each saga that it starts, directly or not.
+        requests: Follows the idempotency keys of its HTTP requests.
 
     Attributes:
         calls: Every attempt, in start order. Here and to the injectors, a step of another saga has its path.
@@ -575,7 +590,12 @@ class Script:
     """
 
     def __init__(
-        self, injectors: Sequence[Injector], controls: Controls, saga: AnySaga, started: Callable[[Relative], None]
+        self,
+        injectors: Sequence[Injector],
+        controls: Controls,
+        saga: AnySaga,
+        started: Callable[[Relative], None],
+        requests: KeyedRequests,
     ) -> None:
         self.injectors = tuple(injectors)
         self._controls, self._saga, self._started = controls, saga, started
@@ -586,7 +606,7 @@ class Script:
         self._order = 0
         self.waiting = defaultdict[str, asyncio.Event](asyncio.Event)
         self.lifted = asyncio.Event()
-        self.points = PointWatcher(self.injectors, self.lifted.is_set)
+        self.points = PointWatcher(self.injectors, self.lifted.is_set, requests)
 
     @property
     def triggered(self) -> bool:
@@ -614,11 +634,13 @@ class Script:
         )
         self.calls.append(seen)
         try:
-            deliver = partial(self.points.attempt, site, seen.visits, send)
-            answer = await self._answer(site, partial(_deliver, seen, deliver))
+            answer = await self._answer(site, partial(self._deliver, site, seen, send))
             seen.outcome = str(answer.outcome)
         except asyncio.CancelledError:
             seen.outcome = "UNKNOWN"
+            raise
+        except Exception as error:  # The coordinator would take it for a failed attempt, and retry.
+            self._controls.add_finding(f"the fault at {site} raised {error!r}")
             raise
         finally:
             seen.end_order = self._next()
@@ -654,6 +676,44 @@ class Script:
         calls = (*self.calls, *(each.call for each in self.relatives.values() if each.call))
         own = (replace(call, step=call.step.removeprefix(path)) for call in calls if call.saga_id == owner)
         return sorted(own, key=lambda call: call.order)
+
+    async def _deliver(self, site: CallSite, seen: ObservedCall, send: Send) -> Answer:
+        """Send one copy of a request, and record and check the handler's own answer."""
+        outcome = UNKNOWN
+        was_done = site.direction == LOOKUP and self._is_done(seen)
+        try:
+            answer = await self.points.attempt(site, seen.visits, send)
+            outcome = str(answer.outcome)
+        finally:
+            seen.replies.append(outcome)
+        if outcome in REJECTIONS and site.direction == ACTION:
+            self._check_rejection(seen)
+        elif was_done and answer.status_code == "NOT_FOUND" and self._is_done(seen):
+            self._report_absence(seen)
+        return answer
+
+    def _is_done(self, lookup: ObservedCall) -> bool:
+        """Whether the handler of the step's action has succeeded, and no compensation has begun."""
+        calls = [call for call in self.calls if (call.saga_id, call.step) == (lookup.saga_id, lookup.step)]
+        has_succeeded = any(call.direction == ACTION and SUCCEEDED in call.replies for call in calls)
+        return has_succeeded and all(call.direction != COMPENSATION for call in calls)
+
+    def _check_rejection(self, action: ObservedCall) -> None:
+        for visit in unrecovered(action.visits):
+            if visit.injected and visit.injected.means_key_in_use:
+                self._controls.add_finding(
+                    f"{FALSE_REJECTION}: {action.step} was rejected after {visit.point.name} answered 409 to a "
+                    "repeated key. The first request may still succeed, so leave this answer out of rejected="
+                )
+
+    def _report_absence(self, lookup: ObservedCall) -> None:
+        claim = f"the lookup of {lookup.step} reported that its action had not run, although it had succeeded"
+        if failed := unrecovered(lookup.visits):
+            self._controls.add_finding(
+                f"{FALSE_ABSENCE}: after {failed[0].point.name} failed, {claim}. Let the error propagate"
+            )
+        else:
+            self._controls.warn(f"{claim}. That is correct only if the lookup reads data that lags")
 
     def _path(self, saga_id: str) -> str:
         return self.relatives[saga_id].path if saga_id in self.relatives else ""

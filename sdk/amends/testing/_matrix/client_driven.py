@@ -20,7 +20,17 @@ from amends._client.step_requests import Fragment, Prepared, StepRequests
 from amends._client.transport import Timeouts, Transport
 from amends._definition.references import Scope
 from amends._definition.steps import StepKind
-from amends.errors import AmendsError, CoordinatorUnavailableError, DefinitionError, WaitTimeoutError
+from amends.errors import (
+    AmendsError,
+    CoordinatorUnavailableError,
+    DefinitionError,
+    SagaCompensated,
+    SagaCompensationFailed,
+    SagaNotRunningError,
+    StepRejected,
+    WaitTimeoutError,
+)
+from amends.participant.errors import NotDone, OutcomeUnknownError
 from amends.testing._matrix import catalogue
 from amends.testing._matrix.case_runner import CaseRunner
 from amends.testing._matrix.cases import (
@@ -64,6 +74,20 @@ SETTLED = (Intent.STATE_SUCCEEDED, Intent.STATE_REJECTED)
 POSITION_PREFIX = "step-"
 """Begins the name that stands for a generated one. No real step name has a hyphen."""
 
+ANOTHER_SAGA = "the restarted program opened another saga"
+
+OUTCOME_ERRORS = (
+    StepRejected,
+    SagaCompensated,
+    SagaCompensationFailed,
+    SagaNotRunningError,
+    CoordinatorUnavailableError,
+    OutcomeUnknownError,
+    NotDone,
+    TimeoutError,
+)
+"""The exceptions with which amends tells a program about a fault."""
+
 
 class Recording(Fragment):
     """The steps that a program has sent so far.
@@ -100,8 +124,6 @@ class Recording(Fragment):
 
     def sent(self, request: Any) -> None:
         if isinstance(request, pb.OpenSagaRequest):
-            if self.saga_id not in ("", request.saga_id):
-                raise DefinitionError("the program of a fault matrix must open only one saga")
             self.saga_id, self.resumes = request.saga_id, self.resumes or request.resume
             self._handler_step = request.on_dead_letter if request.HasField("on_dead_letter") else self._handler_step
             self.timeout = request.timeout.ToTimedelta() or None
@@ -150,7 +172,9 @@ class ProgramRunner(CaseRunner):
         self._program, self._opened = program, asyncio.Event()
         self._runs: list[tuple[SagaClient, asyncio.Task[None]]] = []
         self._world: World | None = None
-        self._error: Exception | None = None
+        self._error: BaseException | None = None  # of the latest run of the program
+        self._crashed: list[SagaClient] = []
+        self._run_has_opened = False
         self._names: dict[str, str] = {}  # the case's name for each step that the program has sent
         self._unanswered: set[tuple[str, str]] = set()  # what remains here, the program has stopped waiting for
 
@@ -162,7 +186,9 @@ class ProgramRunner(CaseRunner):
         kind, step = REQUEST_NAMES.get(type(request)), getattr(request, "step", "")
         if kind is None:
             return await send()
-        if kind != "open":
+        if isinstance(request, pb.OpenSagaRequest):
+            self._check_saga_id(request.saga_id)
+        else:
             self._aim(_step_names(request))
             await self._reach(step, f"before-{kind}")
         self.recording.sent(request)
@@ -183,11 +209,26 @@ class ProgramRunner(CaseRunner):
     async def crash_client(self, *, restart: bool) -> None:
         """Cut the client off and cancel the program, so that its cleanup cannot reach the coordinator."""
         client, task = self._runs[-1]
+        self._crashed.append(client)
         await client.close()
         task.cancel()
         self._unanswered.clear()
         if restart:
             self._launch()
+
+    def _check_saga_id(self, saga_id: str) -> None:
+        """Refuse a second saga, which the runner cannot follow. The program may catch the error, so report it here."""
+        if self.recording.saga_id in ("", saga_id):
+            self._run_has_opened = True
+            return
+        if self._run_has_opened:
+            self.warn(f"the program of {self.recording.name!r} opens a second saga, which the matrix does not test")
+        else:
+            self.add_finding(
+                f"{ANOTHER_SAGA}, which would repeat the steps of the first: "
+                "resume= needs the same saga id on every run, such as the order's id"
+            )
+        raise _SecondSagaError("the program of a fault matrix must open only one saga")
 
     def _aim(self, names: Sequence[str]) -> None:
         """Aim the faults at new steps whose names the case does not know, by position."""
@@ -223,6 +264,7 @@ class ProgramRunner(CaseRunner):
         return self._environment.client.handle(self.recording.name, self._saga_id)
 
     def _launch(self) -> None:
+        self._run_has_opened = False
         client = _Client(self._environment.channel, self)
         self._runs.append((client, self._spawn(self._run_program(client))))
 
@@ -231,8 +273,9 @@ class ProgramRunner(CaseRunner):
             async with client:
                 with self.script.points.program(self._opened.is_set):
                     await self._program(client, self._world)
-        except Exception as error:  # noqa: BLE001 - a program may report a rollback with any exception
-            self._error = error
+        except (Exception, NotDone) as error:  # noqa: BLE001 - `_check_error` judges it
+            if client not in self._crashed:  # A killed process runs no clean-up, so that cannot fail.
+                self._error = error
         finally:
             self._opened.set()
 
@@ -243,6 +286,8 @@ class ProgramRunner(CaseRunner):
 
     def _is_excused(self, saga: saga_pb2.Saga, seen: History) -> bool:
         """A program chooses the outcome itself after a timeout of its own, or when a step reaches a limit."""
+        if not self._run_has_opened:
+            return False  # The idle timeout ends a saga that the restarted program has not resumed.
         answered = {call.step for call in seen.calls if call.outcome in (*REJECTIONS, SUCCEEDED)}
         given_up = any(
             state == REJECTED and step not in answered | self.recording.effects for step, state in seen.actions.items()
@@ -254,9 +299,33 @@ class ProgramRunner(CaseRunner):
         if not self._runs[-1][1].done():
             self.add_finding("the saga has ended, but the program has not returned")
         await super()._check_world(world, end)
+        if self._findings and not self._run_has_opened:
+            self.add_finding("the restarted program never resumed its saga")
+        if self._error is not None:
+            self._check_error(self._error)
+
+    def _check_error(self, error: BaseException) -> None:
+        """Report the program's exception, unless it only passes a fault on or is how a scenario rolls back."""
         must_return = not self.script.injectors and self._case.ends == FORWARD
-        if self._error is not None and (self._findings or must_return):
-            self.add_finding(f"the program raised {self._error!r}")
+        if isinstance(error, _SecondSagaError) and not must_return:
+            return  # `_check_saga_id` has reported it
+        if self._findings or must_return or isinstance(error, DefinitionError):
+            self.add_finding(f"the program raised {error!r}")
+        elif not (self._is_expected(error) or (self._case.scenario and COMMITTED not in self._case.ends)):
+            self.warn(
+                f"the program of {self.recording.name!r} raised {type(error).__name__}, which may be a bug in its "
+                "error handling. If it reports a failure on purpose, write `raise ... from error`"
+            )
+
+    def _is_expected(self, error: BaseException) -> bool:
+        if isinstance(error, BaseExceptionGroup):
+            return all(map(self._is_expected, cast("BaseExceptionGroup[BaseException]", error).exceptions))
+        is_translated = error.__suppress_context__
+        return is_translated or isinstance(error, OUTCOME_ERRORS) or error in self.script.points.errors
+
+
+class _SecondSagaError(DefinitionError):
+    """The matrix has refused to open a second saga."""
 
 
 def _is_timeout(error: BaseException | None) -> bool:

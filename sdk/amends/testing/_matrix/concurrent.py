@@ -179,7 +179,7 @@ class ConcurrentSagas:
             end="; ".join(f"{saga_id} {result.end}" for saga_id, result in results),
             findings=(*(f"{saga_id}: {each}" for saga_id, result in results for each in result.findings), *findings),
             met=all(result.met for _, result in results),
-            warnings=tuple(warnings),
+            warnings=(*(text for _, result in results for text in result.warnings), *warnings),
         )
 
     def _runner(self, number: int, case: FaultCase, seed: int) -> CaseRunner:

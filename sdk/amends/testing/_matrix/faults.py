@@ -70,6 +70,14 @@ class Controls(Protocol):
         """Deliver the delayed requests now, in order."""
         ...
 
+    def add_finding(self, finding: str) -> None:
+        """Record a failed check."""
+        ...
+
+    def warn(self, text: str) -> None:
+        """Record a likely bug, which fails no case. A matrix merges equal warnings, so `text` must have no id."""
+        ...
+
 
 class Injector:
     """Base class of injectors. Its hooks do nothing.

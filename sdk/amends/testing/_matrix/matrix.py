@@ -27,6 +27,7 @@ from amends.testing._matrix.concurrent import ConcurrentSagas, ConcurrentWorldMa
 from amends.testing._matrix.discovery import Recorder
 from amends.testing._matrix.family import signal_steps
 from amends.testing._matrix.faults import AllRefused
+from amends.testing._matrix.keyed_requests import host_names
 from amends.testing._matrix.paths import Explorer
 from amends.testing._matrix.races import open_world, race_of, run_with_races
 from amends.testing._matrix.report import FaultMatrixFailure, Result
@@ -85,6 +86,8 @@ class FaultMatrix(Generic[In, Out]):
             The name of a child's wait starts with the name of its saga, as in "shipment.delivered".
         metadata: The saga's metadata, as for `SagaClient.start`.
         scenarios: Further inputs and worlds, each with its outcome. The calls that they reach get faults too.
+        key_conflicts: The hosts of HTTP APIs that answer 409 while an idempotency key is in use, such as
+            `["api.stripe.com"]`. A request of `amends.http` that repeats a key there gets cases with that answer.
     """
 
     def __init__(
@@ -97,7 +100,9 @@ class FaultMatrix(Generic[In, Out]):
         signals: Mapping[str, object] | None = None,
         metadata: Mapping[str, str] | None = None,
         scenarios: Iterable[Scenario[In]] = (),
+        key_conflicts: Collection[str] = (),
     ) -> None:
+        self._key_conflicts = host_names(key_conflicts)
         self.saga, self.input, self.world, self.forbid = saga, input, world, frozenset(forbid)
         self.signals, self.metadata = dict(signals or {}), metadata
         self.scenarios = tuple(scenarios)
@@ -120,6 +125,7 @@ class FaultMatrix(Generic[In, Out]):
         name: str = "saga",
         forbid: Collection[Trait] = (),
         scenarios: Iterable[Scenario[Any]] = (),
+        key_conflicts: Collection[str] = (),
     ) -> FaultMatrix[Any, None]:
         """Create the matrix of a client-driven saga. Its cases also kill the client around each of its requests.
 
@@ -131,8 +137,9 @@ class FaultMatrix(Generic[In, Out]):
             name: The prefix of the case names.
             forbid: As for the constructor.
             scenarios: Further programs and worlds, each with its outcome.
+            key_conflicts: As for the constructor.
         """
-        return _ProgramMatrix(program, name, world, forbid, scenarios)
+        return _ProgramMatrix(program, name, world, forbid, scenarios, key_conflicts=key_conflicts)
 
     @overload
     @staticmethod
@@ -384,7 +391,7 @@ class FaultMatrix(Generic[In, Out]):
         spec = MatrixSpec(self.saga, self.input, self.world, self.forbid, self.signals, self.metadata)
         given = {name: getattr(self._scenario(case), name, None) for name in ("input", "world", "signals", "metadata")}
         changes: dict[str, Any] = {name: value for name, value in given.items() if value is not None}
-        return replace(spec, **changes)
+        return replace(spec, key_conflicts=self._key_conflicts, **changes)
 
     def _record(self, case: FaultCase) -> Record:
         runner = self._runner(case, 0)
@@ -403,8 +410,12 @@ class _ProgramMatrix(FaultMatrix[Any, None]):
         world: WorldMaker,
         forbid: Collection[Trait],
         scenarios: Iterable[Scenario[Any]],
+        *,
+        key_conflicts: Collection[str],
     ) -> None:
-        super().__init__(Recording(name), input=None, world=world, forbid=forbid, scenarios=scenarios)
+        super().__init__(
+            Recording(name), input=None, world=world, forbid=forbid, scenarios=scenarios, key_conflicts=key_conflicts
+        )
         self._program = program
         self._fixed_names: set[str] = set()
 
@@ -561,4 +572,5 @@ def run_case(runner: CaseRunner, make_world: WorldMaker, *, seed: int) -> Result
         run(main, seed=seed)
     except StuckError as stuck:
         runner.add_finding(f"L1: {stuck}")
-    return replace(runner.result(), warnings=tuple(warnings))
+    result = runner.result()
+    return replace(result, warnings=(*result.warnings, *warnings))

@@ -3,6 +3,8 @@
 Each call gets cases for the points that it reaches without a fault. A run with one of those faults may reach more: a
 clean-up, or a query before a retry. Those points get cases in which both fail. A handler may also succeed in another
 way, as with a second provider. That work is then retried and compensated.
+
+A database statement only fails once, before its effect, because a handler has many of them.
 """
 
 from __future__ import annotations
@@ -51,7 +53,8 @@ def point_cases(call: Call) -> Iterator[FaultCase]:
     if kind in (ACTION, COMPENSATION, CLIENT):
         branches: set[Hashable] = set()
         for spec in specs:
-            if not spec.persistent and spec.failure != CRASH:
+            is_statement = points[spec.point][0].point.is_statement
+            if not (spec.persistent or spec.failure == CRASH or is_statement):
                 yield from _error_path_cases(call, replace(spec, delays_retry=False), set(points), branches)
             if kind == ACTION and spec.delays_retry:
                 yield from _refused_retry_cases(call, replace(spec, delays_retry=False))
@@ -139,13 +142,15 @@ def _specs(visits: Sequence[Visit], kind: str) -> Iterator[PointSpec]:
                 continue
             spec = PointSpec(point=visit.point.name, number=number, failure=failure.name, after=False)
             yield spec
+            if visit.point.is_statement:
+                continue
             if index == 0 or is_main or LOOKUP in kind:
                 yield replace(spec, persistent=True)
             if failure.may_follow_effect and visit.returned and (index == 0 or is_main):
                 yield replace(spec, after=True, delays_retry=is_main and index == 0 and number == 1)
                 if is_action:
                     yield replace(spec, after=True, persistent=True)
-        if visit.has_context and kind in (ACTION, COMPENSATION):
+        if visit.has_context and not visit.point.is_statement and kind in (ACTION, COMPENSATION):
             for after in (False, True) if visit.returned else (False,):
                 yield PointSpec(point=visit.point.name, number=number, failure=CRASH, after=after)
 

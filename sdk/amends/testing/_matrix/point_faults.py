@@ -3,6 +3,9 @@
 A point belongs to the attempt whose context reaches it. A thread or a worker task may have no such context, or that of
 an earlier attempt. Its point belongs to every attempt in flight, or else to the program of a client-driven saga. A
 point that belongs to nobody, such as one in the world's set-up, never fails.
+
+A database statement is a point too, unless the handler's last other point has not returned. The statement may then be
+that dependency's own, as in a fake with a database.
 """
 
 from __future__ import annotations
@@ -19,14 +22,16 @@ from typing import TYPE_CHECKING
 from amends._shared.failure_points import listening
 from amends.participant.context import StepKind
 from amends.testing._matrix.faults import ACTION, Injector
+from amends.testing._points.statements import reporting_statements
 from amends.testing._runtime.in_process import ProcessDied
 from amends_coordinator.rehearsal import Answer, Outcome
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Hashable, Sequence
 
-    from amends._shared.failure_points import AfterEffect, Point
+    from amends._shared.failure_points import AfterEffect, Failure, Point
     from amends.testing._matrix.faults import Controls, Send
+    from amends.testing._matrix.keyed_requests import KeyedRequests
     from amends.testing._runtime.fault import CallSite
 
 PROGRAM = ("", ACTION)
@@ -57,11 +62,13 @@ class Visit:
     Attributes:
         has_context: Whether it came from the handler's context. If not, it may stand for another process.
         returned: Whether it had its effect and returned. Only then can a failure follow.
+        injected: The failure that the matrix gave it, if any.
     """
 
     point: Point
     has_context: bool
     returned: bool = False
+    injected: Failure | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -121,9 +128,9 @@ class PointFault(Injector):
         self._call_count += 1
         return self._call_count >= self.spec.number
 
-    def error(self, point: Point) -> BaseException | None:
+    def error(self, visit: Visit) -> BaseException | None:
         """Return the exception to raise now, or None if the fault is over."""
-        failure = next((each for each in point.failures if each.name == self.spec.failure), None)
+        failure = next((failure for failure in visit.point.failures if failure.name == self.spec.failure), None)
         if failure is None and self.spec.failure != CRASH:
             return None  # another marker with the same name
         now_s = time.monotonic()
@@ -131,6 +138,7 @@ class PointFault(Injector):
         is_spent = now_s > self._end_s or self.fire_count - self._earlier_failures >= MAX_FAILURES_PER_ATTEMPT
         if is_spent or not self.fires(*self.at):
             return None
+        visit.injected = failure
         return ProcessDied() if failure is None else failure.error()
 
     async def call(self, controls: Controls, site: CallSite, send: Send) -> Answer | None:
@@ -167,6 +175,10 @@ class LeftUnknown(Injector):
         return _lost("the connection broke before the reply arrived")
 
 
+def _may_be_in_dependency(caller: _Caller) -> bool:
+    return any(not (visit.returned or visit.injected) for visit in caller.visits[-1:])
+
+
 def _lost(message: str) -> Answer:
     return Answer(outcome=Outcome.UNKNOWN, status_code="UNAVAILABLE", message=message)
 
@@ -176,9 +188,12 @@ class PointWatcher:
 
     Attributes:
         program_visits: The points that the program of a client-driven saga reached.
+        errors: The exceptions that the faults have raised.
     """
 
-    def __init__(self, injectors: Sequence[Injector], is_over: Callable[[], bool]) -> None:
+    def __init__(self, injectors: Sequence[Injector], is_over: Callable[[], bool], requests: KeyedRequests) -> None:
+        self._requests = requests
+        self.errors: list[BaseException] = []
         self._faults = [each for each in injectors if isinstance(each, PointFault)]
         self._is_over = is_over
         self.program_visits: list[Visit] = []
@@ -192,7 +207,7 @@ class PointWatcher:
         """Follow the process's points. In a case with a fault at a point, `note` adds each call to the timeline."""
         if self._faults:
             self._note = note
-        with listening(self._reach):
+        with listening(self._reach), reporting_statements(self._reach):
             yield
 
     async def attempt(self, site: CallSite, visits: list[Visit], send: Send) -> Answer:
@@ -235,28 +250,31 @@ class PointWatcher:
             has_crashed = own is not None and own.has_crashed and own in self._running
             if has_crashed and point.name.rpartition(".")[2] not in ENDS_CONNECTION:
                 raise ProcessDied
-            if not callers:
+            if not callers or (point.is_statement and _may_be_in_dependency(callers[0])):
                 return None
-            visit = Visit(point, has_context=callers == [own] and own in self._running)
+            has_context = callers == [own] and own in self._running
+            visit = Visit(self._requests.sent(point), has_context)
             for caller in callers:
                 caller.visits.append(visit)
             places = dict.fromkeys(caller.at for caller in callers)
             due = [fault for fault in self._faults for at in places if fault.is_due(at, point)]
-        self._inject(point, [fault for fault in due if not fault.spec.after], "before its effect")
+        self._inject(visit, [fault for fault in due if not fault.spec.after], "before its effect")
+        visit.returned = point.is_statement  # Nothing reports the end of a statement.
         return partial(self._returned, visit, [fault for fault in due if fault.spec.after])
 
     def _returned(self, visit: Visit, due: Sequence[PointFault]) -> None:
         visit.returned = True
-        self._inject(visit.point, due, "after its effect")
+        self._inject(visit, due, "after its effect")
         if not self._is_over():
             self._note(f"{visit.point.name} returns")
 
-    def _inject(self, point: Point, due: Sequence[PointFault], moment: str) -> None:
+    def _inject(self, visit: Visit, due: Sequence[PointFault], moment: str) -> None:
         for fault in due:
             with self._lock:
-                error = fault.error(point)
+                error = fault.error(visit)
             if error is not None:
-                self._note(f"{point.name} fails {moment}: {fault.spec.failure}")
+                self.errors.append(error)
+                self._note(f"{visit.point.name} fails {moment}: {fault.spec.failure}")
                 if isinstance(error, ProcessDied) and (own := _caller.get()) is not None:
                     own.has_crashed = True
                 raise error

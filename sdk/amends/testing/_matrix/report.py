@@ -39,7 +39,7 @@ class Result:
         met: Whether the fault was triggered. If not, the case demands no outcome and proves nothing. For example, a
             participant without a barrier never reaches the barrier's commit.
         skip_reason: Why `met` is false, if the cause is not a fault that never fired.
-        warnings: Where the run differed from production, such as a skipped sleep. They fail no case.
+        warnings: Likely bugs, and where the run differed from production, such as a skipped sleep. They fail no case.
     """
 
     case: FaultCase

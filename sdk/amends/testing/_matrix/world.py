@@ -125,3 +125,4 @@ class MatrixSpec:
     signals: Mapping[str, object] = field(default_factory=dict[str, object])
     metadata: Mapping[str, str] | None = None
     saga_id: str = "case"
+    key_conflicts: frozenset[str] = frozenset()

@@ -76,7 +76,7 @@ def test_handler_that_never_recovers_is_not_excused():
 @pytest.mark.slow
 def test_programs_own_timeouts_may_roll_back():
     async def impatient(client, world):
-        async with client.open(str(uuid4()), resume=True, saga_timeout=TIMEOUT) as saga:
+        async with client.open("sale", resume=True, saga_timeout=TIMEOUT) as saga:
             try:
                 await asyncio.wait_for(saga.call("seat", book(Ticket("seat"))), 3)
             except TimeoutError:

@@ -1,0 +1,73 @@
+"""Makes a failure point of each statement that a handler runs through SQLAlchemy or Django.
+
+The matrix does not imitate the error. It runs a statement that fails in place of the handler's, on the same connection.
+The handler therefore gets its driver's own exception, and PostgreSQL aborts the transaction or the savepoint.
+"""
+
+from __future__ import annotations
+
+import re
+from contextlib import contextmanager
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from amends._shared.failure_points import Failure, Point
+from amends._storage.barrier.coverage import statement_listeners, watch_orms
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Generator
+
+_STATEMENT = re.compile(
+    r"\b(INSERT|UPDATE|DELETE|SELECT)\b(?:(?<=UPDATE)|.*?\b(?:INTO|FROM))\s+([\w\"`.]+)", re.IGNORECASE | re.DOTALL
+)
+_INTERNAL_TABLES = ("amends_", "pg_", "sqlite_")
+
+_CANCELS_ITSELF = "SELECT pg_cancel_backend(pg_backend_pid()), pg_sleep(5) AS injected_by_the_fault_matrix"
+"""Fails at once with SQLSTATE 57014, as after `statement_timeout`."""
+
+_CALLS_NO_FUNCTION = "SELECT injected_by_the_fault_matrix()"
+
+
+class _InjectedError(Exception):
+    """Asks for the statement to fail. It never reaches the handler."""
+
+
+_FAILURES = (Failure("OperationalError", _InjectedError, may_follow_effect=False),)
+
+
+@contextmanager
+def reporting_statements(listener: Callable[[Point], object]) -> Generator[None]:
+    """Pass the point of each statement to `listener`, which raises the point's failure to fail the statement."""
+    watch_orms()
+    statement_listeners.append(partial(_before_statement, listener))
+    try:
+        yield
+    finally:
+        statement_listeners.pop()
+
+
+def _before_statement(listener: Callable[[Point], object], connection: Any, sql: str) -> None:
+    found = _STATEMENT.search(sql)
+    if found is None:
+        return
+    table = found[2].rpartition(".")[2].strip('"`')
+    if table.startswith(_INTERNAL_TABLES):
+        return
+    try:
+        listener(Point(f"{found[1].upper()}:{table}", _FAILURES, is_statement=True))
+    except _InjectedError:
+        pass  # The real error comes outside this clause, so that it has no context.
+    else:
+        return
+    _run_failing_statement(connection)
+
+
+def _run_failing_statement(connection: Any) -> None:
+    is_django = hasattr(connection, "vendor")
+    database = connection.vendor if is_django else connection.dialect.name
+    sql = _CANCELS_ITSELF if database == "postgresql" else _CALLS_NO_FUNCTION
+    if is_django:
+        with connection.cursor() as cursor:
+            cursor.execute(sql)
+    else:
+        connection.exec_driver_sql(sql)
