@@ -213,6 +213,7 @@ _BY_SERVICE = {
         "ResolveDeadLetter": OPERATE,
         "RunSagaNow": OPERATE,
         "TerminateSaga": OPERATE,
+        "RerunSaga": OPERATE,
         "PlaceHold": OPERATE,
         "ReleaseHold": OPERATE,
         "ListHolds": VIEW,
@@ -232,7 +233,7 @@ POLICIES: Mapping[str, Policy] = {
 WITHOUT_PAYLOADS = frozenset({
     "RegisterParticipant", "DeregisterParticipant", "ListParticipants", "ListIncompatibilities", "PlaceHold",
     "ReleaseHold", "ListHolds", "ListAuditEntries", "ListNodes", "GetSagaStatistics", "GetCaller",
-    "ServerReflectionInfo",
+    "RerunSaga", "ServerReflectionInfo",
 })  # fmt: skip
 """The methods that have nothing to reveal. Any other gets an audit entry when an operator asks it to."""
 

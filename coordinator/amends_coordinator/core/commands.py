@@ -34,6 +34,7 @@ class Refusal(FastStrEnum):
     TOO_MANY_STEPS = "the saga has reached its step limit"
     STEP_NOT_ANNOUNCED = "the saga has no such effect"
     NOT_CLIENT_DRIVEN = "the saga runs a definition"
+    RERUN_REFUSED = "the saga cannot be run again"
 
 
 class CommandRefusedError(Exception):

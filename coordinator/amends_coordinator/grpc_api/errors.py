@@ -88,12 +88,11 @@ class DefinitionNotFoundError(ApiError):
 
 
 class NodeTooOldError(ApiError):
-    """A running node could not read the definition, so registration waits for the end of the upgrade."""
+    """A running node could not read what a request would store, so the request waits for the end of the upgrade."""
 
-    def __init__(self, name: str, node_ids: Sequence[str]) -> None:
+    def __init__(self, what_needs: str, node_ids: Sequence[str]) -> None:
         super().__init__(
-            f"saga definition {name} uses locks or a wait with until, which need amends 0.5.0 on every node;"
-            f" first upgrade or stop each older node: {listing(node_ids)}"
+            f"{what_needs} amends 0.5.0 on every node; first upgrade or stop each older node: {listing(node_ids)}"
         )
 
 
@@ -295,6 +294,7 @@ REFUSALS: Mapping[Refusal, Rule] = {
     Refusal.TOO_MANY_STEPS: Rule(_PRECONDITION, ErrorReason.ERROR_REASON_TOO_MANY_STEPS, _refused_command),
     Refusal.STEP_NOT_ANNOUNCED: Rule(_PRECONDITION, ErrorReason.ERROR_REASON_STEP_NOT_ANNOUNCED, _refused_command),
     Refusal.NOT_CLIENT_DRIVEN: Rule(_PRECONDITION, ErrorReason.ERROR_REASON_NOT_CLIENT_DRIVEN, _refused_command),
+    Refusal.RERUN_REFUSED: Rule(_PRECONDITION, ErrorReason.ERROR_REASON_RERUN_REFUSED, _refused_command),
 }
 
 RULES = (*TABLE.values(), *REFUSALS.values(), INTERNAL_ERROR)

@@ -121,7 +121,12 @@ class KnownDefinitions:
         """
         if await self._ledger.get_definition(definition.name, definition.version) is not None:
             return
-        nodes = await self._ledger.list_nodes()
-        older = [node.node_id for node in nodes if not node.fenced and node.format < LOCK_FORMAT]
-        if older:
-            raise NodeTooOldError(definition.name, older)
+        if node_ids := await older_nodes(self._ledger):
+            what_needs = f"saga definition {definition.name} uses locks or a wait with until, which need"
+            raise NodeTooOldError(what_needs, node_ids)
+
+
+async def older_nodes(ledger: Ledger) -> list[str]:
+    """Return the running nodes that cannot read a saga with `LOCK_FORMAT`."""
+    nodes = await ledger.list_nodes()
+    return [node.node_id for node in nodes if not node.fenced and node.format < LOCK_FORMAT]

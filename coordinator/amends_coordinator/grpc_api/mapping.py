@@ -43,6 +43,7 @@ if TYPE_CHECKING:
     from google.protobuf.duration_pb2 import Duration
 
     from amends_coordinator.core.model.ids import Instant
+    from amends_coordinator.core.model.links import Links
     from amends_coordinator.core.model.plan import StoredDefinition
     from amends_coordinator.core.model.saga import Attempt, DeadLetter, Failure, Intent, Saga
     from amends_coordinator.definitions.compiled import CompiledDefinition
@@ -121,9 +122,8 @@ def write_summary(
         message.purged = True
     if stored.waits_for is not None or plan.lock_names:
         _write_waits(message, stored, definition)
-    if saga.links is not None and (parent := saga.links.parent) is not None:
-        message.parent_saga_id, message.parent_step = parent.saga_id, parent.step
-        message.ancestor_definition_names.extend(saga.ancestors)
+    if saga.links is not None:
+        _write_links(message, saga.links)
     if saga.metadata:
         message.metadata.update(saga.metadata)
     if saga.labels:
@@ -133,6 +133,15 @@ def write_summary(
     _write_times(message, stored)
     if saga.output is not None and definition.output_type is not None:
         _write_any(message.output, definition.output_type, saga.output, definition.schema, result_of=plan.name)
+
+
+def _write_links(message: saga_pb2.Saga, links: Links) -> None:
+    if links.parent is not None:
+        message.parent_saga_id = links.parent.saga_id
+        message.parent_step = links.parent.step
+        message.ancestor_definition_names.extend(links.ancestors)
+    if links.original is not None:
+        message.original_saga_id = links.original.saga_id
 
 
 def _write_waits(message: saga_pb2.Saga, stored: StoredSaga, definition: CompiledDefinition) -> None:

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.answer import AttemptResult
     from amends_coordinator.core.model.client import ClientRequest
     from amends_coordinator.core.model.ids import DeadLetterId, Instant, StepName
-    from amends_coordinator.core.model.links import Links, Parent
+    from amends_coordinator.core.model.links import Links, Original, Parent
     from amends_coordinator.core.model.saga import Failure, Intent, Saga
     from amends_coordinator.core.model.states import Resolution
     from amends_coordinator.ports.ledger import Started, StoredSaga
@@ -69,7 +69,7 @@ class StartRequest(Struct, frozen=True, kw_only=True):
     """A validated start. `input` is serialised deterministically. Without a `saga_id` one is generated.
 
     With `abort`, the saga is stored as if it had been aborted before its first step. A child inherits `handler`,
-    `ancestors` and `undo_keys`, which `Links` describes.
+    `ancestors` and `undo_keys`, which `Links` describes. A rerun has an `original`.
     """
 
     saga_id: SagaId | None
@@ -85,6 +85,7 @@ class StartRequest(Struct, frozen=True, kw_only=True):
     ancestors: tuple[str, ...] = ()
     undo_keys: tuple[str, ...] = ()
     abort: Failure | None = None
+    original: Original | None = None
 
 
 class BuildRequest(Struct, frozen=True, kw_only=True):
@@ -181,6 +182,10 @@ class SagaRunner(Protocol):
             PayloadError: The input would make the saga too large.
             StoppingError: The node is stopping.
         """
+        ...
+
+    def check_start(self, request: StartRequest) -> None:
+        """Raise `PayloadError` if the input has no valid locks or sleep times, or is too large. Writes nothing."""
         ...
 
     async def build(self, definition: StoredDefinition, request: BuildRequest) -> bytes | None:

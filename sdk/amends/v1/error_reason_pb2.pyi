@@ -133,9 +133,11 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     or repair that service, then send the request again.
     """
     ERROR_REASON_NODE_TOO_OLD: _ErrorReason.ValueType  # 38
-    """FAILED_PRECONDITION: The definition has an option, such as a lock, that a running node is too old for. Nothing was
-    stored. Upgrade or stop the node that the message names, then register the definition again.
+    """FAILED_PRECONDITION: A running node is too old for a rerun, or for an option of the definition, such as a lock.
+    Nothing was stored. Upgrade or stop the node that the message names, then send the request again.
     """
+    ERROR_REASON_RERUN_REFUSED: _ErrorReason.ValueType  # 39
+    """FAILED_PRECONDITION: The saga cannot be run again, and the message says why. Example: it is `unproven`."""
     ERROR_REASON_UNAUTHENTICATED: _ErrorReason.ValueType  # 50
     """UNAUTHENTICATED: The token or client certificate is missing, invalid, expired or revoked. Send valid credentials."""
     ERROR_REASON_PERMISSION_DENIED: _ErrorReason.ValueType  # 51
@@ -261,9 +263,11 @@ ERROR_REASON_BUILDER_UNAVAILABLE: ErrorReason.ValueType  # 37
 or repair that service, then send the request again.
 """
 ERROR_REASON_NODE_TOO_OLD: ErrorReason.ValueType  # 38
-"""FAILED_PRECONDITION: The definition has an option, such as a lock, that a running node is too old for. Nothing was
-stored. Upgrade or stop the node that the message names, then register the definition again.
+"""FAILED_PRECONDITION: A running node is too old for a rerun, or for an option of the definition, such as a lock.
+Nothing was stored. Upgrade or stop the node that the message names, then send the request again.
 """
+ERROR_REASON_RERUN_REFUSED: ErrorReason.ValueType  # 39
+"""FAILED_PRECONDITION: The saga cannot be run again, and the message says why. Example: it is `unproven`."""
 ERROR_REASON_UNAUTHENTICATED: ErrorReason.ValueType  # 50
 """UNAUTHENTICATED: The token or client certificate is missing, invalid, expired or revoked. Send valid credentials."""
 ERROR_REASON_PERMISSION_DENIED: ErrorReason.ValueType  # 51

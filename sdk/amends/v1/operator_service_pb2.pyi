@@ -455,6 +455,66 @@ class TerminateSagaResponse(_message.Message):
 Global___TerminateSagaResponse: _TypeAlias = TerminateSagaResponse  # noqa: Y015
 
 @_typing.final
+class RerunSagaRequest(_message.Message):
+    """Request of `RerunSaga`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SAGA_ID_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    CLAIMED_ACTOR_FIELD_NUMBER: _builtins.int
+    VALIDATE_ONLY_FIELD_NUMBER: _builtins.int
+    saga_id: _builtins.str
+    """The id of the saga that rolled back. Required."""
+    reason: _builtins.str
+    """The reason for the audit log, at most 512 bytes. Required unless `validate_only` is set."""
+    claimed_actor: _builtins.str
+    """See `RetryDeadLetterRequest.claimed_actor`."""
+    validate_only: _builtins.bool
+    """Make every check and return the same response, but write nothing. Default: false."""
+    def __init__(
+        self,
+        *,
+        saga_id: _builtins.str = ...,
+        reason: _builtins.str = ...,
+        claimed_actor: _builtins.str = ...,
+        validate_only: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["claimed_actor", b"claimed_actor", "reason", b"reason", "saga_id", b"saga_id", "validate_only", b"validate_only"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RerunSagaRequest: _TypeAlias = RerunSagaRequest  # noqa: Y015
+
+@_typing.final
+class RerunSagaResponse(_message.Message):
+    """Response of `RerunSaga`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RERUN_SAGA_ID_FIELD_NUMBER: _builtins.int
+    STARTED_FIELD_NUMBER: _builtins.int
+    rerun_saga_id: _builtins.str
+    """The new saga's id: `saga_id` and "~re-run". If that is too long, a digest replaces its end."""
+    started: _builtins.bool
+    """True if this request created the saga, or with `validate_only` would. False if it already existed."""
+    def __init__(
+        self,
+        *,
+        rerun_saga_id: _builtins.str = ...,
+        started: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["rerun_saga_id", b"rerun_saga_id", "started", b"started"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RerunSagaResponse: _TypeAlias = RerunSagaResponse  # noqa: Y015
+
+@_typing.final
 class Hold(_message.Message):
     """A pause of actions, compensations and lookups, identified by its scope and target. A held call spends no retry
     budget, and its intent's `last_error` starts with "on hold". Saga timeouts keep running.

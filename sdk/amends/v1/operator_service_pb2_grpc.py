@@ -28,10 +28,10 @@ if _version_not_supported:
 class OperatorServiceStub(object):
     """Manages dead letters and holds, and exposes the audit log and coordinator nodes.
 
-    Each saga command applies to the saga's current state, writes an audit entry in the same transaction, and returns
-    the saga as written. The resulting calls run asynchronously: follow them with `WaitSaga` or `GetSaga`. A refused
-    request changes nothing. If a response is lost, read the saga before retrying; a dead letter that is already closed
-    returns `DEAD_LETTER_CLOSED`.
+    Each command that changes a saga applies to its current state, writes an audit entry in the same transaction, and
+    returns the saga as written. The resulting calls run asynchronously: follow them with `WaitSaga` or `GetSaga`. A
+    refused request changes nothing. If a response is lost, read the saga before retrying; a dead letter that is already
+    closed returns `DEAD_LETTER_CLOSED`.
     """
 
     def __init__(self, channel):
@@ -64,6 +64,11 @@ class OperatorServiceStub(object):
                 '/amends.v1.OperatorService/TerminateSaga',
                 request_serializer=amends_dot_v1_dot_operator__service__pb2.TerminateSagaRequest.SerializeToString,
                 response_deserializer=amends_dot_v1_dot_operator__service__pb2.TerminateSagaResponse.FromString,
+                _registered_method=True)
+        self.RerunSaga = channel.unary_unary(
+                '/amends.v1.OperatorService/RerunSaga',
+                request_serializer=amends_dot_v1_dot_operator__service__pb2.RerunSagaRequest.SerializeToString,
+                response_deserializer=amends_dot_v1_dot_operator__service__pb2.RerunSagaResponse.FromString,
                 _registered_method=True)
         self.PlaceHold = channel.unary_unary(
                 '/amends.v1.OperatorService/PlaceHold',
@@ -105,10 +110,10 @@ class OperatorServiceStub(object):
 class OperatorServiceServicer(object):
     """Manages dead letters and holds, and exposes the audit log and coordinator nodes.
 
-    Each saga command applies to the saga's current state, writes an audit entry in the same transaction, and returns
-    the saga as written. The resulting calls run asynchronously: follow them with `WaitSaga` or `GetSaga`. A refused
-    request changes nothing. If a response is lost, read the saga before retrying; a dead letter that is already closed
-    returns `DEAD_LETTER_CLOSED`.
+    Each command that changes a saga applies to its current state, writes an audit entry in the same transaction, and
+    returns the saga as written. The resulting calls run asynchronously: follow them with `WaitSaga` or `GetSaga`. A
+    refused request changes nothing. If a response is lost, read the saga before retrying; a dead letter that is already
+    closed returns `DEAD_LETTER_CLOSED`.
     """
 
     def ListDeadLetters(self, request, context):
@@ -153,6 +158,15 @@ class OperatorServiceServicer(object):
         `TERMINATED` dead letter opens for each unsettled call, each owed compensation and, past the point of no return,
         each remaining step. Before the point of no return the saga ends `COMPENSATION_FAILED`, or `COMPENSATED` if nothing
         is owed. Past it the saga stays `RUNNING`. Fails with `SAGA_NOT_RUNNING` in `COMMITTED` and `COMPENSATED`.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RerunSaga(self, request, context):
+        """Starts a new saga with the input, labels and metadata of a `COMPENSATED` one, and the default version of its
+        definition. The original saga does not change, and gets an audit entry before the start. Safe to retry: a saga has
+        at most one rerun. Fails with `RERUN_REFUSED`, whose message gives the reason, or with `NODE_TOO_OLD`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -236,6 +250,11 @@ def add_OperatorServiceServicer_to_server(servicer, server):
                     request_deserializer=amends_dot_v1_dot_operator__service__pb2.TerminateSagaRequest.FromString,
                     response_serializer=amends_dot_v1_dot_operator__service__pb2.TerminateSagaResponse.SerializeToString,
             ),
+            'RerunSaga': grpc.unary_unary_rpc_method_handler(
+                    servicer.RerunSaga,
+                    request_deserializer=amends_dot_v1_dot_operator__service__pb2.RerunSagaRequest.FromString,
+                    response_serializer=amends_dot_v1_dot_operator__service__pb2.RerunSagaResponse.SerializeToString,
+            ),
             'PlaceHold': grpc.unary_unary_rpc_method_handler(
                     servicer.PlaceHold,
                     request_deserializer=amends_dot_v1_dot_operator__service__pb2.PlaceHoldRequest.FromString,
@@ -282,10 +301,10 @@ def add_OperatorServiceServicer_to_server(servicer, server):
 class OperatorService(object):
     """Manages dead letters and holds, and exposes the audit log and coordinator nodes.
 
-    Each saga command applies to the saga's current state, writes an audit entry in the same transaction, and returns
-    the saga as written. The resulting calls run asynchronously: follow them with `WaitSaga` or `GetSaga`. A refused
-    request changes nothing. If a response is lost, read the saga before retrying; a dead letter that is already closed
-    returns `DEAD_LETTER_CLOSED`.
+    Each command that changes a saga applies to its current state, writes an audit entry in the same transaction, and
+    returns the saga as written. The resulting calls run asynchronously: follow them with `WaitSaga` or `GetSaga`. A
+    refused request changes nothing. If a response is lost, read the saga before retrying; a dead letter that is already
+    closed returns `DEAD_LETTER_CLOSED`.
     """
 
     @staticmethod
@@ -413,6 +432,33 @@ class OperatorService(object):
             '/amends.v1.OperatorService/TerminateSaga',
             amends_dot_v1_dot_operator__service__pb2.TerminateSagaRequest.SerializeToString,
             amends_dot_v1_dot_operator__service__pb2.TerminateSagaResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RerunSaga(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/amends.v1.OperatorService/RerunSaga',
+            amends_dot_v1_dot_operator__service__pb2.RerunSagaRequest.SerializeToString,
+            amends_dot_v1_dot_operator__service__pb2.RerunSagaResponse.FromString,
             options,
             channel_credentials,
             insecure,

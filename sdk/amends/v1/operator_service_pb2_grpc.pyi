@@ -15,10 +15,10 @@ GRPC_VERSION: str
 class OperatorServiceStub:
     """Manages dead letters and holds, and exposes the audit log and coordinator nodes.
 
-    Each saga command applies to the saga's current state, writes an audit entry in the same transaction, and returns
-    the saga as written. The resulting calls run asynchronously: follow them with `WaitSaga` or `GetSaga`. A refused
-    request changes nothing. If a response is lost, read the saga before retrying; a dead letter that is already closed
-    returns `DEAD_LETTER_CLOSED`.
+    Each command that changes a saga applies to its current state, writes an audit entry in the same transaction, and
+    returns the saga as written. The resulting calls run asynchronously: follow them with `WaitSaga` or `GetSaga`. A
+    refused request changes nothing. If a response is lost, read the saga before retrying; a dead letter that is already
+    closed returns `DEAD_LETTER_CLOSED`.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
@@ -48,6 +48,11 @@ class OperatorServiceStub:
     each remaining step. Before the point of no return the saga ends `COMPENSATION_FAILED`, or `COMPENSATED` if nothing
     is owed. Past it the saga stays `RUNNING`. Fails with `SAGA_NOT_RUNNING` in `COMMITTED` and `COMPENSATED`.
     """
+    RerunSaga: _aio.UnaryUnaryMultiCallable[_operator_service_pb2.RerunSagaRequest, _operator_service_pb2.RerunSagaResponse]
+    """Starts a new saga with the input, labels and metadata of a `COMPENSATED` one, and the default version of its
+    definition. The original saga does not change, and gets an audit entry before the start. Safe to retry: a saga has
+    at most one rerun. Fails with `RERUN_REFUSED`, whose message gives the reason, or with `NODE_TOO_OLD`.
+    """
     PlaceHold: _aio.UnaryUnaryMultiCallable[_operator_service_pb2.PlaceHoldRequest, _operator_service_pb2.PlaceHoldResponse]
     """Pauses calls to a participant, calls of a definition, or all calls. Other nodes follow within about one sweep
     interval. Calls in flight finish. If the hold exists, it is returned unchanged. Safe to retry.
@@ -68,10 +73,10 @@ class OperatorServiceStub:
 class OperatorServiceServicer(metaclass=_abc_1.ABCMeta):
     """Manages dead letters and holds, and exposes the audit log and coordinator nodes.
 
-    Each saga command applies to the saga's current state, writes an audit entry in the same transaction, and returns
-    the saga as written. The resulting calls run asynchronously: follow them with `WaitSaga` or `GetSaga`. A refused
-    request changes nothing. If a response is lost, read the saga before retrying; a dead letter that is already closed
-    returns `DEAD_LETTER_CLOSED`.
+    Each command that changes a saga applies to its current state, writes an audit entry in the same transaction, and
+    returns the saga as written. The resulting calls run asynchronously: follow them with `WaitSaga` or `GetSaga`. A
+    refused request changes nothing. If a response is lost, read the saga before retrying; a dead letter that is already
+    closed returns `DEAD_LETTER_CLOSED`.
     """
 
     @_abc_1.abstractmethod
@@ -128,6 +133,17 @@ class OperatorServiceServicer(metaclass=_abc_1.ABCMeta):
         `TERMINATED` dead letter opens for each unsettled call, each owed compensation and, past the point of no return,
         each remaining step. Before the point of no return the saga ends `COMPENSATION_FAILED`, or `COMPENSATED` if nothing
         is owed. Past it the saga stays `RUNNING`. Fails with `SAGA_NOT_RUNNING` in `COMMITTED` and `COMPENSATED`.
+        """
+
+    @_abc_1.abstractmethod
+    def RerunSaga(
+        self,
+        request: _operator_service_pb2.RerunSagaRequest,
+        context: _aio.ServicerContext[_operator_service_pb2.RerunSagaRequest, _abc.Awaitable[_operator_service_pb2.RerunSagaResponse]],
+    ) -> _abc.Awaitable[_operator_service_pb2.RerunSagaResponse]:
+        """Starts a new saga with the input, labels and metadata of a `COMPENSATED` one, and the default version of its
+        definition. The original saga does not change, and gets an audit entry before the start. Safe to retry: a saga has
+        at most one rerun. Fails with `RERUN_REFUSED`, whose message gives the reason, or with `NODE_TOO_OLD`.
         """
 
     @_abc_1.abstractmethod

@@ -48,7 +48,7 @@ CASES = [
     (UnreadableDefinitionError("order", "", "why"), "DATA_LOSS", "DEFINITION_UNREADABLE", "ResourceInfo"),
     (UnknownParticipantError("payments"), "NOT_FOUND", "PARTICIPANT_NOT_FOUND", "ResourceInfo"),
     (SagaIdInUseError("s-1", "input"), "ALREADY_EXISTS", "SAGA_ID_IN_USE", "ResourceInfo"),
-    (NodeTooOldError("order", ["old-1"]), "FAILED_PRECONDITION", "NODE_TOO_OLD", "PreconditionFailure"),
+    (NodeTooOldError("a rerun needs", ["old-1"]), "FAILED_PRECONDITION", "NODE_TOO_OLD", "PreconditionFailure"),
     (DescriptorConflictError(["a", "b"]), "FAILED_PRECONDITION", "DESCRIPTOR_CONFLICT", "PreconditionFailure"),
     (LedgerUnavailableError("disk secret"), "UNAVAILABLE", "LEDGER_UNAVAILABLE", "RetryInfo"),
     (NodeFencedError("fenced secret"), "UNAVAILABLE", "STOPPING", "RetryInfo"),
@@ -60,6 +60,7 @@ CASES = [
     *(
         (CommandRefusedError(refusal, "do this"), code, reason, detail)
         for refusal, code, reason, detail in [
+            (Refusal.RERUN_REFUSED, "FAILED_PRECONDITION", "RERUN_REFUSED", "PreconditionFailure"),
             (Refusal.LETTER_NOT_FOUND, "NOT_FOUND", "DEAD_LETTER_NOT_FOUND", "ResourceInfo"),
             (Refusal.LETTER_CLOSED, "FAILED_PRECONDITION", "DEAD_LETTER_CLOSED", "PreconditionFailure"),
             (Refusal.NOTHING_TO_REPEAT, "FAILED_PRECONDITION", "NOTHING_TO_REPEAT", "PreconditionFailure"),

@@ -1,4 +1,4 @@
-"""Locks and waits with `until` beside a node of 0.4.0, which knows neither (S14)."""
+"""Locks, reruns and waits with `until` beside a node of 0.4.0, which knows none of them (S14)."""
 
 import asyncio
 import os
@@ -13,7 +13,12 @@ from sqlalchemy.orm import sessionmaker
 
 import amends
 from amends import Committed, Compensated, CoordinatorError, Saga, SagaClient, outbox
-from amends.v1.operator_service_pb2 import RetryDeadLetterRequest, RunSagaNowRequest, TerminateSagaRequest
+from amends.v1.operator_service_pb2 import (
+    RerunSagaRequest,
+    RetryDeadLetterRequest,
+    RunSagaNowRequest,
+    TerminateSagaRequest,
+)
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
 from amends_coordinator.ledger.factory import upgrade
 from tests.support.ledger.servers import ask
@@ -78,6 +83,28 @@ async def sweep(old):
     """Return once the released node has run a saga that it had to claim from the ledger."""
     async with SagaClient(old.address) as client:
         assert isinstance(await client.handle(plain, "control").wait(BOUND), Compensated)
+
+
+async def test_a_rerun_waits_for_the_end_of_the_upgrade(old, postgres_database, tmp_path):
+    """The released node would drop the link to the original when it writes the rerun."""
+    late = Saga("late", input=Order, timeout=timedelta(seconds=60))
+    late.sleep("nap", timedelta(seconds=30))
+    request = RerunSagaRequest(saga_id="s", reason="test")
+    await old.start()
+    async with SagaClient(old.address) as client:
+        handle = await client.start(late, Order(), saga_id="s")
+        await handle.abort("test")
+        assert isinstance(await handle.wait(BOUND), Compensated)
+    async with (
+        in_process_coordinator(tmp_path, ledger_url=postgres_database) as new,
+        grpc.aio.insecure_channel(new.address) as channel,
+    ):
+        operator = OperatorServiceStub(channel)
+        with pytest.raises(grpc.aio.AioRpcError, match=r"a rerun needs amends 0\.5\.0 on every node"):
+            await operator.RerunSaga(request)
+        assert await old.stop() == 0
+        assert (await operator.RerunSaga(request)).started
+    assert ask(postgres_database, "SELECT format FROM saga WHERE id = 's~re-run'") == [(7,)]
 
 
 async def test_registration_waits_for_the_end_of_the_upgrade(old, postgres_database, tmp_path):

@@ -1,4 +1,4 @@
-"""What ties a saga to the one that started it, and to the sagas that call its dead letter handler."""
+"""What ties a saga to its parent or its original, and to the sagas that call its dead letter handler."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from hashlib import sha256
 
 from msgspec import Struct
 
-from amends_coordinator.core.model.ids import DefinitionVersion, SagaId, StepName
+from amends_coordinator.core.model.ids import DefinitionVersion, Instant, SagaId, StepName
 from amends_coordinator.core.model.states import ACTION, Direction
 
 MAX_ID_LENGTH = 128
@@ -34,6 +34,13 @@ class Parent(Struct, frozen=True, kw_only=True):
     room: int = 0
 
 
+class Original(Struct, frozen=True, kw_only=True):
+    """The saga that a rerun repeats. `created_time` tells it from a saga that reuses its id after retention."""
+
+    saga_id: SagaId
+    created_time: Instant
+
+
 class Links(Struct, frozen=True, kw_only=True):
     """A saga's parent, and what the saga has delivered to others. It stays due while it owes a delivery.
 
@@ -45,6 +52,7 @@ class Links(Struct, frozen=True, kw_only=True):
         ancestors: The definition names of the sagas above a child. A hold on any of them covers it.
         undo_keys: The idempotency keys of the calls by which the ancestors undo this saga once it has committed.
         is_held: The saga started under a hold, and its timeout has not begun.
+        original: Set if the saga is a rerun. See `core.reruns`.
 
     An older node drops the attributes that it does not know, and runs the saga by its own rules.
     """
@@ -56,6 +64,7 @@ class Links(Struct, frozen=True, kw_only=True):
     ancestors: tuple[str, ...] = ()
     undo_keys: tuple[str, ...] = ()
     is_held: bool = False
+    original: Original | None = None
 
 
 class ChildFacts(Struct, frozen=True, kw_only=True):

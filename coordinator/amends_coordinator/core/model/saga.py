@@ -59,7 +59,10 @@ LONG_SLEEP_FORMAT = 6
 """Adds a sleep from data that outlasts the timeout. An older node would shorten the deadline that it has postponed."""
 
 LOCK_FORMAT = 7
-"""Adds locks, and waits with `until`. An older node would run a saga that waits for its locks."""
+"""Adds locks, reruns, and waits with `until`.
+
+An older node would run a saga that waits for its locks, and would drop a rerun's `Links.original`.
+"""
 
 NONE_LEFT_OUT: Mapping[str, int] = MappingProxyType({})
 NO_LABELS: Mapping[str, str] = MappingProxyType({})

@@ -25,6 +25,7 @@ from amends_coordinator.grpc_api.mapping import (
 )
 from amends_coordinator.grpc_api.reflection.unreadable_payloads import show_as_bytes
 from amends_coordinator.grpc_api.response_size import fitting_page
+from amends_coordinator.grpc_api.servicers.rerunning import RerunHandler
 from amends_coordinator.grpc_api.servicers.statistics import saga_statistics
 from amends_coordinator.grpc_api.validation import (
     CLAIM_LIMIT_BYTES,
@@ -60,6 +61,7 @@ class OperatorService:
         self._ledger = dependencies.ledger
         self._definitions = dependencies.definitions
         self._payload_limit_bytes = dependencies.settings.payload_limit_bytes
+        self._reruns = RerunHandler(dependencies)
 
     async def ListDeadLetters(self, request: pb.ListDeadLettersRequest, _: Context) -> pb.ListDeadLettersResponse:
         checks = Checks()
@@ -137,6 +139,13 @@ class OperatorService:
         checks.raise_if_any()
         stored = await self._commands.terminate(saga_id, actor)
         return pb.TerminateSagaResponse(saga=await self._found(saga_id, stored))
+
+    async def RerunSaga(self, request: pb.RerunSagaRequest, context: Context) -> pb.RerunSagaResponse:
+        checks = Checks()
+        saga_id = checks.saga_id("saga_id", request.saga_id)
+        actor = command_actor(checks, request, context, reason_required=not request.validate_only)
+        checks.raise_if_any()
+        return await self._reruns.rerun(await self._saga(saga_id), actor, validate_only=request.validate_only)
 
     async def PlaceHold(self, request: pb.PlaceHoldRequest, context: Context) -> pb.PlaceHoldResponse:
         checks = Checks()

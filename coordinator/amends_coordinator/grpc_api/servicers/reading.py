@@ -12,9 +12,10 @@ from amends.v1 import saga_service_pb2 as pb
 from amends_coordinator.auth.caller import current_caller
 from amends_coordinator.auth.errors import PermissionDeniedError
 from amends_coordinator.auth.redaction import may_be_masked
+from amends_coordinator.core import reruns
 from amends_coordinator.core.model.ids import StepName, declared_name
 from amends_coordinator.core.model.plan import ForEachPlan
-from amends_coordinator.core.model.states import ACTION, RUNNING
+from amends_coordinator.core.model.states import ACTION, RUNNING, SagaState
 from amends_coordinator.definitions.errors import quote
 from amends_coordinator.grpc_api.errors import SagaNotFoundError
 from amends_coordinator.grpc_api.mapping import lean_intent_message, shown_payload, write_with_dead_letters
@@ -30,6 +31,7 @@ from amends_coordinator.grpc_api.response_size import (
 from amends_coordinator.grpc_api.saga_encoding import SagaEncoder, approximate_bytes, summary_bytes
 from amends_coordinator.grpc_api.validation import Checks
 from amends_coordinator.ports.engine import UnknownSagaError
+from amends_coordinator.ports.ledger import UnreadableSagaError
 from amends_coordinator.sizes import WATCH_MESSAGES_BYTES
 
 if TYPE_CHECKING:
@@ -79,9 +81,25 @@ class SagaReader:
         del stored  # the read may wait for memory, and must not hold the saga meanwhile
         reservation, stored = await queued
         definition = await self._definitions.of(stored)
-        _, data = await self._encode(stored, definition, self._limit_bytes(context), request.allow_outline)
+        rerun_part = await self._rerun_part(stored.saga)
+        limit_bytes = self._limit_bytes(context) - len(rerun_part)
+        _, data = await self._encode(stored, definition, limit_bytes, request.allow_outline)
         reservation.start_sending()
-        return data
+        return data + rerun_part
+
+    async def _rerun_part(self, saga: Saga) -> bytes:
+        """Return a serialized response with only `rerun_saga_id`, or b"". A parser merges it with the one before it."""
+        if saga.state is not SagaState.COMPENSATED or saga.client is not None:
+            return b""
+        try:
+            found = await self._ledger.load_steps(reruns.rerun_id(saga), ())
+        except UnreadableSagaError:  # it must not hide the original
+            return b""
+        if found is None or not reruns.is_rerun_of(found.saga, saga):
+            return b""
+        response = pb.GetSagaResponse()
+        response.saga.rerun_saga_id = found.saga.id
+        return response.SerializeToString()
 
     async def GetSagaPayload(self, request: pb.GetSagaPayloadRequest, context: Context) -> bytes:
         checks = Checks()

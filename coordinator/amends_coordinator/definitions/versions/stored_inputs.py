@@ -1,0 +1,62 @@
+"""Carries a stored input over to another version of its definition, unless that would lose a value."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from amends._shared.payloads.edits import has_default
+from amends._shared.payloads.marks import marks_of, values_of
+from amends._shared.payloads.rules import field_name, payload_form, value_field
+from amends_coordinator.definitions.compiled import has_type
+from amends_coordinator.definitions.errors import PayloadError, listing
+from amends_coordinator.definitions.payloads.completion import Sender
+from amends_coordinator.definitions.protobuf.descriptors import message_class
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from google.protobuf.descriptor import FieldDescriptor
+
+    from amends_coordinator.definitions.compiled import CompiledDefinition
+
+
+def carried_input(value: bytes, *, writer: CompiledDefinition, reader: CompiledDefinition) -> bytes:
+    """Return an input of `writer` as `reader` stores it. Raises `PayloadError` unless `reader` reads all of it."""
+    if writer.version == reader.version:
+        return value
+    written_type = writer.schema.message(writer.input_type)
+    read_type = reader.schema.message(reader.input_type)
+    if not has_type(read_type, writer.input_type, value, may_be_renamed=True):
+        raise PayloadError(f"it takes {reader.input_type}, not {writer.input_type}")
+    canonical = reader.canonical_input(reader.input_type, value, sender=Sender.PYTHON)
+    written = message_class(written_type).FromString(value)
+    read = message_class(read_type).FromString(value)
+    if lost := sorted(set(_lost_fields(written, read))):
+        raise PayloadError(f"it would drop or misread {listing(lost)}")
+    return canonical
+
+
+def _lost_fields(written: Any, read: Any) -> Iterator[str]:  # Any: the classes are built at run time
+    """Compare two readings of the same bytes. A protobuf field may be renamed, and a Python default may be dropped."""
+    kind = read.DESCRIPTOR
+    is_python = payload_form(written.DESCRIPTOR)
+    for field, _ in written.ListFields():
+        own = kind.fields_by_name.get(field.name) or kind.fields_by_number.get(field.number)
+        if own is None or not _has_same_values(written, field, read, own):
+            if not (is_python and has_default(written, field, marks_of(written))):
+                yield field_name(field)
+        elif value_field(field).message_type is not None:
+            for written_item, read_item in zip(values_of(written, field), values_of(read, own), strict=True):
+                yield from _lost_fields(written_item, read_item)
+
+
+def _has_same_values(written: Any, field: FieldDescriptor, read: Any, own: FieldDescriptor) -> bool:
+    """Compare a field's scalars and map keys. Messages are only counted."""
+    is_map = value_field(field) is not field
+    if is_map != (value_field(own) is not own):
+        return False
+    if is_map and set(getattr(written, field.name)) != set(getattr(read, own.name)):
+        return False
+    if value_field(field).message_type and value_field(own).message_type:
+        return len(values_of(written, field)) == len(values_of(read, own))
+    return repr(values_of(written, field)) == repr(values_of(read, own))  # NaN does not equal itself

@@ -1,0 +1,1 @@
+"""Running rolled-back sagas again."""
