@@ -69,6 +69,10 @@ class Gateway:
             self._voided.add(key)
             self.charges.pop(key, None)
 
+    def is_charged(self, key: str) -> bool:
+        with self.outages.around("is_charged"):
+            return key in self.charges
+
     def settle(self, key: str) -> bool:
         """Return whether the key was charged. If not, it never will be."""
         with self.outages.around("settle"), self._lock:

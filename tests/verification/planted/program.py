@@ -17,12 +17,18 @@ from functools import partial
 from operator import itemgetter
 
 from amends.testing import FaultCase, FaultMatrix, Result
+from amends.testing._matrix.client_driven import ANOTHER_SAGA
+from amends.testing._matrix.keyed_requests import CHANGED_REQUEST
+from amends.testing._matrix.outcomes import FALSE_ABSENCE, FALSE_REJECTION
 from amends.testing.runner import prepare_process
 from tests.verification.planted.catalogue import BUGS, SUBJECTS
 from tests.verification.planted.world import WrongData
 
 REAL_FINDINGS = (f"World.check: {WrongData.__name__}:", f"World.check_all: {WrongData.__name__}:")
 """A stalled run, a broken invariant of the coordinator, or any other exception does not count as a found bug."""
+
+NAMED_BUGS = (ANOTHER_SAGA, FALSE_ABSENCE, FALSE_REJECTION, CHANGED_REQUEST)
+"""The matrix's own findings and warnings that name a bug. They count like wrong data."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,8 +79,8 @@ def judge(name: str, seed: int) -> Verdict:
 def _find_bug(results: Iterator[Result]) -> tuple[bool, str, str]:
     count, report = 0, ""
     for count, result in enumerate(results, 1):
-        if any(finding.startswith(REAL_FINDINGS) for finding in result.findings):
-            return True, f"found by case {count}, {result.case.name}", result.report()
+        if any(text.startswith(REAL_FINDINGS + NAMED_BUGS) for text in (*result.findings, *result.warnings)):
+            return True, f"found by case {count}, {result.case.name}", _report(result)
         if not result.consistent:
             report = report or result.report()
     return False, f"MISSED by {count} cases", report
@@ -83,10 +89,14 @@ def _find_bug(results: Iterator[Result]) -> tuple[bool, str, str]:
 def _find_false_alarm(results: Iterator[Result]) -> tuple[bool, str, str]:
     met = Counter()
     for result in results:
-        if not result.consistent:
-            return False, "FALSE ALARM", result.report()
+        if result.findings or result.warnings:
+            return False, "FALSE ALARM", _report(result)
         met[result.met] += 1
     return met[True] > 1, f"passes {met[True]} cases, and {met[False]} more whose fault did not fire", ""
+
+
+def _report(result: Result) -> str:
+    return "\n".join((result.report(), *(f"  warning {text}" for text in result.warnings)))
 
 
 def _varied(matrices: Sequence[FaultMatrix]) -> list[tuple[FaultMatrix, FaultCase]]:

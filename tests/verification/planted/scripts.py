@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
 from amends import SagaCompensated, StepRejected
-from amends.testing import Answer, NoFault, Outcome, Rehearsal, run
+from amends.testing import Answer, NoFault, OperatorRequiredError, Outcome, Rehearsal, run
 from amends.v1 import saga_pb2
 
 ALWAYS = 1_000_000
@@ -27,6 +27,8 @@ class Sale:
         lose_replies: How many replies of each call are lost.
         delay: No request of this call arrives in time. The first one arrives after the saga's end.
         crash_after: The participant crashes after the first attempt of this call, before it replies.
+        program_runs: How often the world's program runs, as when its client dies before it can answer the customer.
+        trusts_lookup: If the saga parks after a lookup has found nothing, an operator rolls it back.
     """
 
     saga_id: str = "first"
@@ -35,6 +37,8 @@ class Sale:
     lose_replies: Mapping[str, int] = field(default_factory=dict)
     delay: str = ""
     crash_after: str = ""
+    program_runs: int = 1
+    trusts_lookup: bool = False
 
     async def __call__(self, world) -> int:
         if self.prepare is not None:
@@ -42,12 +46,17 @@ class Sale:
         network = _Network(self)
         async with Rehearsal(world.participants(), restarted=world.participants, fault=network) as rehearsal:
             network.rehearsal = rehearsal
+            saga_id = self.saga_id
             if hasattr(world, "program"):
-                with suppress(SagaCompensated, StepRejected):
-                    await world.program(rehearsal.client, self.saga_id, self.order or world.order)
+                for _ in range(self.program_runs):
+                    with suppress(SagaCompensated, StepRejected):
+                        chosen_id = await world.program(rehearsal.client, self.saga_id, self.order or world.order)
+                        saga_id = chosen_id or saga_id
             else:
                 await rehearsal.client.start(world.saga, self.order or world.order, saga_id=self.saga_id)
-            saga = await rehearsal.settled(self.saga_id)
+            if self.trusts_lookup:
+                await _resolve_as_not_happened(rehearsal, saga_id)
+            saga = await rehearsal.settled(saga_id)
             assert saga.state in (saga_pb2.Saga.STATE_COMMITTED, saga_pb2.Saga.STATE_COMPENSATED), rehearsal.timeline()
             if network.delayed:
                 await network.delayed[0]()
@@ -78,6 +87,13 @@ class TwoReplicas:
             committed.append(await first(world))
         assert committed == [1, 1]
         return 1 if self.same_key else 2
+
+
+async def _resolve_as_not_happened(rehearsal: Rehearsal, saga_id: str) -> None:
+    try:
+        await rehearsal.settled(saga_id)
+    except OperatorRequiredError as parked:
+        await rehearsal.resolve(parked.saga.dead_letters[0].dead_letter_id, saga_pb2.RESOLUTION_DID_NOT_HAPPEN)
 
 
 def _in_another_thread(sale: Sale, world) -> int:

@@ -1,4 +1,4 @@
-"""`make planted` counts only wrong data as a found bug, and fails on a miss or a false alarm."""
+"""`make planted` counts no unrelated error as a found bug, and fails on a miss or a false alarm."""
 
 from __future__ import annotations
 

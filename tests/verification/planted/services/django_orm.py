@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import logging
 from functools import partial
+from itertools import chain, repeat
 from unittest import mock
 
 from django.core.management import call_command
-from django.db import connections, models, transaction
+from django.db import DatabaseError, OperationalError, connections, models, transaction
 
 import amends.django
 from amends import Guarantee, Saga, Service
@@ -16,6 +18,8 @@ from tests.verification.planted.fakes import PriceList
 from tests.verification.planted.scripts import ALWAYS, Sale, TwoReplicas
 from tests.verification.planted.subject import Subject
 from tests.verification.planted.world import CAPACITY, ORDER, TIMEOUT, UNDO_RETRY, Order, World, expect
+
+log = logging.getLogger(__name__)
 
 set_up()
 
@@ -65,6 +69,22 @@ class ReleasesInAnOnCommitHook(Concerts):
         with amends.django.atomic():
             give_back = partial(Concert.objects.update, free=models.F("free") + order.seats)
             transaction.on_commit(give_back, using=Concert.objects.db)
+
+
+class OnlyLogsAFailedSavepoint(Concerts):
+    def reserve(self, order: Order) -> None:
+        with amends.django.atomic():
+            try:
+                with transaction.atomic(using=Concert.objects.db):
+                    Concert.objects.update(free=models.F("free") - order.seats)
+            except DatabaseError:
+                log.exception("the reservation failed")
+
+
+def fail_the_first_update(arena: Arena) -> None:
+    effects = chain([OperationalError("disk I/O error")], repeat(mock.DEFAULT))
+    failing = mock.Mock(wraps=Concert.objects.update, side_effect=effects)
+    arena.cleanup.enter_context(mock.patch.object(Concert.objects, "update", failing))
 
 
 def lose_the_hooks(arena: Arena) -> None:
@@ -117,6 +137,7 @@ SUBJECT = Subject(
     bugs={
         SavesAStaleInstance: TwoReplicas(same_key=False, interrupt=Arena.during_the_quote),
         ReleasesInAnOnCommitHook: Sale(prepare=lose_the_hooks, lose_replies={"reserve/action": ALWAYS}),
+        OnlyLogsAFailedSavepoint: Sale(prepare=fail_the_first_update),
         ReleasesInDjangosOwnAtomic: Sale(lose_replies={"reserve/action": ALWAYS, "reserve/compensation": 1}),
     },
 )

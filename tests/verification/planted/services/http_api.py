@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import logging
+import time
 import uuid
 
 import httpx
 
-from amends import Guarantee, Rejected, Saga, Service
+from amends import Guarantee, Rejected, Saga, Service, current_step
 from amends.http import HttpOutcomeUnknownError, send
 from amends.testing import FaultMatrix
 from tests.verification.planted.fakes import Outages
@@ -19,11 +20,14 @@ log = logging.getLogger(__name__)
 
 
 class VenueApi:
-    """Repeats its answer to a known `Idempotency-Key`."""
+    """Repeats its answer to a known `Idempotency-Key`. Only a script makes it as strict as a real provider."""
 
     def __init__(self) -> None:
         self.outages, self.bookings, self._ids = Outages(), set(), {}
         self.misrouted_deletes = 0
+        self.keys_in_use = 0
+        self.compares_bodies = False
+        self._bodies = {}
 
     def __call__(self, request: httpx.Request) -> httpx.Response:
         try:
@@ -34,6 +38,11 @@ class VenueApi:
 
     def create(self, request: httpx.Request) -> httpx.Response:
         key = request.headers.get("Idempotency-Key") or uuid.uuid4()
+        if key in self._ids and self.keys_in_use:
+            self.keys_in_use -= 1
+            return httpx.Response(409, json={"error": "key_in_use"})
+        if self._bodies.setdefault(key, request.content) != request.content and self.compares_bodies:
+            return httpx.Response(422, json={"error": "key_reused"})
         if key not in self._ids:
             self._ids[key] = f"b{len(self._ids)}"
             self.bookings.add(self._ids[key])
@@ -76,9 +85,13 @@ class Venue:
         return await self.post(order, use_action_key=True)
 
     async def post(self, order: Order, **options) -> Receipt:
-        body = {"seats": order.seats}
-        response = await send(self.api, "POST", "/bookings", json=body, rejected={422: "SOLD_OUT"}, **options)
+        options.setdefault("rejected", {422: "SOLD_OUT"})
+        headers = {"X-Trace-Id": uuid.uuid4().hex}
+        response = await send(self.api, "POST", "/bookings", json=self.body(order), headers=headers, **options)
         return Receipt(response.json()["id"])
+
+    def body(self, order: Order) -> dict:
+        return {"seats": order.seats, "requested_at": current_step().step_time.isoformat()}
 
     async def delete(self, receipt: Receipt) -> None:
         await send(self.api, "DELETE", f"/bookings/{receipt.reference}", gone=is_cancelled)
@@ -107,6 +120,24 @@ class TrustsEveryNotFound(Venue):
         await send(self.api, "DELETE", f"/bookings/{receipt.reference}", gone=lambda reply: reply.status_code == 404)
 
 
+class TakesKeyInUseForADecline(Venue):
+    async def post(self, order: Order, **options) -> Receipt:
+        return await super().post(order, rejected={409: "DECLINED", 422: "SOLD_OUT"}, sealed={409}, **options)
+
+
+class PutsATimestampInTheBody(Venue):
+    def body(self, order: Order) -> dict:
+        return {"seats": order.seats, "requested_at": time.time()}
+
+
+def keep_the_key_in_use(agency: Agency) -> None:
+    agency.api.keys_in_use = 1
+
+
+def compare_bodies(agency: Agency) -> None:
+    agency.api.compares_bodies = True
+
+
 def misroute_a_delete(agency: Agency) -> None:
     agency.api.misrouted_deletes = 1
 
@@ -131,7 +162,7 @@ class Agency(World):
 SUBJECT = Subject(
     correct=Venue,
     world=Agency,
-    matrices=lambda world: [FaultMatrix(Agency.saga, input=ORDER, world=world)],
+    matrices=lambda world: [FaultMatrix(Agency.saga, input=ORDER, world=world, key_conflicts=["venue.example"])],
     bugs={
         SendsTheKeyInAnotherHeader: Sale(lose_replies={"book/action": 1}),
         RepeatsUnderANewKey: Sale(lose_replies={"book/action": ALWAYS}),
@@ -139,5 +170,7 @@ SUBJECT = Subject(
             prepare=lambda agency: agency.api.outages.before("DELETE"), lose_replies={"book/action": ALWAYS}
         ),
         TrustsEveryNotFound: Sale(prepare=misroute_a_delete, lose_replies={"book/action": ALWAYS}),
+        TakesKeyInUseForADecline: Sale(prepare=keep_the_key_in_use, lose_replies={"book/action": 1}),
+        PutsATimestampInTheBody: Sale(prepare=compare_bodies, lose_replies={"book/action": 1}),
     },
 )

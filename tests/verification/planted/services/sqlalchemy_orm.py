@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
-from sqlalchemy import event
+import logging
+
+from sqlalchemy import event, update
+from sqlalchemy.exc import OperationalError
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, sessionmaker
 
 from amends import Guarantee, Rejected, Saga, Service, barrier
 from amends.testing import FaultMatrix
 from tests.verification.planted.databases import new_engine
-from tests.verification.planted.scripts import TwoReplicas
+from tests.verification.planted.scripts import Sale, TwoReplicas
 from tests.verification.planted.subject import Subject
 from tests.verification.planted.world import CAPACITY, ORDER, TIMEOUT, UNDO_RETRY, Order, World, expect
+
+log = logging.getLogger(__name__)
 
 
 class Base(DeclarativeBase):
@@ -54,6 +59,15 @@ class ReadsBeforeTheTransaction(Shows):
             self.take(show, order.seats)
 
 
+class OnlyLogsAFailedUpdate(Shows):
+    def reserve(self, order: Order) -> None:
+        with barrier.transaction(self.sessions) as session:
+            try:
+                session.execute(update(Show).values(free=Show.free - order.seats))
+            except OperationalError:
+                log.exception("the reservation failed")
+
+
 class Theatre(World):
     order = ORDER
     saga = Saga("sale", input=Order, timeout=TIMEOUT)
@@ -80,6 +94,14 @@ class Theatre(World):
             if pending and not statement.startswith(("SELECT", "PRAGMA")):
                 pending.pop()()
 
+    def fail_the_first_update(self) -> None:
+        errors = [OperationalError("UPDATE", None, OSError("disk I/O error"))]
+
+        @event.listens_for(self.engine, "before_cursor_execute")
+        def fail(connection, cursor, statement, *_):
+            if errors and statement.startswith("UPDATE show"):
+                raise errors.pop()
+
 
 def matrices(world):
     return [
@@ -92,5 +114,8 @@ SUBJECT = Subject(
     correct=Shows,
     world=Theatre,
     matrices=matrices,
-    bugs={ReadsBeforeTheTransaction: TwoReplicas(same_key=False, interrupt=Theatre.before_the_first_write)},
+    bugs={
+        ReadsBeforeTheTransaction: TwoReplicas(same_key=False, interrupt=Theatre.before_the_first_write),
+        OnlyLogsAFailedUpdate: Sale(prepare=Theatre.fail_the_first_update),
+    },
 )
