@@ -639,9 +639,6 @@ class Script:
         except asyncio.CancelledError:
             seen.outcome = "UNKNOWN"
             raise
-        except Exception as error:  # The coordinator would take it for a failed attempt, and retry.
-            self._controls.add_finding(f"the fault at {site} raised {error!r}")
-            raise
         finally:
             seen.end_order = self._next()
         return answer

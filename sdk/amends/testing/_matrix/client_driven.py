@@ -340,6 +340,11 @@ class ClientCrash(Injector):
         super().__init__(step, point)
         self.restart = restart
 
+    def targets(self, step: str, direction: str) -> bool:
+        """The runner lifts every fault when the saga ends, which may be before the client hears of its commit."""
+        is_commit = (step, direction) == self.at == ("", "after-commit")
+        return not self.fire_count if is_commit else super().targets(step, direction)
+
     async def call(self, controls: Controls, site: CallSite, send: Send) -> Answer | None:
         if not self.fires(site.step, f"during-{site.direction}"):
             return None

@@ -12,13 +12,15 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from amends._shared.failure_points import Failure, Point
+from amends._shared.sql_text import STATEMENT_START
 from amends._storage.barrier.coverage import statement_listeners, watch_orms
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator
 
 _STATEMENT = re.compile(
-    r"\b(INSERT|UPDATE|DELETE|SELECT)\b(?:(?<=UPDATE)|.*?\b(?:INTO|FROM))\s+([\w\"`.]+)", re.IGNORECASE | re.DOTALL
+    rf"""{STATEMENT_START}(?:WITH\b.*?\b)?(INSERT|UPDATE|DELETE|SELECT)\b(?:(?<=UPDATE)|.*?\b(?:INTO|FROM))\s+([\w"`.]+)""",
+    re.IGNORECASE | re.DOTALL,
 )
 _INTERNAL_TABLES = ("amends_", "pg_", "sqlite_")
 
@@ -46,15 +48,21 @@ def reporting_statements(listener: Callable[[Point], object]) -> Generator[None]
         statement_listeners.pop()
 
 
-def _before_statement(listener: Callable[[Point], object], connection: Any, sql: str) -> None:
-    found = _STATEMENT.search(sql)
+def point_name(sql: str) -> str | None:
+    """Name a statement by its verb and first table. Return None if it uses no table of the application."""
+    found = _STATEMENT.match(sql)
     if found is None:
-        return
+        return None
     table = found[2].rpartition(".")[2].strip('"`')
-    if table.startswith(_INTERNAL_TABLES):
+    return None if table.startswith(_INTERNAL_TABLES) else f"{found[1].upper()}:{table}"
+
+
+def _before_statement(listener: Callable[[Point], object], connection: Any, sql: str) -> None:
+    name = point_name(sql)
+    if name is None:
         return
     try:
-        listener(Point(f"{found[1].upper()}:{table}", _FAILURES, is_statement=True))
+        listener(Point(name, _FAILURES, is_statement=True))
     except _InjectedError:
         pass  # The real error comes outside this clause, so that it has no context.
     else:

@@ -395,7 +395,7 @@ class Rehearsal:
         return next((handler for handler in found if handler is not None), None)
 
     def _participant_died(self, name: str) -> None:
-        self._loop.call_soon_threadsafe(lambda: self.later(self.restart(name)))
+        self._loop.call_soon_threadsafe(lambda: self.later(self.restart(name)).add_done_callback(self._replaced))
 
     def _forget(self, task: asyncio.Task[Any]) -> None:
         self._tasks.pop(task, None)

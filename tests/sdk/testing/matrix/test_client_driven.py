@@ -1,12 +1,14 @@
 """The fault matrix of a client-driven saga."""
 
 import asyncio
+from contextlib import suppress
 from uuid import uuid4
 
 import pytest
 
-from amends import DefinitionError, StepRejected
+from amends import DefinitionError, SagaCompensated, StepRejected
 from amends.testing import FaultMatrix
+from amends.testing._matrix.client_driven import ANOTHER_SAGA
 from tests.support.client.orders import STEPS, Item, Receipt, drop, place_order, store_world, take
 
 ORDER = FaultMatrix.client_driven(place_order, world=store_world, name="order")
@@ -97,3 +99,87 @@ def test_program_must_open_a_saga():
 def test_coordinator_killed_just_after_an_abort_is_replaced():
     """L1: the abort wakes the sweeper at the moment that it is cancelled."""
     assert ORDER.run("order/charge/compensation/killed-before-intent").findings == ()
+
+
+async def take_all(saga):
+    for name in STEPS:
+        await saga.call(name, take, Item(name))
+
+
+def result_of(program, case):
+    """Run a case of the correct program, because listing the cases of each faulty one would take seconds."""
+    return FaultMatrix.client_driven(program, world=store_world, name="order").run(ORDER.case(f"order/{case}"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("case", ["reserve/client/restarted-after-call", "client/restarted-after-commit"])
+def test_a_restart_under_another_saga_id_is_found_even_if_the_program_catches_the_error(case):
+    async def program(client, store):
+        with suppress(Exception):
+            async with client.open(f"order-{uuid4()}", resume="rerun") as saga:
+                await take_all(saga)
+
+    assert result_of(program, case).findings[0].startswith(ANOTHER_SAGA)
+
+
+@pytest.mark.slow
+def test_the_idle_timeout_does_not_excuse_a_restart_that_never_resumes():
+    async def program(client, store):
+        if not store.log:
+            async with client.open("order", resume="rerun") as saga:
+                await take_all(saga)
+
+    assert (
+        "the restarted program never resumed its saga"
+        in result_of(program, "reserve/client/restarted-after-call").findings
+    )
+
+
+@pytest.mark.slow
+def test_a_second_saga_after_a_rollback_warns_that_it_is_not_tested():
+    async def program(client, store):
+        for attempt in range(2):
+            with suppress(StepRejected, SagaCompensated):
+                async with client.open(f"order-{attempt}") as saga:
+                    return await take_all(saga)
+        return None
+
+    result = result_of(program, "reserve/action/rejected")
+    assert result.findings == ()
+    assert result.warnings == ("the program of 'order' opens a second saga, which the matrix does not test",)
+
+
+def has_a_typo(rejection):
+    return rejection.raeson
+
+
+def translates(rejection):
+    raise LookupError("sold out") from rejection
+
+
+def misuses_amends(rejection):
+    raise DefinitionError("a bad step")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("handle", "finding", "warning"),
+    [
+        (has_a_typo, "", "raised AttributeError"),
+        (translates, "", ""),
+        (misuses_amends, "the program raised DefinitionError", ""),
+        (lambda rejection: pytest.fail("unexpected"), "a task of the case raised unexpected", ""),
+    ],
+)
+def test_an_error_in_the_programs_error_handling_is_reported(handle, finding, warning):
+    async def program(client, store):
+        async with client.open("order") as saga:
+            try:
+                await take_all(saga)
+            except StepRejected as rejection:
+                handle(rejection)
+
+    result = result_of(program, "reserve/action/rejected")
+    assert (len(result.findings), len(result.warnings)) == (bool(finding), bool(warning)), result.findings
+    assert finding in "".join(result.findings)
+    assert warning in "".join(result.warnings)
