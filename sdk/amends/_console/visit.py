@@ -24,6 +24,7 @@ from amends.v1.saga_definition_pb2 import SagaDefinition
 from amends.v1.saga_service_pb2 import GetSagaDefinitionRequest
 
 MAX_FORM_BYTES = 4 << 20
+KEPT_JOBS = 20
 _token: ContextVar[str] = ContextVar("console_token")
 """The signed-in user's token. Each request has its own task, and a bulk job inherits the value from its request."""
 
@@ -42,6 +43,15 @@ class Backend:
         self.reader = Connection(config.reader) if config.reader else None
         self.current_steps = LRUCache[tuple[str, int], str](1_000)  # by saga id and write count
         self.jobs: dict[str, Job] = {}
+
+    def add_job(self, job: Job) -> str:
+        """Keep a job, forget the oldest finished ones, and return the path of its page."""
+        finished_ids = [job_id for job_id, kept in self.jobs.items() if kept.state != "RUNNING"]
+        for job_id in finished_ids[:-KEPT_JOBS]:
+            del self.jobs[job_id]
+        new_id = secrets.token_hex(8)
+        self.jobs[new_id] = job
+        return f"/jobs/{new_id}"
 
     async def aclose(self) -> None:
         for job in list(self.jobs.values()):

@@ -1,4 +1,4 @@
-"""Retries or resolves many dead letters through the public API, for the CLI and the console.
+"""Sends many commands through the public API, for the CLI and the console. `BulkRun` retries or resolves dead letters.
 
 Each dead letter gets an ordinary command, with its own transaction and audit entry. The coordinator refuses a command
 for a closed dead letter, so a run can be cancelled, repeated or overlapped by another. A run lists its dead letters
@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from copy import deepcopy
 from dataclasses import dataclass, field
@@ -46,6 +47,7 @@ Response = TypeVar("Response")
 _FATAL = (
     errors.CoordinatorUnavailableError,
     errors.NotACoordinatorError,
+    errors.NotYetError,
     errors.PermissionDeniedError,
     errors.UnauthenticatedError,
 )
@@ -70,7 +72,7 @@ class Caller(Protocol):
 
 @dataclass(slots=True)
 class BulkProgress:
-    """The counts of a run. `skipped` dead letters were already closed. `refused` maps ids to errors."""
+    """The counts of a run. `skipped` commands had nothing left to do. `refused` maps ids to errors."""
 
     total: int = 0
     applied: int = 0
@@ -82,29 +84,86 @@ class BulkProgress:
         return self.applied + self.skipped + len(self.refused)
 
 
-class BulkRun:
-    """One bulk command: call `select`, then `apply`. A dry run calls only `select`.
+class PacedRun(ABC):
+    """Sends commands for a list of sagas at a limited rate. A subclass fills the list and sets `progress.total`.
 
     Args:
         caller: The connection.
-        command: The request to send for each dead letter, without its `dead_letter_id`.
         rate_per_s: The maximum number of commands per second.
 
     Raises:
         ValueError: The rate is not a positive number.
     """
 
-    def __init__(self, caller: Caller, command: Command, *, rate_per_s: float = DEFAULT_RATE_PER_S) -> None:
+    concurrency = CONCURRENCY
+
+    def __init__(self, caller: Caller, *, rate_per_s: float) -> None:
         if not 0 < rate_per_s < math.inf:
             raise ValueError(f"the rate must be a positive number, got {rate_per_s}")
         self._caller = caller
         self._operator = OperatorServiceStub(caller.channel)
-        self._command = command
         self._interval_s = 1 / rate_per_s
         self._next_s = 0.0
         self._pacing = asyncio.Lock()
-        self._by_saga: dict[str, list[str]] = {}
+        self._saga_ids: list[str] = []
         self.progress = BulkProgress()
+
+    async def apply(self, on_progress: Callable[[BulkProgress], None] = lambda _: None) -> BulkProgress:
+        """Send the command for each selected saga, oldest first. Cancel the task to stop.
+
+        Raises:
+            CoordinatorError: The coordinator stays unavailable, or rejects the credentials or the command's arguments.
+        """
+        self._next_s = asyncio.get_running_loop().time()
+        sagas = iter(self._saga_ids)
+        try:
+            async with asyncio.TaskGroup() as workers:
+                for _ in range(self.concurrency):
+                    workers.create_task(self._work(sagas, on_progress), name="bulk command")
+        except ExceptionGroup as failures:
+            raise failures.exceptions[0] from None
+        return self.progress
+
+    async def _work(self, sagas: Iterator[str], on_progress: Callable[[BulkProgress], None]) -> None:
+        for saga_id in sagas:
+            await self._apply_to(saga_id)
+            on_progress(self.progress)
+
+    @abstractmethod
+    async def _apply_to(self, saga_id: str) -> None:
+        """Send one saga's commands, and count their results in `progress`."""
+
+    async def _pace(self) -> None:
+        loop = asyncio.get_running_loop()
+        async with self._pacing:
+            await asyncio.sleep(self._next_s - loop.time())
+            self._next_s = max(self._next_s, loop.time() - CATCH_UP_S) + self._interval_s
+
+    async def _call(
+        self, rpc: grpc.aio.UnaryUnaryMultiCallable[Request, Response], request: Request, timeout_s: float | None = None
+    ) -> Response:
+        """Retry through an outage. A coordinator that has never responded gets less time: the address may be wrong."""
+        loop, backoff = asyncio.get_running_loop(), Backoff()
+        end_s = loop.time() + (OUTAGE_LIMIT_S if self.progress.total else CONNECT_LIMIT_S)
+        while True:
+            try:
+                return await self._caller.call_once(rpc, request, timeout_s=timeout_s)
+            except errors.CoordinatorUnavailableError as error:
+                if loop.time() >= end_s:
+                    raise
+                await asyncio.sleep(backoff.next_s(error.retry_delay))
+
+
+class BulkRun(PacedRun):
+    """One command for many dead letters: call `select`, then `apply`. A dry run calls only `select`.
+
+    `command` is the request to send for each dead letter, without its `dead_letter_id`.
+    """
+
+    def __init__(self, caller: Caller, command: Command, *, rate_per_s: float = DEFAULT_RATE_PER_S) -> None:
+        super().__init__(caller, rate_per_s=rate_per_s)
+        self._command = command
+        self._by_saga: dict[str, list[str]] = {}
 
     async def select(self, filters: ListDeadLettersRequest, *, until_us: int = 0) -> Sequence[DeadLetterGroup]:
         """List the open dead letters that match, set `progress.total` and return their groups.
@@ -126,33 +185,15 @@ class BulkRun:
                 self._by_saga.setdefault(letter.saga_id, []).append(letter.dead_letter_id)
             self.progress.total += len(letters)
             if not page.next_page_token:
+                self._saga_ids = list(self._by_saga)
                 return groups
             request.page_token = page.next_page_token
 
-    async def apply(self, on_progress: Callable[[BulkProgress], None] = lambda _: None) -> BulkProgress:
-        """Send the command for each selected dead letter, oldest first. Cancel the task to stop.
-
-        Raises:
-            CoordinatorError: The coordinator stays unavailable, or rejects the credentials or the command's arguments.
-        """
-        self._next_s = asyncio.get_running_loop().time()
-        sagas = iter(self._by_saga.values())
-        try:
-            async with asyncio.TaskGroup() as workers:
-                for _ in range(CONCURRENCY):
-                    workers.create_task(self._work(sagas, on_progress), name="bulk command")
-        except ExceptionGroup as failures:
-            raise failures.exceptions[0] from None
-        return self.progress
-
-    async def _work(self, sagas: Iterator[list[str]], on_progress: Callable[[BulkProgress], None]) -> None:
-        for letter_ids in sagas:
-            await self._repair_saga(letter_ids)
-            on_progress(self.progress)
-
-    async def _repair_saga(self, letter_ids: list[str]) -> None:
+    async def _apply_to(self, saga_id: str) -> None:
         """The coordinator accepts a compensation's retry only after those of later steps have finished."""
-        loop, wait_until_s = asyncio.get_running_loop(), -math.inf
+        letter_ids = self._by_saga[saga_id]
+        loop = asyncio.get_running_loop()
+        wait_until_s = -math.inf
         while True:
             blocked: dict[str, errors.CoordinatorError] = {}
             for letter_id in letter_ids:
@@ -182,30 +223,15 @@ class BulkRun:
             else:
                 await self._call(self._operator.ResolveDeadLetter, request, RESOLVE_TIMEOUT_S)
         except errors.CoordinatorError as error:
-            if isinstance(error, _FATAL) or error.reason == "INVALID_REQUEST":
+            if is_fatal(error):
                 raise
             return error
         return None
 
-    async def _pace(self) -> None:
-        loop = asyncio.get_running_loop()
-        async with self._pacing:
-            await asyncio.sleep(self._next_s - loop.time())
-            self._next_s = max(self._next_s, loop.time() - CATCH_UP_S) + self._interval_s
 
-    async def _call(
-        self, rpc: grpc.aio.UnaryUnaryMultiCallable[Request, Response], request: Request, timeout_s: float | None = None
-    ) -> Response:
-        """Retry through an outage. A coordinator that has never responded gets less time: the address may be wrong."""
-        loop, backoff = asyncio.get_running_loop(), Backoff()
-        end_s = loop.time() + (OUTAGE_LIMIT_S if self.progress.total else CONNECT_LIMIT_S)
-        while True:
-            try:
-                return await self._caller.call_once(rpc, request, timeout_s=timeout_s)
-            except errors.CoordinatorUnavailableError as error:
-                if loop.time() >= end_s:
-                    raise
-                await asyncio.sleep(backoff.next_s(error.retry_delay))
+def is_fatal(error: errors.CoordinatorError) -> bool:
+    """Whether every other command of a run would fail in the same way."""
+    return isinstance(error, _FATAL) or error.reason in ("INVALID_REQUEST", "NODE_TOO_OLD")
 
 
 def _is_unfiltered(group: DeadLetterGroup, request: ListDeadLettersRequest) -> bool:
@@ -220,11 +246,11 @@ def _is_unfiltered(group: DeadLetterGroup, request: ListDeadLettersRequest) -> b
 class Job:
     """A run in the console's background, which outlives the browser tab.
 
-    It covers the dead letters of its dry run, and none that opened later. It continues after the user signs out, and
+    It covers what its dry run showed, and nothing newer. It continues after the user signs out, and
     ends early if the user stops it, the token expires or the console stops.
     """
 
-    def __init__(self, run: BulkRun, *, verb: str, reason: str) -> None:
+    def __init__(self, run: PacedRun, *, verb: str, reason: str) -> None:
         self.progress, self.verb, self.reason = run.progress, verb, reason
         self.state, self.error = "RUNNING", ""
         self._task = asyncio.create_task(run.apply(), name=f"bulk {verb}")

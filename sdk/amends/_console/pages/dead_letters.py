@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import secrets
-
 from starlette.exceptions import HTTPException
 from starlette.responses import Response
 
@@ -16,7 +14,6 @@ from amends._operator.letter_groups import by_cause
 from amends.v1.operator_service_pb2 import ListDeadLettersRequest, ResolveDeadLetterRequest, RetryDeadLetterRequest
 from amends.v1.saga_pb2 import Resolution
 
-KEPT_JOBS = 20
 SHOWN_GROUPS = 50
 FILTERS = {
     "saga": "saga_id",
@@ -39,7 +36,7 @@ async def dead_letter_list(visit: Visit) -> Response:
 
 async def bulk(visit: Visit, *, verb: str) -> Response:
     """The form is the dry run: it shows what the filters select. The run leaves out newer dead letters."""
-    filters, jobs = await _filters(visit), visit.backend.jobs
+    filters = await _filters(visit)
     groups = by_cause((await visit.api.call(visit.api.operator.ListDeadLetters, filters)).groups)
     total, until = sum(group.count for group in groups), visit.form.get("until", "")
 
@@ -57,11 +54,7 @@ async def bulk(visit: Visit, *, verb: str) -> Response:
             raise CommandError(str(error)) from error
         if verb == "resolve" and {str(total), str(run.progress.total)} != {visit.form.get("total")}:
             raise CommandError("The number of matching dead letters has changed. Review them and confirm again.")
-        for old in [key for key, job in jobs.items() if job.state != "RUNNING"][:-KEPT_JOBS]:
-            del jobs[old]
-        job_id = secrets.token_hex(8)
-        jobs[job_id] = Job(run, verb=verb, reason=reason)
-        return f"/jobs/{job_id}"
+        return visit.backend.add_job(Job(run, verb=verb, reason=reason))
 
     back = visit.url("/dead-letters")
     return await confirm(

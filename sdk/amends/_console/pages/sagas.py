@@ -32,11 +32,13 @@ from amends.errors import CoordinatorError, CoordinatorUnavailableError, Invalid
 from amends.v1.operator_service_pb2 import ListAuditEntriesRequest
 from amends.v1.saga_definition_pb2 import SagaDefinition
 from amends.v1.saga_pb2 import Intent, Saga
-from amends.v1.saga_service_pb2 import GetSagaRequest, ListSagasResponse
+from amends.v1.saga_service_pb2 import GetSagaRequest, ListSagasRequest, ListSagasResponse
 
 PAGE_SIZE = 25
 CALLS_PER_PAGE = 50
 TEXT_FILTERS = ("definition", "definition_version", "participant", "since", "until", "stalled_for")
+FLAG_FILTERS = ("attention", "unproven", "without_parent")
+FILTERS = (*TEXT_FILTERS, *FLAG_FILTERS, "parent", "lock", "state", "label")
 OPEN_STATES = (Intent.STATE_PENDING, Intent.STATE_WAITING, Intent.STATE_PARKED)
 MAX_CHILDREN = 10
 MAX_CHILD_BYTES = 256 << 10
@@ -49,12 +51,8 @@ async def saga_list(visit: Visit) -> Response:
         return visit.redirect(f"/sagas/{quote(saga_id.partition('/')[0])}")  # keys and dead letter ids work too
     if not all(value for _, value in query.multi_items()):
         return visit.redirect(visit.url())  # drops the form's empty fields
-    filters: dict[str, Any] = {name: query.get(name, "").strip() for name in TEXT_FILTERS}
-    filters |= {name: name in query for name in ("attention", "unproven", "without_parent")}
-    filters["parent"] = query.get("parent")
-    filters["lock"] = query.get("lock")
     try:
-        request = saga_filters(state=query.getlist("state"), label=query.getlist("label"), **filters)
+        request = list_request(visit)
         request.page_size, request.page_token = PAGE_SIZE, query.get("page", "")
         page = await visit.api.call(visit.api.sagas.ListSagas, request)
     except (CommandError, InvalidRequestError) as error:
@@ -62,9 +60,19 @@ async def saga_list(visit: Visit) -> Response:
     require_filtered(request, page)
     # A page token is tied to its filters, so later pages need "2h" as an absolute time.
     times = {"since": request.earliest_create_time, "until": request.latest_create_time}
-    pinned = {name: moment.ToJsonString() for name, moment in times.items() if filters[name]}
+    pinned = {name: moment.ToJsonString() for name, moment in times.items() if query.get(name, "").strip()}
     steps = await asyncio.gather(*(_current_step(visit, saga) for saga in page.sagas))
     return visit.render("sagas", page=page, steps=steps, pinned=pinned, error="")
+
+
+def list_request(visit: Visit) -> ListSagasRequest:
+    """Parse the `FILTERS` in the URL."""
+    query = visit.query
+    filters: dict[str, Any] = {name: query.get(name, "").strip() for name in TEXT_FILTERS}
+    filters |= {name: name in query for name in FLAG_FILTERS}
+    filters["parent"] = query.get("parent")
+    filters["lock"] = query.get("lock")
+    return saga_filters(state=query.getlist("state"), label=query.getlist("label"), **filters)
 
 
 async def _current_step(visit: Visit, saga: Saga) -> str:

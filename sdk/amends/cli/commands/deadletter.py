@@ -2,19 +2,16 @@
 
 import asyncio
 import shlex
-import sys
 from collections.abc import Iterable, Iterator
 from typing import Annotated
 
 import typer
 from google.protobuf.any_pb2 import Any
-from rich.progress import BarColumn, MofNCompleteColumn, Progress, TimeRemainingColumn
 from rich.text import Text
 
 from amends._operator.bulk import (
     DEFAULT_RATE_PER_S,
     RESOLVE_TIMEOUT_S,
-    BulkProgress,
     BulkRun,
     Command,
     OutdatedCoordinatorError,
@@ -26,14 +23,14 @@ from amends._operator.letter_groups import by_cause
 from amends._operator.payloads import pack_response, read_payload
 from amends._shared.formats import LONGEST_NAME, cut, enum_word, escape, instant, some_of
 from amends._shared.inputs import clean
+from amends.cli.bulk import apply_and_report
 from amends.cli.connection import ADVICE, DEFAULT_COORDINATOR, Coordinator, call, connect
 from amends.cli.options import DEFAULT_LIMIT, Reason, command_group, login_name, trimmed, with_letter_filters
-from amends.cli.render.show import BAD, QUIET, columns, console, print_lines, saga_state
+from amends.cli.render.show import BAD, QUIET, columns, print_lines, saga_state
 from amends.v1 import operator_service_pb2 as pb
 from amends.v1.saga_pb2 import DeadLetter, Direction, Resolution, Saga
 from amends.v1.saga_service_pb2 import GetSagaRequest
 
-REFUSALS_SHOWN = 20
 NEXT_STEP = "next: `amends deadletter retry ID` or `amends deadletter resolve ID RESOLUTION` (see --help)"
 
 Letter = Annotated[
@@ -183,26 +180,9 @@ async def _run_bulk(
         if dry_run:
             typer.echo(f"dry run: {run.progress.total} dead letters match; nothing was changed")
             return
-        parts = (BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
-        try:
-            with Progress(*parts, console=console(sys.stderr), disable=not sys.stderr.isatty()) as bar:
-                task = bar.add_task(verb, total=run.progress.total)
-                await run.apply(lambda progress: bar.update(task, completed=progress.done))
-        finally:
-            _report_bulk(run.progress, verb)
+        await apply_and_report(run, noun="dead letters", applied=verb, skipped="already closed")
     if run.progress.refused:
         raise typer.Exit(1)
-
-
-def _report_bulk(progress: BulkProgress, verb: str) -> None:
-    counts = f"{progress.applied} {verb}, {progress.skipped} already closed, {len(progress.refused)} refused"
-    typer.echo(f"{progress.total} dead letters: {counts}")
-    for letter_id, error in list(progress.refused.items())[:REFUSALS_SHOWN]:
-        typer.echo(f"  {cut(letter_id, 256)}: {cut(error.message, 512)} ({cut(error.reason)})", err=True)
-    for reason in sorted({error.reason for error in progress.refused.values()} & ADVICE.keys()):
-        typer.echo(f"{reason}: {ADVICE[reason]}", err=True)
-    if progress.done < progress.total:
-        typer.echo("stopped early; run the same command again to continue", err=True)
 
 
 def _response(coordinator: str, letter_id: str, argument: str) -> Any:

@@ -13,6 +13,7 @@ from amends._operator.filters import read_headers, read_labels
 from amends._operator.labels import is_sleep
 from amends._operator.payloads import SagaEncoder, pack_payload, read_payload
 from amends._shared.formats import cut, instant
+from amends.cli.commands.rerun import rerun
 from amends.cli.commands.watch import follow_saga, run_until_interrupted, watch
 from amends.cli.connection import DEFAULT_COORDINATOR, Coordinator, call, connect
 from amends.cli.options import (
@@ -236,6 +237,9 @@ def terminate(saga_id: SagaId, reason: Reason, coordinator: Coordinator = DEFAUL
     """
     request = TerminateSagaRequest(saga_id=saga_id, reason=reason, claimed_actor=login_name())
     _report(call(coordinator, lambda api: api.operator.TerminateSaga, request).saga, "terminated")
+
+
+saga_commands.command()(rerun)
 
 
 def _report(saga: Saga, result: str) -> None:

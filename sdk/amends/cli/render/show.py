@@ -112,7 +112,7 @@ def columns(titles: Sequence[str], rows: Sequence[Sequence[Text]], *, may_break:
 def saga_tree(saga: Saga, summary: Summary | None = None, *, trace_url: str = "") -> Tree:
     """Render a saga with its intents in ledger order. `trace_url` has the placeholder {trace_id}."""
     tree, summary = Tree(_headline(saga), guide_style=QUIET), summary or summarize(saga)
-    for line in (*_parent_line(saga), *_queue_line(saga), *_lock_lines(saga), *_notes(saga)):
+    for line in (*_link_lines(saga), *_queue_line(saga), *_lock_lines(saga), *_notes(saga)):
         tree.add(line)
     if trace_id := trace_id_of(saga):
         is_active = saga.state in (Saga.STATE_RUNNING, Saga.STATE_COMPENSATING)
@@ -171,10 +171,14 @@ def _headline(saga: Saga) -> Text:
     return line
 
 
-def _parent_line(saga: Saga) -> Iterator[Text]:
+def _link_lines(saga: Saga) -> Iterator[Text]:
     if saga.parent_saga_id:
         role = f"step {saga.parent_step}" if saga.parent_step else "on_dead_letter"
         yield Text(f"parent: {escape(saga.parent_saga_id)}  {escape(role)}")
+    if saga.original_saga_id:
+        yield Text(f"rerun of: {escape(saga.original_saga_id)}")
+    if saga.rerun_saga_id:
+        yield Text(f"rerun as: {escape(saga.rerun_saga_id)}")
 
 
 def _queue_line(saga: Saga) -> Iterator[Text]:
