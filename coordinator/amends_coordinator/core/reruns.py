@@ -42,7 +42,7 @@ def refusal(original: Saga, problem: str) -> CommandRefusedError:
 
 def saga_problem(saga: Saga, *, is_purged: bool) -> str:
     """Return why a saga's own state rules out a rerun, or ""."""
-    parent = saga.links and saga.links.parent
+    parent = None if saga.links is None else saga.links.parent
     if saga.client is not None:
         problem = "it is client-driven, so only its client knows its steps"
     elif parent is not None:

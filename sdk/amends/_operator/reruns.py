@@ -78,7 +78,8 @@ class BulkRerun(PacedRun):
     async def _apply_to(self, saga_id: str) -> None:
         request = deepcopy(self._command)
         request.saga_id = saga_id
-        await self._pace()
+        if not request.validate_only:
+            await self._pace()
         try:
             response = await self._call(self._operator.RerunSaga, request)
         except CoordinatorError as error:

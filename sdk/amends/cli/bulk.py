@@ -13,7 +13,9 @@ from amends.cli.render.show import console
 REFUSALS_SHOWN = 20
 
 
-async def apply_and_report(run: PacedRun, *, noun: str, applied: str, skipped: str) -> None:
+async def apply_and_report(
+    run: PacedRun, *, noun: str, applied: str, skipped: str, refusal_limit: int | None = REFUSALS_SHOWN
+) -> None:
     """Print the counts under these names, even after an error or an interrupt."""
     progress = run.progress
     parts = (BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
@@ -24,11 +26,11 @@ async def apply_and_report(run: PacedRun, *, noun: str, applied: str, skipped: s
     finally:
         counts = f"{progress.applied} {applied}, {progress.skipped} {skipped}, {len(progress.refused)} refused"
         typer.echo(f"{progress.total} {noun}: {counts}")
-        _report_undone(progress)
+        _report_undone(progress, refusal_limit)
 
 
-def _report_undone(progress: BulkProgress) -> None:
-    for refused_id, error in list(progress.refused.items())[:REFUSALS_SHOWN]:
+def _report_undone(progress: BulkProgress, refusal_limit: int | None) -> None:
+    for refused_id, error in list(progress.refused.items())[:refusal_limit]:
         typer.echo(f"  {cut(refused_id, 256)}: {cut(error.message, 512)} ({cut(error.reason)})", err=True)
     for reason in sorted({error.reason for error in progress.refused.values()} & ADVICE.keys()):
         typer.echo(f"{reason}: {ADVICE[reason]}", err=True)

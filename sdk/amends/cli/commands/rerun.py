@@ -45,16 +45,17 @@ def rerun(  # noqa: PLR0913 - one argument per option
     The new saga has the id ID~re-run, the same input, labels and metadata, and the default version of the definition.
     Its steps get new idempotency keys. The application was told of the rollback, so check that it has not tried again.
 
-    Filters select compensated sagas, oldest first. They leave out children, reruns, and aborted or terminated sagas.
-    Rerun the last three kinds by id. If the coordinator refuses a saga, the command says why and exits with 1.
+    Filters select compensated sagas, oldest first. They leave out children. They also leave out reruns and aborted or
+    terminated sagas, which need their id. If the coordinator refuses a saga, the command says why and exits with 1.
     """
     _reject_empty_filters(context)
     has_filters = bool(filters.ByteSize() or failure_step or failure_reason)
     if has_filters == (saga_id is not None):
         raise CommandError("Give either a saga's id or filters, such as --definition and --since.", exit_code=USAGE)
     is_dry_run = dry_run or (has_filters and not yes)
-    command = RerunSagaRequest(saga_id=saga_id, reason=reason, claimed_actor=login_name(), validate_only=is_dry_run)
-    if not has_filters:
+    command = RerunSagaRequest(reason=reason, claimed_actor=login_name(), validate_only=is_dry_run)
+    if saga_id is not None:
+        command.saga_id = saga_id
         _rerun_one(coordinator, command)
         return
     selection = _rerun_matching(coordinator, command, filters, failure_step, failure_reason, rate=rate)
@@ -100,5 +101,5 @@ async def _rerun_matching(
         for kind, count in run.left_out.items():
             typer.echo(f"{count:>5} left out: {kind}")
         applied = "would start" if command.validate_only else "started"
-        await apply_and_report(run, noun="sagas", applied=applied, skipped="already rerun")
+        await apply_and_report(run, noun="sagas", applied=applied, skipped="already rerun", refusal_limit=None)
     return bool(run.progress.refused)
