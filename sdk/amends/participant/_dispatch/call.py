@@ -100,7 +100,7 @@ class Executor:
         return await work
 
 
-@dataclass(slots=True)
+@dataclass(eq=False, slots=True)
 class Call:
     """An incoming call.
 

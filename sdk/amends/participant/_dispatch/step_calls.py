@@ -53,6 +53,7 @@ from amends.participant._dispatch.limiter import Limiter, LimitReachedError
 from amends.participant._dispatch.services import source_location
 from amends.participant._dispatch.stored_responses import servicer_relies_on_row
 from amends.participant._dispatch.tracing import StepSpan, server_span
+from amends.participant._dispatch.watchdog import Watchdog
 from amends.participant._guards import Answer, Guard, SyncGuard, Verdict, about_to_commit
 from amends.participant.context import (
     CURRENT_STEP,
@@ -87,7 +88,8 @@ class MalformedStepError(Exception):
 class StepCalls:
     """Runs the calls of one participant, at most `capacity` steps at a time (0 means unlimited).
 
-    `threads` is the size of the pool for sync handlers, or None on a sync server.
+    `threads` is the size of the pool for sync handlers, or None on a sync server. With `virtual_time`, no `Watchdog`
+    runs, because it measures real time.
     """
 
     def __init__(
@@ -98,12 +100,14 @@ class StepCalls:
         in_flight: CallsInFlight,
         threads: int | None = None,
         exception_details: bool | None = None,
+        virtual_time: bool = False,
     ) -> None:
         arguments.check_type("participant", participant, str)
         self.participant, self._capacity = participant, arguments.integer("capacity", capacity)
         self.exceptions = ExceptionReporter(participant, details=exception_details)
         self._in_flight, self._keys = in_flight, KeyMemory()
         self._limiter, self._late_results = Limiter(threads), LateResults()
+        self._watchdog = Watchdog(is_enabled=not virtual_time)
         self._slow_methods: set[str] = set()
         self._guarded_methods: set[str] = set()
         self.streaming_instance_id: str | None = None  # set if the server accepts call streams
@@ -191,10 +195,12 @@ class StepCalls:
             return await self._invoke(call, None)
         context = call.executor.context
         timeout_s = call.timeout_s = step.time_remaining() or 0.0
+        self._watchdog.begin(call, step)
         try:
             traced = "traceparent" in call.metadata or "baggage" in call.metadata or server_span()
             verdict = await (self._traced(call, step) if traced else self._invoke(call, step))
         finally:
+            self._watchdog.end(call)
             left_s = step.time_remaining() or 0.0
             if left_s < timeout_s / 50:  # The coordinator cancels a call just before our clock's deadline.
                 self._warn_of_timeout(call, step, timeout_s)

@@ -104,7 +104,7 @@ class Participant:
         self._threads.close()
 
     def _begin_process(self, services: Sequence[ServedService]) -> ServedCalls:
-        calls = StepCalls(self.name, capacity=0, in_flight=CallsInFlight(), threads=THREADS)
+        calls = StepCalls(self.name, capacity=0, in_flight=CallsInFlight(), threads=THREADS, virtual_time=True)
         return ServedCalls(calls, services=services, threads=self._threads)
 
     def _serve(self, details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler[Any, Any] | None:

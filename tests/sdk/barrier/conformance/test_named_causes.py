@@ -11,7 +11,7 @@ import amends
 from amends import Compensated, Retry, Saga
 from tests.support.barrier.declared_step import Sale, declared_service, declared_step, sell_ticket, url_of
 from tests.support.barrier.participant import database_at
-from tests.support.waiting import eventually
+from tests.support.waiting import eventually, eventually_blocking
 
 pytestmark = [pytest.mark.conformance, pytest.mark.slow]
 
@@ -58,3 +58,22 @@ async def test_async_step_that_blocks_the_loop_is_blamed(sqlite_url, caplog):
     async with database_at(sqlite_url, plain=False) as database:
         await time_out(database, block, caplog)
     assert ADVICE in caplog.text
+
+
+@pytest.mark.parametrize("direction", ["action", "compensation"])
+async def test_hung_transaction_is_named(database, direction, caplog):
+    should_hang = threading.Event()
+
+    def body(session):
+        if should_hang.is_set():
+            eventually_blocking(lambda: "outlived its deadline" in caplog.text, what="the handler is named")
+
+    async with declared_step(database, body) as call:
+        if direction == "compensation":
+            await call()
+        should_hang.set()
+        with suppress(TimeoutError):
+            await call(direction, timeout_s=1)
+        await eventually(lambda: "used up its timeout" in caplog.text, what="the handler has ended")
+    assert f"has outlived its deadline: the {direction} of step" in caplog.text
+    assert "a barrier transaction" in caplog.text

@@ -1,0 +1,144 @@
+"""A participant names each handler that is still running after its deadline."""
+
+import asyncio
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass
+from datetime import timedelta
+
+import grpc
+import pytest
+
+import amends
+from amends import ParticipantServer, Saga, Service, SyncStepInterceptor
+from amends.participant._dispatch import watchdog
+from shop.inventory.v1.inventory_pb2 import ReserveRequest, ReserveResponse
+from shop.inventory.v1.inventory_pb2_grpc import InventoryServiceStub, add_InventoryServiceServicer_to_server
+from tests.support.participant.calls import NO_COORDINATOR, RESERVE, Inventory, SyncInventory, as_step
+from tests.support.waiting import eventually, eventually_blocking, pause
+
+pytestmark = pytest.mark.slow
+
+BOUND_S = 60
+TIMEOUT_S = 1
+
+
+@dataclass
+class Job:
+    number: int = 0
+
+
+@pytest.fixture(autouse=True)
+def quick_checks(monkeypatch):
+    monkeypatch.setattr(watchdog, "CHECK_INTERVAL_S", 0.02)
+    monkeypatch.setattr(watchdog, "GRACE_S", 0.1)
+
+
+def warnings(caplog):
+    return [message for message in caplog.messages if "has outlived its deadline" in message]
+
+
+def hang_until_named(caplog):
+    eventually_blocking(lambda: warnings(caplog), what="the handler is named", bound_s=BOUND_S)
+
+
+@asynccontextmanager
+async def serving(reserve):
+    server = ParticipantServer("inventory", coordinator=NO_COORDINATOR, stop_grace_s=0)
+    server.add(Inventory(reserve))
+    async with server, grpc.aio.insecure_channel(f"127.0.0.1:{server.port}") as channel:
+        yield channel
+
+
+async def test_embedded_def_step_is_named_with_what_it_holds(caplog, tmp_path):
+    service = Service("watched.Desk", timeout=timedelta(seconds=TIMEOUT_S), concurrency=1)
+
+    @service.step(rate=100)
+    def pay(job: Job) -> None:
+        hang_until_named(caplog)
+
+    saga = Saga("watched", input=Job)
+    saga.pivot("charge", pay(saga.input))
+    async with amends.embedded(f"sqlite:///{tmp_path}/sagas.db", services=[service]) as client:
+        await client.run(saga, Job(), saga_id="order-1")
+    [warning] = warnings(caplog)
+    assert warning.startswith("the handler of watched.Desk/Pay has outlived its deadline: the action of step 'charge'")
+    assert "in saga 'order-1' has run for " in warning
+    assert "it holds its idempotency key, a thread, a slot of watched.Desk. " in warning
+
+
+@pytest.mark.parametrize("blocks_loop", [False, True])
+async def test_async_handler_that_is_not_cancelled_is_named(caplog, blocks_loop):
+    ended = asyncio.Event()
+
+    async def reserve(request, context):
+        if blocks_loop:
+            hang_until_named(caplog)
+        while not warnings(caplog):
+            with suppress(asyncio.CancelledError):
+                await pause()
+        ended.set()
+        return ReserveResponse()
+
+    async with serving(reserve) as channel:
+        with suppress(grpc.aio.AioRpcError):
+            await InventoryServiceStub(channel).Reserve(ReserveRequest(), metadata=as_step(), timeout=TIMEOUT_S)
+        await eventually(ended.is_set, what="the handler has ended")
+    [warning] = warnings(caplog)
+    assert RESERVE in warning
+    assert "it holds its idempotency key. " in warning
+
+
+async def test_cancelled_handler_and_call_without_deadline_are_not_named(caplog, monkeypatch):
+    monkeypatch.setattr(watchdog, "GRACE_S", 1)
+
+    async def reserve(request, context):
+        await pause(TIMEOUT_S + watchdog.GRACE_S + 0.2)
+        return ReserveResponse()
+
+    async with serving(reserve) as channel:
+        send = InventoryServiceStub(channel).Reserve
+        limited = send(ReserveRequest(), metadata=as_step("limited"), timeout=TIMEOUT_S)
+        await send(ReserveRequest(), metadata=as_step("unlimited"))
+        assert await limited.code() is grpc.StatusCode.DEADLINE_EXCEEDED
+    assert not warnings(caplog)
+
+
+def test_sync_server_counts_a_flood_and_then_ends_the_thread(caplog, monkeypatch):
+    call_count = watchdog.MAX_NAMED_CALLS + 3
+    all_began = threading.Barrier(call_count + 1)
+    first_check = threading.Event()
+    may_return = threading.Event()
+    monkeypatch.setattr(watchdog, "GRACE_S", -2 * BOUND_S)  # Every call is overdue at the first check.
+    check = watchdog.Watchdog._check
+    monkeypatch.setattr(watchdog.Watchdog, "_check", lambda self: first_check.wait(BOUND_S) and check(self))
+    earlier_threads = set(threading.enumerate())
+
+    def reserve(request, context):
+        all_began.wait(BOUND_S)
+        may_return.wait(BOUND_S)
+        return ReserveResponse()
+
+    steps = SyncStepInterceptor("inventory")
+    server = grpc.server(ThreadPoolExecutor(call_count), interceptors=[steps])
+    add_InventoryServiceServicer_to_server(SyncInventory(reserve), server)
+    port = server.add_insecure_port("127.0.0.1:0")
+    server.start()
+    try:
+        with grpc.insecure_channel(f"127.0.0.1:{port}") as channel:
+            send = InventoryServiceStub(channel).Reserve.future
+            steps_sent = [as_step(f"s-{number}") for number in range(call_count)]
+            calls = [send(ReserveRequest(), metadata=step, timeout=BOUND_S) for step in steps_sent]
+            all_began.wait(BOUND_S)
+            [thread] = [new for new in set(threading.enumerate()) - earlier_threads if new.name == "amends-watchdog"]
+            first_check.set()
+            thread.join(BOUND_S)  # The handlers still run, but none is reported twice.
+            may_return.set()
+            assert {call.code() for call in calls} == {grpc.StatusCode.OK}
+    finally:
+        server.stop(None)
+    *named, counted = warnings(caplog)
+    assert len(named) == watchdog.MAX_NAMED_CALLS
+    assert counted == f"the handler of {RESERVE} has outlived its deadline in 3 more calls"
+    assert not thread.is_alive()
