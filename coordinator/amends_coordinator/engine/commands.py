@@ -13,6 +13,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
+from amends._shared.repair import pivot_advice
 from amends_coordinator.core.abort import abort_failure
 from amends_coordinator.core.children import check_resolution, parent_link, unsettled_child
 from amends_coordinator.core.client_driven import require_driver
@@ -30,7 +31,7 @@ from amends_coordinator.core.commands import (
 )
 from amends_coordinator.core.guards import is_own_child
 from amends_coordinator.core.model.saga import Failure
-from amends_coordinator.core.model.states import Direction, IntentState, Resolution
+from amends_coordinator.core.model.states import Direction, IntentState, Resolution, StepKind
 from amends_coordinator.core.restore import with_doubt
 from amends_coordinator.core.text import clean_text
 from amends_coordinator.ports.engine import Actor, SagaBusyError
@@ -94,11 +95,7 @@ class CommandRunner:
         if not answer.accepted:
             if driver:
                 require_driver(answer.stored.saga, driver)
-            raise CommandRefusedError(
-                Refusal.PAST_POINT_OF_NO_RETURN,
-                f"saga {saga_id} is past its point of no return and cannot be aborted;"
-                " start another saga to reverse its effects",
-            )
+            raise CommandRefusedError(Refusal.PAST_POINT_OF_NO_RETURN, _refused_abort(answer.stored.saga))
         if answer.stored.paused_time is not None and answer.stored.saga.plan.child_call_count:
             await self._abort_paused_children(saga_id)
         return answer.stored
@@ -351,6 +348,16 @@ def _write(decision: Decision, seen_version: int, audit: AuditEntry | None) -> W
 
 def _letter(saga: Saga, letter_id: DeadLetterId) -> DeadLetter | None:
     return next((letter for letter in saga.dead_letters if letter.id == letter_id), None)
+
+
+def _refused_abort(saga: Saga) -> str:
+    problem = f"saga {saga.id} is past its point of no return and cannot be aborted"
+    for step in saga.plan.steps:
+        action = saga.intent(step.name, Direction.ACTION)
+        # An operator cannot declare the outcome of a child saga.
+        if step.kind is StepKind.PIVOT and action is not None and _is_pending(action) and not action.is_child:
+            return f"{problem}. {pivot_advice(saga.id, step.name)}"
+    return f"{problem}; start another saga to reverse its effects"
 
 
 def _is_pending(intent: Intent | None) -> bool:

@@ -14,6 +14,7 @@ from amends._operator.labels import awaits_locks, intent_state, unheld_label, wa
 from amends._operator.payloads import UNPRINTABLE
 from amends._operator.summary import letter_examples
 from amends._shared.formats import cut_middle, duration, enum_word, escape, instant, micros, some_of
+from amends._shared.repair import pivot_advice
 
 
 def word(message: Any, field: str = "state") -> str:
@@ -52,6 +53,7 @@ def environment() -> Environment:
     filters: dict[str, Any] = {each.__name__: each for each in (word, label, relative, pretty, duration, instant)}
     filters |= {"cut_middle": cut_middle, "some_of": some_of, "letter_examples": letter_examples}
     filters |= {"awaits_locks": awaits_locks, "unheld_label": unheld_label, "waiters_label": waiters_label}
+    filters["pivot_advice"] = pivot_advice
     templates.filters.update(filters, number="{:,}".format, intent_state=intent_state, as_filter=as_filter)
     templates.filters["printable"] = escape
     return templates

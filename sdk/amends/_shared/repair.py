@@ -1,4 +1,4 @@
-"""The command that settles a dead letter, for warnings and errors."""
+"""The commands that settle a dead letter or end a saga, for warnings and errors."""
 
 from __future__ import annotations
 
@@ -23,3 +23,13 @@ def repair_advice(letter_id: str, reason: str, coordinator: str = "") -> str:
     if reason == "OUTCOME_UNKNOWN":  # The coordinator refuses a retry that is unsafe.
         return f"{retry}, or find out what happened and record it with `amends deadletter resolve`"
     return retry
+
+
+def pivot_advice(saga_id: str, pivot: str) -> str:
+    """Say how to end a saga whose pivot has no outcome. The pivot may be sent at any time until it is terminated."""
+    return (
+        f"Its pivot {pivot} has no outcome yet. To end the saga, run `amends saga terminate {saga_id} --reason TEXT`. "
+        f"Then see whether `amends saga get {saga_id}` lists an attempt of {pivot}, and if so, check at the "
+        "participant whether it took effect. If it did not, roll the saga back with "
+        f"`amends deadletter resolve-all did-not-happen --saga {saga_id} --step {pivot} --reason TEXT --yes`"
+    )

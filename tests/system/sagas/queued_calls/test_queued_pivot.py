@@ -1,0 +1,108 @@
+"""A saga whose pivot waits for a slot refuses an abort, and names the commands that end it."""
+
+import asyncio
+import re
+import shlex
+from dataclasses import dataclass
+from datetime import timedelta
+
+import httpx
+import pytest
+from typer.testing import CliRunner
+
+from amends import Compensated, ParticipantServer, Retry, Saga, Service, current_step
+from amends._console.config import Config
+from amends._console.server import serve_console
+from amends.cli.app import app
+from amends.errors import PastPointOfNoReturnError
+from tests.support.scenarios.coordinator import in_process_coordinator
+from tests.support.waiting import eventually, pause
+
+pytestmark = [pytest.mark.scenario, pytest.mark.slow]
+
+BOUND = timedelta(seconds=60)
+
+
+@dataclass
+class Order:
+    number: int = 0
+
+
+def shop(name, calls):
+    """Return a service with one slot for `pay`, and its saga. `pay` fails in the saga "queued", and hangs in others."""
+    service = Service(name, timeout=2 * BOUND)
+
+    @service.step
+    async def reserve(order: Order) -> None:
+        """Succeeds."""
+
+    @reserve.compensate
+    async def release(order: Order, _: None) -> None:
+        calls.append("release")
+
+    @service.step(concurrency=1)
+    async def pay(order: Order) -> None:
+        calls.append(current_step().saga_id)
+        if current_step().saga_id == "queued":
+            raise ConnectionResetError
+        await asyncio.Event().wait()
+
+    @service.step
+    async def ship(order: Order) -> None:
+        """Follows the pivot, so terminating the saga opens a second dead letter."""
+
+    sale = Saga("sale", input=Order, timeout=10 * BOUND)
+    sale.step("reserve", reserve(sale.input))
+    sale.pivot("pay", pay(sale.input), retry=Retry(initial_delay=BOUND, maximum_delay=BOUND, total_timeout=5 * BOUND))
+    sale.retriable("ship", ship(sale.input))
+    return service, sale
+
+
+async def cli(node, command):
+    return await asyncio.to_thread(CliRunner().invoke, app, [*shlex.split(command), "--coordinator", node.address])
+
+
+async def until_pivot_has(node, field):
+    async with asyncio.timeout(BOUND.total_seconds()):
+        while True:
+            intents = (await node.client.get("queued")).intents
+            if any(getattr(intent, field) for intent in intents if intent.step == "pay"):
+                return
+            await pause()
+
+
+@pytest.mark.parametrize("was_sent", [False, True], ids=["never sent", "sent before"])
+async def test_following_the_refusal_rolls_the_saga_back(tmp_path, was_sent):
+    calls = []
+    service, sale = shop(f"queued.Shop{was_sent}", calls)
+    async with in_process_coordinator(tmp_path) as node, serve_console(Config(coordinator=node.address, port=0)) as url:
+        server = ParticipantServer("shop", coordinator=node.address, stop_grace_s=0)
+        server.add(service)
+        async with server:
+            await server.announced()
+            if was_sent:
+                queued = await node.client.start(sale, Order(), saga_id="queued")
+                await until_pivot_has(node, "last_error")
+            await node.client.start(sale, Order(), saga_id="hung")
+            await eventually(lambda: "hung" in calls, what="the only slot is taken")
+            if was_sent:
+                await cli(node, "saga run-now queued")
+            else:
+                queued = await node.client.start(sale, Order(), saga_id="queued")
+            await until_pivot_has(node, "waits_for")
+
+            with pytest.raises(PastPointOfNoReturnError) as refusal:
+                await queued.abort("cancelled")
+            commands = re.findall(r"`amends (.*?)`", str(refusal.value))
+            assert len(commands) == 3
+            async with httpx.AsyncClient(base_url=url, trust_env=False, timeout=30) as http:
+                page = (await http.get("/sagas/queued")).text
+            for text in (page, (await cli(node, "saga abort queued --reason cancelled")).stderr):
+                assert re.findall(r"`amends (.*?)`", text) == commands
+
+            for command in commands:
+                result = await cli(node, command)
+                assert result.exit_code == 0, result.output
+            assert isinstance(await queued.wait(BOUND), Compensated)
+            assert not (await node.client.get("queued")).attention_required
+            assert calls == ["queued"] * was_sent + ["hung", "release"]
