@@ -9,7 +9,7 @@ import psycopg
 import pytest
 
 from amends_coordinator.ledger.factory import open_ledger, upgrade
-from amends_coordinator.ports.ledger import LedgerUnavailableError, NodeFencedError
+from amends_coordinator.ports.ledger import LedgerError, LedgerUnavailableError, NodeFencedError
 from tests.support.ledger.sagas import NODE, after, plan_of
 from tests.support.ledger.servers import ask, open_server
 from tests.support.ledger.storage import assert_round_trip
@@ -22,6 +22,8 @@ SELECT name, setting FROM pg_settings
 UNION ALL SELECT name, statement FROM pg_prepared_statements
 UNION ALL SELECT locktype, mode FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()
 """
+ROLES = "SELECT session_user, current_user"
+OWNERS = "SELECT schemaname, tableowner FROM pg_tables WHERE tablename = 'saga'"
 
 
 def session_states(url, count):
@@ -69,3 +71,74 @@ async def test_statement_pooling_is_refused(postgres, postgres_ledger):
         pytest.raises(LedgerUnavailableError, match="statement pooling"),
     ):
         await open_server(url)
+
+
+@pytest.fixture
+def shop_url(postgres_database):
+    """The URL of `shop`, which may become `guest` or `keeper` but inherits nothing. `guest` has no privileges."""
+    ask(
+        postgres_database,
+        "CREATE ROLE guest; CREATE ROLE keeper; CREATE ROLE shop LOGIN NOINHERIT IN ROLE guest, keeper",
+    )
+    yield postgres_database.replace("postgres@", "shop@")
+    ask(postgres_database, "DROP OWNED BY shop, guest, keeper CASCADE; DROP ROLE shop, guest, keeper")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("schema", ["", "sagas"])
+@pytest.mark.parametrize("leaked", ["SET ROLE guest", "SET SESSION AUTHORIZATION guest"])
+async def test_role_that_another_client_left_behind_is_ignored(postgres, postgres_database, shop_url, leaked, schema):
+    ask(postgres_database, "CREATE SCHEMA sagas AUTHORIZATION shop; GRANT CREATE ON SCHEMA public TO shop")
+    upgrade(shop_url, schema=schema)
+    if "AUTHORIZATION" in leaked:
+        ask(postgres_database, "ALTER ROLE shop SUPERUSER")
+    with pgbouncer(postgres, shop_url, pool_size=1) as url:
+        ask(url, leaked)
+        state = ask(url, ROLES)
+        upgrade(url, schema=schema)
+        ledger = open_ledger(url, schema=schema)
+        await ledger.open(NODE, plans=plan_of)
+        await assert_round_trip(ledger, "a")
+        await ledger.close()
+        assert ask(url, ROLES) == state
+    assert ask(postgres_database, OWNERS) == [(schema or "public", "shop")]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("leaked", ["SET ROLE guest", "SET ROLE NONE", "SET SESSION AUTHORIZATION guest"])
+@pytest.mark.parametrize("source", ["ALTER ROLE", "connect_query"])
+async def test_deliberate_role_survives_a_later_set(postgres, postgres_database, shop_url, source, leaked):
+    ask(postgres_database, "CREATE SCHEMA AUTHORIZATION keeper")
+    if "AUTHORIZATION" in leaked:
+        ask(postgres_database, "ALTER ROLE shop SUPERUSER")
+    if source == "ALTER ROLE":
+        ask(postgres_database, "ALTER ROLE shop SET role = keeper")
+    connect_query = "SET ROLE keeper" if source == "connect_query" else ""
+    with pgbouncer(postgres, shop_url, pool_size=1, connect_query=connect_query) as url:
+        upgrade(url)
+        ledger = open_ledger(url)
+        await ledger.open(NODE, plans=plan_of)
+        await assert_round_trip(ledger, "a")
+        ask(url, leaked)
+        state = ask(url, ROLES)
+        await assert_round_trip(ledger, "b")
+        await ledger.close()
+        assert ask(url, ROLES) == state
+    assert ask(postgres_database, OWNERS) == [("keeper", "keeper")]
+
+
+async def test_role_in_the_url_is_used(postgres_database, shop_url):
+    ask(postgres_database, "CREATE SCHEMA AUTHORIZATION keeper")
+    url = f"{shop_url}?options=-crole%3Dkeeper"
+    upgrade(url)
+    ledger, _ = await open_server(url)
+    await assert_round_trip(ledger, "a")
+    await ledger.close()
+    assert ask(postgres_database, OWNERS) == [("keeper", "keeper")]
+
+
+def test_error_names_a_role_that_may_be_deliberate(postgres, shop_url):
+    with pgbouncer(postgres, shop_url, pool_size=1) as url:
+        ask(url, "SET ROLE guest")
+        with pytest.raises(LedgerError, match=r"as role 'guest', which a SET .* SET LOCAL"):
+            upgrade(url)

@@ -127,7 +127,7 @@ def find_schema(connection: Connection, client: ConnectionInfo, application: App
     connection.exec_driver_sql("BEGIN READ ONLY; SAVEPOINT login")  # A pooler keeps a transaction on one session.
     try:
         session, ledgers = Session.of(connection), connection.execute(_LEDGERS).all()
-        _undo_set(connection, client, keeps_path=bool(url_path) and _names(url_path) == _names(session.path))
+        undo_set(connection, client, keeps_path=bool(url_path) and _names(url_path) == _names(session.path))
         login = Session.of(connection)
         ignores_url = bool(url_path) and not login.sets_path
         is_clear = len(ledgers) == 1 or (session.sets_path and session.chooses_schema)
@@ -163,7 +163,7 @@ def _first_on_path(session: Session, ledgers: Sequence[Row[Any]]) -> str:
     return OWN_SCHEMA if session.path == _DEFAULT_PATH and any(each.schema == OWN_SCHEMA for each in ledgers) else ""
 
 
-def _undo_set(connection: Connection, client: ConnectionInfo, *, keeps_path: bool) -> None:
+def undo_set(connection: Connection, client: ConnectionInfo, *, keeps_path: bool) -> None:
     """Restore the login's role and path for this transaction."""
     # Only if needed: before PostgreSQL 17.1 and its backports, rolling this back also resets the session's role.
     if connection.exec_driver_sql("SELECT session_user").scalar_one() != client.user:
