@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import subprocess
 import sys
+import threading
 from datetime import timedelta
 from pathlib import Path
 
 import pytest
 
+from amends.testing import run
+from amends.testing._runtime.stacks import WATCHDOG
+from amends.testing._runtime.virtual_time import handling
 from tests.sdk.testing.busy_run import timeline
 
 pytestmark = [pytest.mark.slow, pytest.mark.unit]
@@ -42,3 +47,26 @@ def test_the_same_seed_makes_the_same_run() -> None:
     assert first.count("reply") > 20
     assert timeline(7) == first == in_a_process(7, hash_seed=1)
     assert timeline(8) != first
+
+
+def test_handler_does_not_overtake_one_whose_thread_still_looks_asleep(monkeypatch) -> None:
+    monkeypatch.setattr("amends.testing._runtime.pacing.WAKING_S", 20)
+    ended = []
+
+    async def handler(name, waking_s):
+        loop = asyncio.get_running_loop()
+        await loop.turn()
+        with handling(None):
+            done = loop.create_future()
+            waking = threading.Timer(waking_s, loop.call_soon_threadsafe, [done.set_result, None])
+            waking.name = WATCHDOG  # No observation includes a thread of this name.
+            waking.start()
+            await done
+            ended.append(name)
+
+    async def main():
+        await asyncio.to_thread(int)  # leaves an idle worker
+        await asyncio.gather(handler("first", 0.2), handler("second", 0))
+
+    run(main)
+    assert ended == ["first", "second"]

@@ -247,7 +247,8 @@ class Pacer:
         self._is_quiet = not self._observe(has_turns=has_turns) and not self.calls
         if len(self._timers) <= FEW_TIMERS:
             self._live_timers()
-        return self._pause is not None
+        # Otherwise the next handler would start, and could overtake the one whose thread is waking.
+        return self._pause is not None or (has_turns and self._waking_s() > 0)
 
     def _is_routine(self, task: asyncio.Task[Any] | None) -> bool:
         """Whether a task is the coordinator's, a poller, or the wait that `wait_for` wraps."""
@@ -341,11 +342,8 @@ class Pacer:
 
     def real_s_before(self, when_s: float) -> float:
         """Return the real seconds that must pass before the clock moves, while no work is pending."""
-        since_s = time.monotonic() - WAKING_S
-        pending = {each: at_s for each, at_s in self._handed_over.items() if at_s > since_s and not each.done()}
-        self._handed_over = WeakKeyDictionary(pending)
-        if pending and self.calls and self._threads.has_workers:
-            return max(pending.values()) - since_s
+        if waking_s := self._waking_s():
+            return waking_s
         if not (self.calls or self.activity.listeners):
             return 0.0
         paced = list(self._paced(when_s))
@@ -353,6 +351,15 @@ class Pacer:
         if real_s <= 0 and any(each.is_deadline for each in paced):
             self._mute |= self.activity.listeners
         return real_s
+
+    def _waking_s(self) -> float:
+        """Return the real seconds for which a thread that looks idle may still start a handler's job."""
+        since_s = time.monotonic() - WAKING_S
+        pending = {job: at_s for job, at_s in self._handed_over.items() if at_s > since_s and not job.done()}
+        self._handed_over = WeakKeyDictionary(pending)
+        if pending and self.calls and self._threads.has_workers:
+            return max(pending.values()) - since_s
+        return 0.0
 
     def may_be_woken(self) -> bool:
         """Whether anything but a timer could still wake the loop."""
