@@ -56,8 +56,11 @@ class RerunHandler:
             raise reruns.refusal(original, problem)
         own = await self._definitions.get(original.plan.name, original.plan.version)
         default = await self._definitions.get(original.plan.name, "")
-        if problem := reruns.family_problem(self._definitions.plans(own) + self._definitions.plans(default)):
+        own_plans = self._definitions.plans(own)
+        if problem := reruns.family_problem(own_plans + self._definitions.plans(default)):
             raise reruns.refusal(original, problem)
+        if any(plan.on_compensated for plan in own_plans):
+            await self._check_descendants(original)
         if node_ids := await older_nodes(self._ledger):
             raise NodeTooOldError("a rerun needs", node_ids)
         writer = self._definitions.compiled(own)
@@ -77,6 +80,18 @@ class RerunHandler:
             problem = f"the default version {default.version} of {default.name} cannot take its input: {error}"
             raise reruns.refusal(original, problem) from error
         return request
+
+    async def _check_descendants(self, original: Saga) -> None:
+        """A parent ends without waiting for its children's `on_compensated` steps, or for its own detached ones."""
+        child_ids = [call.child_id for call in original.intents if call.child_id]
+        while child_ids:
+            stored = await self._ledger.load_outline(child_ids.pop())
+            if stored is None:  # its input was refused
+                continue
+            child = stored.saga
+            if child.attention_required or not child.finished:
+                raise reruns.refusal(original, f"its descendant {child.id} has unfinished work")
+            child_ids += [call.child_id for call in child.intents if call.child_id]
 
 
 def _response(original: Saga, found: Saga, *, started: bool) -> pb.RerunSagaResponse:

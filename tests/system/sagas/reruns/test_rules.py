@@ -227,6 +227,19 @@ async def test_refuses_until_the_on_compensated_steps_are_settled(client, operat
     assert (await operator.rerun("o-1")).started
 
 
+async def test_refuses_while_a_grandchild_has_on_compensated_steps_left(client, operator):
+    grandchild = order_saga()
+    retry = Retry(initial_delay=timedelta(hours=1), maximum_delay=timedelta(hours=1))
+    grandchild.on_compensated("apologize", apologize(grandchild.input), retry=retry)
+    child = Saga("child", input=Order)
+    child.pivot("order", grandchild(child.input))
+    parent = Saga("parent", input=Order)
+    parent.pivot("child", child(parent.input))
+    await roll_back(client, "p", saga=parent)
+    await until(client, "p~child", lambda saga: not saga.HasField("due_time"))
+    assert "its descendant p~child~order has unfinished work" in await operator.refusal("p")
+
+
 def undo_only(saga):
     saga.undo_only("saved", forget(saga.input))
 
