@@ -123,6 +123,7 @@ nav:
       - reference/participant-protocol.md
       - reference/barrier-protocol.md
       - reference/fault-matrix.md
+      - reference/test-suites.md
       - reference/adk.md
       - reference/langgraph.md
       - reference/inference.md

@@ -104,12 +104,12 @@ CASHING_OUT = FaultMatrix.concurrent(
 )
 
 
-@pytest.mark.fault_matrix(TRANSFER, every=19)
+@pytest.mark.fault_matrix(TRANSFER, sample=True)
 def test_a_transfer_moves_all_or_nothing(fault_case: MatrixCase) -> None:
     fault_case.run()
 
 
-@pytest.mark.fault_matrix(PAYOUT, every=19)
+@pytest.mark.fault_matrix(PAYOUT, sample=True)
 def test_a_payout_is_paid_or_refunded(fault_case: MatrixCase) -> None:
     fault_case.run()
 

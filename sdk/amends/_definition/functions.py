@@ -634,17 +634,26 @@ class _LazyDescriptor:
     """Stands for a step's `MethodDescriptor`, so that a saga can use the step before its service is complete."""
 
     def __init__(self, step: FunctionStep[Any, Any]) -> None:
-        self._service, self.name = step.service, step.rpc
+        self.step = step
+        self.name = step.rpc
         self.input_type, self.output_type = _messages(step.request, step.response)
 
     def __getattr__(self, name: str) -> object:
         if name.startswith("_"):
             raise AttributeError(name)
-        found = self._service.descriptor.methods_by_name[self.name]
+        found = self.step.service.descriptor.methods_by_name[self.name]
         declared = found.input_type.full_name, found.output_type.full_name
         if declared != (self.input_type.full_name, self.output_type.full_name):
             raise DefinitionError(f"{found.full_name} was declared again with other types: define the saga again")
         return getattr(found, name)
+
+
+def has_barrier_lookup(method: Method[..., Any, Any]) -> bool:
+    """Return whether a method is a `Service.transaction` whose lookup only reads the barrier's row."""
+    descriptor: object = method.descriptor
+    if not isinstance(descriptor, _LazyDescriptor):
+        return False
+    return descriptor.step.is_transaction and descriptor.step.lookup_function is None
 
 
 def check_barrier(what: str, given: object) -> None:

@@ -40,7 +40,7 @@ if TYPE_CHECKING:
         Rehearsal,
         StandsStillError,
     )
-    from amends.testing._runtime.virtual_time import StuckError, VirtualLoop, WrongLoopError, held, run
+    from amends.testing._runtime.virtual_time import StuckError, VirtualLoop, WrongLoopError, held, monotonic, run
     from amends_coordinator.rehearsal import Answer, Outcome
 
 __all__ = [
@@ -85,6 +85,7 @@ __all__ = [
     "WrongLoopError",
     "failure_point",
     "held",
+    "monotonic",
     "run",
     "with_failure_points",
 ]

@@ -1,30 +1,38 @@
 """The pytest plugin: runs a test marked `fault_matrix` once per case. See `FaultMatrix` for an example.
 
-`every=9` on the marker selects every ninth case; `--fault-all` overrides it. pytest loads this module wherever the SDK
-is installed, so it imports the SDK only for marked tests.
+pytest loads this module wherever the SDK is installed, so it imports the SDK only for marked tests.
 """
 
 from __future__ import annotations
 
 import shlex
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import pytest
 
 if TYPE_CHECKING:
-    from collections.abc import Generator
+    from collections.abc import Generator, Iterator
 
     import pluggy
 
-    from amends.testing._matrix.matrix import MatrixCase
+    from amends.testing._matrix.matrix import AnyMatrix, MatrixCase
+    from amends.testing._matrix.selection import Selection
 
 FIXTURE = "fault_case"
 MARK = "fault_matrix"
 HARMLESS_FIXTURES = frozenset({FIXTURE, "request", "event_loop_policy"})
 """Fixtures that no world relies on. pytest-asyncio adds the last one to every test."""
-UNMET, NOT_RUN, WARNING = "fault_matrix_unmet", "fault_matrix_not_run", "fault_matrix_warning"
+UNMET = "fault_matrix_unmet"
+NOT_RUN = "fault_matrix_not_run"
+WARNING = "fault_matrix_warning"
 """Names of user properties, which carry a test's notes to the summary from any worker process."""
+
+STATUSES = ("passed", "skipped", "failed", "xfailed", "xpassed")
+
+OMISSIONS = pytest.StashKey["dict[MatrixCase, str]"]()
+"""For the first case of each matrix of a test, what the marker leaves out."""
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -33,81 +41,143 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         "--fault-seed", type=int, default=0, help="seed for IDs and jitter in fault matrix cases (default: 0)"
     )
     parser.getgroup("amends").addoption(
-        "--fault-all", action="store_true", help="run all fault matrix cases, ignoring the marker's `every=`"
+        "--fault-all", action="store_true", help="run all fault matrix cases, ignoring `sample=` and `every=`"
     )
 
 
 def pytest_configure(config: pytest.Config) -> None:
     """Register the marker."""
+    config.stash[OMISSIONS] = {}
     config.addinivalue_line(
-        "markers", f"{MARK}(matrix, every=1): run this test once per case of a FaultMatrix, or per every n-th case"
+        "markers",
+        f"{MARK}(*matrices, sample=False, every=1): run this test once per case of each FaultMatrix, of its sample, "
+        "or of every n-th case",
     )
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    """Generate one test per case."""
-    mark = metafunc.definition.get_closest_marker(MARK)
-    if mark is None:
+    """Generate one test per case, for the markers of the function, its class and its module."""
+    marks = list(metafunc.definition.iter_markers(MARK))
+    if not marks:
         return
-    from amends.testing._matrix.matrix import MatrixCase, is_matrix
+    from amends.testing._matrix.matrix import MatrixCase
+    from amends.testing._matrix.selection import Selection
 
+    test = metafunc.function.__name__
     if FIXTURE not in metafunc.fixturenames:
-        raise pytest.UsageError(f"{metafunc.function.__name__} is marked {MARK}, so it must take {FIXTURE} and run it")
-    matrix: object = mark.args[0] if mark.args else None
-    if not is_matrix(matrix):
-        raise pytest.UsageError(f"{metafunc.function.__name__}: write @pytest.mark.{MARK}(MATRIX), with a FaultMatrix")
-    if sum(each.name == MARK for each in metafunc.definition.own_markers) > 1:
-        raise pytest.UsageError(f"{metafunc.function.__name__} is marked with several matrices: write a test for each")
+        raise pytest.UsageError(f"{test} is marked {MARK}, so it must take {FIXTURE} and run it")
+    selections: dict[AnyMatrix, Selection] = {}
+    for mark in marks:  # The closest comes first.
+        for matrix in _matrices_of(mark, test):
+            selections.setdefault(matrix, _selection_of(mark, test))
     options = metafunc.config.option
-    given: object = mark.kwargs.get("every", 1)
-    if not isinstance(given, int) or given < 1:
-        raise pytest.UsageError(f"{metafunc.function.__name__}: every must be a positive integer, got {given!r}")
-    every = 1 if options.fault_all else given
     # No fixture is active yet. A world that relies on one, say to select a test database, must not be created now.
     has_fixtures = not HARMLESS_FIXTURES.issuperset(metafunc.fixturenames)
-    found = matrix.cases(discover=not has_fixtures)
-    cases = [
-        MatrixCase(matrix, case, seed=options.fault_seed, unmet=pytest.skip, verify_reset=has_fixtures)
-        for case in found[::every]
-    ]
-    metafunc.parametrize(FIXTURE, cases, ids=[each.case.name for each in cases])
+    cases: list[MatrixCase] = []
+    for matrix, marked in selections.items():
+        selection = Selection() if options.fault_all else marked
+        listed = matrix.cases(discover=not has_fixtures)
+        selected = [
+            MatrixCase(matrix, case, seed=options.fault_seed, unmet=pytest.skip, verify_reset=has_fixtures)
+            for case in selection.in_parts(listed)
+        ]
+        if not selected:
+            raise pytest.UsageError(f"{test}: {matrix!r} has no cases")
+        metafunc.config.stash[OMISSIONS][selected[0]] = selection.omissions(listed)
+        cases += selected
+    metafunc.parametrize(FIXTURE, cases, ids=[case.case.name for case in cases])
+
+
+def _matrices_of(mark: pytest.Mark, test: str) -> list[AnyMatrix]:
+    from amends.testing._matrix.matrix import is_matrix
+
+    matrices = list(filter(is_matrix, mark.args))
+    if not matrices or len(matrices) < len(mark.args):
+        raise pytest.UsageError(
+            f"{test}: write @pytest.mark.{MARK}(MATRIX), with a FaultMatrix in each position, got {mark.args!r}"
+        )
+    return matrices
+
+
+def _selection_of(mark: pytest.Mark, test: str) -> Selection:
+    from amends.testing._matrix.selection import Selection
+
+    if list(mark.kwargs) not in ([], ["sample"], ["every"]):
+        raise pytest.UsageError(f"{test}: {MARK} takes either sample= or every=, got {', '.join(mark.kwargs)}")
+    every: object = mark.kwargs.get("every", 1)
+    if not isinstance(every, int) or every < 1:
+        raise pytest.UsageError(f"{test}: every must be a positive integer, got {every!r}")
+    sample: object = mark.kwargs.get("sample", False)
+    if not isinstance(sample, bool):
+        raise pytest.UsageError(f"{test}: sample must be True or False, got {sample!r}")
+    return Selection(every, sample)
+
+
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Fail a marked test for which pytest generated no cases."""
+    if isinstance(item, pytest.Function) and item.get_closest_marker(MARK) and _case_of(item) is None:
+        pytest.fail(f"{MARK} cannot mark a pytest.param or a unittest.TestCase: mark a test function", pytrace=False)
 
 
 @pytest.hookimpl(hookwrapper=True)
 def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> Generator[None, pluggy.Result[object], None]:
-    """Set the case's replay command, and fail a test that never runs its case."""
+    """Set the case's replay command, fail a test that never runs its case, and keep the case's notes."""
     case = _case_of(pyfuncitem)
-    if case is not None:
-        case.replay, case.was_run, case.result = _replay_command(pyfuncitem), False, None
+    if case is None:
+        yield
+        return
+    from amends.testing._matrix.selection import LateCases
+
+    case.replay = _replay_command(pyfuncitem)
+    case.was_run = False
+    case.result = None
+    if isinstance(case.case, LateCases):
+        case.case = replace(case.case, test=pyfuncitem.nodeid.replace(case.case.name, ""))
     outcome = yield
-    if case is not None and not case.was_run and outcome.excinfo is None:
+    if not case.was_run and outcome.excinfo is None:
         forgotten = pytest.fail.Exception(f"the case was not run: call {FIXTURE}.run()", pytrace=False)
         outcome.force_exception(forgotten)
-    if case is not None and case.result is not None:
-        pyfuncitem.user_properties.extend((WARNING, f"warning: {text}") for text in case.result.warnings)
-    if case is not None and case.result is not None and case.result.consistent:
-        if case.result.skip_reason:
-            pyfuncitem.user_properties.append((NOT_RUN, f"{pyfuncitem.originalname}: {case.result.skip_reason}"))
-        elif not case.result.met:
-            pyfuncitem.user_properties.append((UNMET, case.case.name))
-        if case.case.name == case.matrix.cases(discover=False)[0].name and (missing := case.matrix.not_run()):
-            text = f"no case of {pyfuncitem.originalname} runs: {', '.join(missing)}"
-            pyfuncitem.user_properties.append((NOT_RUN, text))
+    pyfuncitem.user_properties.extend(_notes_of(pyfuncitem, case))
+
+
+def _notes_of(item: pytest.Function, case: MatrixCase) -> Iterator[tuple[str, str]]:
+    test = item.originalname
+    result = case.result
+    if result is None:
+        return
+    yield from ((WARNING, f"warning: {warning}") for warning in result.warnings)
+    yield from ((NOT_RUN, f"{test}: {note}") for note in (*result.notes, result.skip_reason) if note)
+    if result.consistent and not (result.met or result.skip_reason):
+        yield UNMET, case.case.name
+    omissions = item.config.stash[OMISSIONS]
+    if omissions.get(case):
+        yield NOT_RUN, f"{test}: {case.case.saga} {omissions[case]}"
+    if case in omissions and result.consistent and (missing := case.matrix.not_run()):
+        yield NOT_RUN, f"no case of {test} runs: {', '.join(missing)}"
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """Count the cases whose fault never fired, and list the calls that no case runs and each warning once."""
-    reports = (
-        report for status in ("passed", "skipped", "failed") for report in terminalreporter.stats.get(status, ())
-    )
+    """Count the cases whose fault never fired, and list what the cases leave out and each warning once."""
+    stats = terminalreporter.stats
+    reports = (report for status in STATUSES for report in stats.get(status, ()))
     notes = [note for report in reports for note in getattr(report, "user_properties", ())]
     lines = sorted({text for name, text in notes if name in (NOT_RUN, WARNING)})
     if unmet := sum(name == UNMET for name, _ in notes):
         lines.insert(0, f"{unmet} skipped because the fault was never triggered")
+    failures = (*stats.get("failed", ()), *stats.get("error", ()))
+    if terminalreporter.config.getoption("numprocesses", None) and any(map(_concerns_a_matrix, failures)):
+        from amends.testing._matrix.advice import SHARED_DATABASE
+
+        lines.append(SHARED_DATABASE)
     if lines:
         terminalreporter.section("fault matrix")
     for line in lines:
         terminalreporter.line(line)
+
+
+def _concerns_a_matrix(report: pytest.TestReport | pytest.CollectReport) -> bool:
+    """Workers that disturb each other while they list a matrix collect different tests."""
+    return MARK in getattr(report, "keywords", ()) or "discovered-cases" in report.longreprtext
 
 
 def _case_of(item: pytest.Function) -> MatrixCase | None:

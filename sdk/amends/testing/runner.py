@@ -3,7 +3,7 @@
     python -m amends.testing my_tests:ORDER --case order/reserve/action/reply-lost --seed 7
 
 Prints progress, each failed case and a summary. Exits with 0 if all cases pass, 1 if any fails, and 2 on a usage error.
-A run that skips every case exits with 1, unless `--case` named the cases.
+It also exits with 1 if a matrix skips every case, unless `--case` named the cases.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ import shlex
 import sys
 import time
 import traceback
+from collections import Counter
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass
 from importlib import import_module
@@ -25,12 +26,19 @@ from typing import TYPE_CHECKING
 
 from amends._shared.inputs import clean
 from amends._shared.modules import is_existing_file, is_path, module_name, split_reference
-from amends.testing._matrix.matrix import AnyMatrix, is_matrix
+from amends.testing._matrix.advice import SHARED_DATABASE
+from amends.testing._matrix.matrix import NOT_RESET, AnyMatrix, is_matrix
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
+    from amends.testing._matrix.cases import FaultCase
+
 SHOW_EVERY = 25
+
+FAILS_WITHOUT_FAULT = (
+    "fails, and so does a run without its fault. Run `no-fault`; if it passes, the world keeps old data"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,6 +64,7 @@ class JobResult:
     met: bool
     text: str
     warnings: tuple[str, ...] = ()
+    notes: tuple[str, ...] = ()
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -64,34 +73,51 @@ def main(arguments: Sequence[str] | None = None) -> int:
     logging.getLogger().addHandler(logging.NullHandler())  # listing the cases already injects faults
     sys.path.insert(0, os.getcwd())  # noqa: PTH109 - as `python -m pytest` does
     try:
-        jobs = [
-            Job(import_path, name, options.seed)
-            for import_path in options.matrix
-            for name in _names(load(import_path), options.case)
-        ]
+        matrices = {import_path: load(import_path) for import_path in options.matrix}
+        named = {path: [matrix.case(clean(name)) for name in options.case] for path, matrix in matrices.items()}
     except (ImportError, LookupError, SyntaxError, TypeError) as error:
         sys.stderr.write(f"fault_matrix: {error}\n")
         return 2
+    jobs = [
+        Job(import_path, case.name, options.seed)
+        for import_path in options.matrix
+        for case in named[import_path] or _cases_of(matrices[import_path], sample=options.sample)
+    ]
     begin_s = time.monotonic()
-    results = list(_with_progress(_run_jobs(jobs, options.workers), len(jobs)))
-    consistent = sum(result.consistent for result in results)
-    unmet = [job.case for job, result in zip(jobs, results, strict=True) if result.consistent and not result.met]
-    if unmet:
-        _print(f"{len(unmet)} skipped because the fault was never triggered: {', '.join(unmet)}")
-    for reason in sorted({result.text for result in results if result.consistent and result.text}):
-        _print(reason)
-    for warning in sorted({text for result in results for text in result.warnings}):
-        _print(f"warning: {warning}")
-    for import_path in () if options.case else options.matrix:
-        if missing := load(import_path).not_run():
+    results = list(zip(jobs, _with_progress(_run_jobs(jobs, options.workers), len(jobs)), strict=True))
+    _print_notes(results)
+    for import_path, matrix in () if options.case else matrices.items():
+        if missing := matrix.not_run():
             _print(f"no case of {import_path} runs: {', '.join(missing)}")
-    judged, good = len(results) - len(unmet), consistent - len(unmet)
-    if not judged:
-        _print("every case was skipped, so this run proves nothing")
+        if options.sample:
+            _print(f"the sample of {import_path} has {len(matrix.sample())} of its {len(matrix.cases())} cases")
+    judged = [job for job, result in results if result.met or not result.consistent]
+    good = sum(result.met and result.consistent for _, result in results)
+    untested = matrices.keys() - {job.import_path for job in judged}
+    for import_path in sorted(untested):
+        _print(f"{import_path}: every case was skipped, so this run proves nothing")
+    if options.workers > 1 and good < len(judged):
+        _print(SHARED_DATABASE)
     _print(f"ran with seed {options.seed} in {time.monotonic() - begin_s:.0f} s")
-    _print(f"fault_matrix: sagas={len(options.matrix)} cases={judged} consistent={good}")
+    _print(f"fault_matrix: sagas={len(options.matrix)} cases={len(judged)} consistent={good}")
     # Earlier releases exit with 0 for a named case whose fault never fires, and scripts may rely on that.
-    return 0 if judged == good and (judged or options.case) else 1
+    return 0 if good == len(judged) and (options.case or not untested) else 1
+
+
+def _cases_of(matrix: AnyMatrix, *, sample: bool) -> Sequence[FaultCase]:
+    return matrix.sample() if sample else matrix.cases()
+
+
+def _print_notes(results: Sequence[tuple[Job, JobResult]]) -> None:
+    passed = [(job, result) for job, result in results if result.consistent]
+    if unmet := [job.case for job, result in passed if not (result.met or result.text)]:
+        _print(f"{len(unmet)} skipped because the fault was never triggered: {', '.join(unmet)}")
+    for reason, count in Counter(result.text for _, result in passed if result.text).items():
+        _print(f"{count} skipped: {reason}")
+    for note in sorted({note for _, result in results for note in result.notes}):
+        _print(f"note: {note}")
+    for warning in sorted({warning for _, result in results for warning in result.warnings}):
+        _print(f"warning: {warning}")
 
 
 def prepare_process() -> None:
@@ -107,7 +133,10 @@ def load(import_path: str) -> AnyMatrix:
         if not is_existing_file(module):
             raise ImportError(f"no such file: {module}")
         module = module_name(Path(module).resolve())
-    found: object = getattr(import_module(module), name, None) if module and name else None
+    try:
+        found: object = getattr(import_module(module), name, None) if module and name else None
+    except SystemExit as error:
+        raise ImportError(f'{module} exits when it is imported: add `if __name__ == "__main__":`') from error
     if not is_matrix(found):
         raise TypeError(f"{import_path} is not a FaultMatrix: expected MODULE:NAME, such as my_tests:ORDER")
     return found
@@ -118,14 +147,12 @@ def run_job(job: Job) -> JobResult:
     logging.getLogger().addHandler(logging.NullHandler())  # silence warnings about injected faults
     try:
         result = load(job.import_path).run(job.case, seed=job.seed)
-    except Exception:  # noqa: BLE001 - report it and run the other cases
+    except (Exception, SystemExit):  # noqa: BLE001 - report it and run the other cases
         return JobResult(consistent=False, met=True, text=f"{job.case} could not be run\n{traceback.format_exc()}")
+    if result.skip_reason == NOT_RESET:  # No fixture can be the cause here.
+        return JobResult(consistent=False, met=True, text=f"{job.case} {FAILS_WITHOUT_FAULT}")
     text = result.skip_reason if result.consistent else result.report(replay=job.command)
-    return JobResult(consistent=result.consistent, met=result.met, text=text, warnings=result.warnings)
-
-
-def _names(matrix: AnyMatrix, wanted: Sequence[str]) -> Iterable[str]:
-    return [matrix.case(clean(name)).name for name in wanted] or [case.name for case in matrix.cases()]
+    return JobResult(result.consistent, result.met, text, result.warnings, result.notes)
 
 
 def _run_jobs(jobs: Sequence[Job], workers: int) -> Iterator[JobResult]:
@@ -156,7 +183,9 @@ def _print(text: str) -> None:
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="python -m amends.testing", description="Runs fault matrices.")
     parser.add_argument("matrix", nargs="+", metavar="MODULE:NAME", help="a FaultMatrix, by module or by .py file")
-    parser.add_argument("--case", action="append", default=[], metavar="NAME", help="only this case; may be repeated")
+    choice = parser.add_mutually_exclusive_group()
+    choice.add_argument("--case", action="append", default=[], metavar="NAME", help="only this case; may be repeated")
+    choice.add_argument("--sample", action="store_true", help="only a sample, which has every kind of fault")
     parser.add_argument("--seed", type=int, default=0, help="seed for IDs and jitter (default: 0)")
     parser.add_argument("--workers", type=int, default=1, help="number of worker processes (default: 1)")
     return parser

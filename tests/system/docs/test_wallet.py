@@ -84,7 +84,9 @@ async def test_workers_that_start_together_create_the_tables_once(postgres_datab
 
 @pytest.mark.timeout(300)
 def test_fault_matrices_pass(terminal):
-    selection = "all_or_nothing or paid_or_refunded or (saga-1-rolls-back and not replicas)"
+    selection = (
+        "((all_or_nothing or paid_or_refunded) and (no-fault or reply-lost])) or (saga-1-rolls-back and not replicas)"
+    )
     job = terminal.start(f"python -m pytest -q -p no:cacheprovider {WALLET}/test_faults.py -k '{selection}'")
     assert " passed" in job.finish(bound_s=280)
 

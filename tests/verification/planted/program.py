@@ -9,7 +9,7 @@ import sys
 import time
 import traceback
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
@@ -50,26 +50,26 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if not names:
         parser.error(f"no service or bug matches; the services are {', '.join(SUBJECTS)}")
     right = Counter()
-    for verdict in _verdicts(names, options.seed, options.workers):
+    for verdict in _verdicts(names, partial(judge, seed=options.seed, sample=options.sample), options.workers):
         right[verdict.name in BUGS] += verdict.is_right
         _print(f"{verdict.name}: {verdict.summary} ({verdict.cpu_s:.1f} s)")
         if verdict.report and (options.reports or not verdict.is_right):
             _print(verdict.report)
         if not verdict.is_right:
-            _print(f'  replay  make planted ARGS="{verdict.name} --seed {options.seed}"')
+            _print(f'  replay  make planted ARGS="{verdict.name} --seed {options.seed}{" --sample" * options.sample}"')
     bugs = sum(name in BUGS for name in names)
     correct = len(names) - bugs
     _print(f"planted: bugs={bugs} found={right[True]} correct={correct} false_alarms={correct - right[False]}")
     return 0 if right.total() == len(names) else 1
 
 
-def judge(name: str, seed: int) -> Verdict:
+def judge(name: str, seed: int, *, sample: bool = False) -> Verdict:
     """Run the matrices of one correct service or bug."""
     begin_s = time.process_time()
     subject, service_class = BUGS.get(name) or (SUBJECTS[name], SUBJECTS[name].correct)
     try:
         matrices = subject.matrices(partial(subject.world, service_class))
-        results = (matrix.run(case, seed=seed) for matrix, case in _varied(matrices))
+        results = (matrix.run(case, seed=seed) for matrix, case in _varied(matrices, sample=sample))
         is_right, summary, report = _find_bug(results) if name in BUGS else _find_false_alarm(results)
     except Exception:  # noqa: BLE001 - report it and judge the others
         is_right, summary, report = False, "COULD NOT BE RUN", traceback.format_exc()
@@ -99,11 +99,11 @@ def _report(result: Result) -> str:
     return "\n".join((result.report(), *(f"  warning {text}" for text in result.warnings)))
 
 
-def _varied(matrices: Sequence[FaultMatrix]) -> list[tuple[FaultMatrix, FaultCase]]:
+def _varied(matrices: Sequence[FaultMatrix], *, sample: bool) -> list[tuple[FaultMatrix, FaultCase]]:
     """Let the families of faults, such as "reply" and "killed", take turns. A bug stops at its first failure."""
     seen, ranked = Counter(), []
     for matrix in matrices:
-        for case in matrix.cases():
+        for case in matrix.sample() if sample else matrix.cases():
             family = matrix, case.fault.partition("-")[0]
             call = family, case.name.removesuffix(case.fault)
             seen.update((family, call))
@@ -115,14 +115,14 @@ def _varied(matrices: Sequence[FaultMatrix]) -> list[tuple[FaultMatrix, FaultCas
     return [(matrix, case) for _, matrix, case in sorted(ordered, key=itemgetter(0))]
 
 
-def _verdicts(names: Sequence[str], seed: int, workers: int) -> Iterator[Verdict]:
+def _verdicts(names: Sequence[str], judge_one: Callable[[str], Verdict], workers: int) -> Iterator[Verdict]:
     if workers < 2:
         _prepare_process()
-        yield from (judge(name, seed) for name in names)
+        yield from map(judge_one, names)
         return
     # Fresh processes, because gRPC does not survive a fork.
     with ProcessPoolExecutor(workers, multiprocessing.get_context("spawn"), _prepare_process) as pool:
-        yield from pool.map(partial(judge, seed=seed), names)
+        yield from pool.map(judge_one, names)
 
 
 def _prepare_process() -> None:
@@ -139,6 +139,7 @@ def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="make planted", description=__doc__)
     parser.add_argument("names", nargs="*", metavar="NAME", help="a service such as locks, or bugs such as 'locks.*'")
     parser.add_argument("--reports", action="store_true", help="also print the report of each found bug")
+    parser.add_argument("--sample", action="store_true", help="run only the sample of each matrix")
     parser.add_argument("--seed", type=int, default=0, help="seed of every case (default: 0)")
     parser.add_argument("--workers", type=int, default=1, help="number of worker processes (default: 1)")
     return parser

@@ -79,7 +79,9 @@ REAL_WAITS_S = (0.5, 1.0, 2.0, 4.0, 8.0, 16.0)
 _waited_in_vain: set[tuple[str, str]] = set()
 """The sagas and steps that those waits did not help. Their other cases fail without waiting."""
 
-REAL_CLOCK_HINT = "\nIf the handler waits for a lease or cache to expire, make its fake read the event loop's time()."
+REAL_CLOCK_HINT = (
+    "\nIf the handler waits for a lease or cache to expire, make its fake read amends.testing.monotonic()."
+)
 
 SHORTEST_REST_S = 15.0
 """How long every case waits after its saga ends. The coordinator sweeps three times in it."""

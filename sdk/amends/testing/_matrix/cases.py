@@ -8,6 +8,7 @@ from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeAlias
 
+from amends._definition.functions import has_barrier_lookup
 from amends._definition.saga import Saga, timeout_of
 from amends._definition.steps import Step, StepKind, ancestors_of, child_of
 from amends._shared.step_forms import Form, form_of
@@ -55,6 +56,7 @@ class FaultCase:
         scenario: The scenario's name, or "" for the matrix's own input and world.
         rejections: The injected rejections that lead to the step, such as "train-rejected".
         known_steps: The name and method of each step of a program, in order. A generated name is "step-N" here.
+        has_barrier_lookup: Whether the definition says that the barrier's row answers the step's lookup.
     """
 
     saga: str
@@ -68,6 +70,7 @@ class FaultCase:
     scenario: str = ""
     rejections: tuple[str, ...] = ()
     known_steps: tuple[tuple[str, str], ...] = ()
+    has_barrier_lookup: bool = False
 
     @property
     def direction(self) -> str:
@@ -441,6 +444,7 @@ class Cases:
             ends=ends,
             troubles=lambda: (*fault.injectors(_target(step, item), direction), *before()),
             setup=before,
+            has_barrier_lookup=step.has_action and not step.lookup and has_barrier_lookup(step.action.call.method),
         )
 
 

@@ -27,7 +27,7 @@ from amends.testing._matrix.family import signal_steps
 from amends.testing._matrix.faults import COMPENSATION
 from amends.testing._matrix.races import Search, explore, open_world, run_scheduled
 from amends.testing._matrix.report import Result, findings_of
-from amends.testing._matrix.world import ConcurrentWorld, End, MatrixSpec, Program, Trait, WorldMaker
+from amends.testing._matrix.world import ConcurrentWorld, End, MatrixSpec, Program, Trait, WorldMaker, traits_of
 from amends.testing._runtime.scheduler import Scheduler, current_scheduler
 from amends.testing._runtime.schedules import Point, Schedule
 from amends.testing._runtime.virtual_time import StuckError, run
@@ -47,6 +47,13 @@ Member: TypeAlias = tuple[AnySaga, object] | Program
 """A saga with its input, or a client-driven program."""
 
 ConcurrentWorldMaker: TypeAlias = Callable[[], AbstractAsyncContextManager[ConcurrentWorld]]
+
+ONE_WRITER = "SQLite has one writer at a time, which hides lost updates; also run concurrent matrices on PostgreSQL"
+
+ONE_REPLICA = (
+    "cases on two replicas were skipped, because the world has `replicas = 1`, its servicers hold the data, or the "
+    "case on one replica fails too"
+)
 
 
 def members_of(sagas: object, inputs: Sequence[object] | None) -> tuple[Member, ...]:
@@ -93,8 +100,10 @@ class ConcurrentSagas:
         sagas = [pair[0] for each in members if (pair := _pair(each)) is not None]
         self.name = name or (sagas[0].name if sagas else "saga")
         self._spec = MatrixSpec(
-            Recording(self.name), None, cast("WorldMaker", world), frozenset(forbid), signals, metadata
+            Recording(self.name), None, cast("WorldMaker", world), traits_of(forbid), signals, metadata
         )
+        if metadata and not sagas:
+            raise DefinitionError("metadata= applies only to declared sagas; a program passes its own to client.open")
         waits = [wait for saga in sagas for wait in signal_steps(saga)]
         names = {name for name, _ in waits}
         if signals.keys() | {name for name, step in waits if step.continues_on_timeout} != names:
@@ -114,7 +123,7 @@ class ConcurrentSagas:
             scheduler = Scheduler(Schedule(plan.search.firsts[0]))
             serial = run_scheduled(once, scheduler)
             if not (scheduler.has_second_replica and (serial.consistent or _replicas_share_data(once, plan))):
-                return replace(serial, findings=(), met=False)
+                return replace(serial, findings=(), met=False, skip_reason=ONE_REPLICA)
             if not (serial.consistent and scheduler.replicas_differ):
                 return serial  # with equal replicas, the case on one replica has made the same runs
         return explore(once, plan.search, seed=seed)
@@ -180,6 +189,7 @@ class ConcurrentSagas:
             findings=(*(f"{saga_id}: {each}" for saga_id, result in results for each in result.findings), *findings),
             met=all(result.met for _, result in results),
             warnings=(*(text for _, result in results for text in result.warnings), *warnings),
+            notes=(ONE_WRITER,) if scheduler.uses_sqlite else (),
         )
 
     def _runner(self, number: int, case: FaultCase, seed: int) -> CaseRunner:

@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, TypeAlias
 
 from amends.testing._matrix.cases import COMPENSATION_FAILED
+from amends.testing._matrix.faults import LOOKUP
 from amends.testing._matrix.point_cases import CLIENT, point_cases
 
 if TYPE_CHECKING:
@@ -26,11 +27,17 @@ TYPICAL_CLIENT_FAULT = "killed-after-open"
 
 
 class Recorder:
-    """Runs the faults that lead to a case's call, and keeps one record for each combination of them."""
+    """Runs the faults that lead to a case's call, and keeps one record for each combination of them.
+
+    Attributes:
+        plain_lookups: The steps whose lookup is the barrier's own, and has run without reaching a failure point. It
+            reads no input, so it need not run again.
+    """
 
     def __init__(self, run: Callable[[FaultCase], Record]) -> None:
         self._run = run
         self._records: dict[Hashable, Record] = {}
+        self.plain_lookups: set[str] = set()
 
     def record(self, case: FaultCase) -> Record:
         """Return the record of a run of this case without its own fault."""
@@ -63,7 +70,13 @@ class DiscoveredCall:
         """The failure points that each of `attempts` reached, or that a client-driven program did."""
         if self.typical.call == CLIENT:
             return [self.recorder.record(self.typical).program_visits]
-        return [attempt.visits for attempt in self.attempts]
+        is_barrier_lookup = self.typical.has_barrier_lookup and self.typical.direction == LOOKUP
+        if is_barrier_lookup and self.typical.step in self.recorder.plain_lookups:
+            return [()]
+        visits = [attempt.visits for attempt in self.attempts]
+        if is_barrier_lookup and visits and not any(visits):
+            self.recorder.plain_lookups.add(self.typical.step)
+        return visits
 
     def after(self, injectors: InjectorFactory, call: str = "") -> DiscoveredCall:
         """Return this call, or another one of its step, as it is made under further faults."""

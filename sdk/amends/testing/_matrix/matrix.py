@@ -15,6 +15,7 @@ from amends.testing._matrix.cases import (
     COMMITTED,
     COMPENSATED,
     COMPENSATION_FAILED,
+    FORWARD,
     Cases,
     FaultCase,
     InjectorFactory,
@@ -30,8 +31,9 @@ from amends.testing._matrix.faults import AllRefused
 from amends.testing._matrix.keyed_requests import host_names
 from amends.testing._matrix.paths import Explorer
 from amends.testing._matrix.races import open_world, race_of, run_with_races
-from amends.testing._matrix.report import FaultMatrixFailure, Result
-from amends.testing._matrix.world import MatrixSpec, Program, Scenario, Trait, World, WorldMaker
+from amends.testing._matrix.report import FaultMatrixFailure, Result, merged
+from amends.testing._matrix.selection import LATE_DISCOVERY, LateCases, Selection
+from amends.testing._matrix.world import MatrixSpec, Program, Scenario, Trait, World, WorldMaker, traits_of
 from amends.testing._runtime.journal import CoordinatorFailed, JournalEvent
 from amends.testing._runtime.rehearsal import OperatorRequiredError, Rehearsal
 from amends.testing._runtime.virtual_time import StuckError, run
@@ -54,8 +56,6 @@ Out = TypeVar("Out")
 T = TypeVar("T")
 W = TypeVar("W", bound=World)
 
-LATE_DISCOVERY = "discovered-cases"
-
 NOT_RESET = (
     "races and discovered cases were skipped, because they run the saga several times and the world keeps the data of "
     "earlier runs; reset all data in the world, not in a fixture"
@@ -75,6 +75,9 @@ class FaultMatrix(Generic[In, Out]):
 
     pytest runs each case as a test, and skips one whose fault cannot occur. `pytest --collect-only` lists the cases,
     and `--fault-seed=7` changes the seed. `python -m amends.testing MODULE:ORDER --workers 2` runs them without pytest.
+
+    The marker takes one or more matrices. With `sample=True` it runs their `sample`, and with `every=9` every ninth
+    case, which may leave out whole kinds of fault. `pytest --fault-all` overrides both.
 
     Args:
         saga: The saga under test.
@@ -103,10 +106,14 @@ class FaultMatrix(Generic[In, Out]):
         key_conflicts: Collection[str] = (),
     ) -> None:
         self._key_conflicts = host_names(key_conflicts)
-        self.saga, self.input, self.world, self.forbid = saga, input, world, frozenset(forbid)
+        self.saga = saga
+        self.input = input
+        self.world = world
+        self.forbid = traits_of(forbid)
         self.signals, self.metadata = dict(signals or {}), metadata
         self.scenarios = tuple(scenarios)
         self._explorer: Explorer | None = None
+        self._explored_for_test = ""
         for number, scenario in enumerate(self.scenarios):
             if type(scenario) is not Scenario:
                 raise DefinitionError(f"scenarios= takes Scenario objects, got {type(scenario).__name__}")
@@ -223,7 +230,7 @@ class FaultMatrix(Generic[In, Out]):
 
         pytest lists the cases while it collects tests, so it creates your world before any fixture exists. It postpones
         the runs to the case `discovered-cases` if the test of a declared saga uses any fixture, or if the saga or a
-        program's world fails during collection.
+        program's world fails during collection. A large matrix has several such cases, as in `discovered-cases-2-of-9`.
 
         Args:
             discover: If False, a declared saga does not run now. The case `discovered-cases` then stands for the cases
@@ -235,6 +242,15 @@ class FaultMatrix(Generic[In, Out]):
             with suppress(Exception):  # The case raises it again, unless a fixture was missing.
                 return self._cases
         return self._cases_before_discovery()
+
+    def sample(self) -> tuple[FaultCase, ...]:
+        """List the cases of the marker's `sample=True` and of the command line's `--sample`.
+
+        The sample has every kind of fault, every failure point, and every scenario and path without a fault. Each step
+        gets the faults that its handlers can tell apart, on the first path that runs it. On the other paths, its action
+        and compensation only lose a reply. A concurrent matrix keeps all of its cases.
+        """
+        return tuple(Selection(sample=True).of(self.cases()))
 
     def case(self, name: str) -> FaultCase:
         """Return the case with this name.
@@ -282,7 +298,7 @@ class FaultMatrix(Generic[In, Out]):
         return replace(result, findings=(*result.findings, NOT_RESET_HINT))
 
     def _has_several_runs(self, case: FaultCase) -> bool:
-        return case.fault == LATE_DISCOVERY or race_of(case) is not None
+        return isinstance(case, LateCases) or race_of(case) is not None
 
     @cached_property
     def _keeps_data(self) -> bool:
@@ -301,13 +317,11 @@ class FaultMatrix(Generic[In, Out]):
             runs += 1
             return run_case(self._runner(case, seed), self._spec(case).world, seed=seed)
 
-        is_late = found.fault == LATE_DISCOVERY
-        result = (
-            self._discover_and_run(found, seed)
-            if is_late
-            else run_with_races(found, lambda: run_once(found), seed=seed)
-        )
-        if not result.consistent and (is_late or runs > 1):
+        if isinstance(found, LateCases):
+            result = self._discover_and_run(found, seed)
+        else:
+            result = run_with_races(found, lambda: run_once(found), seed=seed)
+        if not result.consistent and runs != 1:
             # A world that a fixture resets holds the data of this case's earlier runs. `no-fault` has its own test.
             baseline = next(each for each in self._baselines() if each.scenario == found.scenario)
             if not run_once(baseline).consistent:
@@ -333,26 +347,39 @@ class FaultMatrix(Generic[In, Out]):
 
     @property
     def _late_discovery(self) -> FaultCase:
-        story = "the cases that only a run of the saga can find"
-        return replace(self._baselines()[0], fault=LATE_DISCOVERY, story=story)
-
-    def _discover_and_run(self, case: FaultCase, seed: int) -> Result:
-        """Find and run the cases that `cases` could not list. Return the first failure, if any."""
-        self._explore()
-        listed = {each.name for each in self._listed_cases()[1:]}
-        results: list[Result] = []
-        for each in self._explored():
-            if each.name not in listed:
-                results.append(self.run(each, seed=seed))
-                if not results[-1].consistent:
-                    return results[-1]
-        return replace(
-            results[0], case=case, warnings=tuple(sorted({text for each in results for text in each.warnings}))
+        return LateCases(
+            saga=self.saga.name,
+            step="",
+            call="",
+            fault=LATE_DISCOVERY,
+            story="the cases that only a run of the saga can find",
+            ends=FORWARD,
+            troubles=tuple,
         )
+
+    def _discover_and_run(self, late: LateCases, seed: int) -> Result:
+        """Find and run the cases that `cases` could not list. Return the first failure, if any."""
+        is_explored = late.test and late.test == self._explored_for_test
+        if not is_explored and self._explore():
+            self._explored_for_test = late.test
+        listed = {case.name for case in self._listed_cases()}
+        baseline, *others = late.selection.of(self._explored())
+        unlisted = [case for case in others if case.name not in listed]
+        cases = [baseline, *unlisted[late.part :: late.part_count]]
+        results: list[Result] = []
+        for case in cases:
+            result = self.run(case, seed=seed)
+            results.append(result)
+            if not result.consistent:
+                return merged(result, results, f"{late.name} stopped at case {len(results)} of {len(cases)}")
+        skipped = sum(not result.met for result in results)
+        notes = [f"{late.name} skipped {skipped} of its {len(cases)} cases"] if skipped else []
+        return merged(replace(results[0], case=late), results, *notes)
 
     def _explore(self) -> bool:
         """Find the cases of every scenario. Return whether the matrix's own input passes without a fault."""
         self._explorer = None
+        self._explored_for_test = ""
         explorer, (own, *others) = Explorer(Recorder(self._record), self._cases_for), self._baselines()
         passes = explorer.explore(own, self._listed_cases() or None)
         for baseline in others:
@@ -370,6 +397,10 @@ class FaultMatrix(Generic[In, Out]):
 
     def _listed_cases(self) -> tuple[FaultCase, ...]:
         """The cases that need no run."""
+        return self._declared_cases
+
+    @cached_property
+    def _declared_cases(self) -> tuple[FaultCase, ...]:
         return cases_of(self.saga)
 
     def _cases_for(self, record: Record) -> Cases:

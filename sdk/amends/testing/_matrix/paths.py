@@ -18,6 +18,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from amends._definition.steps import StepKind
+from amends.errors import DefinitionError
 from amends.testing._matrix import catalogue
 from amends.testing._matrix.cases import EITHER, NO_FAULT, rejection_of
 from amends.testing._matrix.discovery import calls_of, discovered_cases
@@ -75,6 +76,10 @@ class Explorer:
             baseline: The scenario's case without a fault.
             listed: Its cases if a definition gives them. They then replace those of its first path.
         """
+        if baseline.name in self._cases:
+            raise DefinitionError(
+                f"scenario {baseline.scenario!r} has the name of one of the matrix's paths; rename it"
+            )
         record = self._recorder.record(baseline)
         self._cases[baseline.name] = baseline
         if not record.consistent:
@@ -135,6 +140,8 @@ class Explorer:
         start = replace(start, rejections=(*start.rejections, label), setup=lambda: (*setup(), *reject()))
         record = self._recorder.record(start)
         if not record.is_usable:
+            if not record.consistent:
+                self._cases[start.name] = replace(start, troubles=start.setup)
             return start, []
         start, cases = replace(start, known_steps=record.known_steps), self._cases_for(record)
         new = [each for each in cases.steps() if _identity(each) not in self._covered]

@@ -9,13 +9,17 @@ from __future__ import annotations
 
 import asyncio
 import random
+import traceback
 from collections.abc import Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from itertools import zip_longest
 from typing import TYPE_CHECKING, TypeVar, cast
 
+from amends.errors import DefinitionError
+from amends.testing._matrix.advice import advice_for, noting_known_errors
 from amends.testing._matrix.faults import Race
+from amends.testing._matrix.report import merged
 from amends.testing._runtime.rehearsal import Rehearsal
 from amends.testing._runtime.scheduler import Scheduler, current_scheduler
 from amends.testing._runtime.schedules import LockStep, Point, Schedule, Seeded, SwitchOnce
@@ -37,6 +41,11 @@ MOST_SWITCHES = 40
 """The most points of one lane that get a run of their own. The seed chooses among more."""
 
 SEEDED_RUNS = 2
+
+SHARED_CONNECTION = (
+    "a race does not count if both sides share one database connection, as with an in-memory SQLite database; "
+    "use a database file"
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -75,11 +84,11 @@ def explore(run: Callable[[], Result], search: Search, *, seed: int) -> Result:
         schedulers.append(Scheduler(schedule))
         result = run_scheduled(run, schedulers[-1])
         if schedulers[-1].transactions.were_shared:
-            result = replace(result, findings=(), met=False)
-        if not result.consistent:
-            return result
+            result = replace(result, findings=(), met=False, skip_reason=SHARED_CONNECTION)
         results.append(result)
-    return next((result for result in results if result.met), results[0])
+        if not result.consistent:
+            return merged(result, results)
+    return merged(next((result for result in results if result.met), results[0]), results)
 
 
 def run_scheduled(run: Callable[[], Result], scheduler: Scheduler) -> Result:
@@ -128,6 +137,25 @@ def _identities(participants: Mapping[str, Sequence[object]]) -> list[int]:
 
 
 @asynccontextmanager
+async def _entered(make_world: Callable[[], AbstractAsyncContextManager[W]]) -> AsyncGenerator[W]:
+    """Enter a world. Add advice to a known error, and do not let the world suppress the error of a run."""
+    failure: Exception | None = None
+    try:
+        async with make_world() as world:
+            try:
+                yield world
+            except Exception as error:
+                failure = error
+                raise
+    except Exception as error:
+        for advice in advice_for("".join(traceback.format_exception(error))):
+            error.add_note(advice)
+        raise
+    if failure is not None:
+        raise DefinitionError(f"the world suppressed an error, so the case checked nothing: {failure!r}") from failure
+
+
+@asynccontextmanager
 async def open_world(
     make_world: Callable[[], AbstractAsyncContextManager[W]], fault: Fault
 ) -> AsyncGenerator[tuple[W, Rehearsal]]:
@@ -135,18 +163,20 @@ async def open_world(
     scheduler = current_scheduler.get()
     if scheduler is None:
         async with (
-            make_world() as world,
+            _entered(make_world) as world,
             Rehearsal(world.participants(), restarted=world.participants, fault=fault) as rehearsal,
         ):
-            yield world, rehearsal
+            with noting_known_errors(rehearsal.note):
+                yield world, rehearsal
         return
     with reporting_points():
-        async with make_world() as world:
+        async with _entered(make_world) as world:
             scheduler.has_second_replica &= getattr(world, "replicas", 2) > 1
             # The first replica is created last, because a world may check or keep alive only its latest servicers.
             second = world.participants() if scheduler.has_second_replica else None
             first = world.participants()
             scheduler.replicas_differ = second is not None and _identities(first) != _identities(second)
             async with Rehearsal(first, restarted=world.participants, fault=fault, second_replicas=second) as rehearsal:
-                with scheduler.serving(cast("VirtualLoop", asyncio.get_running_loop()).turn, rehearsal.note):
+                loop = cast("VirtualLoop", asyncio.get_running_loop())
+                with scheduler.serving(loop.turn, rehearsal.note), noting_known_errors(rehearsal.note):
                     yield world, rehearsal

@@ -7,10 +7,11 @@ import inspect
 import re
 import textwrap
 import traceback
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from amends.testing._matrix.advice import advice_for
 from amends.v1 import saga_pb2
 
 if TYPE_CHECKING:
@@ -40,6 +41,7 @@ class Result:
             participant without a barrier never reaches the barrier's commit.
         skip_reason: Why `met` is false, if the cause is not a fault that never fired.
         warnings: Likely bugs, and where the run differed from production, such as a skipped sleep. They fail no case.
+        notes: What the case could not test, such as a race that SQLite hides.
     """
 
     case: FaultCase
@@ -50,6 +52,7 @@ class Result:
     met: bool
     skip_reason: str = ""
     warnings: tuple[str, ...] = ()
+    notes: tuple[str, ...] = ()
 
     @property
     def consistent(self) -> bool:
@@ -73,6 +76,7 @@ class Result:
             ("fault", case.story),
             ("end", self.end),
             *(("wrong", finding) for finding in self.findings),
+            *(("advice", advice) for advice in advice_for(f"{self.findings} {self.timeline}") if self.findings),
         ]
         lines = [f"{case.name}: {_count(len(self.findings))} wrong"]
         lines += [_row(name, text) for name, text in rows]
@@ -87,6 +91,13 @@ class Result:
 
 class FaultMatrixFailure(AssertionError):
     """A fault left the world inconsistent. The message has the step, fault, failed checks and timeline."""
+
+
+def merged(result: Result, runs: Sequence[Result], *notes: str) -> Result:
+    """Return one result with the warnings, notes and skip reasons of all runs of its case, and these notes."""
+    warnings = {warning for run in runs for warning in run.warnings}
+    all_notes = {note for run in runs for note in (*run.notes, run.skip_reason)} | set(notes)
+    return replace(result, warnings=tuple(sorted(warnings)), notes=tuple(sorted(all_notes - {"", result.skip_reason})))
 
 
 def letter_text(letter: saga_pb2.DeadLetter) -> str:
@@ -112,6 +123,8 @@ async def findings_of(check: Callable[[], object], method: str) -> list[str]:
         raise
     except BaseException as error:  # noqa: BLE001 - pytest's failures do not derive from Exception
         return [_check_text(error, method)]
+    if inspect.isgenerator(returned) or inspect.isasyncgen(returned):
+        return [f"World.{method} has a `yield`, so it checked nothing; use `assert`"]
     return [f"World.{method} returned False; use `assert` to show what is wrong"] if returned is False else []
 
 

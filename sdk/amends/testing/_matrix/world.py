@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import KW_ONLY, dataclass, field
 from enum import StrEnum
@@ -39,7 +39,7 @@ class World(Participants, Protocol):
     Each case needs fresh data. A world may keep one database if it first empties every table, including those of the
     barrier, because cases reuse idempotency keys. To give each case its own connection, write the steps as methods, and
     create their instances in `participants`. A world that needs no clean-up can be passed as `world=lambda:
-    nullcontext(MyWorld())`.
+    nullcontext(MyWorld())`. docs/reference/test-suites.md has worlds for asyncpg, pytest-xdist and pytest-django.
     """
 
     def check(self, end: End) -> Awaitable[object] | bool | None:
@@ -112,6 +112,14 @@ class Trait(StrEnum):
     """The result rests on an assumption that no participant has proven."""
     PARKED = "parked"
     """An operator had to retry or resolve a dead letter."""
+
+
+def traits_of(forbid: Collection[Trait]) -> frozenset[Trait]:
+    """Read `forbid=`, which may also be one trait, or raise `DefinitionError`."""
+    traits = frozenset([forbid] if isinstance(forbid, str) and forbid else forbid)
+    if not traits <= set(Trait):
+        raise DefinitionError(f"forbid= takes Trait.UNPROVEN and Trait.PARKED, got {forbid!r}")
+    return frozenset(map(Trait, traits))
 
 
 @dataclass(frozen=True, slots=True)

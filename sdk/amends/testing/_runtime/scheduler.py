@@ -113,11 +113,13 @@ class Scheduler:
         has_second_replica: Whether every second lane calls the participants' second replicas.
         replicas_differ: Whether those have servicer objects of their own.
         only_second_replica: Whether the other lanes call them too.
+        uses_sqlite: Whether a lane has used a SQLite connection.
     """
 
     def __init__(self, schedule: Schedule) -> None:
         self._schedule, self.has_second_replica, self.replicas_differ = schedule, True, False
         self.only_second_replica = False
+        self.uses_sqlite = False
         self.lanes: list[Lane] = []
         self.transactions = Transactions()
         self._lock = threading.RLock()

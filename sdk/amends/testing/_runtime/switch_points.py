@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+import sqlite3
 import sys
 import threading
 import time
@@ -178,6 +179,7 @@ def _statement(frame: FrameType, name: str, owner: object, *, blocks: bool, quer
         _pause(lane, frame)
     may_lock = name != "cursor" and not (isinstance(query, str) and PLAIN_SELECT.match(query))
     connection = owner if _is_connection(owner) else getattr(owner, "connection", None)
+    lane.scheduler.uses_sqlite |= isinstance(connection, sqlite3.Connection) or _package(frame) == "aiosqlite"
     on_loop = blocks and running_loop() is not None
     lane.scheduler.transactions.use(
         lane.number, connection, ends=name in ENDS_TRANSACTION, may_lock=may_lock, on_loop=on_loop

@@ -66,6 +66,19 @@ DEFAULT_THREADS = 32
 
 _held: ContextVar[bool] = ContextVar("amends_held", default=False)
 
+_running_loops: list[VirtualLoop] = []
+"""The loops of the runs in progress. A context variable would not reach the threads that a fake starts."""
+
+
+def monotonic() -> float:
+    """Return the virtual seconds since the run began, in any thread. Outside a run, return `time.monotonic()`.
+
+    Use it as the clock of a fake whose leases or caches expire. If several threads call `run` at once, the latest
+    run's clock applies.
+    """
+    latest = _running_loops[-1:]
+    return latest[0].time() if latest else time.monotonic()
+
 
 @contextmanager
 def held() -> Generator[None]:
@@ -125,9 +138,11 @@ def run(
     with LoopWatch(
         lambda: loop.iterations, patience_s=max(patience_s, PATIENCE_S), error=loop.stop_as_stuck
     ).watching():
+        _running_loops.append(loop)
         try:
             return runner.run(_as_main(main))
         finally:
+            _running_loops.remove(loop)
             with suppress(StuckError):  # already reported
                 runner.close()
             random.setstate(state)

@@ -17,3 +17,10 @@ sale.pivot("pay", book(Ticket(sale.input.card)))
 
 def sales(*scenarios, **options):
     return FaultMatrix(sale, input=Order(), world=office(**options), scenarios=scenarios)
+
+
+def named(name):
+    """Return a small matrix whose saga has this name."""
+    saga = Saga(name, input=Order, timeout=TIMEOUT)
+    saga.pivot("pay", book(Ticket(saga.input.card)))
+    return FaultMatrix(saga, input=Order(), world=office("card"))

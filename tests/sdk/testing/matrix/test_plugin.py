@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -50,20 +51,51 @@ class TestSkipped:
         pytest.skip("not today")
 """
 
-SEVERAL = """
+MARKERS = """
+import unittest
 
-@pytest.mark.fault_matrix(FaultMatrix(transfer, input=RENT, world=LeakyWorld))
-@pytest.mark.fault_matrix(FaultMatrix(transfer, input=RENT, world=BankWorld))
-def test_both(fault_case):
+import pytest
+from tests.sdk.testing.matrix.sales import named
+
+A, B, C = named("a"), named("b"), named("c")
+
+
+@pytest.mark.fault_matrix(A, B, every=1_000)
+def test_positions(fault_case):
     fault_case.run()
+
+
+@pytest.mark.fault_matrix(A, C)
+class TestLevels:
+    @pytest.mark.fault_matrix(A, every=1_000)
+    @pytest.mark.fault_matrix(B, C, every=1_000)
+    def test_closest_selects(self, fault_case):
+        fault_case.run()
+
+
+@pytest.mark.fault_matrix(A, every=1_000)
+class TestOuter:
+    @pytest.mark.fault_matrix(B, every=1_000)
+    def test_adds(self, fault_case):
+        fault_case.run()
+
+
+@pytest.mark.parametrize("day", [pytest.param(1, marks=pytest.mark.fault_matrix(A))])
+def test_parameter(day): ...
+
+
+class TestCase(unittest.TestCase):
+    @pytest.mark.fault_matrix(A)
+    def test_method(self): ...
 """
 
-EVERY_NONE = """
-
-@pytest.mark.fault_matrix(FaultMatrix(transfer, input=RENT, world=BankWorld), every=0)
-def test_none(fault_case):
-    fault_case.run()
-"""
+BAD_ARGUMENTS = {
+    "A, every=0": "every must be a positive integer, got 0",
+    "A, 9": "write @pytest.mark.fault_matrix(MATRIX), with a FaultMatrix in each position",
+    "A, seed=7": "fault_matrix takes either sample= or every=, got seed",
+    "A, sample=True, every=9": "fault_matrix takes either sample= or every=, got sample, every",
+    "A, sample=9": "sample must be True or False, got 9",
+}
 
 SKIPS_A_STEP = """
 import pytest
@@ -139,11 +171,39 @@ def test_summary_has_each_warning_once(tmp_path: Path) -> None:
     assert output.count("warning: step 'rest' of saga 'visit' did not sleep") == 1, output
 
 
-def test_multiple_matrices_and_zero_stride_are_rejected(tmp_path: Path) -> None:
-    (tmp_path / "test_stride.py").write_text(TESTS + EVERY_NONE)
-    output = run_pytest(tmp_path, "--collect-only", tests=TESTS + SEVERAL)
-    assert "test_both is marked with several matrices: write a test for each" in output, output
-    assert "test_none: every must be a positive integer, got 0" in output, output
+def test_every_marked_matrix_runs_or_its_test_fails(tmp_path: Path) -> None:
+    output = run_pytest(tmp_path, "-v", tests=MARKERS)
+    for test, sagas in (("test_positions", "ab"), ("test_closest_selects", "abc"), ("test_adds", "ab")):
+        for saga in sagas:
+            assert f"{test}[{saga}/no-fault] PASSED" in output, output
+    assert "7 passed, 2 errors" in output, output
+    assert "fault_matrix cannot mark a pytest.param or a unittest.TestCase" in output
+    assert re.search(r"test_adds: a runs 1 of \d+ listed cases, and never injects \d+ of their faults", output)
+
+
+def test_bad_arguments_of_the_marker_are_refused(tmp_path: Path) -> None:
+    for number, arguments in enumerate(BAD_ARGUMENTS):
+        test = f"@pytest.mark.fault_matrix({arguments})\ndef test_{number}(fault_case): ..."
+        (tmp_path / f"test_{number}.py").write_text(f"import pytest\nfrom test_money import A\n{test}")
+    output = run_pytest(tmp_path, "--collect-only", tests=MARKERS)
+    for number, error in enumerate(BAD_ARGUMENTS.values()):
+        assert f"test_{number}: {error}" in output, output
+
+
+FAILS = """
+import pytest
+from tests.sdk.testing.matrix.sales import named
+
+
+@pytest.mark.fault_matrix(named("a"), every=1_000)
+def test_sale(fault_case):
+    raise AssertionError
+"""
+
+
+def test_failure_under_xdist_points_to_the_recipe(tmp_path: Path) -> None:
+    output = run_pytest(tmp_path, "-p", "xdist.plugin", "-n", "1", tests=FAILS)
+    assert "test-suites.md#parallel-workers" in output, output
 
 
 def test_plugin_imports_no_heavy_modules() -> None:
@@ -182,7 +242,7 @@ def test_money(fault_case):
 
 def test_world_is_not_created_before_its_fixtures(tmp_path: Path) -> None:
     output = run_pytest(tmp_path, "--collect-only", "-s", tests=NEEDS_A_FIXTURE)
-    assert "transfer/discovered-cases" in output
+    assert "transfer/discovered-cases-2-of-2" in output
     assert "the world was created" not in output
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import itertools
+import sys
 from typing import TYPE_CHECKING
 
 import pytest
@@ -81,3 +83,61 @@ def test_world_setup_error_fails_the_case(capsys: pytest.CaptureFixture[str]) ->
 def test_usage_errors_exit_with_2(arguments: list[str], said: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(arguments) == 2
     assert said in capsys.readouterr().err
+
+
+class OneCase(FaultMatrix):
+    def __init__(self, matrix, name):
+        super().__init__(matrix.saga, input=matrix.input, world=matrix.world)
+        self.name = name
+
+    def cases(self):
+        return (self.case(self.name),)
+
+
+PASSING = OneCase(load(PLANTED), "order/no-fault")
+SKIPPING = OneCase(load(PLANTED), "order/reserve/action/participant-dies-before-commit")
+EXITING = FaultMatrix(order, input=TEAPOT, world=sys.exit)
+
+
+def test_one_skipped_matrix_among_several_fails(capsys) -> None:
+    assert main([f"{__name__}:PASSING", f"{__name__}:SKIPPING"]) == 1
+    assert f"{__name__}:SKIPPING: every case was skipped" in capsys.readouterr().out
+
+
+def test_sample_says_how_many_cases_it_has(capsys) -> None:
+    assert main([f"{__name__}:PASSING", "--sample"]) == 0
+    assert f"the sample of {__name__}:PASSING has 1 of its 1 cases" in capsys.readouterr().out
+
+
+def test_sample_and_named_cases_conflict(capsys) -> None:
+    with pytest.raises(SystemExit, match="2"):
+        main([SHOP, "--sample", "--case", "order/no-fault"])
+    assert "not allowed with argument --sample" in capsys.readouterr().err
+
+
+def test_world_that_exits_fails_its_case(capsys) -> None:
+    assert main([f"{__name__}:EXITING", "--case", "order/no-fault"]) == 1
+    assert "SystemExit" in capsys.readouterr().out
+
+
+def test_module_that_exits_is_a_usage_error(tmp_path, monkeypatch, capsys) -> None:
+    (tmp_path / "exiting_script.py").write_text("raise SystemExit(0)")
+    monkeypatch.syspath_prepend(tmp_path)
+    assert main(["exiting_script:ORDER"]) == 2
+    assert "exiting_script exits when it is imported" in capsys.readouterr().err
+
+
+class RightOnce(ShopWorld):
+    checks = itertools.count()
+
+    async def check(self, end):
+        return next(self.checks) == 0
+
+
+RIGHT_ONCE = FaultMatrix(order, input=TEAPOT, world=RightOnce)
+
+
+@pytest.mark.slow
+def test_failed_race_is_not_skipped_because_a_run_without_it_fails_too(capsys) -> None:
+    assert main([f"{__name__}:RIGHT_ONCE", "--case", "order/reserve/action/duplicate-races-undo"]) == 1
+    assert "fails, and so does a run without its fault" in capsys.readouterr().out

@@ -1,0 +1,59 @@
+"""Recognizes the errors of a world that does not suit the matrix, and says what to change."""
+
+from __future__ import annotations
+
+import logging
+from contextlib import contextmanager
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Generator
+
+RECIPES = "docs/reference/test-suites.md"
+
+OWN_LOOP = (
+    "Each run has its own event loop, and a pool keeps the connections of an earlier one. End the world with "
+    f"`await engine.dispose()`. See {RECIPES}#a-module-level-async-engine"
+)
+DJANGO = (
+    "A world runs on an event loop. Call Django's ORM in a thread that then closes its connections, and mark the test "
+    f"`django_db(transaction=True)`. See {RECIPES}#pytest-django"
+)
+CLOCK = "A `def` step runs in a thread, without an event loop. For a fake's clock, use `amends.testing.monotonic()`."
+SHARED_DATABASE = (
+    "If these cases pass in one process, the workers share a database. Every case uses the saga id 'case' and the same "
+    f"idempotency keys, so each worker needs its own tables. See {RECIPES}#parallel-workers"
+)
+
+_ADVICE = {
+    "another operation is in progress": OWN_LOOP,
+    "attached to a different loop": OWN_LOOP,
+    "bound to a different event loop": OWN_LOOP,
+    "Event loop is closed": OWN_LOOP,
+    "SynchronousOnlyOperation": DJANGO,
+    "Database access not allowed": DJANGO,
+    "no running event loop": CLOCK,
+}
+
+
+def advice_for(text: str) -> list[str]:
+    """Return the advice for each known error that a report or a traceback mentions."""
+    return sorted({advice for error, advice in _ADVICE.items() if error in text})
+
+
+@contextmanager
+def noting_known_errors(note: Callable[[str], None]) -> Generator[None]:
+    """Add the known errors of handlers to the timeline. A reply hides an error's message, and only the log has it."""
+
+    def inspect_record(record: logging.LogRecord) -> bool:
+        error = repr(record.exc_info[1]) if record.exc_info else ""
+        if advice_for(error):
+            note(f"a handler raised {error}")
+        return True
+
+    log = logging.getLogger("amends.participant")
+    log.addFilter(inspect_record)
+    try:
+        yield
+    finally:
+        log.removeFilter(inspect_record)

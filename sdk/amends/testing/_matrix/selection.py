@@ -1,0 +1,104 @@
+"""Chooses the cases that a test or a command runs, and says what that leaves out."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
+
+from amends.testing._matrix.cases import NO_FAULT, FaultCase
+from amends.testing._matrix.discovery import TYPICAL_FAULT
+from amends.testing._matrix.faults import ACTION, COMPENSATION
+from amends.testing._matrix.paths import REDUNDANT_FAULTS
+
+if TYPE_CHECKING:
+    from collections.abc import Hashable, Iterator, Sequence
+
+LATE_DISCOVERY = "discovered-cases"
+
+CASES_PER_PART = 100
+"""`discovered-cases` gets a further part for this many listed cases, times the number of scenarios."""
+
+SAMPLED_ONCE = REDUNDANT_FAULTS | {
+    "abort-during",
+    "duplicate-at-once",
+    "duplicate-later",
+    "duplicate-races-undo",
+    "late-arrival-beside-undo",
+    "lost-then-rejected",
+}
+"""The faults that a sample injects at one call only. Each other fault is injected at every step."""
+
+
+@dataclass(frozen=True, slots=True)
+class Selection:
+    """All cases, every n-th, or the sample. The cases without a fault are always selected."""
+
+    every: int = 1
+    sample: bool = False
+
+    def of(self, cases: Sequence[FaultCase]) -> list[FaultCase]:
+        """Return the selected cases, in order."""
+        chosen = _sample_of(cases) if self.sample else cases[:: self.every]
+        names = {case.name for case in chosen}
+        return [case for case in cases if case.name in names or case.fault in (NO_FAULT, LATE_DISCOVERY)]
+
+    def in_parts(self, cases: Sequence[FaultCase]) -> Iterator[FaultCase]:
+        """Yield the selected cases. A large `discovered-cases` comes in parts, which test workers can share."""
+        selected = self.of(cases)
+        part_count = 1 + len(selected) * len({case.scenario for case in cases}) // CASES_PER_PART
+        for case in selected:
+            if not isinstance(case, LateCases):
+                yield case
+                continue
+            for part in range(part_count):
+                suffix = f"-{part + 1}-of-{part_count}" if part_count > 1 else ""
+                yield replace(case, fault=case.fault + suffix, selection=self, part=part, part_count=part_count)
+
+    def omissions(self, cases: Sequence[FaultCase]) -> str:
+        """Describe what the selection leaves out, or return "" if it has every case."""
+        selected = self.of(cases)
+        if len(selected) == len(cases):
+            return ""
+        text = f"runs {len(selected)} of {len(cases)} listed cases"
+        missing = {case.fault for case in cases} - {case.fault for case in selected}
+        return f"{text}, and never injects {len(missing)} of their faults; sample=True injects all" if missing else text
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LateCases(FaultCase):
+    """Stands for the cases that only a run of the saga can find, or for a part of them.
+
+    Attributes:
+        selection: Which of them run.
+        part: The number of this part, from 0.
+        part_count: How many parts share the cases.
+        test: Names the test and its fixtures' parameters. The parts of one test share one discovery.
+    """
+
+    selection: Selection = Selection()
+    part: int = 0
+    part_count: int = 1
+    test: str = ""
+
+
+def _sample_of(cases: Sequence[FaultCase]) -> list[FaultCase]:
+    groups: defaultdict[Hashable, list[FaultCase]] = defaultdict(list)
+    for case in cases:
+        groups[_group_of(case)].append(case)
+    # The faults that run once take turns at the calls. The others run on the first path that has them.
+    return [
+        group[number % len(group)] if key == group[0].fault else group[0]
+        for number, (key, group) in enumerate(groups.items())
+    ]
+
+
+def _group_of(case: FaultCase) -> Hashable:
+    """Return a key that is equal for the cases of which a sample runs one."""
+    is_main_call = case.call in (ACTION, COMPENSATION)
+    if case.fault == TYPICAL_FAULT and is_main_call:
+        return case.name
+    is_repeat = "duplicate" in case.fault and not is_main_call
+    if case.fault in SAMPLED_ONCE or is_repeat:
+        return case.fault
+    return case.step, case.call, case.fault
