@@ -43,7 +43,7 @@ class Silence(Struct):
 
     def record(self, answer: AttemptResult, now_s: float, normal_limit: int) -> None:
         """Throttle the participant after too many attempts without a reply, or raise the limit after a reply."""
-        if answer.outcome is _SUCCEEDED or _got_reply(answer):
+        if answer.outcome is _SUCCEEDED or got_reply(answer):
             self.since_s, self.unanswered = now_s, 0
             if self.throttle:
                 self.throttle = self.throttle + 1 if self.throttle < normal_limit else 0
@@ -61,7 +61,8 @@ class Silence(Struct):
         self.next_probe_s = max(self.next_probe_s, now_s - interval_s) + interval_s / PROBE_LIMIT
 
 
-def _got_reply(answer: AttemptResult) -> bool:
+def got_reply(answer: AttemptResult) -> bool:
+    """Whether an attempt shows that its participant is not silent."""
     if answer.full_limit:
         return bool(answer.retry_delay_us)  # a rate ends by itself, but full threads may be hung
     if answer.outcome is Outcome.NOT_SENT:

@@ -11,6 +11,7 @@ from amends_coordinator.ports.ledger.cluster import ClusterView, Member, Registr
 from amends_coordinator.ports.ledger.waiting import CRASH_QUEUES
 
 if TYPE_CHECKING:
+    from amends_coordinator.ports.ledger.lines import LineSummary
     from collections.abc import Mapping, Sequence
 
     from amends_coordinator.core.model.ids import Instant, NodeId, SagaId
@@ -39,10 +40,13 @@ class MemoryClusterStore(MemoryAccess):
     async def put_slots(self, slots: Mapping[str, SlotClaim]) -> None:
         self.store.nodes[await self._writing()].slots = dict(slots)
 
+    async def put_lines(self, lines: Sequence[LineSummary]) -> None:
+        self.store.nodes[await self._writing()].lines = tuple(lines)
+
     async def cluster(self) -> ClusterView:
         await self._reading()
         members = tuple(
-            Member(node_id=node_id, heartbeat_time=node.heartbeat, lease_s=node.lease_s, slots=node.slots)
+            Member(node_id=node_id, heartbeat_time=node.heartbeat, lease_s=node.lease_s, slots=node.slots, lines=node.lines)
             for node_id, node in self.store.nodes.items()
             if not node.fenced
         )

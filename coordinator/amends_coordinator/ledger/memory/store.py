@@ -37,6 +37,7 @@ from amends_coordinator.ports.ledger.waiting import WaitKind, WaitReason
 from amends_coordinator.sizes import INLINE_BYTES, SMALL_SAGA_BYTES
 
 if TYPE_CHECKING:
+    from amends_coordinator.ports.ledger.lines import LineSummary
     from collections.abc import Callable
 
     from amends_coordinator.core.model.plan import Plan
@@ -115,6 +116,7 @@ class Node:
     released: bool = False
     lease_s: float = 0.0
     slots: dict[str, SlotClaim] = field(default_factory=dict[str, SlotClaim])
+    lines: tuple[LineSummary, ...] = ()
 
 
 @dataclass(slots=True)

@@ -126,7 +126,7 @@ def release_page(connection: Connection, release: Release) -> Release | None:
         return release._replace(last_ids=last_ids, skipped=skipped)
     rows = select(node.c.node_id).where(node.c.node_id.in_(release.owners), ~node.c.released)
     done = update(node).where(node.c.node_id.in_(rows.with_for_update(skip_locked=True)))
-    connection.execute(done.values(fenced=True, released=not skipped, slots="{}"))
+    connection.execute(done.values(fenced=True, released=not skipped, slots="{}", lines="[]"))
     return None
 
 

@@ -49,6 +49,7 @@ from amends_coordinator.ports.ledger.defaults import ANONYMOUS, DefaultVersion, 
 from amends_coordinator.sizes import INLINE_BYTES, ROW_BYTES, SMALL_SAGA_BYTES, state_bytes
 
 if TYPE_CHECKING:
+    from amends_coordinator.ports.ledger.lines import LineSummary
     from collections.abc import Callable, Iterable, Mapping, Sequence
     from typing import Any
 
@@ -269,6 +270,10 @@ class SqlLedger:
     async def put_slots(self, slots: Mapping[str, SlotClaim]) -> None:
         access = self._opened()
         await access.writer.run(lambda connection: membership.put_slots(connection, access.node, slots))
+
+    async def put_lines(self, lines: Sequence[LineSummary]) -> None:
+        access = self._opened()
+        await access.writer.run(lambda connection: membership.put_lines(connection, access.node, lines))
 
     async def cluster(self) -> ClusterView:
         # On the writer's connection, so that slow list queries in the read pool cannot delay a heartbeat.

@@ -6,6 +6,7 @@ import json
 import time
 from typing import TYPE_CHECKING, Any
 
+import msgspec
 from sqlalchemy import (
     ARRAY,
     Text,
@@ -47,6 +48,7 @@ from amends_coordinator.ports.ledger import (
 from amends_coordinator.ports.ledger.cluster import Application, ClusterView, Member, SlotClaim
 from amends_coordinator.ports.ledger.deployments import CODE_MISMATCH
 from amends_coordinator.ports.ledger.waiting import CRASH_QUEUES
+from amends_coordinator.ports.ledger.lines import LineSummary
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -176,6 +178,17 @@ def put_slots(connection: Connection, node_id: NodeId, slots: Mapping[str, SlotC
     connection.execute(update(node).where(node.c.node_id == node_id).values(slots=json.dumps(dict(slots))))
 
 
+def put_lines(connection: Connection, node_id: NodeId, lines: Sequence[LineSummary]) -> None:
+    connection.execute(update(node).where(node.c.node_id == node_id).values(lines=msgspec.json.encode(lines).decode()))
+
+
+def _lines(stored: str) -> Sequence[LineSummary]:
+    try:
+        return msgspec.json.decode(stored, type=list[LineSummary])
+    except msgspec.DecodeError:  # Summaries are only advice, so a damaged row must not stop the heartbeats.
+        return ()
+
+
 def view(connection: Connection, dialect: SqlDialect) -> ClusterView:
     query = _UNRELEASED.add_columns(_DATABASE_TIME.label("now")) if dialect.shared else _UNRELEASED
     rows = connection.execute(query).all()
@@ -185,6 +198,7 @@ def view(connection: Connection, dialect: SqlDialect) -> ClusterView:
             heartbeat_time=row.heartbeat_time,
             lease_s=row.lease_us / 1e6,
             slots={key: SlotClaim(*claim) for key, claim in json.loads(row.slots).items()},
+            lines=_lines(row.lines),
         )
         for row in rows
         if not row.fenced

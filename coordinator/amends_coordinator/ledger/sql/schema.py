@@ -171,6 +171,7 @@ node = Table(
         Text(),
         comment="Its role and its connection's search_path, as JSON; empty: it was given the schema; null: unknown.",
     ),
+    _added("lines", Text(), "[]", "The summaries of its lines of queued calls, as JSON."),
     comment="The incarnations of coordinator processes that ever held this ledger.",
 )
 

@@ -10,6 +10,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from amends_coordinator.core.model.ids import Instant, NodeId, SagaId
+    from amends_coordinator.ports.ledger.lines import LineSummary
     from amends_coordinator.ports.ledger.records import InstanceRow, ParticipantRow, StoredSaga
 
 EMBEDDED_NAME = "amends-embedded"
@@ -54,6 +55,7 @@ class Member:
     heartbeat_time: Instant | None
     lease_s: float
     slots: Mapping[str, SlotClaim]
+    lines: Sequence[LineSummary] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -68,6 +70,9 @@ class ClusterView:
     members: tuple[Member, ...]
     has_orphans: bool
     time: Instant | None
+
+    def lines_of_peers(self, node_id: NodeId) -> list[LineSummary]:
+        return [line for member in self.members if member.node_id != node_id for line in member.lines]
 
 
 class RegistryChanges(NamedTuple):
@@ -107,6 +112,10 @@ class ClusterStore(Protocol):
 
     async def put_slots(self, slots: Mapping[str, SlotClaim]) -> None:
         """Replace this node's claims on participant capacity."""
+        ...
+
+    async def put_lines(self, lines: Sequence[LineSummary]) -> None:
+        """Replace the summaries of this node's lines."""
         ...
 
     async def cluster(self) -> ClusterView:

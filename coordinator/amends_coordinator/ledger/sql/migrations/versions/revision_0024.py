@@ -1,9 +1,9 @@
-"""Record the locks of sagas."""
+"""Record the locks of sagas, and the summaries of each node's lines."""
 
 from __future__ import annotations
 
 from alembic import op
-from sqlalchemy import BigInteger, Boolean, Column, PrimaryKeyConstraint, String
+from sqlalchemy import BigInteger, Boolean, Column, PrimaryKeyConstraint, String, Text
 
 from amends_coordinator.ledger.sql.instants import InstantType
 
@@ -13,6 +13,8 @@ down_revision = "0023"
 
 def upgrade() -> None:
     """An older node never runs a saga with locks, so it needs none of this."""
+    comment = "The summaries of its lines of queued calls, as JSON."
+    op.add_column("node", Column("lines", Text(), nullable=False, server_default="[]", comment=comment))
     comment = "When it got its locks (UTC); null: it has none, or hasn't got them."
     op.add_column("saga", Column("lock_time", InstantType(), comment=comment))
     bytewise = String(128).with_variant(String(128, collation="C"), "postgresql")

@@ -1,0 +1,196 @@
+"""Tracks how each line moves, at this node and at the others, so that the queue's rules hold for a cluster.
+
+While calls wait, each node publishes one `LineSummary` per line and reads those of its peers (see
+`cluster.line_exchange`). The summaries serve three purposes:
+
+* Order. A node that holds a slot would refill it before a peer can ask. So it *cedes* a limit, and starts no call that
+  uses it, while a peer's line should go first there. A compensation or lookup goes before an action. Otherwise the line
+  goes first whose last turn is much older. A peer that stops publishing loses its claim.
+* Silence. A call that waits for a limit has no replies of its own, so it needs those that the other nodes get.
+* Reports. `engine.waits` tells a line that moves from one that does not.
+
+Nothing is tracked until the first call has had to wait.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict, deque
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from amends_coordinator.core.model.ids import Instant
+from amends_coordinator.engine.execution.silence import got_reply
+from amends_coordinator.ports.ledger.lines import CAPACITY, LineName, LineSummary
+from amends_coordinator.ports.participants import service_of
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
+    from amends_coordinator.core.model.answer import AttemptResult
+    from amends_coordinator.ports.clock import Clock
+    from amends_coordinator.ports.ledger.lines import LineWait, SharedLimit
+    from amends_coordinator.ports.participants import Directory, Line
+
+PATIENCE_US = 500_000
+"""A compensation waits this long before other nodes cede to it. A shorter wait would end before they hear of it."""
+TURN_US = 2_000_000
+"""A line keeps a limit this much longer than a peer's line, because the slot is idle during each hand-over."""
+PROBE_US = 600_000
+"""A wait stays published this long after its line has emptied, because the participant may turn the call away."""
+BREAK_US = 5_000_000
+"""A line that was empty for this long begins anew."""
+CLAIM_LIFETIME_US = 3_000_000
+RATE_WINDOW_US = 30_000_000
+
+
+@dataclass(slots=True)
+class _Record:
+    """The source of one `LineSummary`.
+
+    Attributes:
+        seen_time: When `wait` was last found in the lines.
+        reply_counts: Recent times, each with the `reply_count` then.
+    """
+
+    began_time: Instant
+    turn_time: Instant
+    seen_time: int = 0
+    wait: LineWait | None = None
+    reply_time: Instant | None = None
+    reply_count: int = 0
+    reply_counts: deque[tuple[Instant, int]] = field(default_factory=deque[tuple[Instant, int]])
+
+    def update(self, wait: LineWait | None, now: Instant) -> None:
+        if wait is not None:
+            if now - self.seen_time > BREAK_US:
+                self.began_time = now
+                self.turn_time = now
+            self.wait = wait
+            self.seen_time = now
+        elif self.turn_time > self.seen_time or now - self.seen_time > PROBE_US:
+            self.wait = None
+
+    def measure_rate(self, now: Instant) -> float:
+        counts = self.reply_counts
+        counts.append((now, self.reply_count))
+        while now - counts[0][0] > RATE_WINDOW_US:
+            counts.popleft()
+        first_time, first_count = counts[0]
+        return (self.reply_count - first_count) * 1e6 / max(1, now - first_time)
+
+
+class LineProgress:
+    """Callers on the hot path test `records` or `claims` before they call a method.
+
+    Attributes:
+        own: This node's latest summaries.
+        of_peers: Those of the other nodes.
+        claims: By participant, the peers' summaries whose calls wait for a shared limit.
+        has_work: Set when there may be something to publish.
+    """
+
+    def __init__(self, clock: Clock, directory: Directory) -> None:
+        self._clock = clock
+        self._directory = directory
+        self._heard_times: dict[str, Instant] = {}  # by participant
+        self.records: dict[LineName, _Record] = {}
+        self.own: list[LineSummary] = []
+        self.of_peers: list[LineSummary] = []
+        self.claims: dict[str, list[LineSummary]] = {}
+        self.has_work = asyncio.Event()
+
+    def record_answer(self, name: LineName, answer: AttemptResult) -> None:
+        now = self._clock.now()
+        record = self._record(name, now)
+        if answer.full_limit:
+            return
+        record.turn_time = now
+        if got_reply(answer):
+            record.reply_count += 1
+            self._note_reply(name, now)
+
+    def excuse(self, name: LineName) -> None:
+        """Count a line as moving, because its participant is on hold. Neither a silence nor a stall includes a hold."""
+        self._note_reply(name, self._clock.now())
+
+    def _note_reply(self, name: LineName, time: Instant) -> None:
+        record = self._record(name, time)
+        record.reply_time = max(time, record.reply_time or time)
+        self._heard_times[name.participant] = max(time, self._heard_times[name.participant])
+
+    def _record(self, name: LineName, now: Instant) -> _Record:
+        if name not in self.records:
+            self.records[name] = _Record(began_time=now, turn_time=now)
+            self._heard_times.setdefault(name.participant, now)
+        return self.records[name]
+
+    def silent_us(self, participant: str) -> int:
+        """Return how long a participant has replied to no node."""
+        now = self._clock.now()
+        return max(0, now - self._heard_times.get(participant, now))
+
+    def limits_to_cede(self, line: Line) -> set[SharedLimit]:
+        """Return the limits at which a call of another node goes before this line."""
+        now = self._clock.now()
+        record = self.records.get(LineName(line.participant, line.method))
+        turn_time = record.turn_time if record and record.wait else now
+        ceded: set[SharedLimit] = set()
+        for claim in self.claims.get(line.participant, ()):
+            if abs(now - claim.published_time) < CLAIM_LIFETIME_US:
+                ceded.update(_limits_owed_to(claim, line, turn_time))
+        return ceded
+
+    def summarize(self, waits: Mapping[LineName, LineWait]) -> None:
+        """Replace `own` with the lines of each participant at which calls wait, here or at a peer."""
+        now = self._clock.now()
+        for name in waits:
+            self._record(name, now)
+        for name, record in self.records.items():
+            record.update(waits.get(name), now)
+        busy = {name.participant for name, record in self.records.items() if record.wait}
+        busy.update(summary.name.participant for summary in self.of_peers if summary.wait)
+        self.own = [self._summary(name, now) for name in self.records if name.participant in busy]
+
+    def _summary(self, name: LineName, now: Instant) -> LineSummary:
+        record = self.records[name]
+        return LineSummary(
+            name=name,
+            published_time=now,
+            wait=record.wait,
+            began_time=record.began_time,
+            turn_time=record.turn_time,
+            reply_time=record.reply_time,
+            rate=record.measure_rate(now),
+            instance_id=min(self._instance_ids(name), default=""),
+        )
+
+    def observe(self, summaries: Iterable[LineSummary]) -> None:
+        """Learn what the other nodes have published."""
+        self.of_peers = list(summaries)
+        claims = defaultdict[str, list[LineSummary]](list)
+        for summary in self.of_peers:
+            if summary.reply_time and summary.instance_id in ("", *self._instance_ids(summary.name)):
+                self._note_reply(summary.name, summary.reply_time)
+            if summary.wait is not None:
+                self._record(summary.name, self._clock.now())  # The peer needs this node's replies.
+                self.has_work.set()
+                if summary.wait.limits:
+                    claims[summary.name.participant].append(summary)
+        self.claims = dict(claims)
+
+    def _instance_ids(self, name: LineName) -> list[str]:
+        instances = self._directory.instances(service=service_of(name.method), participant=name.participant)
+        return [instance.instance_id for instance in instances]
+
+
+def _limits_owed_to(claim: LineSummary, line: Line, turn_time: Instant) -> Iterable[SharedLimit]:
+    """Return the limits at which a peer's line goes before a line of this node, whose last turn is given."""
+    wait = claim.wait
+    assert wait is not None
+    if wait.is_action != line.is_action:
+        has_waited = claim.published_time - wait.oldest_time >= PATIENCE_US
+        return wait.limits if line.is_action and has_waited else ()
+    if claim.turn_time + TURN_US >= turn_time:
+        return ()
+    return (limit for limit in wait.limits if limit.name != CAPACITY)  # Nodes already divide a capacity evenly.

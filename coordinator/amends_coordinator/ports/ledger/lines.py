@@ -1,0 +1,80 @@
+"""What a node publishes about its lines of queued calls. `engine.execution.line_progress` explains who uses it."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from msgspec import Struct
+
+from amends_coordinator.core.model.ids import Instant  # noqa: TC001 - msgspec reads the annotations
+
+CAPACITY = "(capacity)"
+"""The name of the limit that an instance declares with `capacity`."""
+
+
+class SharedLimit(NamedTuple):
+    """A limit for which the calls of all nodes compete.
+
+    Attributes:
+        name: What the participant calls it, or `CAPACITY`.
+        place: Identifies the processes at one address.
+    """
+
+    name: str
+    place: str = ""
+    is_rate: bool = False
+
+
+class LineName(NamedTuple):
+    """Identifies a line across nodes. `participant` is the service's name if no participant was chosen."""
+
+    participant: str
+    method: str
+
+    def __str__(self) -> str:
+        return f"{self.method} at {self.participant}"
+
+
+class LineWait(Struct, frozen=True, kw_only=True):
+    """The calls of one line that wait at one node. All fields but the count describe the call that goes next.
+
+    Attributes:
+        call_count: The calls in memory. It is 0 if the whole line is in the ledger.
+        waits_for: Completes the sentence "The call waits for ...".
+        limits: The call can go when any of these has room.
+    """
+
+    call_count: int
+    oldest_time: Instant
+    waits_for: str
+    is_action: bool = True
+    limits: tuple[SharedLimit, ...] = ()
+
+
+class LineSummary(Struct, frozen=True, kw_only=True):
+    """One node's view of one line.
+
+    Attributes:
+        wait: None if no call waits at this node, which then only reports its replies.
+        began_time: Since when calls have waited at this node without a break.
+        turn_time: When this node's last attempt ended, unless it was turned away. At least `began_time`.
+        reply_time: The last reply to a call of this method, through any node that has the same instances.
+        rate: The replies to this node per second.
+        instance_id: One of the participant's instances, or "". Each embedded node has an instance of its own.
+    """
+
+    name: LineName
+    published_time: Instant
+    wait: LineWait | None
+    began_time: Instant
+    turn_time: Instant
+    reply_time: Instant | None
+    rate: float
+    instance_id: str
+
+
+class QueueSize(NamedTuple):
+    """The sagas in one queue of the ledger, and the last write of the one that has gone longest without."""
+
+    saga_count: int
+    oldest_time: Instant
