@@ -124,6 +124,7 @@ class Coordinator:
             settings=replace(api_settings(settings, security), development=on_event is not None),
             runner=self._engine,
             commands=self._engine.commands,
+            waits=self._engine.waits,
             ledger=ledger,
             registry=self._registry,
             statics=statics,
@@ -256,7 +257,7 @@ class Coordinator:
             exports.gauges.certificate_lifetime_used = self._security.certificate_lifetime_used()
             with suppress(LedgerError):  # the sweeper reports outages
                 if self._engine.membership.is_oldest:
-                    measures = await self._ledger.measure(self._clock.now())
+                    measures = await self._engine.waits.measure()
                     exports.gauges.measured(measures, await self._ledger.list_holds())
                 else:
                     exports.gauges.measured(None)

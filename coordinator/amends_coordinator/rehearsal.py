@@ -244,6 +244,7 @@ class RehearsedCoordinator:
             ),
             runner=self._engine,
             commands=self._engine.commands,
+            waits=self._engine.waits,
             ledger=self._ledger,
             registry=self._registry,
             statics=StaticParticipants(

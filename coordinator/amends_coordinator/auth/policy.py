@@ -220,6 +220,7 @@ _BY_SERVICE = {
         "ListAuditEntries": VIEW,
         "ListNodes": VIEW,
         "GetSagaStatistics": VIEW,
+        "GetQueueStatistics": VIEW,
         "GetCaller": ANY_ROLE,
     },
     "amends.internal.v1alpha1.StartService": {"OpenStarts": START},
@@ -232,7 +233,7 @@ POLICIES: Mapping[str, Policy] = {
 
 WITHOUT_PAYLOADS = frozenset({
     "RegisterParticipant", "DeregisterParticipant", "ListParticipants", "ListIncompatibilities", "PlaceHold",
-    "ReleaseHold", "ListHolds", "ListAuditEntries", "ListNodes", "GetSagaStatistics", "GetCaller",
+    "ReleaseHold", "ListHolds", "ListAuditEntries", "ListNodes", "GetSagaStatistics", "GetQueueStatistics", "GetCaller",
     "RerunSaga", "ServerReflectionInfo",
 })  # fmt: skip
 """The methods that have nothing to reveal. Any other gets an audit entry when an operator asks it to."""

@@ -174,8 +174,8 @@ class Draft(SagaView):
     def announce(self, intent: Intent, deadline_time: Instant) -> None:
         """Record the next attempt and add the effect that sends it."""
         number = intent.attempt + 1
-        if number == 1:
-            self._progressed = True
+        if number == 1 or (intent.was_held and intent.attempts[-1].outcome is Outcome.NOT_SENT):
+            self._progressed = True  # The time on hold is no stall.
         if intent.waits_for:
             intent = replace(intent, waits_for="", created_time=self.at.now if number == 1 else intent.created_time)
         attempt = Attempt(number=number, node=self.at.node, start_time=self.at.now)

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from amends_coordinator.definitions.catalog import Catalog
     from amends_coordinator.engine.registry.registry import Registry
     from amends_coordinator.engine.registry.static_participants import StaticParticipants
+    from amends_coordinator.engine.waits import Waits
     from amends_coordinator.ports.clock import Clock
     from amends_coordinator.ports.engine import SagaCommands, SagaRunner
     from amends_coordinator.ports.ledger import Ledger
@@ -58,6 +59,7 @@ class ApiDependencies:
     settings: ApiSettings
     runner: SagaRunner
     commands: SagaCommands
+    waits: Waits
     ledger: Ledger
     registry: Registry
     statics: StaticParticipants

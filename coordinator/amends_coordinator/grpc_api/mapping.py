@@ -48,6 +48,7 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.saga import Attempt, DeadLetter, Failure, Intent, Saga
     from amends_coordinator.definitions.compiled import CompiledDefinition
     from amends_coordinator.engine.registry.announcements import Announced
+    from amends_coordinator.engine.waits import LineReport, Waits
     from amends_coordinator.ports.ledger import AuditEntry, LetterGroup, NodeRow, StoredSaga
 
 TYPE_PREFIX = "type.googleapis.com/"
@@ -149,6 +150,30 @@ def _write_waits(message: saga_pb2.Saga, stored: StoredSaga, definition: Compile
         message.waits_for = stored.waits_for.name.partition(" (")[0]  # without the notes on its quota
     if stored.saga.plan.lock_names:
         _write_locks(message, stored, definition)
+
+
+def explain_wait(message: saga_pb2.Saga, stored: StoredSaga, waits: Waits) -> None:
+    """Replace the stored cause of a saga's wait with the present one."""
+    if not (stored.saga.finished or guards.awaits_locks(stored.saga)):
+        message.waits_for = waits.of_saga(stored)
+
+
+def explain_call(message: saga_pb2.Intent, saga: Saga, intent: Intent, waits: Waits) -> None:
+    """Like `explain_wait`, for one call."""
+    if intent.state is IntentState.PENDING and intent.method:
+        message.waits_for, message.last_error = waits.of_call(saga, intent)
+
+
+def queue_message(report: LineReport) -> operator_service_pb2.QueueStatistics:
+    return operator_service_pb2.QueueStatistics(
+        participant=report.name.participant,
+        method=report.name.method,
+        length=report.length,
+        oldest_wait_time=_time(report.oldest_time),
+        progress_time=_time(report.moved_time),
+        reply_rate=report.rate,
+        waits_for=report.waits_for,
+    )
 
 
 def _write_locks(message: saga_pb2.Saga, stored: StoredSaga, definition: CompiledDefinition) -> None:

@@ -13,7 +13,13 @@ from msgspec.structs import replace
 
 from amends.v1 import saga_pb2
 from amends_coordinator.definitions.payloads.serialization import enclose
-from amends_coordinator.grpc_api.mapping import intent_message, saga_with_dead_letters, shown_payload
+from amends_coordinator.grpc_api.mapping import (
+    explain_call,
+    explain_wait,
+    intent_message,
+    saga_with_dead_letters,
+    shown_payload,
+)
 from amends_coordinator.grpc_api.reflection.unreadable_payloads import show_as_bytes
 from amends_coordinator.grpc_api.response_size import (
     CHUNK_BYTES,
@@ -31,6 +37,7 @@ if TYPE_CHECKING:
 
     from amends_coordinator.core.model.saga import Intent, Saga
     from amends_coordinator.definitions.compiled import CompiledDefinition
+    from amends_coordinator.engine.waits import Waits
     from amends_coordinator.ports.ledger import StoredSaga
 
 
@@ -92,10 +99,17 @@ class SagaEncoder:
     """Serializes one version of a saga as the current caller may see it."""
 
     def __init__(
-        self, stored: StoredSaga, definition: CompiledDefinition, *, ledger_name: str, trace_id: str = ""
+        self,
+        stored: StoredSaga,
+        definition: CompiledDefinition,
+        *,
+        ledger_name: str,
+        trace_id: str = "",
+        waits: Waits | None = None,
     ) -> None:
         self._stored, self._definition, self._ledger_name = stored, definition, ledger_name
         self._trace_id = trace_id
+        self._waits = waits
 
     def encode(
         self, limit_bytes: int, *, payload_limit_bytes: int, keeps_responses: bool = False, rest: bytes = b""
@@ -127,7 +141,7 @@ class SagaEncoder:
         if size <= OUTLINE_STEP_BYTES:
             return self._part(intent).serialized()
         empty = replace(intent, request=b"", response=None if intent.response is None else b"")
-        part = saga_pb2.Saga(intents=[intent_message(self._stored, empty, self._definition, self._ledger_name)])
+        part = self._intent_part(empty)
         for name, payload in (payloads := named_payloads(part)).items():
             omit(payload, name, (size // len(payloads) // OUTLINE_STEP_BYTES + 1) * OUTLINE_STEP_BYTES)
         return [part.SerializeToString()]
@@ -140,15 +154,23 @@ class SagaEncoder:
                 stored, name = replace(stored, saga=replace(stored.saga, output=None)), "output"
             part = saga_with_dead_letters(stored, self._definition)
             part.trace_id = self._trace_id
+            if self._waits is not None:
+                explain_wait(part, stored, self._waits)
         else:
             if len(intent.request) > CHUNK_BYTES:
                 intent, name = replace(intent, request=b""), f"{intent.step}/{intent.direction.lower()}/request"
-            part = saga_pb2.Saga(intents=[intent_message(stored, intent, self._definition, self._ledger_name)])
+            part = self._intent_part(intent)
         show_as_bytes(part, self._definition)
         if not name or (large := shown_payload(self._stored, self._definition, name)) is None:
             return _Part(part)
         (part.output if intent is None else part.intents[0].request).CopyFrom(large[0])
         return _Part(part, name, large[1])
+
+    def _intent_part(self, intent: Intent) -> saga_pb2.Saga:
+        message = intent_message(self._stored, intent, self._definition, self._ledger_name)
+        if self._waits is not None:
+            explain_call(message, self._stored.saga, intent, self._waits)
+        return saga_pb2.Saga(intents=[message])
 
     def _shrunk(self, room_bytes: int, payload_room_bytes: int, *, keeps_responses: bool) -> Iterator[bytes]:
         """Serialize the parts with placeholders, then again those whose payloads fit after all."""

@@ -13,7 +13,7 @@ from amends._operator.filters import as_filter
 from amends._operator.labels import awaits_locks, intent_state, unheld_label, waiters_label
 from amends._operator.payloads import UNPRINTABLE
 from amends._operator.summary import letter_examples
-from amends._shared.formats import cut_middle, duration, enum_word, escape, instant, micros, some_of
+from amends._shared.formats import cut_middle, duration, enum_word, escape, instant, micros, some_of, time_since
 from amends._shared.repair import pivot_advice
 
 
@@ -55,5 +55,6 @@ def environment() -> Environment:
     filters |= {"awaits_locks": awaits_locks, "unheld_label": unheld_label, "waiters_label": waiters_label}
     filters["pivot_advice"] = pivot_advice
     templates.filters.update(filters, number="{:,}".format, intent_state=intent_state, as_filter=as_filter)
+    templates.filters["time_since"] = time_since
     templates.filters["printable"] = escape
     return templates

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
+from time import time_ns
 
 from google.protobuf.descriptor import EnumDescriptor
 from google.protobuf.timestamp_pb2 import Timestamp
@@ -60,6 +61,11 @@ def duration(span_us: int) -> str:
         return f"{hours} h {minutes} min"
     days, hours = divmod(round(span_ms / 3_600_000), 24)
     return f"{days} d {hours} h"
+
+
+def time_since(moment: Timestamp) -> str:
+    """Format the time that has passed, or "-" if the timestamp is unset."""
+    return duration(max(0, time_ns() // 1_000 - micros(moment))) if moment.seconds else "-"
 
 
 def plain_timedelta(span: timedelta) -> str:

@@ -1076,6 +1076,101 @@ class DefinitionStatistics(_message.Message):
 Global___DefinitionStatistics: _TypeAlias = DefinitionStatistics  # noqa: Y015
 
 @_typing.final
+class GetQueueStatisticsRequest(_message.Message):
+    """Request of `GetQueueStatistics`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetQueueStatisticsRequest: _TypeAlias = GetQueueStatisticsRequest  # noqa: Y015
+
+@_typing.final
+class GetQueueStatisticsResponse(_message.Message):
+    """Response of `GetQueueStatistics`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    QUEUES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def queues(self) -> _containers.RepeatedCompositeFieldContainer[Global___QueueStatistics]:
+        """The queues that are not empty, by participant and method."""
+
+    def __init__(
+        self,
+        *,
+        queues: _abc.Iterable[Global___QueueStatistics] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["queues", b"queues"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetQueueStatisticsResponse: _TypeAlias = GetQueueStatisticsResponse  # noqa: Y015
+
+@_typing.final
+class QueueStatistics(_message.Message):
+    """The calls of one method that wait for a slot at one participant, or the sagas that wait for one hold. The figures
+    are at most a few seconds old.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PARTICIPANT_FIELD_NUMBER: _builtins.int
+    METHOD_FIELD_NUMBER: _builtins.int
+    LENGTH_FIELD_NUMBER: _builtins.int
+    OLDEST_WAIT_TIME_FIELD_NUMBER: _builtins.int
+    PROGRESS_TIME_FIELD_NUMBER: _builtins.int
+    REPLY_RATE_FIELD_NUMBER: _builtins.int
+    WAITS_FOR_FIELD_NUMBER: _builtins.int
+    participant: _builtins.str
+    """The participant's name, or the service's if no participant serves it. Empty for a hold on more than a participant."""
+    method: _builtins.str
+    """The method, "package.Service/Method". Empty for a hold."""
+    length: _builtins.int
+    """How many wait. A saga that is not in a node's memory counts once, however many calls it has."""
+    reply_rate: _builtins.float
+    """The answers per second, over the last 30 s."""
+    waits_for: _builtins.str
+    """What the next call waits for. The text is for people, and may change."""
+    @_builtins.property
+    def oldest_wait_time(self) -> _timestamp_pb2.Timestamp:
+        """When the longest wait began."""
+
+    @_builtins.property
+    def progress_time(self) -> _timestamp_pb2.Timestamp:
+        """When a call of the method was last answered, or when calls began to wait if that is later. Unset under a hold, and
+        if no running node reports the queue.
+        """
+
+    def __init__(
+        self,
+        *,
+        participant: _builtins.str = ...,
+        method: _builtins.str = ...,
+        length: _builtins.int = ...,
+        oldest_wait_time: _timestamp_pb2.Timestamp | None = ...,
+        progress_time: _timestamp_pb2.Timestamp | None = ...,
+        reply_rate: _builtins.float = ...,
+        waits_for: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["oldest_wait_time", b"oldest_wait_time", "progress_time", b"progress_time"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["length", b"length", "method", b"method", "oldest_wait_time", b"oldest_wait_time", "participant", b"participant", "progress_time", b"progress_time", "reply_rate", b"reply_rate", "waits_for", b"waits_for"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___QueueStatistics: _TypeAlias = QueueStatistics  # noqa: Y015
+
+@_typing.final
 class GetCallerRequest(_message.Message):
     """Request of `GetCaller`."""
 

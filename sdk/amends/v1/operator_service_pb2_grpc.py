@@ -100,6 +100,11 @@ class OperatorServiceStub(object):
                 request_serializer=amends_dot_v1_dot_operator__service__pb2.GetSagaStatisticsRequest.SerializeToString,
                 response_deserializer=amends_dot_v1_dot_operator__service__pb2.GetSagaStatisticsResponse.FromString,
                 _registered_method=True)
+        self.GetQueueStatistics = channel.unary_unary(
+                '/amends.v1.OperatorService/GetQueueStatistics',
+                request_serializer=amends_dot_v1_dot_operator__service__pb2.GetQueueStatisticsRequest.SerializeToString,
+                response_deserializer=amends_dot_v1_dot_operator__service__pb2.GetQueueStatisticsResponse.FromString,
+                _registered_method=True)
         self.GetCaller = channel.unary_unary(
                 '/amends.v1.OperatorService/GetCaller',
                 request_serializer=amends_dot_v1_dot_operator__service__pb2.GetCallerRequest.SerializeToString,
@@ -215,6 +220,14 @@ class OperatorServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def GetQueueStatistics(self, request, context):
+        """Describes the queues of calls that wait for a participant or a hold, across all nodes. The cost grows with their
+        length. Safe to retry.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def GetCaller(self, request, context):
         """Returns the caller's name and roles. Any role may call it. Safe to retry.
         """
@@ -284,6 +297,11 @@ def add_OperatorServiceServicer_to_server(servicer, server):
                     servicer.GetSagaStatistics,
                     request_deserializer=amends_dot_v1_dot_operator__service__pb2.GetSagaStatisticsRequest.FromString,
                     response_serializer=amends_dot_v1_dot_operator__service__pb2.GetSagaStatisticsResponse.SerializeToString,
+            ),
+            'GetQueueStatistics': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetQueueStatistics,
+                    request_deserializer=amends_dot_v1_dot_operator__service__pb2.GetQueueStatisticsRequest.FromString,
+                    response_serializer=amends_dot_v1_dot_operator__service__pb2.GetQueueStatisticsResponse.SerializeToString,
             ),
             'GetCaller': grpc.unary_unary_rpc_method_handler(
                     servicer.GetCaller,
@@ -621,6 +639,33 @@ class OperatorService(object):
             '/amends.v1.OperatorService/GetSagaStatistics',
             amends_dot_v1_dot_operator__service__pb2.GetSagaStatisticsRequest.SerializeToString,
             amends_dot_v1_dot_operator__service__pb2.GetSagaStatisticsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetQueueStatistics(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/amends.v1.OperatorService/GetQueueStatistics',
+            amends_dot_v1_dot_operator__service__pb2.GetQueueStatisticsRequest.SerializeToString,
+            amends_dot_v1_dot_operator__service__pb2.GetQueueStatisticsResponse.FromString,
             options,
             channel_credentials,
             insecure,

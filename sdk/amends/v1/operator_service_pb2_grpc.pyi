@@ -67,6 +67,10 @@ class OperatorServiceStub:
     """Lists the coordinator nodes that have used this ledger, newest first. Safe to retry."""
     GetSagaStatistics: _aio.UnaryUnaryMultiCallable[_operator_service_pb2.GetSagaStatisticsRequest, _operator_service_pb2.GetSagaStatisticsResponse]
     """Counts sagas by definition, state and start time. The cost grows with the number of sagas counted. Safe to retry."""
+    GetQueueStatistics: _aio.UnaryUnaryMultiCallable[_operator_service_pb2.GetQueueStatisticsRequest, _operator_service_pb2.GetQueueStatisticsResponse]
+    """Describes the queues of calls that wait for a participant or a hold, across all nodes. The cost grows with their
+    length. Safe to retry.
+    """
     GetCaller: _aio.UnaryUnaryMultiCallable[_operator_service_pb2.GetCallerRequest, _operator_service_pb2.GetCallerResponse]
     """Returns the caller's name and roles. Any role may call it. Safe to retry."""
 
@@ -195,6 +199,16 @@ class OperatorServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _aio.ServicerContext[_operator_service_pb2.GetSagaStatisticsRequest, _abc.Awaitable[_operator_service_pb2.GetSagaStatisticsResponse]],
     ) -> _abc.Awaitable[_operator_service_pb2.GetSagaStatisticsResponse]:
         """Counts sagas by definition, state and start time. The cost grows with the number of sagas counted. Safe to retry."""
+
+    @_abc_1.abstractmethod
+    def GetQueueStatistics(
+        self,
+        request: _operator_service_pb2.GetQueueStatisticsRequest,
+        context: _aio.ServicerContext[_operator_service_pb2.GetQueueStatisticsRequest, _abc.Awaitable[_operator_service_pb2.GetQueueStatisticsResponse]],
+    ) -> _abc.Awaitable[_operator_service_pb2.GetQueueStatisticsResponse]:
+        """Describes the queues of calls that wait for a participant or a hold, across all nodes. The cost grows with their
+        length. Safe to retry.
+        """
 
     @_abc_1.abstractmethod
     def GetCaller(

@@ -312,9 +312,9 @@ class Saga(_message.Message):
     parent_step: _builtins.str
     """The parent's step that started this saga. Empty for an `on_dead_letter` step."""
     waits_for: _builtins.str
-    """Set while the saga does nothing but wait for a slot at a participant or for its locks, such as "a slot for
-    mail.v1.Mail/Send at mail" or "the lock account 'A7', which saga t-1 has". Such a saga is not stalled. The text is
-    for people, and may change.
+    """Set while the saga does nothing but wait for a slot at a participant, a hold, its locks or a coordinator, such as
+    "a slot for mail.v1.Mail/Send at mail" or "the lock account 'A7', which saga t-1 has". The text is for people, and
+    may change.
     """
     original_saga_id: _builtins.str
     """The saga that this one runs again, if `RerunSaga` started it. Retention may have deleted that saga."""
@@ -752,9 +752,9 @@ class Intent(_message.Message):
     "saga:" and the name of its definition. While the child needs an operator, `last_error` says why.
     """
     waits_for: _builtins.str
-    """Set while the call waits for a slot: the limit that held it back when it began to wait, such as "the rate limit for
-    mail.v1.Mail/Send". The wait is no attempt, and `next_attempt_time` is then the call's place in its line. The text
-    is for people, and may change.
+    """Set while the call waits for a slot: the limit that holds it back, such as "the rate limit for mail.v1.Mail/Send".
+    The wait is no attempt, and `next_attempt_time` is then the call's place in its line. The text is for people, and
+    may change.
     """
     @_builtins.property
     def request(self) -> _any_pb2.Any:

@@ -551,8 +551,8 @@ class ListSagasRequest(_message.Message):
     @_builtins.property
     def stalled_for(self) -> _duration_pb2.Duration:
         """Only sagas with pending work and no progress (`Saga.progress_time`) for at least this long. A sleep counts
-        as progress until `Saga.sleep_end_time`, and so does a wait for locks or a first attempt's wait for a slot.
-        Optional.
+        as progress until `Saga.sleep_end_time`, and so does a wait for locks, for a hold, or for a slot in a queue that
+        moves. All sagas in a queue are stalled if none of its calls has been answered for this long. Optional.
         """
 
     def __init__(

@@ -39,6 +39,7 @@ RESULTS = {"StartSaga", "WaitSaga", "OpenSaga", "ExecuteStep", "AnnounceStep", "
 UNPRIVILEGED = {
     "GetSagaDefinition", "ListSagaDefinitions", "GetSaga", "GetSagaPayload", "ListSagas", "WatchSaga", "KeepSagaAlive",
     "ListParticipants", "ListDeadLetters", "ListHolds", "ListAuditEntries", "ListNodes", "GetSagaStatistics",
+    "GetQueueStatistics",
     "GetCaller", "ServerReflectionInfo", "ListIncompatibilities",
     "OpenStarts",  # each of its requests is audited as its unary method
 }  # fmt: skip

@@ -266,6 +266,9 @@ class WaitingCalls:
     def serve(self, participant):
         self.served.set()
 
+    def ceding_count(self, participant):
+        return 0
+
     def count(self, participant):
         return self.waiting
 

@@ -25,6 +25,7 @@ from amends_coordinator.engine.execution.lease import Lease
 from amends_coordinator.engine.registry.registry import Registry
 from amends_coordinator.engine.registry.static_participants import StaticParticipants
 from amends_coordinator.engine.settings import EngineSettings
+from amends_coordinator.engine.waits import Waits
 from amends_coordinator.grpc_api.dependencies import ApiDependencies, ApiSettings
 from amends_coordinator.grpc_api.server import Api, ApiServer
 from amends_coordinator.ledger.memory.ledger import MemoryLedger
@@ -120,6 +121,7 @@ async def served(tmp_path: Path) -> AsyncIterator[Served]:
         settings=settings,
         runner=runner,
         commands=verbs,
+        waits=Waits(around),
         ledger=ledger,
         registry=registry,
         statics=StaticParticipants(

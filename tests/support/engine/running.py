@@ -87,7 +87,7 @@ class Participants:
     def attach(self, demand):
         self.demand = demand
 
-    def reserve(self, line, waited_s):
+    def reserve(self, line, waited_s, ceded=()):
         if (full := self.full(line)) is not None:
             return full
         self.slots.append(slot := FakeSlot(self, line))

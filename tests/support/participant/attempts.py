@@ -117,6 +117,9 @@ class Caller:
         self._room.set()
         self._room.clear()
 
+    def ceding_count(self, participant):
+        return 0
+
     def count(self, participant):
         return self._waiting[participant]
 

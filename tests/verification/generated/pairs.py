@@ -67,9 +67,7 @@ def draw_pair(number):
     if "down" in events:  # A crash can make a refused attempt unknown, and its rollback would wait for the participant.
         incidents = ()
     pair = Pair(Scenario(number, (whole,), incidents, retention_s=retention_s), nested, events)
-    # A held call counts as retrying while a parallel branch of the same saga waits, which a child's call does not.
-    is_sequential = all(step.after is None for step in whole.steps)
-    if is_exact and is_sequential and whole.timeout_s == LONG_S and dice.chance(0.4):
+    if is_exact and whole.timeout_s == LONG_S and dice.chance(0.4):
         return _with_first_hold(dice, pair)
     unrepeatable = [step.name for step in whole.steps if step.at_most_once]
     if unrepeatable and dice.chance(0.6):

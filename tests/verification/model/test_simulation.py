@@ -5,12 +5,16 @@ import subprocess
 import sys
 
 import pytest
+from msgspec.structs import replace
 
 from amends_coordinator.core import guards
 from amends_coordinator.engine.execution import admission
+from amends_coordinator.engine.execution.line_progress import LineProgress
+from amends_coordinator.engine.execution.lines import Lines
 from amends_coordinator.ledger.memory.store import MemoryStore
 from tests.support.processes import CHECKOUT
 from tests.verification.model.simulation.__main__ import main
+from tests.verification.model.simulation.shared_limit import simulate_shared_limit
 from tests.verification.model.simulation.simulation import FAULTS, simulate
 
 pytestmark = pytest.mark.model
@@ -40,6 +44,31 @@ def test_planted_bug_in_the_queue_is_found(owner, name, wrong, violation, monkey
     """S13. Sagas with locks would only make each seed slower."""
     monkeypatch.setattr(owner, name, wrong)
     reports = (simulate(seed, locking_sagas=0) for seed in range(40))
+    assert any(re.match(violation, found) for report in reports for found in report.violations)
+
+
+def _silence_of_own_calls(lines, ticket):
+    return lines._quotas.silent_us(ticket.quota)
+
+
+def _without_replies(progress, summaries, observe=LineProgress.observe):
+    observe(progress, [replace(summary, reply_time=None) for summary in summaries])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("owner", "name", "wrong", "violation"),
+    [
+        (Lines, "silent_us", _silence_of_own_calls, "L2: the refund started after inf"),
+        (LineProgress, "limits_to_cede", lambda *_: (), "L2: Release of order waited behind"),
+        (LineProgress, "observe", _without_replies, "S12: a best-effort step is FAILED"),
+    ],
+    ids=["silence_restarts", "holder_refills", "replies_to_peers_unseen"],
+)
+def test_planted_bug_between_nodes_is_found(owner, name, wrong, violation, monkeypatch):
+    """L2: each part of the rules for a slow participant is needed in a cluster."""
+    monkeypatch.setattr(owner, name, wrong)
+    reports = (simulate_shared_limit(seed) for seed in range(30))
     assert any(re.match(violation, found) for report in reports for found in report.violations)
 
 

@@ -105,6 +105,10 @@ class Failure(Struct, frozen=True, kw_only=True):
     metadata: Metadata = ()
 
 
+ON_HOLD = "on hold"
+"""Starts the error of a held attempt, and the stored form of a hold's queue. No participant can have such a name."""
+
+
 class Attempt(Struct, frozen=True, kw_only=True):
     """One attempt of a call. `end_time` is None while it is in flight; `status_code` is "" without a reply."""
 
@@ -227,6 +231,11 @@ class Intent(Struct, frozen=True, kw_only=True):
     def queue_place(self) -> Instant | None:
         """The past time that orders a queued call in its line. `next_attempt_time` stores it, so the call stays due."""
         return self.next_attempt_time if self.waits_for else None
+
+    @property
+    def was_held(self) -> bool:
+        """Whether `last_error` is that of an attempt which an operator's hold kept back."""
+        return not self.last_code and self.last_error.startswith(ON_HOLD)
 
     @property
     def child_problem(self) -> str:

@@ -47,8 +47,8 @@ class LineExchange:
         in_ledger = LineWait(call_count=0, oldest_time=context.clock.now(), waits_for="a slot")
         waits = {LineName(head.participant, head.method): in_ledger for head in context.quotas.backlogs}
         waits |= context.lines.waits()
-        for name in waits:
-            if context.holds.covering("", name.participant):
+        for name, wait in waits.items():
+            if context.holds.covering("", name.participant) or any(limit.is_rate for limit in wait.limits):
                 context.progress.excuse(name)
         return waits
 

@@ -40,7 +40,8 @@ PROBE_US = 600_000
 """A wait stays published this long after its line has emptied, because the participant may turn the call away."""
 BREAK_US = 5_000_000
 """A line that was empty for this long begins anew."""
-CLAIM_LIFETIME_US = 3_000_000
+LIFETIME_US = 3_000_000
+"""An older summary is ignored, because its node has stopped or cannot reach the ledger."""
 RATE_WINDOW_US = 30_000_000
 
 
@@ -111,7 +112,7 @@ class LineProgress:
             self._note_reply(name, now)
 
     def excuse(self, name: LineName) -> None:
-        """Count a line as moving, because its participant is on hold. Neither a silence nor a stall includes a hold."""
+        """Count a line as moving, because it waits for a hold or a rate. Neither is a silence or a stall."""
         self._note_reply(name, self._clock.now())
 
     def _note_reply(self, name: LineName, time: Instant) -> None:
@@ -137,13 +138,16 @@ class LineProgress:
         turn_time = record.turn_time if record and record.wait else now
         ceded: set[SharedLimit] = set()
         for claim in self.claims.get(line.participant, ()):
-            if abs(now - claim.published_time) < CLAIM_LIFETIME_US:
+            if _is_fresh(claim, now):
                 ceded.update(_limits_owed_to(claim, line, turn_time))
         return ceded
 
     def summarize(self, waits: Mapping[LineName, LineWait]) -> None:
         """Replace `own` with the lines of each participant at which calls wait, here or at a peer."""
         now = self._clock.now()
+        if max(self._heard_times.values(), default=now) > now + LIFETIME_US:  # The clock was set back.
+            self._heard_times.clear()
+            self.records.clear()
         for name in waits:
             self._record(name, now)
         for name, record in self.records.items():
@@ -167,13 +171,14 @@ class LineProgress:
 
     def observe(self, summaries: Iterable[LineSummary]) -> None:
         """Learn what the other nodes have published."""
-        self.of_peers = list(summaries)
+        now = self._clock.now()
+        self.of_peers = [summary for summary in summaries if _is_fresh(summary, now)]
         claims = defaultdict[str, list[LineSummary]](list)
         for summary in self.of_peers:
             if summary.reply_time and summary.instance_id in ("", *self._instance_ids(summary.name)):
                 self._note_reply(summary.name, summary.reply_time)
             if summary.wait is not None:
-                self._record(summary.name, self._clock.now())  # The peer needs this node's replies.
+                self._record(summary.name, now)  # The peer needs this node's replies.
                 self.has_work.set()
                 if summary.wait.limits:
                     claims[summary.name.participant].append(summary)
@@ -182,6 +187,10 @@ class LineProgress:
     def _instance_ids(self, name: LineName) -> list[str]:
         instances = self._directory.instances(service=service_of(name.method), participant=name.participant)
         return [instance.instance_id for instance in instances]
+
+
+def _is_fresh(summary: LineSummary, now: Instant) -> bool:
+    return abs(now - summary.published_time) < LIFETIME_US
 
 
 def _limits_owed_to(claim: LineSummary, line: Line, turn_time: Instant) -> Iterable[SharedLimit]:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import itertools
 from functools import lru_cache
 from typing import TYPE_CHECKING, NamedTuple
 
 from amends_coordinator.core.model.states import FastStrEnum
 from amends_coordinator.ports.ledger.deployments import CODE_MISMATCH
+from amends_coordinator.ports.ledger.lines import LineName
 from amends_coordinator.ports.ledger.waiting import IN_LINE, WaitKind, WaitReason
 from amends_coordinator.sizes import LARGE_BYTES
 
@@ -54,6 +56,20 @@ class QuotaKey(NamedTuple):
         target = queue.name.partition(" at ")[2]
         reach = next(each for each in Reach if each.value in target)
         return QuotaKey(target.partition(" ")[0], reach, _LARGE in target, queue.method, _UNTIL_SILENT in target)
+
+
+def line_of(queue: WaitReason) -> LineName:
+    head = QuotaKey.of_queue(queue)
+    return LineName(head.participant, head.method)
+
+
+def queues_of(line: LineName) -> list[WaitReason]:
+    """Return every queue that a line can have."""
+    variants = itertools.product(Reach, (False, True), (False, True))
+    return [
+        QuotaKey(line.participant, reach, is_large, line.method, until_silent).queue
+        for reach, is_large, until_silent in variants
+    ]
 
 
 _SERVED = Reach.SERVED

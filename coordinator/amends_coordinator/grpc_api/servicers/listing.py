@@ -14,7 +14,7 @@ from amends.v1.saga_definition_pb2 import SagaDefinition
 from amends_coordinator.core.model.client import CLIENT_PREFIX
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.locks import Lock, LockId
-from amends_coordinator.grpc_api.mapping import STATES_BY_NUMBER, definition_message, write_summary
+from amends_coordinator.grpc_api.mapping import STATES_BY_NUMBER, definition_message, explain_wait, write_summary
 from amends_coordinator.grpc_api.reflection.unreadable_payloads import show_as_bytes
 from amends_coordinator.grpc_api.validation import NAME, page_token
 from amends_coordinator.logger import get_logger
@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.ids import DefinitionVersion, Instant, StepName
     from amends_coordinator.core.model.plan import StoredDefinition
     from amends_coordinator.engine.registry.registry import Registry
+    from amends_coordinator.engine.waits import Waits
     from amends_coordinator.grpc_api.known_definitions import KnownDefinitions
     from amends_coordinator.grpc_api.validation import Checks
     from amends_coordinator.ports.ledger import Ledger, StoredSaga
@@ -106,10 +107,13 @@ def _lock_id(checks: Checks, request: pb.ListSagasRequest) -> LockId | None:
 
 
 async def saga_page(
-    ledger: Ledger, definitions: KnownDefinitions, query: SagaQuery, served_by: ServedBy | None
+    ledger: Ledger, definitions: KnownDefinitions, query: SagaQuery, served_by: ServedBy | None, waits: Waits
 ) -> pb.ListSagasResponse:
     """List sagas, newest first, skipping unreadable ones. Only an empty token marks the last page."""
+    await waits.refresh()
     chosen = replace(query.filter, served_by=served_by)
+    if chosen.stalled_since is not None:
+        chosen = replace(chosen, lines=waits.line_states(chosen.stalled_since))
     page = pb.ListSagasResponse()
     following, page_bytes, is_short = query.before, 0, False
     while len(page.sagas) < query.size and not is_short:
@@ -119,7 +123,7 @@ async def saga_page(
         following = batch.next
         for number, stored in enumerate(batch.sagas, start=1):
             done = batch.steps_done.get(stored.saga.id, frozenset())
-            page_bytes += await _add_summary(page, stored, definitions, done)
+            page_bytes += await _add_summary(page, stored, definitions, done, waits)
             if page_bytes >= PAGE_LIMIT_BYTES:
                 is_short = True
                 following = batch.next if number == len(batch.sagas) else batch.cursor_after(stored.saga)
@@ -129,7 +133,11 @@ async def saga_page(
 
 
 async def _add_summary(
-    page: pb.ListSagasResponse, stored: StoredSaga, definitions: KnownDefinitions, steps_done: frozenset[StepName]
+    page: pb.ListSagasResponse,
+    stored: StoredSaga,
+    definitions: KnownDefinitions,
+    steps_done: frozenset[StepName],
+    waits: Waits,
 ) -> int:
     """Return the size that was added. A large output fills the page, so it is not serialized only to be measured."""
     try:
@@ -138,6 +146,7 @@ async def _add_summary(
         _log.error("saga left out of a list", saga_id=stored.saga.id, error=str(error))
         return 0
     write_summary(message := page.sagas.add(), stored, definition, steps_done=steps_done)
+    explain_wait(message, stored, waits)
     show_as_bytes(message, definition)
     return PAGE_LIMIT_BYTES if len(stored.saga.output or b"") > PAGE_LIMIT_BYTES else message.ByteSize()
 

@@ -21,6 +21,7 @@ from amends_coordinator.grpc_api.mapping import (
     hold_message,
     letter_group_message,
     node_message,
+    queue_message,
     saga_with_dead_letters,
 )
 from amends_coordinator.grpc_api.reflection.unreadable_payloads import show_as_bytes
@@ -59,6 +60,7 @@ class OperatorService:
     def __init__(self, dependencies: ApiDependencies) -> None:
         self._commands = dependencies.commands
         self._ledger = dependencies.ledger
+        self._waits = dependencies.waits
         self._definitions = dependencies.definitions
         self._payload_limit_bytes = dependencies.settings.payload_limit_bytes
         self._reruns = RerunHandler(dependencies)
@@ -196,6 +198,11 @@ class OperatorService:
 
     async def GetSagaStatistics(self, request: pb.GetSagaStatisticsRequest, _: Context) -> pb.GetSagaStatisticsResponse:
         return await saga_statistics(self._ledger, request)
+
+    async def GetQueueStatistics(
+        self, _request: pb.GetQueueStatisticsRequest, _: Context
+    ) -> pb.GetQueueStatisticsResponse:
+        return pb.GetQueueStatisticsResponse(queues=map(queue_message, await self._waits.reports()))
 
     async def GetCaller(self, _request: pb.GetCallerRequest, _: Context) -> pb.GetCallerResponse:
         principal = current_caller.get().principal

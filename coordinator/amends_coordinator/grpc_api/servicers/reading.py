@@ -18,7 +18,12 @@ from amends_coordinator.core.model.plan import ForEachPlan
 from amends_coordinator.core.model.states import ACTION, RUNNING, SagaState
 from amends_coordinator.definitions.errors import quote
 from amends_coordinator.grpc_api.errors import SagaNotFoundError
-from amends_coordinator.grpc_api.mapping import lean_intent_message, shown_payload, write_with_dead_letters
+from amends_coordinator.grpc_api.mapping import (
+    explain_wait,
+    lean_intent_message,
+    shown_payload,
+    write_with_dead_letters,
+)
 from amends_coordinator.grpc_api.message_budget import CAPACITY_BYTES, MessageBudget
 from amends_coordinator.grpc_api.read_queue import ReadQueue, version_key
 from amends_coordinator.grpc_api.response_size import (
@@ -65,6 +70,7 @@ class SagaReader:
         self._runner = dependencies.runner
         self._sampling = dependencies.settings.sampling
         self._ledger = dependencies.ledger
+        self._waits = dependencies.waits
         self._definitions = dependencies.definitions
         self._ledger_name = dependencies.settings.ledger_name
         self._saga_limit_bytes = dependencies.settings.saga_limit_bytes
@@ -145,6 +151,7 @@ class SagaReader:
             await self._write_result(response.step, stored, definition, step)
         reservation.start_sending()
         write_with_dead_letters(response.saga, stored, definition)
+        explain_wait(response.saga, stored, self._waits)
         return response
 
     async def _check_awaited_step(self, saga_id: SagaId, step: StepName) -> None:
@@ -238,9 +245,10 @@ class SagaReader:
         needs_reports = any(letter.report == b"" for letter in stored.saga.dead_letters) if is_outline else False
         if stored.omitted_bytes and (needs_reports or not is_outline):
             stored = _found(stored.saga.id, await self._ledger.load(stored.saga.id))
+        await self._waits.refresh()
         trace = self._sampling and self._sampling.exported_trace(stored.saga)
         trace_id, definition = trace.trace_id if trace else "", definition.for_saga(stored.saga)
-        encoder = SagaEncoder(stored, definition, ledger_name=self._ledger_name, trace_id=trace_id)
+        encoder = SagaEncoder(stored, definition, ledger_name=self._ledger_name, trace_id=trace_id, waits=self._waits)
         if not is_outline:
             return stored, encoder.encode(limit_bytes, payload_limit_bytes=self._saga_limit_bytes)
         if len(data := encoder.outline()) <= limit_bytes:

@@ -68,6 +68,7 @@ class SagaService:
         self._commands = dependencies.commands
         self._runner = dependencies.runner
         self._ledger = dependencies.ledger
+        self._waits = dependencies.waits
         self._registry = dependencies.registry
         self._definitions = dependencies.definitions
         self._starts = starts
@@ -130,7 +131,7 @@ class SagaService:
         query = saga_query(checks, request, now=self._clock.now())
         checks.raise_if_any()
         served_by = await self._participant_filter.by(query.participant) if query.participant else None
-        return await saga_page(self._ledger, self._definitions, query, served_by)
+        return await saga_page(self._ledger, self._definitions, query, served_by, self._waits)
 
     async def AbortSaga(self, request: pb.AbortSagaRequest, context: Context) -> pb.AbortSagaResponse:
         checks = Checks()

@@ -11,12 +11,12 @@ from amends_coordinator.ports.ledger.cluster import ClusterView, Member, Registr
 from amends_coordinator.ports.ledger.waiting import CRASH_QUEUES
 
 if TYPE_CHECKING:
-    from amends_coordinator.ports.ledger.lines import LineSummary
     from collections.abc import Mapping, Sequence
 
     from amends_coordinator.core.model.ids import Instant, NodeId, SagaId
     from amends_coordinator.ports.ledger import StoredSaga
     from amends_coordinator.ports.ledger.cluster import SlotClaim
+    from amends_coordinator.ports.ledger.lines import LineSummary
 
 
 class MemoryClusterStore(MemoryAccess):
@@ -46,7 +46,9 @@ class MemoryClusterStore(MemoryAccess):
     async def cluster(self) -> ClusterView:
         await self._reading()
         members = tuple(
-            Member(node_id=node_id, heartbeat_time=node.heartbeat, lease_s=node.lease_s, slots=node.slots, lines=node.lines)
+            Member(
+                node_id=node_id, heartbeat_time=node.heartbeat, lease_s=node.lease_s, slots=node.slots, lines=node.lines
+            )
             for node_id, node in self.store.nodes.items()
             if not node.fenced
         )

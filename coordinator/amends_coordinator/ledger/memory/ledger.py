@@ -10,7 +10,7 @@ import dataclasses
 import sys
 import time
 from bisect import bisect_right
-from collections import Counter
+from collections import Counter, defaultdict
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
@@ -43,7 +43,8 @@ from amends_coordinator.ports.ledger import (
 from amends_coordinator.ports.ledger.defaults import ANONYMOUS, DefaultVersion, Registrant
 from amends_coordinator.ports.ledger.deployments import KEPT_DEPLOYMENTS, Deployment
 from amends_coordinator.ports.ledger.expiry import Child, ExpiredPage, expired_page
-from amends_coordinator.ports.ledger.waiting import CRASH_LOOP, WaitKind
+from amends_coordinator.ports.ledger.lines import QueueSize
+from amends_coordinator.ports.ledger.waiting import CRASH_LOOP, WaitKind, WaitReason
 from amends_coordinator.sizes import saga_bytes
 
 if TYPE_CHECKING:
@@ -54,6 +55,7 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.saga import Saga
     from amends_coordinator.ports.ledger import Claimed, ClaimQuota, InstanceRow, NewSaga, ParticipantRow, Write
     from amends_coordinator.ports.ledger.filters import Position, SagaFilter
+    from amends_coordinator.ports.ledger.lines import LineStates
 
 __all__ = ["MemoryLedger", "MemoryStore"]
 
@@ -292,7 +294,7 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
         if any(call.in_flight or call.next_attempt_time is not None for call in saga.intents):
             return False
         below = (each for saga_id, each in self.store.records.items() if saga_id.startswith(f"{saga.id}~"))
-        return any(_is_busy(each, wanted.stalled_since) for each in below)
+        return any(_is_busy(each, wanted.stalled_since, wanted.lines) for each in below)
 
     async def list_sagas(self, wanted: SagaFilter, *, limit: int, before: tuple[Instant, SagaId] | None) -> Page:
         await self._reading()
@@ -340,9 +342,18 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
             counts[state] = counts.get(state, 0) + 1
         return counts
 
-    async def measure(self, now: Instant) -> Measures:
+    async def measure(self, now: Instant, moving_lines: frozenset[str] = frozenset()) -> Measures:
         await self._reading()
-        return measures_of(list(self.store.records.values()), now)
+        return measures_of(list(self.store.records.values()), now, moving_lines)
+
+    async def queue_sizes(self, now: Instant) -> Mapping[WaitReason, QueueSize]:
+        await self._reading()
+        write_times = defaultdict[WaitReason, list[Instant]](list)
+        for record in self.store.records.values():
+            saga = record.stored.saga
+            if record.waits_for is not None and saga.due_time is not None and saga.due_time <= now:
+                write_times[record.waits_for].append(saga.updated_time)
+        return {queue: QueueSize(len(times), min(times)) for queue, times in write_times.items()}
 
     async def put_definition(
         self, definition: StoredDefinition, *, make_default: bool = False, registrant: Registrant = ANONYMOUS
@@ -491,11 +502,12 @@ def _has_timed_out(saga: Saga, now: Instant) -> bool:
     return saga.state is SagaState.RUNNING and not saga.point_of_no_return_passed and saga.deadline_time <= now
 
 
-def measures_of(records: Sequence[Record], now: Instant) -> Measures:
+def measures_of(records: Sequence[Record], now: Instant, moving_lines: frozenset[str] = frozenset()) -> Measures:
     stored = [record.stored for record in records]
     sagas = [each.saga for each in stored]
     letters = [letter.opened_time for saga in sagas for letter in saga.dead_letters if letter.closed_time is None]
-    unheld = [record.stored for record in records if record.is_running and not record.waits(WaitKind.HOLD)]
+    unheld = (record for record in records if record.is_running and not record.waits(WaitKind.HOLD))
+    may_stall = [record.stored.saga for record in unheld if not record.is_in_moving_line(moving_lines)]
     lines = [record.waits_for for record in records if record.waits_for and record.waits(WaitKind.LINE)]
     ready = [
         each for each in records if each.is_running and not (each.waits(WaitKind.HOLD) or each.waits(WaitKind.LINE))
@@ -512,7 +524,7 @@ def measures_of(records: Sequence[Record], now: Instant) -> Measures:
         oldest_compensating_time=min(
             (saga.failure.time for saga in compensating if saga.failure is not None), default=None
         ),
-        oldest_stalled_time=min((each.saga.progress_time for each in unheld if _retries(each.saga)), default=None),
+        oldest_stalled_time=min((saga.progress_time for saga in may_stall if _retries(saga)), default=None),
         queued=Counter(lines),
         oldest_lock_wait_times=_oldest_lock_wait_times(records),
     )
@@ -569,9 +581,10 @@ def _is_stalled(wanted: SagaFilter, record: Record) -> bool:
     saga = record.stored.saga
     if wanted.stalled_since is None:
         return True
-    return not saga.finished and not _is_busy(record, wanted.stalled_since)
+    return not saga.finished and not _is_busy(record, wanted.stalled_since, wanted.lines)
 
 
-def _is_busy(record: Record, since: Instant) -> bool:
+def _is_busy(record: Record, since: Instant, lines: LineStates) -> bool:
     """A sleeping saga counts as busy, because its `progress_time` is the end of its sleep."""
-    return record.stored.saga.progress_time > since or record.is_queued or record.awaits_locks
+    moves = record.stored.saga.progress_time > since or record.is_queued or record.is_in_moving_line(lines.moving)
+    return record.waits(WaitKind.HOLD) or record.awaits_locks or (moves and not record.is_in_stuck_line(lines))

@@ -33,15 +33,16 @@ from amends_coordinator.ports.ledger.cluster import SlotClaim
 from amends_coordinator.ports.ledger.defaults import DefaultVersion
 from amends_coordinator.ports.ledger.deployments import Deployment
 from amends_coordinator.ports.ledger.holds import Hold, HoldKey
+from amends_coordinator.ports.ledger.lines import LineName
 from amends_coordinator.ports.ledger.waiting import WaitKind, WaitReason
 from amends_coordinator.sizes import INLINE_BYTES, SMALL_SAGA_BYTES
 
 if TYPE_CHECKING:
-    from amends_coordinator.ports.ledger.lines import LineSummary
     from collections.abc import Callable
 
     from amends_coordinator.core.model.plan import Plan
     from amends_coordinator.ports.ledger import LettersOpened
+    from amends_coordinator.ports.ledger.lines import LineStates, LineSummary
 
 Row = TypeVar("Row", bound=Struct)
 
@@ -85,6 +86,16 @@ class Record:
         saga = self.stored.saga
         return self.waits(WaitKind.LINE) and not saga.written_since_progress
 
+    def is_in_moving_line(self, moving: frozenset[str]) -> bool:
+        """See `LineStates`."""
+        calls = list(self.stored.saga.pending)
+        under_way = (call for call in calls if call.in_flight or self.waits(WaitKind.LINE))
+        return any(_line(call) in moving for call in under_way) and not any(call.last_code for call in calls)
+
+    def is_in_stuck_line(self, lines: LineStates) -> bool:
+        is_queued = self.waits_for is not None and self.waits_for.name in lines.stuck_queues
+        return is_queued or any(_line(call) in lines.stuck for call in self.stored.saga.pending)
+
     @property
     def awaits_locks(self) -> bool:
         """Whether the saga is in the queue of a lock, without having it. This is the ledger's view, not the core's."""
@@ -106,6 +117,10 @@ class Record:
 
     def waits(self, kind: WaitKind) -> bool:
         return self.waits_for is not None and self.waits_for.kind is kind
+
+
+def _line(call: Intent) -> str:
+    return str(LineName(call.participant, call.method))
 
 
 @dataclass(slots=True)

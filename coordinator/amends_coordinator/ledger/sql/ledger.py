@@ -19,7 +19,7 @@ from amends_coordinator.ledger.letter_groups import merge_groups
 from amends_coordinator.ledger.sql import expiry, handover, holds, membership, migrate, sizes
 from amends_coordinator.ledger.sql.key_rotation import register_key, require_keys
 from amends_coordinator.ledger.sql.postgresql import frozen_sessions
-from amends_coordinator.ledger.sql.read import dead_letters, older_schema, reads
+from amends_coordinator.ledger.sql.read import dead_letters, older_schema, queues, reads
 from amends_coordinator.ledger.sql.read.outcomes import count_outcomes
 from amends_coordinator.ledger.sql.read.payloads import LiveSagas
 from amends_coordinator.ledger.sql.read.pool import ReadPool
@@ -49,7 +49,6 @@ from amends_coordinator.ports.ledger.defaults import ANONYMOUS, DefaultVersion, 
 from amends_coordinator.sizes import INLINE_BYTES, ROW_BYTES, SMALL_SAGA_BYTES, state_bytes
 
 if TYPE_CHECKING:
-    from amends_coordinator.ports.ledger.lines import LineSummary
     from collections.abc import Callable, Iterable, Mapping, Sequence
     from typing import Any
 
@@ -85,7 +84,9 @@ if TYPE_CHECKING:
     from amends_coordinator.ports.ledger.expiry import ExpiredPage
     from amends_coordinator.ports.ledger.filters import SagaFilter
     from amends_coordinator.ports.ledger.holds import Hold, HoldKey
+    from amends_coordinator.ports.ledger.lines import LineSummary, QueueSize
     from amends_coordinator.ports.ledger.outcomes import Outcomes
+    from amends_coordinator.ports.ledger.waiting import WaitReason
 
 UNREADABLE_PAUSE_US = 60_000_000
 """How long an unreadable saga is postponed."""
@@ -463,8 +464,11 @@ class SqlLedger:
     async def count_by_state(self) -> dict[SagaState, int]:
         return await self._opened().pool.run(reads.count_by_state)
 
-    async def measure(self, now: Instant) -> Measures:
-        return await self._opened().pool.run(lambda connection: reads.measure(connection, now))
+    async def measure(self, now: Instant, moving_lines: frozenset[str] = frozenset()) -> Measures:
+        return await self._opened().pool.run(lambda connection: reads.measure(connection, now, moving_lines))
+
+    async def queue_sizes(self, now: Instant) -> Mapping[WaitReason, QueueSize]:
+        return await self._opened().pool.run(lambda connection: queues.sizes(connection, now))
 
     async def put_definition(
         self, definition: StoredDefinition, *, make_default: bool = False, registrant: Registrant = ANONYMOUS

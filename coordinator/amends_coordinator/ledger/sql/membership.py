@@ -47,8 +47,8 @@ from amends_coordinator.ports.ledger import (
 )
 from amends_coordinator.ports.ledger.cluster import Application, ClusterView, Member, SlotClaim
 from amends_coordinator.ports.ledger.deployments import CODE_MISMATCH
-from amends_coordinator.ports.ledger.waiting import CRASH_QUEUES
 from amends_coordinator.ports.ledger.lines import LineSummary
+from amends_coordinator.ports.ledger.waiting import CRASH_QUEUES
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

@@ -7,6 +7,7 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING
 
 from amends_coordinator.core.model.states import SagaState
+from amends_coordinator.ports.ledger.lines import LineStates
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -54,9 +55,10 @@ class SagaFilter:
     """Matches the sagas that satisfy every field that is set.
 
     `definition_version` requires `definition_name`. `stalled_since` selects unfinished sagas with no later progress,
-    unless they wait for locks, have only waited for a slot since, or only wait for children while a descendant is not
-    stalled. `parent_id` relies on each child having a `derived_id`. A purged saga keeps its parent. `lock_id` selects
-    the queue of a lock, in its own order, and excludes `parent_id`.
+    unless they wait for locks or a hold, have only waited for a slot since, or only wait for children while a
+    descendant is not stalled. `lines` overrides this for the sagas in some lines. `parent_id` relies on each child
+    having a `derived_id`. A purged saga keeps its parent. `lock_id` selects the queue of a lock, in its own order, and
+    excludes `parent_id`.
     """
 
     states: frozenset[SagaState] = frozenset()
@@ -70,6 +72,7 @@ class SagaFilter:
     created: Span = Span()
     updated: Span = Span()
     stalled_since: Instant | None = None
+    lines: LineStates = field(default_factory=LineStates)
     parent_id: SagaId | None = None
     without_parent: bool = False
     lock_id: LockId | None = None

@@ -6,7 +6,8 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
-from amends_coordinator.ports.ledger.waiting import ON_HOLD, WaitKind, WaitReason
+from amends_coordinator.core.model.saga import ON_HOLD
+from amends_coordinator.ports.ledger.waiting import WaitKind, WaitReason
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

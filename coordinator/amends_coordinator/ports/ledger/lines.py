@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
-from amends_coordinator.core.model.ids import Instant  # noqa: TC001 - msgspec reads the annotations
+from amends_coordinator.core.model.ids import Instant
 
 CAPACITY = "(capacity)"
 """The name of the limit that an instance declares with `capacity`."""
@@ -71,6 +71,21 @@ class LineSummary(Struct, frozen=True, kw_only=True):
     reply_time: Instant | None
     rate: float
     instance_id: str
+
+
+class LineStates(NamedTuple):
+    """Decides whether the sagas in a line are stalled. Each line is given as the text of its `LineName`.
+
+    Attributes:
+        moving: A saga whose call is queued or in flight in such a line is not stalled, unless it retries a call that
+            has failed at its participant. So the backlog of an outage is no longer stalled once it drains.
+        stuck: A saga with a pending call in such a line is stalled, unless it is held.
+        stuck_queues: The ledger's queues of the stuck lines. A saga in one of them may have no intent yet.
+    """
+
+    moving: frozenset[str] = frozenset()
+    stuck: frozenset[str] = frozenset()
+    stuck_queues: frozenset[str] = frozenset()
 
 
 class QueueSize(NamedTuple):

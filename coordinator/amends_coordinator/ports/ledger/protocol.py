@@ -56,7 +56,9 @@ if TYPE_CHECKING:
 
     from amends_coordinator.core.model.plan import Plan
     from amends_coordinator.ports.ledger.expiry import ExpiredPage
+    from amends_coordinator.ports.ledger.lines import QueueSize
     from amends_coordinator.ports.ledger.outcomes import Outcomes
+    from amends_coordinator.ports.ledger.waiting import WaitReason
 
 
 class OperatorStore(Protocol):
@@ -281,8 +283,12 @@ class Ledger(DeploymentStore, ClusterStore, HoldStore, OperatorStore, Protocol):
         """Count the sagas in each state."""
         ...
 
-    async def measure(self, now: Instant) -> Measures:
-        """Read the gauges without scanning ended sagas."""
+    async def measure(self, now: Instant, moving_lines: frozenset[str] = frozenset()) -> Measures:
+        """Read the gauges without scanning ended sagas. See `LineStates` for `moving_lines`."""
+        ...
+
+    async def queue_sizes(self, now: Instant) -> Mapping[WaitReason, QueueSize]:
+        """Measure the due sagas of each queue."""
         ...
 
     async def put_definition(

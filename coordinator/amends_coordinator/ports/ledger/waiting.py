@@ -5,8 +5,7 @@ from __future__ import annotations
 from enum import Enum
 from typing import NamedTuple
 
-ON_HOLD = "on hold"
-"""Starts the stored form of a hold's queue. No participant can have such a name."""
+from amends_coordinator.core.model.saga import ON_HOLD
 
 IN_LINE = "a slot for "
 """Starts the stored form of a line's queue. The method's name follows."""

@@ -14,7 +14,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from starlette.responses import Response
 
 from amends._console.pages.holds import active_holds
-from amends._console.pages.registry import offline_participants
+from amends._console.pages.registry import offline_participants, queues
 from amends._console.visit import Visit
 from amends._operator.errors import CommandError
 from amends._operator.letter_groups import by_cause
@@ -23,6 +23,9 @@ from amends.v1.saga_service_pb2 import ListSagasRequest
 
 PERIODS = {"5m": (30, 10), "1h": (30, 120), "24h": (24, 3_600), "7d": (28, 21_600), "30d": (30, 86_400)}
 """The number of buckets in each period, and their length in seconds."""
+
+STILL_S = 10
+"""A queue needs attention if no call has been answered for this long, which is a call's default timeout."""
 
 
 async def overview(visit: Visit) -> Response:
@@ -33,13 +36,15 @@ async def overview(visit: Visit) -> Response:
     last = int(time.time()) // length_s + 1  # aligned buckets keep their counts between refreshes
     edges = [Timestamp(seconds=n * length_s) for n in range(last - count, last + 1)]
     request = GetSagaStatisticsRequest(start_time=edges[0], end_time=edges[-1], bucket_count=count)
-    statistics, letters, stalled, offline, holds = await asyncio.gather(
+    statistics, letters, stalled, offline, holds, all_queues = await asyncio.gather(
         api.call(api.operator.GetSagaStatistics, request),
         api.call(api.operator.ListDeadLetters, ListDeadLettersRequest(page_size=1, detailed_groups=True)),
         api.call(api.sagas.ListSagas, ListSagasRequest(stalled_for=Duration(seconds=300), page_size=20)),
         offline_participants(visit),
         active_holds(visit),
+        queues(visit),
     )
+    still_since_s = time.time() - STILL_S
     rows = sorted(statistics.definitions, key=lambda row: -sum(row.committed_counts) - sum(row.compensated_counts))
     return visit.render(
         "overview",
@@ -53,4 +58,5 @@ async def overview(visit: Visit) -> Response:
         stalled=stalled,
         offline=offline,
         holds=holds,
+        still_queues=[queue for queue in all_queues if 0 < queue.progress_time.seconds <= still_since_s],
     )

@@ -2,13 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
+import grpc
 from starlette.responses import Response
 
 from amends._console.graph import layout
 from amends._console.visit import Visit
-from amends.v1.operator_service_pb2 import ListAuditEntriesRequest, ListNodesRequest
+from amends.errors import CoordinatorError
+from amends.v1.operator_service_pb2 import (
+    GetQueueStatisticsRequest,
+    ListAuditEntriesRequest,
+    ListNodesRequest,
+    QueueStatistics,
+)
 from amends.v1.registry_service_pb2 import ListParticipantsRequest
 from amends.v1.saga_pb2 import Saga
 from amends.v1.saga_service_pb2 import ListSagaDefinitionsRequest
@@ -24,7 +32,18 @@ async def definition(visit: Visit) -> Response:
 
 
 async def participants(visit: Visit) -> Response:
-    return await _page(visit, "participants", visit.api.registry.ListParticipants, ListParticipantsRequest())
+    request = ListParticipantsRequest(page_token=visit.query.get("page", ""))
+    page = await visit.api.call(visit.api.registry.ListParticipants, request)
+    return visit.render("participants", page=page, queues=await queues(visit))
+
+
+async def queues(visit: Visit) -> Sequence[QueueStatistics]:
+    try:
+        return (await visit.api.call(visit.api.operator.GetQueueStatistics, GetQueueStatisticsRequest())).queues
+    except CoordinatorError as error:
+        if error.status_code is grpc.StatusCode.UNIMPLEMENTED:  # an older coordinator
+            return ()
+        raise
 
 
 async def nodes(visit: Visit) -> Response:

@@ -13,12 +13,13 @@ from rich.text import Text
 
 from amends._operator.connection import MAX_PAGE_SIZE
 from amends._operator.filters import read_headers
-from amends._shared.formats import LONGEST_NAME, cut, instant
+from amends._shared.formats import LONGEST_NAME, LONGEST_WAIT, cut, instant, time_since
 from amends._shared.inputs import clean
 from amends.cli.commands.definition_files import Includes, described_types
 from amends.cli.connection import DEFAULT_COORDINATOR, Coordinator, call, connect
 from amends.cli.options import command_group, trimmed, user_path
 from amends.cli.render.show import BAD, QUIET, columns, print_lines
+from amends.v1.operator_service_pb2 import GetQueueStatisticsRequest, QueueStatistics
 from amends.v1.registry_service_pb2 import (
     DeregisterParticipantRequest,
     ListParticipantsRequest,
@@ -35,7 +36,7 @@ Name = Annotated[
     str, typer.Argument(metavar="NAME", callback=trimmed, help="The participant's name.", show_default=False)
 ]
 
-participant_commands = command_group("List participants, and add or remove static ones.")
+participant_commands = command_group("List participants and their queues, and add or remove static ones.")
 
 
 @participant_commands.command()
@@ -117,6 +118,37 @@ def list_participants(
         return
     titles = ["PARTICIPANT", "ADDRESS", "CAPACITY", "LEASE", "SERVICES"]
     print_lines(columns(titles, [cells for each in found for cells in _rows(each)]))
+
+
+@participant_commands.command()
+def queues(
+    as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
+    coordinator: Coordinator = DEFAULT_COORDINATOR,
+) -> None:
+    """Show the calls that wait for each participant, and whether they move.
+
+    OLDEST is the longest wait. RATE counts the answers of the last 30 s, and STILL FOR is the time without one.
+    """
+    found = call(coordinator, lambda api: api.operator.GetQueueStatistics, GetQueueStatisticsRequest())
+    if as_json:
+        typer.echo(MessageToJson(found, always_print_fields_with_no_presence=True))
+    elif found.queues:
+        titles = ["PARTICIPANT", "METHOD", "LENGTH", "OLDEST", "RATE", "STILL FOR", "WAITS FOR"]
+        print_lines(columns(titles, [_queue_row(queue) for queue in found.queues]))
+    else:
+        typer.echo("no calls are queued", err=True)
+
+
+def _queue_row(queue: QueueStatistics) -> list[Text]:
+    return [
+        Text(cut(queue.participant, LONGEST_NAME) or "-", "bold"),
+        Text(cut(queue.method) or "-"),
+        Text(str(queue.length)),
+        Text(time_since(queue.oldest_wait_time)),
+        Text(f"{queue.reply_rate:.2f}/s"),
+        Text(time_since(queue.progress_time)),
+        Text(cut(queue.waits_for, LONGEST_WAIT)),
+    ]
 
 
 @participant_commands.command()

@@ -156,7 +156,7 @@ def list_sagas(
     """List the sagas that match all filters, newest first.
 
     For --stalled-for, a sleep counts as progress, and a retry does not. A parent that only waits for children has their
-    progress. A saga that waits for locks, or whose first attempt is queued at a busy participant, is not stalled.
+    progress. A saga that waits for locks, for a hold or in a queue that moves is not stalled.
     """
     table: list[Saga] = []
 

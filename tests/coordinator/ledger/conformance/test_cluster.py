@@ -15,6 +15,7 @@ from amends_coordinator.ports.ledger import (
     SupersededError,
 )
 from amends_coordinator.ports.ledger.cluster import SlotClaim
+from amends_coordinator.ports.ledger.lines import LineName, LineSummary, LineWait, SharedLimit
 from amends_coordinator.ports.ledger.waiting import ISOLATED, SUSPECTED, from_column
 from tests.support.ledger.sagas import NODE, advanced, after, intent, new, saga, write
 from tests.support.ledger.storage import MemoryStorage, PostgresStorage, opened
@@ -118,6 +119,22 @@ async def test_repeated_crashes_isolate_a_saga_and_then_dead_letter_it(storage, 
     parked = await ledger.take_over("poison")
     assert (parked.owner, parked.saga.due_time) == (None, None)
     assert [letter.reason for letter in parked.saga.dead_letters] == [DeadLetterReason.DRIVER_FAILED]
+
+
+async def test_line_summaries_are_visible_to_peers(ledger, peer):
+    limits = (SharedLimit("Zählung <1>", "place", is_rate=True),)
+    summary = LineSummary(
+        name=LineName("mail", "mail.Mail/Send"),
+        published_time=after(4),
+        wait=LineWait(call_count=2, oldest_time=after(1), waits_for="room", is_action=False, limits=limits),
+        began_time=after(2),
+        turn_time=after(3),
+        reply_time=None,
+        rate=0.5,
+        instance_id="i",
+    )
+    await ledger.put_lines([summary])
+    assert [list(member.lines) for member in (await peer.cluster()).members] == [[summary], []]
 
 
 async def test_slots_and_registrations_are_visible_to_peers(ledger, peer):

@@ -8,6 +8,9 @@ from msgspec.structs import replace
 from amends_coordinator.core.model.saga import IndexedIntents
 from amends_coordinator.core.model.states import IntentState, SagaState
 from amends_coordinator.ports.ledger import Ledger
+from amends_coordinator.ports.ledger.filters import SagaFilter
+from amends_coordinator.ports.ledger.lines import LineStates
+from amends_coordinator.ports.ledger.waiting import WaitKind, WaitReason
 from tests.support.ledger.commands import cause, letter, parked, put
 from tests.support.ledger.sagas import after, intent, new, saga, succeeded, write
 
@@ -61,6 +64,37 @@ async def test_oldest_stalled_time_covers_only_retried_calls(ledger: Ledger) -> 
     for time, each in ((7, backoff), (5, replace(first, attempt=2))):
         await ledger.start(new(replace(saga(f"retried-{time}", time=after(time)), intents=IndexedIntents.of([each]))))
         assert (await ledger.measure(after(10))).oldest_stalled_time == after(time)
+
+
+async def test_a_line_decides_whether_its_sagas_are_stalled(ledger: Ledger) -> None:
+    call = replace(intent("send"), method="m.Mail/Send", participant="mail")
+    line = "m.Mail/Send at mail"
+    queue = WaitReason(WaitKind.LINE, f"a slot for {line}")
+    hold = WaitReason(WaitKind.HOLD, "on hold (everything)")
+    unsent = replace(call, next_attempt_time=after(0))
+    sagas = {
+        "not-begun": (queue, [], 0),
+        "after-outage": (queue, [unsent], 1),
+        "in-flight": (None, [replace(call, attempt=2)], 2),
+        "in-backoff": (None, [unsent], 3),
+        "failing": (queue, [replace(unsent, last_code="INTERNAL")], 4),
+        "held": (hold, [unsent], 5),
+    }
+    for name, (waits_for, intents, time) in sagas.items():
+        written = replace(saga(name, time=after(time)), intents=IndexedIntents.of(intents), due_time=after(0))
+        written = replace(written, updated_time=after(time + len(intents)))
+        await ledger.start(replace(new(written), waits_for=waits_for))
+
+    async def stalled(**lines):
+        wanted = SagaFilter(stalled_since=after(50), lines=LineStates(**lines))
+        return {stored.saga.id for stored in (await ledger.list_sagas(wanted, limit=10, before=None)).sagas}
+
+    assert await stalled() == {"after-outage", "in-flight", "in-backoff", "failing"}
+    assert await stalled(moving=frozenset({line})) == {"in-backoff", "failing"}
+    assert await stalled(stuck=frozenset({line}), stuck_queues=frozenset({queue.name})) == set(sagas) - {"held"}
+    assert (await ledger.measure(after(50))).oldest_stalled_time == after(1)
+    assert (await ledger.measure(after(50), frozenset({line}))).oldest_stalled_time == after(3)
+    assert await ledger.queue_sizes(after(50)) == {queue: (3, after(0)), hold: (1, after(6))}
 
 
 async def test_open_dead_letters_are_counted(ledger: Ledger) -> None:

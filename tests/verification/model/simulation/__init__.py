@@ -13,5 +13,7 @@ ticket, a slot or a place in a quota.
 Another 14 sagas lock up to three of five accounts. Most wait for as long as it takes, some for 3 s and some not at all.
 `turns.py` checks that they never overlap, and that they keep the order of their acknowledged starts.
 
+Each seed then runs one scenario of `shared_limit.py`, in which the nodes compete for a participant's `concurrency`.
+
 `--no-fencing` substitutes a test ledger that accepts writes from fenced nodes, and must report violations of S7.
 """

@@ -5,6 +5,7 @@ import argparse
 import sys
 from collections import Counter
 
+from tests.verification.model.simulation.shared_limit import simulate_shared_limit
 from tests.verification.model.simulation.simulation import simulate
 
 
@@ -21,7 +22,7 @@ def main(arguments=None) -> int:
     for seed in range(options.first, options.first + options.seeds):
         replay = f'replay: make simulate SEEDS=1 ARGS="--first {seed} --trace{" --no-fencing" * options.no_fencing}"'
         try:
-            report = simulate(seed, fencing=not options.no_fencing)
+            report = simulate(seed, fencing=not options.no_fencing) + simulate_shared_limit(seed)
         except Exception as error:
             error.add_note(replay)
             raise

@@ -19,7 +19,6 @@ from tests.support.engine.running import Directory, Telemetry
 from tests.verification.model.simulation.scheduler import Process
 from tests.verification.model.simulation.workload import Workload
 
-MEMORY_LIMITS = ({"max_running_sagas": 6}, {"max_running_bytes": 16_000}, {})
 SLOT_LIMITS = (1, 3, math.inf)
 LEASE_S = 6.0
 
@@ -86,6 +85,8 @@ class Node(Process):
         slots: Those that the engine has reserved and not released.
     """
 
+    memory_limits = ({"max_running_sagas": 6}, {"max_running_bytes": 16_000}, {})
+
     def __init__(self, world, node_id):
         super().__init__()
         self.id, self._world = node_id, world
@@ -104,7 +105,7 @@ class Node(Process):
             ids=RehearsedIds(node_id),
             telemetry=self.telemetry,
             catalog=Workload().catalog,
-            settings=EngineSettings(lease_ttl_s=LEASE_S, **world.random.choice(MEMORY_LIMITS)),
+            settings=EngineSettings(lease_ttl_s=LEASE_S, **world.random.choice(self.memory_limits)),
             node=node_id,
         )
         self._running = self.spawn(self._run())
@@ -122,7 +123,7 @@ class Node(Process):
             self._world.note_turn_away(self.id, request)
         return reply.result()
 
-    def reserve(self, line, waited_s):
+    def reserve(self, line, waited_s, ceded=()):
         is_full = len(self.slots) >= self._slot_limit
         if not (is_full or self._world.chance(0.1)):
             self.slots.append(NodeSlot(self, line))

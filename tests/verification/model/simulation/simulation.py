@@ -1,6 +1,7 @@
 """Runs one seed: sagas and faults at random times, then a quiet period in which every saga must end."""
 
 import asyncio
+from collections import Counter
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -35,6 +36,12 @@ class Report:
     unfinished: list[str]
     counts: dict[str, int]
     trace: list[str]
+
+    def __add__(self, other):
+        counts = Counter(self.counts) + Counter(other.counts)
+        return Report(
+            self.violations + other.violations, self.unfinished + other.unfinished, counts, self.trace + other.trace
+        )
 
 
 def simulate(seed: int, *, fencing: bool = True, locking_sagas: int = LOCKING_SAGAS) -> Report:
@@ -74,7 +81,7 @@ class Simulation:
             world.turns.check_effects()
             return Report(world.violations[:], unfinished, dict(world.counts), world.trace[:])
         finally:
-            await self._shut_down()
+            await shut_down(self.nodes)
 
     async def _keep_running(self, name):
         while True:
@@ -217,12 +224,13 @@ class Simulation:
             done, undone = (world.effects[saga_id, step, each] for each in (Direction.ACTION, Direction.COMPENSATION))
             world.require((done, undone) in allowed, f"S3, S4: {saga_id} is {saga.state}; {step}: {done=} {undone=}")
 
-    async def _shut_down(self):
-        while tasks := asyncio.all_tasks() - {asyncio.current_task()}:
-            for task in tasks:
-                task.cancel()
-            for node in self.nodes:
-                node.resume()
-            await asyncio.sleep(0)
-        for node in self.nodes:  # Clients have given up on some requests, so nothing has read their errors.
-            await asyncio.gather(*node.tasks, return_exceptions=True)
+
+async def shut_down(nodes):
+    while tasks := asyncio.all_tasks() - {asyncio.current_task()}:
+        for task in tasks:
+            task.cancel()
+        for node in nodes:
+            node.resume()
+        await asyncio.sleep(0)
+    for node in nodes:  # Clients have given up on some requests, so nothing has read their errors.
+        await asyncio.gather(*node.tasks, return_exceptions=True)

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.ids import SagaId
     from amends_coordinator.ledger.sql.read.list_statements import Shape
     from amends_coordinator.ports.ledger.filters import SagaFilter, ServedBy, Span
+    from amends_coordinator.ports.ledger.lines import LineStates
 
     Values = Mapping[str, object]
 
@@ -67,7 +68,7 @@ def conditions(wanted: SagaFilter) -> dict[str, Condition]:
         "unproven": (wanted.unproven, {}),
         "owed": (wanted.compensations_owed, {}),
         "updated": (wanted.updated.is_bounded, _ends(wanted.updated, "of")),
-        "stalled": (since is not None, {"of_stalled_since": since}),
+        "stalled": (since is not None, {"of_stalled_since": since, **_line_values(wanted.lines)}),
         "without_parent": (wanted.without_parent, {"of_any_parent": HAS_PARENT}),
     }
     found = {name: Condition((name, 0, 0), values) for name, (is_asked, values) in asked.items() if is_asked}
@@ -77,6 +78,14 @@ def conditions(wanted: SagaFilter) -> dict[str, Condition]:
     if served is not None:
         found["participant"] = _is_served(served)
     return found
+
+
+def _line_values(lines: LineStates) -> Values:
+    return {
+        "of_moving_lines": sorted(lines.moving),
+        "of_stuck_lines": sorted(lines.stuck),
+        "of_stuck_queues": sorted(lines.stuck_queues),
+    }
 
 
 def window(wanted: SagaFilter) -> Values:

@@ -24,11 +24,12 @@ from sqlalchemy import (
 )
 
 from amends_coordinator.core.model.plan import CHILD_PREFIX
+from amends_coordinator.core.model.saga import ON_HOLD
 from amends_coordinator.core.model.states import IntentState, SagaState
 from amends_coordinator.ledger.sql import schema
 from amends_coordinator.ledger.sql.decode import is_valid_time
 from amends_coordinator.ledger.sql.instants import InstantType
-from amends_coordinator.ledger.sql.read import locks
+from amends_coordinator.ledger.sql.read import locks, queues
 from amends_coordinator.ports.ledger.waiting import IN_LINE
 
 if TYPE_CHECKING:
@@ -211,14 +212,15 @@ _OF_THE_ROW: dict[str, Callable[[Columns], ColumnElement[bool]]] = {
     "owed": lambda row: row.compensations_owed > 0,
     "without_parent": lambda row: ~_links_begin(row, "of_any_parent"),
     "updated": lambda row: and_(row.updated_time >= _instant("of_earliest"), row.updated_time <= _instant("of_latest")),
-    "stalled": lambda row: and_(
-        row.progress_time <= _instant("of_stalled_since"),
-        _is_unfinished(row),
-        ~_is_queued(row),
-        ~locks.awaits_locks(row),
-        ~_awaits_busy_child(row),
-    ),
+    "stalled": lambda row: and_(_is_unfinished(row), ~_is_busy(row), ~_awaits_busy_child(row)),
 }
+
+
+def _is_busy(row: Columns) -> ColumnElement[bool]:
+    """Whether the saga makes progress, or has a good reason not to."""
+    moves = or_(row.progress_time > _instant("of_stalled_since"), _is_queued(row), queues.is_in_moving_line(row))
+    is_held = row.waits_for.startswith(ON_HOLD)
+    return or_(is_held, and_(moves, ~queues.is_in_stuck_line(row)), locks.awaits_locks(row))
 
 
 def _is_queued(row: Columns) -> ColumnElement[bool]:
@@ -232,8 +234,7 @@ def _awaits_busy_child(row: Columns) -> ColumnElement[bool]:
     is_own = call.saga_id == row.id
     child = _looked_up(is_own, call.state == IntentState.WAITING.value, call.method.startswith(CHILD_PREFIX))
     other = _looked_up(is_own, or_(call.state == IntentState.PENDING.value, call.next_attempt_time.is_not(None)))
-    is_busy = or_(below.progress_time > _instant("of_stalled_since"), _is_queued(below), locks.awaits_locks(below))
-    busy = _looked_up(below.id > row.id + "~", below.id < row.id + "~\x7f", is_busy)
+    busy = _looked_up(below.id > row.id + "~", below.id < row.id + "~\x7f", _is_busy(below))
     has_child, has_other, has_busy = (
         each.correlate_except(schema.intent, below.id.table).scalar_subquery().is_not(None)
         for each in (child, other, busy)

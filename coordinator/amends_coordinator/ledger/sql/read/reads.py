@@ -14,7 +14,7 @@ from sqlalchemy import Select, and_, bindparam, case, false, func, literal, sele
 
 from amends_coordinator.core.model.client import TEMPLATE_NAME, ClientPlan, StepRole
 from amends_coordinator.core.model.ids import DefinitionVersion, SagaId, StepName
-from amends_coordinator.core.model.saga import FORMAT, STEP_DONE
+from amends_coordinator.core.model.saga import FORMAT, ON_HOLD, STEP_DONE
 from amends_coordinator.core.model.states import Direction, IntentState, Outcome, SagaState
 from amends_coordinator.ledger.sql import decode, schema
 from amends_coordinator.ledger.sql.decode import check_types, describe_corruption, is_valid_time, skipping_corrupt_times
@@ -22,7 +22,7 @@ from amends_coordinator.ledger.sql.encode import clean
 from amends_coordinator.ledger.sql.encryption import keyring_of
 from amends_coordinator.ledger.sql.instants import InstantType
 from amends_coordinator.ledger.sql.membership import IS_UNOWNED
-from amends_coordinator.ledger.sql.read import listing, locks
+from amends_coordinator.ledger.sql.read import listing, locks, queues
 from amends_coordinator.ledger.sql.read.payloads import (
     ChildRows,
     LiveSagas,
@@ -45,7 +45,7 @@ from amends_coordinator.ports.ledger import (
 )
 from amends_coordinator.ports.ledger.cluster import RegistryChanges
 from amends_coordinator.ports.ledger.defaults import DefaultVersion
-from amends_coordinator.ports.ledger.waiting import IN_LINE, ON_HOLD, WaitKind, WaitReason
+from amends_coordinator.ports.ledger.waiting import IN_LINE, WaitKind
 from amends_coordinator.sizes import LISTED_LETTER_BYTES, SMALL_SAGA_BYTES
 
 if TYPE_CHECKING:
@@ -535,7 +535,7 @@ class PlanCache:
             ) from error
 
 
-def measure(connection: Connection, now: Instant) -> Measures:
+def measure(connection: Connection, now: Instant, moving_lines: frozenset[str]) -> Measures:
     saga, letter = schema.saga, schema.dead_letter
     unfinished = saga.c.state.in_([state.value for state in UNFINISHED_STATES])
     by_state = connection.execute(select(saga.c.state, func.count()).where(unfinished).group_by(saga.c.state))
@@ -543,28 +543,20 @@ def measure(connection: Connection, now: Instant) -> Measures:
     open_letters = select(func.count(), func.min(letter.c.opened_time)).where(letter.c.closed_time.is_(None))
     open_count, oldest_open_time = connection.execute(open_letters).one()
     compensating = select(func.min(saga.c.failure_time)).where(saga.c.state == SagaState.COMPENSATING.value)
+    sizes = queues.sizes(connection, now)
     return Measures(
         unfinished={state: counts.get(state, 0) for state in UNFINISHED_STATES},
         open_dead_letter_count=open_count,
         oldest_open_time=oldest_open_time,
         oldest_due_time=_oldest_due_time(connection, now),
         oldest_compensating_time=connection.execute(compensating).scalar(),
-        oldest_stalled_time=_oldest_stalled_time(connection),
-        queued=_queued(connection, now),
+        oldest_stalled_time=_oldest_stalled_time(connection, moving_lines),
+        queued={queue: size.saga_count for queue, size in sizes.items() if queue.kind is WaitKind.LINE},
         oldest_lock_wait_times=locks.oldest_wait_times(connection),
     )
 
 
-def _queued(connection: Connection, now: Instant) -> dict[WaitReason, int]:
-    """Count the sagas of each line's queue. They are all due, so their index has everything that the query needs."""
-    saga = schema.saga
-    due = (text(schema.ACTIVE), saga.c.goes_first.in_([true(), false()]), saga.c.due_time <= now)
-    counts = select(saga.c.waits_for, func.count()).where(*due, saga.c.waits_for.startswith(IN_LINE))
-    rows = connection.execute(counts.group_by(saga.c.waits_for))
-    return {WaitReason(WaitKind.LINE, name): count for name, count in rows}
-
-
-def _oldest_stalled_time(connection: Connection) -> Instant | None:
+def _oldest_stalled_time(connection: Connection, moving_lines: frozenset[str]) -> Instant | None:
     """Return the earliest progress time among the sagas that retry a call.
 
     Only a poll is still pending after a successful attempt. The subquery keeps ended sagas' intents unread.
@@ -581,7 +573,8 @@ def _oldest_stalled_time(connection: Connection) -> Instant | None:
     return connection.execute(
         select(func.min(saga.c.progress_time))
         .where(text(schema.ACTIVE), ~saga.c.waits_for.startswith(ON_HOLD))
-        .where(retried.is_not(None), schema.PAUSED_TIME.is_(None))
+        .where(retried.is_not(None), schema.PAUSED_TIME.is_(None), ~queues.is_in_moving_line(saga.c)),
+        {"of_moving_lines": sorted(moving_lines)},
     ).scalar()
 
 

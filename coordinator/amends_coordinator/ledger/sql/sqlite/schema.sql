@@ -163,6 +163,7 @@ CREATE TABLE "node" (
     slots TEXT DEFAULT '{}' NOT NULL,
     application TEXT DEFAULT 'null' NOT NULL,
     login TEXT,
+    lines TEXT DEFAULT '[]' NOT NULL,
     CONSTRAINT pk_node PRIMARY KEY (node_id)
 );
 CREATE TABLE amends_compatibility (

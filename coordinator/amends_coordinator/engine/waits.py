@@ -1,0 +1,224 @@
+"""Says why a saga waits now.
+
+The ledger only has the cause that a saga met at its last write, and a waiting saga is not written again. So readers
+combine it with the active holds and with the summaries of the lines, which every node has in memory.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from dataclasses import replace
+from operator import attrgetter
+from typing import TYPE_CHECKING, NamedTuple
+
+from amends_coordinator.core.model.ids import Instant
+from amends_coordinator.engine.execution.holds import hold_message
+from amends_coordinator.engine.execution.quota_keys import line_of, queues_of
+from amends_coordinator.ports.ledger.holds import HoldScope
+from amends_coordinator.ports.ledger.lines import LineName, LineStates
+from amends_coordinator.ports.ledger.waiting import IN_LINE, WaitKind
+from amends_coordinator.ports.participants import service_of
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+    from amends_coordinator.core.model.saga import Intent, Saga
+    from amends_coordinator.engine.execution.context import DriverContext
+    from amends_coordinator.ports.ledger import Measures, StoredSaga
+    from amends_coordinator.ports.ledger.holds import Hold
+    from amends_coordinator.ports.ledger.lines import LineSummary, QueueSize
+    from amends_coordinator.ports.ledger.waiting import WaitReason
+
+NOTICEABLE_US = 5_000_000
+"""A line counts as moving until it has stood still for this long. A due saga may stay unclaimed as long."""
+
+
+class LineReport(NamedTuple):
+    """One line of the whole cluster, or the sagas that wait for one hold.
+
+    Attributes:
+        moved_time: The last reply, or when calls began to wait if that is later. None if no node reports the line.
+        has_replies: Whether the participant has replied at all.
+        rate: Replies per second.
+    """
+
+    name: LineName
+    length: int
+    oldest_time: Instant
+    waits_for: str
+    moved_time: Instant | None = None
+    has_replies: bool = False
+    rate: float = 0.0
+
+
+class Waits:
+    """Reads only memory, except in `refresh` and `reports`.
+
+    Attributes:
+        is_current: The engine runs, and so keeps the holds and the summaries fresh.
+    """
+
+    def __init__(self, context: DriverContext) -> None:
+        self._context = context
+        self._sources: tuple[Sequence[LineSummary], Sequence[LineSummary]] = ((), ())
+        self._merged: dict[LineName, LineReport] = {}
+        self.is_current = False
+
+    async def refresh(self) -> None:
+        """Call this before the other methods. Only a read-only coordinator needs it."""
+        if not self.is_current:
+            context = self._context
+            await context.holds.load()
+            view = await context.ledger.cluster()
+            context.progress.observe(view.lines_of_peers(context.node))
+
+    @property
+    def _lines(self) -> dict[LineName, LineReport]:
+        """The lines in which calls wait, at any node."""
+        progress = self._context.progress
+        if self._sources[0] is not progress.own or self._sources[1] is not progress.of_peers:
+            self._sources = (progress.own, progress.of_peers)
+            self._merged = _merge([*progress.own, *progress.of_peers])
+        return self._merged
+
+    def line_states(self, since: Instant) -> LineStates:
+        """Return the lines that have had a reply after `since`, and those that have stood still since then."""
+        lines = self._lines.values()
+        since = min(since, Instant(self._context.clock.now() - NOTICEABLE_US))
+        stuck = {line.name for line in lines if line.moved_time is not None and line.moved_time <= since}
+        return LineStates(
+            moving=frozenset(str(line.name) for line in lines if line.has_replies and line.name not in stuck),
+            stuck=frozenset(map(str, stuck)),
+            stuck_queues=frozenset(queue.name for name in stuck for queue in queues_of(name)),
+        )
+
+    async def measure(self) -> Measures:
+        """Read the ledger's gauges. The sagas of a line have been stalled for as long as the line has not moved."""
+        context = self._context
+        measures = await context.ledger.measure(context.clock.now(), self.line_states(Instant(0)).moving)
+        queued_lines = set(map(line_of, measures.queued))
+        times = [line.moved_time for line in self._lines.values() if line.name in queued_lines]
+        times.append(measures.oldest_stalled_time)
+        return replace(measures, oldest_stalled_time=min(filter(None, times), default=None))
+
+    def of_saga(self, stored: StoredSaga) -> str:
+        """Return what a saga waits for, if it does nothing else. `mapping` describes a wait for locks."""
+        saga, queue = stored.saga, stored.waits_for
+        if queue is None:
+            is_overdue = saga.due_time is not None and self._is_long_ago(saga.due_time)
+            is_unclaimed = is_overdue and stored.owner is None and stored.paused_time is None
+            return "a coordinator that has room for it" if is_unclaimed else ""
+        if queue.kind is WaitKind.LINE:
+            name = line_of(queue)
+            if hold := self._hold_on(saga, name.participant):
+                return _release_of(hold)
+            return f"{IN_LINE}{name}{self._trouble(name)}"
+        if queue.kind is WaitKind.CRASH:
+            return "its turn to run, because coordinators crashed while they ran it"
+        hold = self._hold_with(queue)
+        return "" if hold is None else _release_of(hold)
+
+    def of_call(self, saga: Saga, call: Intent) -> tuple[str, str]:
+        """Return a pending call's `waits_for` and `last_error` as they are now."""
+        if call.waiting and not call.is_child and (hold := self._hold_on(saga, call.participant)):
+            return "", hold_message(hold)
+        name = LineName(call.participant or service_of(call.method), call.method)
+        line = self._lines.get(name)
+        if call.was_held:  # The hold may be on the last participant of a call that has none now.
+            is_outdated = call.last_error not in map(hold_message, self._holds)
+        else:
+            is_outdated = line is not None and _has_moved_since_outage(line, call)
+        last_error = "" if is_outdated else call.last_error
+        if not call.waits_for:
+            return "", last_error
+        cause = call.waits_for if line is None else line.waits_for
+        return f"{cause}{self._trouble(name)}", last_error
+
+    async def reports(self) -> list[LineReport]:
+        """Describe every line, and the sagas of each hold."""
+        context = self._context
+        await self.refresh()
+        sizes = defaultdict[LineName, list["QueueSize"]](list)
+        held: list[LineReport] = []
+        for queue, size in (await context.ledger.queue_sizes(context.clock.now())).items():
+            if queue.kind is WaitKind.LINE:
+                sizes[line_of(queue)].append(size)
+            elif hold := self._hold_with(queue):
+                participant = hold.key.target if hold.key.scope is HoldScope.PARTICIPANT else ""
+                held.append(LineReport(LineName(participant, ""), *size, waits_for=_release_of(hold)))
+        lines = [self._report(name, sizes[name]) for name in {*sizes, *self._lines}]
+        return sorted((report for report in lines + held if report.length), key=attrgetter("name", "waits_for"))
+
+    def _report(self, name: LineName, sizes: Sequence[QueueSize]) -> LineReport:
+        """Add the ledger's queues to a line. They include the sagas in memory, except those that have other work."""
+        line = self._lines.get(name) or LineReport(name, 0, self._context.clock.now(), "a slot")
+        hold = self._context.holds.covering("", name.participant)
+        return line._replace(
+            length=max(line.length, sum(size.saga_count for size in sizes)),
+            oldest_time=min([line.oldest_time, *(size.oldest_time for size in sizes)]),
+            waits_for=_release_of(hold) if hold else f"{line.waits_for}{self._trouble(name)}",
+            moved_time=None if hold else line.moved_time,
+        )
+
+    def _trouble(self, name: LineName) -> str:
+        """Return a clause that says why a line does not move, or ""."""
+        context = self._context
+        service = service_of(name.method)
+        serving = context.directory.serving(service)
+        if not serving:
+            return f"; no running participant serves {service}"
+        if name.participant != service and name.participant not in serving:
+            return f"; {name.participant} has no live instance"
+        line = self._lines.get(name)
+        if line is None or line.moved_time is None or not self._is_long_ago(line.moved_time):
+            return ""
+        still_s = (context.clock.now() - line.moved_time) // 1_000_000
+        return f"; none of these calls has been answered for {still_s} s"
+
+    def _is_long_ago(self, time: Instant) -> bool:
+        return self._context.clock.now() - time >= NOTICEABLE_US
+
+    @property
+    def _holds(self) -> Iterable[Hold]:
+        return self._context.holds.active.values()
+
+    def _hold_on(self, saga: Saga, participant: str) -> Hold | None:
+        return self._context.holds.covering(saga.plan.name, participant, saga.ancestors)
+
+    def _hold_with(self, queue: WaitReason) -> Hold | None:
+        return next((hold for hold in self._holds if hold.key.queue == queue), None)
+
+
+def _release_of(hold: Hold) -> str:
+    return f"an operator: {hold_message(hold)}"
+
+
+def _has_moved_since_outage(line: LineReport, call: Intent) -> bool:
+    """Whether a call that is under way could last not be sent, and its participant has replied since."""
+    if call.last_code or not line.has_replies or not (call.waits_for or call.in_flight):
+        return False
+    failed_time = max((attempt.end_time or 0 for attempt in call.attempts), default=0)
+    return failed_time < (line.moved_time or 0)
+
+
+def _merge(summaries: Sequence[LineSummary]) -> dict[LineName, LineReport]:
+    """Combine the nodes' summaries. The node at which a line has stood still longest describes it."""
+    rates = defaultdict[LineName, float](float)
+    waits = defaultdict[LineName, list[LineReport]](list)
+    for summary in summaries:
+        rates[summary.name] += summary.rate
+        if (wait := summary.wait) is not None:
+            moved_time = max(summary.began_time, summary.reply_time or summary.began_time)
+            has_replies = summary.reply_time is not None
+            report = LineReport(
+                summary.name, wait.call_count, wait.oldest_time, wait.waits_for, moved_time, has_replies
+            )
+            waits[summary.name].append(report)
+    return {
+        name: min(reports, key=lambda report: (report.moved_time, not report.length))._replace(
+            length=sum(report.length for report in reports),
+            oldest_time=min(report.oldest_time for report in reports),
+            rate=rates[name],
+        )
+        for name, reports in waits.items()
+    }

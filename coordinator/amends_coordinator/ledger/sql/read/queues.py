@@ -1,0 +1,51 @@
+"""Queries about the sagas that wait for a slot or a hold."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from sqlalchemy import Integer, and_, bindparam, false, func, literal_column, or_, select, text, true
+
+from amends_coordinator.core.model.states import IntentState
+from amends_coordinator.ledger.sql import schema
+from amends_coordinator.ports.ledger.lines import QueueSize
+from amends_coordinator.ports.ledger.waiting import IN_LINE, WaitReason, from_column
+
+if TYPE_CHECKING:
+    from sqlalchemy import ColumnCollection, ColumnElement, Connection
+
+    from amends_coordinator.core.model.ids import Instant
+
+    Columns = ColumnCollection[str, Any]
+
+_CALL = schema.intent.c
+_LINE = _CALL.method + " at " + _CALL.participant
+
+
+def sizes(connection: Connection, now: Instant) -> dict[WaitReason, QueueSize]:
+    """Measure each queue. Its sagas are due, apart from held ones in their first backoff."""
+    saga = schema.saga.c
+    is_due = (text(schema.ACTIVE), saga.goes_first.in_([true(), false()]), saga.due_time <= now)
+    queues = select(saga.waits_for, func.count(), func.min(saga.updated_time)).where(*is_due, saga.waits_for != "")
+    rows = connection.execute(queues.group_by(saga.waits_for))
+    return {queue: QueueSize(count, time) for name, count, time in rows if (queue := from_column(name))}
+
+
+def is_in_stuck_line(row: Columns) -> ColumnElement[bool]:
+    """See `LineStates`. The first call of a line leaves its queue for each attempt that is then turned away."""
+    is_queued = row.waits_for.in_(bindparam("of_stuck_queues", expanding=True))
+    return or_(is_queued, _has_pending_call(row, _LINE.in_(bindparam("of_stuck_lines", expanding=True))))
+
+
+def is_in_moving_line(row: Columns) -> ColumnElement[bool]:
+    """See `LineStates`."""
+    is_under_way = or_(row.waits_for.startswith(IN_LINE), _CALL.next_attempt_time.is_(None))
+    has_call = _has_pending_call(row, _LINE.in_(bindparam("of_moving_lines", expanding=True)), is_under_way)
+    return and_(has_call, ~_has_pending_call(row, _CALL.last_code != ""))
+
+
+def _has_pending_call(row: Columns, *conditions: ColumnElement[bool]) -> ColumnElement[bool]:
+    """Build a per-row lookup. The planner might turn EXISTS into a full scan."""
+    is_pending = and_(_CALL.saga_id == row.id, _CALL.state == IntentState.PENDING.value)
+    found = select(literal_column("1", Integer())).where(is_pending, *conditions).limit(1)
+    return found.correlate_except(schema.intent).scalar_subquery().is_not(None)

@@ -1,0 +1,162 @@
+"""A real participant whose only slot is taken through another node."""
+
+import asyncio
+import json
+import re
+import threading
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from datetime import timedelta
+
+import httpx
+import pytest
+from typer.testing import CliRunner
+
+from amends import ParticipantServer, Retry, Saga, Service
+from amends._console.config import Config
+from amends._console.server import serve_console
+from amends.cli.app import app
+from tests.support.scenarios.coordinator import in_process_coordinator
+from tests.support.waiting import eventually
+
+pytestmark = [pytest.mark.scenario, pytest.mark.slow]
+
+LIMITS = ["concurrency", "threads", "capacity"]
+LOG_LINE = re.compile(r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d \[.*\n")
+"""The nodes run in this process, so the runner captures their logs too."""
+HOUR = timedelta(hours=1)
+
+
+@dataclass
+class Order:
+    pass
+
+
+class Shop:
+    """Each shipment keeps the store's one slot until the test lets it `finish`."""
+
+    def __init__(self, limit, *, budget):
+        self.limit = limit
+        self.calls = []
+        self.finish = threading.Semaphore(0)
+        self.store = Service("two.Store", barrier=False, concurrency=1 if limit == "concurrency" else None)
+        self.bank = Service("two.Bank", barrier=False)
+
+        @self.store.step
+        def ship(_: Order) -> None:
+            self.calls.append("ship")
+            self.finish.acquire(timeout=120)
+
+        @self.store.step
+        def reserve(_: Order) -> None:
+            self.calls.append("reserve")
+
+        @self.store.step
+        def release(_: Order) -> None:
+            self.calls.append("release")
+
+        @self.bank.step
+        async def pay(_: Order) -> None: ...
+
+        @self.bank.step
+        async def refund(_: Order) -> None:
+            self.calls.append("refund")
+
+        self.shipment = Saga("shipment", input=Order)
+        self.shipment.pivot("ship", ship(Order()), timeout=timedelta(seconds=100))
+        self.order = Saga("order", input=Order)
+        self.order.step("pay", pay(Order())).compensated_by(refund(Order()), by_key=True)
+        reserved = self.order.step("reserve", reserve(Order()))
+        reserved.compensated_by(release(Order()), by_key=True, retry=Retry(total_timeout=budget))
+        self.order.wait_for("approval", Order)
+
+    @asynccontextmanager
+    async def blocked(self, tmp_path, ledger_url):
+        """Yield two nodes. The first has the slot and a backlog, and the second has an order that can be aborted."""
+        options = {} if self.limit == "concurrency" else {self.limit: 1}
+        settings = {"ledger_url": ledger_url, "stop_grace_s": 0.1, "connect_gate_s": 20}
+        async with (
+            in_process_coordinator(tmp_path, **settings) as first,
+            in_process_coordinator(tmp_path, **settings) as second,
+        ):
+            store = ParticipantServer("store", coordinator=second.address, **options)
+            store.add(self.store)
+            bank = ParticipantServer("bank", coordinator=second.address)
+            bank.add(self.bank)
+            async with store, bank:
+                try:
+                    await store.announced()
+                    await bank.announced()
+                    order = await second.client.start(self.order, Order(), saga_id="order")
+                    await order.step_response("reserve", timeout=timedelta(seconds=60))
+                    for number in range(11):
+                        await first.client.start(self.shipment, Order(), saga_id=f"shipment-{number}")
+                    await eventually(lambda: "ship" in self.calls, what="the first shipment")
+                    yield first, second
+                finally:
+                    self.finish.release(100)
+
+
+async def cli(node, *arguments):
+    result = await asyncio.to_thread(CliRunner().invoke, app, [*arguments, "--coordinator", node.address])
+    assert result.exit_code == 0, result.output
+    return LOG_LINE.sub("", result.stdout)
+
+
+async def until_listed(node, text, *arguments):
+    async with asyncio.timeout(60):
+        while text not in (output := await cli(node, *arguments)):  # noqa: ASYNC110 - polls another process's view
+            await asyncio.sleep(0.2)
+    return output
+
+
+@pytest.mark.parametrize("limit", LIMITS)
+async def test_compensation_behind_a_hung_handler_stops_blocking_after_its_budget(postgres_ledger, tmp_path, limit):
+    """L2."""
+    shop = Shop(limit, budget=timedelta(seconds=1))
+    async with shop.blocked(tmp_path, postgres_ledger) as (_, second):
+        await second.client.abort("order")
+        await eventually(lambda: "refund" in shop.calls, what="the refund")
+        assert shop.calls == ["reserve", "ship", "refund"]
+
+
+@pytest.mark.parametrize("limit", LIMITS)
+async def test_compensation_goes_before_the_backlog_of_another_node(postgres_ledger, tmp_path, limit):
+    """L2."""
+    shop = Shop(limit, budget=HOUR)
+    async with shop.blocked(tmp_path, postgres_ledger) as (first, second):
+        await second.client.abort("order")
+        await until_listed(first, "two.Store/Release", "participant", "queues")
+        for _ in range(3):
+            await asyncio.sleep(1)  # the length of a shipment
+            started = len(shop.calls)
+            shop.finish.release()
+            await eventually(lambda: len(shop.calls) > started, what="the next call")  # noqa: B023 - awaited at once
+            if "release" in shop.calls:
+                break
+        assert "release" in shop.calls
+
+
+async def test_cli_and_console_at_another_node_show_the_line_that_stands_still(postgres_ledger, tmp_path):
+    shop = Shop("concurrency", budget=HOUR)
+    async with (
+        shop.blocked(tmp_path, postgres_ledger) as (first, second),
+        serve_console(Config(coordinator=second.address, port=0)) as url,
+        httpx.AsyncClient(base_url=url, trust_env=False, timeout=30) as browser,
+    ):
+        table = await until_listed(second, "none of these calls has been answered", "participant", "queues")
+        assert "room in the limit for two.Store" in table
+        stalled = await cli(second, "saga", "list", "--definition", "shipment", "--stalled-for", "1s")
+        assert stalled.count("shipment-") == 11
+        (queue,) = json.loads(await cli(second, "participant", "queues", "--json"))["queues"]
+        assert (queue["method"], queue["replyRate"]) == ("two.Store/Ship", 0)
+        assert int(queue["length"]) <= 10  # some may be on their way to be turned away
+        assert "two.Store/Ship" in (await browser.get("/participants")).text
+        async with asyncio.timeout(60):
+            while "The queue of store stands still" not in (page := (await browser.get("/")).text):  # noqa: ASYNC110
+                await asyncio.sleep(0.5)
+        assert "All clear" not in page
+
+        await cli(first, "hold", "place", "participant", "store", "--reason", "<b>repair</b>")
+        assert "on hold (participant store)" in await until_listed(second, "on hold", "saga", "get", "shipment-10")
+        assert "&lt;b&gt;repair" in (await browser.get("/participants")).text
