@@ -140,8 +140,8 @@ groups:
         labels:
           severity: page
         annotations:
-          summary: "a saga has retried a call for {{ $value | humanizeDuration }}"
-          description: A participant is missing, unreachable or keeps asking for a retry.
+          summary: "a saga has been stalled for {{ $value | humanizeDuration }}"
+          description: A participant is missing, unreachable, hung or keeps asking for a retry.
           runbook: docs/guides/alerts.md#amendssagastalled
 
       # Keep this below your `lock_timeout`. A waiter that times out raises AmendsSagasGivenUp instead.

@@ -294,8 +294,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: page, job: shop}
             exp_annotations:
-              summary: "a saga has retried a call for 20m 0s"
-              description: A participant is missing, unreachable or keeps asking for a retry.
+              summary: "a saga has been stalled for 20m 0s"
+              description: A participant is missing, unreachable, hung or keeps asking for a retry.
               runbook: docs/guides/alerts.md#amendssagastalled
       - alertname: AmendsEverythingHeld
         eval_time: 15m

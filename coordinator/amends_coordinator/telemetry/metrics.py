@@ -221,7 +221,7 @@ def _observe(meter: Meter, gauges: Gauges) -> None:
     used = "Share of the validity period that the node's TLS certificate has spent, or 0."
     gauge(names.METRIC_CERTIFICATE_USED, "{lifetime}", used, "", lambda: {"": gauges.certificate_lifetime_used})
     for name, description, read in (
-        (names.METRIC_STALLED_OLDEST_AGE, "Longest time without progress during retries, or 0.", gauges.oldest_stalled),
+        (names.METRIC_STALLED_OLDEST_AGE, "Longest stall of a retried call or a queue, or 0.", gauges.oldest_stalled),
         (names.METRIC_DEAD_LETTER_OLDEST_AGE, "Age of the oldest open dead letter, or 0.", gauges.oldest_dead_letter),
         (names.METRIC_COMPENSATING_OLDEST_AGE, "Age of the oldest active rollback, or 0.", gauges.oldest_compensating),
         (
