@@ -17,7 +17,7 @@ from amends._console.config import Config
 from amends._console.server import serve_console
 from amends.cli.app import app
 from tests.support.scenarios.coordinator import in_process_coordinator
-from tests.support.waiting import eventually
+from tests.support.waiting import eventually, pause
 
 pytestmark = [pytest.mark.scenario, pytest.mark.slow]
 
@@ -105,8 +105,8 @@ async def cli(node, *arguments):
 
 async def until_listed(node, text, *arguments):
     async with asyncio.timeout(60):
-        while text not in (output := await cli(node, *arguments)):  # noqa: ASYNC110 - polls another process's view
-            await asyncio.sleep(0.2)
+        while text not in (output := await cli(node, *arguments)):
+            await pause(0.2)
     return output
 
 
@@ -128,7 +128,7 @@ async def test_compensation_goes_before_the_backlog_of_another_node(postgres_led
         await second.client.abort("order")
         await until_listed(first, "two.Store/Release", "participant", "queues")
         for _ in range(3):
-            await asyncio.sleep(1)  # the length of a shipment
+            await pause(1)  # the length of a shipment
             started = len(shop.calls)
             shop.finish.release()
             await eventually(lambda: len(shop.calls) > started, what="the next call")  # noqa: B023 - awaited at once
@@ -153,8 +153,8 @@ async def test_cli_and_console_at_another_node_show_the_line_that_stands_still(p
         assert int(queue["length"]) <= 10  # some may be on their way to be turned away
         assert "two.Store/Ship" in (await browser.get("/participants")).text
         async with asyncio.timeout(60):
-            while "The queue of store stands still" not in (page := (await browser.get("/")).text):  # noqa: ASYNC110
-                await asyncio.sleep(0.5)
+            while "The queue of store stands still" not in (page := (await browser.get("/")).text):
+                await pause(0.5)
         assert "All clear" not in page
 
         await cli(first, "hold", "place", "participant", "store", "--reason", "<b>repair</b>")
