@@ -8,7 +8,7 @@ from amends import Saga
 from amends_coordinator.ports.ledger.filters import SagaFilter
 from amends_coordinator.ports.ledger.holds import HoldKey, HoldScope
 from tests.coordinator.engine.cluster import ACTOR, in_cluster
-from tests.coordinator.engine.test_waiting_for_slots import (
+from tests.coordinator.engine.mailroom import (
     DAY,
     HEAD,
     Letter,
