@@ -156,7 +156,9 @@ def test_a_swallowed_error_is_found(sqlite_database, opened):
 @pytest.mark.parametrize("opened", [in_sync_session, in_async_session, in_django])
 def test_postgresql_aborts_the_transaction_or_the_savepoint(postgres_database, opened):
     """The barrier cannot commit an aborted transaction, so only a savepoint lets the step report a false success."""
-    aborted = matrix_of(postgres_database, opened, swallows).run(SOLD_FAILS)
+    matrix = matrix_of(postgres_database, opened, swallows)
+    assert [case.name for case in matrix.cases() if "OperationalError" in case.name] == [SOLD_FAILS]
+    aborted = matrix.run(SOLD_FAILS)
     assert (aborted.met, aborted.findings) == (True, ())
     assert "sell/action #2 SUCCEEDED" in aborted.timeline
     (finding,) = matrix_of(postgres_database, opened, swallows_in_a_savepoint).run(aborted.case).findings
