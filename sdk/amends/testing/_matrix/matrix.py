@@ -230,7 +230,7 @@ class FaultMatrix(Generic[In, Out]):
 
         pytest lists the cases while it collects tests, so it creates your world before any fixture exists. It postpones
         the runs to the case `discovered-cases` if the test of a declared saga uses any fixture, or if the saga or a
-        program's world fails during collection. A large matrix has several such cases, as in `discovered-cases-2-of-9`.
+        program's world fails during collection. It splits that case of a large matrix, as in `discovered-cases-2-of-9`.
 
         Args:
             discover: If False, a declared saga does not run now. The case `discovered-cases` then stands for the cases
@@ -321,7 +321,7 @@ class FaultMatrix(Generic[In, Out]):
             result = self._discover_and_run(found, seed)
         else:
             result = run_with_races(found, lambda: run_once(found), seed=seed)
-        if not result.consistent and runs != 1:
+        if not result.consistent and (runs > 1 or isinstance(found, LateCases)):
             # A world that a fixture resets holds the data of this case's earlier runs. `no-fault` has its own test.
             baseline = next(each for each in self._baselines() if each.scenario == found.scenario)
             if not run_once(baseline).consistent:

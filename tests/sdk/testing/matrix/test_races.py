@@ -117,6 +117,12 @@ class ThreadLockAcrossAwait(Office):
 
 
 @pytest.mark.slow
+def test_runs_that_share_a_connection_are_reported():
+    result = run_one(on_sqlite("BEGIN IMMEDIATE", OneConnectionOffice))
+    assert [note for note in result.notes if "share one database connection" in note]
+
+
+@pytest.mark.slow
 def test_thread_lock_across_an_await_is_reported(monkeypatch):
     monkeypatch.setattr(blocked_loop, "LOCK_WAIT_S", 0.5)
     world = partial(ThreadLockAcrossAwait, "shared")

@@ -45,6 +45,15 @@ def test_scenario_cannot_hide_the_cases_of_a_path():
         matrix.run(matrix.cases()[-1])
 
 
+@pytest.mark.slow
+def test_path_on_which_the_saga_never_ends_has_a_failing_case():
+    trip = Saga("trip", input=Order)
+    train = trip.read_only("train", look(Ticket()), best_effort=True)
+    trip.retriable("bus", book(Ticket("bus")), when=not_(is_set(train.response)))
+    matrix = FaultMatrix(trip, input=Order(), world=lambda: BoxOffice((), sold_out=["bus"]).world())
+    assert "never ends" in matrix.run("trip/train-rejected/no-fault").report()
+
+
 def test_world_cannot_suppress_the_error_of_a_run():
     @asynccontextmanager
     async def world():
