@@ -51,6 +51,7 @@ def is_code(path: str) -> bool:
 
 ON_VIRTUAL_TIME = (
     "tests/coordinator/engine/cluster.py",
+    "tests/coordinator/engine/mailroom.py",
     "tests/sdk/adk/",
     "tests/sdk/http/steps.py",
     "tests/sdk/testing/matrix/ticket_office.py",
