@@ -51,7 +51,7 @@ def call(channel: Any, method: MethodDescriptor, data: bytes) -> Any:
 @pytest.mark.parametrize("method", METHODS, ids=lambda method: method.name)
 async def test_every_method_is_implemented(served: Served, method: MethodDescriptor) -> None:
     request = GetMessageClass(method.input_type)().SerializeToString()
-    if method.name.startswith(("List", "GetCaller")) and method.name != "ListIncompatibilities":
+    if method.name.startswith(("List", "GetCaller", "GetQueueStatistics")) and method.name != "ListIncompatibilities":
         await call(served.channel, method, request)
         return
     refusal = await refused(call(served.channel, method, request))

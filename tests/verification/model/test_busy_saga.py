@@ -10,7 +10,7 @@ from amends_coordinator.ports.engine import SagaBusyError, StartRequest
 from tests.support.waiting import eventually
 from tests.verification.model.simulation.node import Node
 from tests.verification.model.simulation.scheduler import ProcessLoop
-from tests.verification.model.simulation.simulation import IDLE_TIMEOUT_US, Simulation
+from tests.verification.model.simulation.simulation import IDLE_TIMEOUT_US, Simulation, shut_down
 from tests.verification.model.simulation.workload import Workload
 from tests.verification.model.simulation.world import World
 
@@ -37,7 +37,7 @@ def test_busy_is_reported_promptly_after_few_reads():
                     await asyncio.wait_for(other.engine.clients.submit("s", request), deadline_s)
             assert other.ledger.load.await_count <= 12
         finally:
-            await simulation._shut_down()
+            await shut_down(simulation.nodes)
 
     with asyncio.Runner(loop_factory=ProcessLoop) as runner:
         runner.run(main())

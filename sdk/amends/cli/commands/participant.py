@@ -36,7 +36,7 @@ Name = Annotated[
     str, typer.Argument(metavar="NAME", callback=trimmed, help="The participant's name.", show_default=False)
 ]
 
-participant_commands = command_group("List participants and their queues, and add or remove static ones.")
+participant_commands = command_group("List participants, and add or remove static ones.")
 
 
 @participant_commands.command()
@@ -125,7 +125,7 @@ def queues(
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
     coordinator: Coordinator = DEFAULT_COORDINATOR,
 ) -> None:
-    """Show the calls that wait for each participant, and whether they move.
+    """Show the queued calls, and whether they move.
 
     OLDEST is the longest wait. RATE counts the answers of the last 30 s, and STILL FOR is the time without one.
     """
