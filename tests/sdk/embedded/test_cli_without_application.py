@@ -19,11 +19,13 @@ from tests.support.waiting import eventually, pause
 
 READS = [
     "saga list",
+    "saga list --stalled-for 1s",
     "saga get waiting",
     "definition list",
     "definition get approve",
     "deadletter list",
     "participant list",
+    "participant queues",
     "hold list",
     "whoami",
 ]

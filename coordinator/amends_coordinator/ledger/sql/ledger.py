@@ -673,6 +673,9 @@ class ReadOnlyLedger(SqlLedger):
             await self.close()
             raise
 
+    async def cluster(self) -> ClusterView:
+        return await self._opened().pool.run(partial(membership.view, dialect=self._dialect))
+
     async def close(self) -> None:
         access, self._access = self._opened(), None
         await to_thread(access.pool.close)
