@@ -101,7 +101,7 @@ class ParticipantServer:
         advertise: The HOST or HOST:PORT at which the coordinator reaches this process. Defaults to `host` and `port`.
             Required if `host` is a wildcard such as "0.0.0.0". It may change at any restart.
         capacity: The most concurrent steps; 0 means unlimited. A coordinator sends no more. If several coordinators
-            exceed it together, the excess calls are refused as with `TryLater`.
+            exceed it together, the excess calls are turned away, and queue at their coordinators.
         stop_grace_s: Seconds that running calls get to finish at shutdown.
         threads: The size of the thread pool for sync (`def`) handlers, which must be unary. Further steps wait at
             the coordinator. A thread cannot be cancelled, so give blocking calls a timeout from

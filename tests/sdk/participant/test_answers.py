@@ -250,8 +250,8 @@ async def test_call_over_capacity_is_not_executed() -> None:
         full = await reserve(channel, as_step("order-2"))
         go_on.set()
         after = [(await first).code, (await reserve(channel, as_step("order-2"))).code]
-    assert (full.code, full.trailers["amends-executed"]) == (grpc.StatusCode.UNAVAILABLE, "no")
-    assert full.text == "inventory is full (capacity 1)"
+    assert (full.code, full.trailers["amends-executed"]) == (grpc.StatusCode.RESOURCE_EXHAUSTED, "no")
+    assert full.trailers["amends-full"] == "capacity"
     assert after == [grpc.StatusCode.OK, grpc.StatusCode.OK]
 
 

@@ -188,7 +188,7 @@ async def test_cancelled_call_holds_slot_and_key_until_thread_ends() -> None:
         goes_on.set()
         await eventually(lambda: bool(active), what="the thread's end")
         again = await _until_it_is_taken(channel)
-    assert other.text == "inventory is full (capacity 1)"
+    assert other.text == "inventory has reached its limit for capacity"
     assert (again.code, active) == (OK, [False, True])
 
 
@@ -197,7 +197,7 @@ async def _until_it_is_taken(channel: grpc.aio.Channel) -> Answer:
     async with asyncio.timeout(LONG_S):
         while True:
             answer = await reserve(channel, as_step(amends_attempt="2"))
-            if "full" not in answer.text:
+            if "amends-full" not in answer.trailers:
                 return answer
 
 

@@ -1,9 +1,9 @@
 """Runs one unary call, for sync and async handlers on both kinds of server.
 
 1. The metadata identifies the step. An ordinary call has no step but is otherwise treated alike.
-2. The handler does not run if the participant is full (as `TryLater`), the metadata or request is malformed
-   (`UNIMPLEMENTED`), or the key was used for another request (`ABORTED`). A duplicate waits for the running call, and
-   may take its result (see `late_results`). A call without a thread or beyond a limit is turned away (see `limiter`).
+2. The handler does not run if the metadata or request is malformed (`UNIMPLEMENTED`), or the key was used for another
+   request (`ABORTED`). A duplicate waits for the running call, and may take its result (see `late_results`). A call
+   without a thread, or beyond the capacity or a limit, is turned away (see `limiter`).
 3. The handler runs with the current step and trace context set. Only the first five endings prove an outcome:
 
    * It returns its response: OK, with `amends-abort-bin` if it called `abort_saga`.
@@ -136,8 +136,6 @@ class StepCalls:
                 self._keys.end(step)
                 if step.state.guard is not None:
                     self._guarded_methods.add(method.name)
-        except TryLater as later:
-            return wire.try_later(later)
         except LimitReachedError as reached:
             return wire.full(reached.name, reached.delay_s, reached.rate, participant=self.participant)
         except MalformedStepError as error:
@@ -162,7 +160,7 @@ class StepCalls:
         except NotInStep as error:
             raise MalformedStepError(str(error)) from error
         if step is not None and 0 < self._capacity < self._in_flight.count:
-            raise TryLater(f"{self.participant} is full (capacity {self._capacity})")
+            raise LimitReachedError("capacity", delay_s=0.0, rate=None)
         if not call.request.readable:
             raise MalformedStepError(
                 f"the request's bytes don't parse as the input of {call.method.name}: "

@@ -144,13 +144,8 @@ async def full(data: Path, *, too_much: bool) -> list[saga_pb2.Saga]:
     return sagas
 
 
-async def test_coordinator_respects_participant_capacity(tmp_path: Path) -> None:
+@pytest.mark.parametrize("too_much", [False, True], ids=["known to the coordinator", "reported by the participant"])
+async def test_coordinator_respects_participant_capacity(tmp_path: Path, too_much: bool) -> None:
     """L2: excess calls queue at the coordinator and are not retried."""
-    sagas = await full(tmp_path, too_much=False)
+    sagas = await full(tmp_path, too_much=too_much)
     assert [[each.outcome for each in saga.intents[0].attempts] for saga in sagas] == [[saga_pb2.OUTCOME_SUCCEEDED]] * 8
-
-
-async def test_call_to_full_participant_counts_as_not_sent(tmp_path: Path) -> None:
-    sagas = await full(tmp_path, too_much=True)
-    outcomes = {attempt.outcome for saga in sagas for attempt in saga.intents[0].attempts}
-    assert outcomes == {saga_pb2.OUTCOME_NOT_SENT, saga_pb2.OUTCOME_SUCCEEDED}

@@ -35,7 +35,7 @@ class Order:
 class Shop:
     """Each shipment keeps the store's one slot until the test lets it `finish`."""
 
-    def __init__(self, limit, *, budget):
+    def __init__(self, limit, *, budget, ship_timeout=timedelta(seconds=100)):
         self.limit = limit
         self.calls = []
         self.finish = threading.Semaphore(0)
@@ -63,7 +63,7 @@ class Shop:
             self.calls.append("refund")
 
         self.shipment = Saga("shipment", input=Order)
-        self.shipment.pivot("ship", ship(Order()), timeout=timedelta(seconds=100))
+        self.shipment.pivot("ship", ship(Order()), timeout=ship_timeout)
         self.order = Saga("order", input=Order)
         self.order.step("pay", pay(Order())).compensated_by(refund(Order()), by_key=True)
         reserved = self.order.step("reserve", reserve(Order()))
@@ -135,6 +135,15 @@ async def test_compensation_goes_before_the_backlog_of_another_node(postgres_led
             if "release" in shop.calls:
                 break
         assert "release" in shop.calls
+
+
+async def test_handler_that_keeps_the_capacity_after_its_deadline_is_no_healthy_backlog(postgres_ledger, tmp_path):
+    """The coordinator counts the slot as free again, so only the participant knows that it is full."""
+    shop = Shop("capacity", budget=HOUR, ship_timeout=timedelta(seconds=1))
+    async with shop.blocked(tmp_path, postgres_ledger) as (_, second):
+        await until_listed(second, "none of these calls has been answered", "participant", "queues")
+        shop.finish.release(100)
+        await eventually(lambda: shop.calls.count("ship") >= 11, what="every shipment")
 
 
 async def test_cli_and_console_at_another_node_show_the_line_that_stands_still(postgres_ledger, tmp_path):
