@@ -105,8 +105,8 @@ async def test_cancelled_handler_and_call_without_deadline_are_not_named(caplog,
     assert not warnings(caplog)
 
 
-def test_sync_server_counts_a_flood_and_then_ends_the_thread(caplog, monkeypatch):
-    call_count = watchdog.MAX_NAMED_CALLS + 3
+def test_sync_server_reports_each_call_once_and_then_ends_the_thread(caplog, monkeypatch):
+    call_count = 3
     all_began = threading.Barrier(call_count + 1)
     first_check = threading.Event()
     may_return = threading.Event()
@@ -138,7 +138,5 @@ def test_sync_server_counts_a_flood_and_then_ends_the_thread(caplog, monkeypatch
             assert {call.code() for call in calls} == {grpc.StatusCode.OK}
     finally:
         server.stop(None)
-    *named, counted = warnings(caplog)
-    assert len(named) == watchdog.MAX_NAMED_CALLS
-    assert counted == f"the handler of {RESERVE} has outlived its deadline in 3 more calls"
+    assert len(warnings(caplog)) == call_count
     assert not thread.is_alive()

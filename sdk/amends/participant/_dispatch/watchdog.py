@@ -9,7 +9,6 @@ from __future__ import annotations
 import math
 import threading
 import time
-from collections import Counter
 from typing import TYPE_CHECKING
 
 from amends.participant._wire import log
@@ -21,8 +20,6 @@ if TYPE_CHECKING:
 CHECK_INTERVAL_S = 1.0
 GRACE_S = 1.0
 """How long a cancelled handler may take to clean up."""
-MAX_NAMED_CALLS = 5
-"""One check names this many calls, and only counts the others."""
 
 
 class Watchdog:
@@ -55,20 +52,11 @@ class Watchdog:
                 return
 
     def _check(self) -> None:
-        unnamed = Counter[str]()
-        named_count = 0
         for call, (step, start_s) in self._calls.copy().items():
             running_s = time.monotonic() - start_s
-            if running_s < call.timeout_s + GRACE_S or step.time_remaining() is None:
-                continue
-            self.end(call)
-            if named_count < MAX_NAMED_CALLS:
-                named_count += 1
+            if running_s >= call.timeout_s + GRACE_S and step.time_remaining() is not None:
+                self.end(call)
                 _warn(call, step, running_s)
-            else:
-                unnamed[call.method.name] += 1
-        for method, count in unnamed.items():
-            log.warning("the handler of %s has outlived its deadline in %d more calls", method, count)
 
 
 def _warn(call: Call, step: StepContext, running_s: float) -> None:
