@@ -16,8 +16,6 @@ if TYPE_CHECKING:
     from amends_coordinator.engine.execution.context import DriverContext
 
 INTERVAL_S = 0.25
-QUIET_INTERVAL_S = 1.0
-"""The interval while the summaries serve only reports, because no other node waits or could take a slot."""
 
 
 class LineExchange:
@@ -26,8 +24,6 @@ class LineExchange:
     def __init__(self, context: DriverContext) -> None:
         self._context = context
         self._is_published = False
-        self._has_peers = context.ledger.shared
-        self._exchanged_s = float("-inf")
 
     async def run(self) -> None:
         """Run until cancelled."""
@@ -38,7 +34,7 @@ class LineExchange:
             progress.has_work.clear()
             await asyncio.sleep(INTERVAL_S)  # Most waits are over by then, and cost no write.
             progress.summarize(self._waits())
-            if (progress.own or self._is_published) and self._is_due():
+            if progress.own or self._is_published:
                 with suppress(LedgerUnavailableError, NodeFencedError):  # `Membership` handles both.
                     await self._exchange()
 
@@ -52,22 +48,13 @@ class LineExchange:
                 context.progress.excuse(name)
         return waits
 
-    def _is_due(self) -> bool:
-        progress = self._context.progress
-        has_claim = any(summary.wait and summary.wait.limits for summary in progress.own)
-        is_urgent = self._has_peers and (has_claim or bool(progress.claims))
-        is_old = self._context.clock.elapsed_s() - self._exchanged_s >= QUIET_INTERVAL_S
-        return is_urgent or is_old or not self._is_published or not progress.own
-
     async def _exchange(self) -> None:
         context = self._context
         summaries = context.progress.own
-        self._exchanged_s = context.clock.elapsed_s()
         self._is_published = True  # A write that fails may have been stored.
         await context.ledger.put_lines(summaries)
         self._is_published = bool(summaries)
         if context.ledger.shared:
             view = await context.ledger.cluster()
-            self._has_peers = len(view.members) > 1
             context.progress.observe(view.lines_of_peers(context.node))
             context.lines.serve_within(0)
