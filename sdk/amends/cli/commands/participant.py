@@ -128,6 +128,7 @@ def queues(
     """Show the queued calls, and whether they move.
 
     OLDEST is the longest wait. RATE counts the answers of the last 30 s, and STILL FOR is the time without one.
+    A call that waits for a retry is in no queue, so `amends saga list --stalled-for` shows more of an outage.
     """
     found = call(coordinator, lambda api: api.operator.GetQueueStatistics, GetQueueStatisticsRequest())
     if as_json:
