@@ -26,7 +26,8 @@ if TYPE_CHECKING:
     from google.adk.tools.base_tool import BaseTool
     from google.genai import types
 
-CONFIRMATION, CREDENTIAL = "adk_request_confirmation", "adk_request_credential"
+CONFIRMATION = "adk_request_confirmation"
+CREDENTIAL = "adk_request_credential"
 QUESTIONS = (CONFIRMATION, CREDENTIAL, "adk_request_input")
 """ADK pauses at a call with one of these names, even if it has an answer."""
 ORIGINAL_CALL, TOOL_CONFIRMATION = "originalFunctionCall", "toolConfirmation"
@@ -57,7 +58,8 @@ def _deprecated_agent(name: str) -> tuple[type[BaseAgent], ...]:
         return ()
 
 
-_LOOP_AGENT, _PARALLEL_AGENT = _deprecated_agent("LoopAgent"), _deprecated_agent("ParallelAgent")
+_LOOP_AGENT = _deprecated_agent("LoopAgent")
+_PARALLEL_AGENT = _deprecated_agent("ParallelAgent")
 
 
 def is_loop(agent: BaseAgent) -> bool:
@@ -136,7 +138,8 @@ class NodeAgent(BaseAgent):
 @cache
 def patch_state(report: Callable[[State, Mapping[str, object]], None]) -> None:
     """Pass each assignment to `report`, because ADK has no hook for one. The first `SagaSequence` installs this."""
-    set_item, update = State.__setitem__, State.update
+    set_item = State.__setitem__
+    update = State.update
 
     @wraps(set_item)
     def setting(self: State, key: str, value: object) -> None:
@@ -183,7 +186,8 @@ class _Serialized:
     """Replaces a service's `append_event`, and lets one write at a time use each `Session` object."""
 
     def __init__(self, service: BaseSessionService) -> None:
-        self._append, self._locks = service.append_event, WeakValueDictionary[int, asyncio.Lock]()
+        self._append = service.append_event
+        self._locks = WeakValueDictionary[int, asyncio.Lock]()
         self._writers: set[object] = set()
 
     async def __call__(self, session: Session, event: Event) -> Event:

@@ -285,7 +285,8 @@ def written(arguments: dict[str, Any], context: Context) -> dict[str, Any]:
 
 def calls_in_turn(context: Context) -> frozenset[str]:
     """Return the digests of the calls that a running tool's agent has made since it last answered or ended."""
-    calls, remarks = {identify(context)}, set[str]()
+    calls = {identify(context)}
+    remarks = set[str]()
     for event in reversed(context.session.events):
         if (event.invocation_id, event.author, event.branch) == (
             context.invocation_id,
@@ -310,7 +311,8 @@ def identify(context: Context) -> str:
 
 
 def new_event(ctx: InvocationContext, actions: EventActions | None = None, **fields: Any) -> Event:
-    author, actions = cast("BaseAgent", ctx.agent).name, actions or EventActions()
+    author = cast("BaseAgent", ctx.agent).name
+    actions = actions or EventActions()
     return Event(invocation_id=ctx.invocation_id, author=author, branch=ctx.branch, actions=actions, **fields)
 
 

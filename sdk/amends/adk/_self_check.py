@@ -76,7 +76,8 @@ class _Model(BaseLlm):
         self, llm_request: LlmRequest, stream: bool = False
     ) -> AsyncGenerator[LlmResponse]:
         parts = [types.Part.from_function_call(name=name, args=args) for name, args in self.calls.items()]
-        self.calls, self.request = {}, llm_request
+        self.calls = {}
+        self.request = llm_request
         usage = types.GenerateContentResponseUsageMetadata(prompt_token_count=0, candidates_token_count=0)
         yield LlmResponse(content=types.ModelContent(parts or "done"), usage_metadata=usage)
 
@@ -110,10 +111,12 @@ async def _probe_sub_agents() -> dict[str, bool]:
     def sub_agent(mode: Any, model: _Model) -> BaseAgent:
         return LlmAgent(name=mode, mode=mode, model=model)
 
-    task, model = _Model(calls={adk.FINISH_TASK: {adk.TASK_RESULT: "done"}}), _Model(calls={"task": {"request": "go"}})
+    task = _Model(calls={adk.FINISH_TASK: {adk.TASK_RESULT: "done"}})
+    model = _Model(calls={"task": {"request": "go"}})
     agents = [sub_agent("single_turn", _Model(calls={})), sub_agent("task", task), sub_agent("chat", _Model(calls={}))]
     events = await _run(LlmAgent(name="caller", model=model, sub_agents=agents, tools=[exit_loop], instruction="{key}"))
-    tools, (call,) = model.request.tools_dict, next(filter(None, (each.get_function_calls() for each in events)))
+    tools = model.request.tools_dict
+    (call,) = next(filter(None, (each.get_function_calls() for each in events)))
     (output,) = (each for each in events if each.output is not None)
     return {
         "sub-agent tools": all(adk.sub_agent_mode(tools[each]) == each for each in ("single_turn", "task")),

@@ -406,7 +406,8 @@ class SagaSequence(NodeAgent):
         """Become the saga's driver, bring it to a pause or an outcome, and report that."""
         saga = self._open(ctx, client, start.actions.state_delta["saga_id"])
         history = place.history(record.start if record else start)
-        steps, cannot_pause = Steps(saga, None), place.cannot_pause(live)
+        steps = Steps(saga, None)
+        cannot_pause = place.cannot_pause(live)
         run = Run(ctx, self.sub_agents, client, steps, history, history, cannot_pause, live, place.given)
         try:
             async with saga, place.handing_over(saga), aclosing(self._decide(run, record, start, place)) as events:
@@ -425,7 +426,8 @@ class SagaSequence(NodeAgent):
         self, ctx: InvocationContext, client: SagaClient, place: Place, start: Event, *, live: bool
     ) -> None:
         """Run the agents that a crash kept from following earlier outcomes. Record the result in a saga's `start`."""
-        closed, errors = list[str](), list[str]()
+        closed = list[str]()
+        errors = list[str]()
         for record in place.abandoned() if self.after_commit or self.after_rollback else ():
             try:
                 state = (await client.get(record.saga_id)).state
@@ -484,7 +486,8 @@ class SagaSequence(NodeAgent):
 
     async def _decide(self, run: Run, record: Record | None, start: Event, place: Place) -> AsyncGenerator[Event]:
         """Run the agents, then commit, abort or pause the saga."""
-        saga, recorded = run.saga, await read_saga(run.saga)
+        saga = run.saga
+        recorded = await read_saga(run.saga)
         run.steps = Steps(saga, recorded)
         is_decided = recorded.state != Saga.STATE_RUNNING or recorded.point_of_no_return_passed
         if record is None or not (run.ctx.is_resumable or is_decided):
@@ -538,7 +541,8 @@ class SagaSequence(NodeAgent):
         fresh = FreshState(run, run.ctx)
         with fresh.hiding_secrets():
             state = fresh.copy() if self.then or self.pivot else dict[str, Any]()
-            calls, pivot = list(self.then(state)) if self.then else [], self.pivot(state) if self.pivot else None
+            calls = list(self.then(state)) if self.then else []
+            pivot = self.pivot(state) if self.pivot else None
         then = [_defer(saga, fresh, call, number) for number, call in enumerate(calls, 1)]
         last = _defer(saga, fresh, cast("Call[Any, Any]", pivot), 0) if self.pivot else None
         if run.restarts.assumptions:
@@ -547,7 +551,8 @@ class SagaSequence(NodeAgent):
 
     async def _run_phase(self, run: Run, place: Place) -> AsyncGenerator[Event]:
         """Run agents. If they wait for the user, leave the saga open and make the sequence's parents wait too."""
-        ctx, asked = run.ctx, set[str]()
+        ctx = run.ctx
+        asked = set[str]()
         if reason := changed_layout(run):
             await run.fail(reason)
             return
@@ -597,7 +602,8 @@ class SagaSequence(NodeAgent):
                 )
                 metadata = {CONTINUES: True, READ: sorted(run.read), LAYOUT: layout_of(agents)}
                 yield (decision := new_event(ctx, actions, content=content, custom_metadata=metadata))
-            after, content = _after(ctx, run, agents, decision), None
+            after = _after(ctx, run, agents, decision)
+            content = None
             async with aclosing(self._run_phase(after, place)) as events:
                 async for event in events:
                     yield event
@@ -607,7 +613,8 @@ class SagaSequence(NodeAgent):
         raises = self.reraise and not isinstance(outcome, Committed)
         last = self._end(ctx, state | written_in_tool(self, ctx, run.whole.events()))
         last.custom_metadata = {**(last.custom_metadata or {}), READ: sorted(run.read)}
-        last.content, last.actions.route = content, status if place.is_node and not raises else None
+        last.content = content
+        last.actions.route = status if place.is_node and not raises else None
         yield last
         if ctx.node_path:  # Otherwise a `ParallelAgent` would skip the sequence when its node runs for the next order.
             ctx.end_of_agents.pop(self.name, None)
@@ -654,7 +661,8 @@ def _number_stages(agents: list[BaseAgent]) -> None:
     """Name the second stage of a step "reserve_2", because ADK tracks agents by name."""
     names = Counter(each.name for each in descendants(agents) if not isinstance(each, SagaStage))
     for stage in (each for each in descendants(agents) if isinstance(each, SagaStage)):
-        base, number = stage.name, 1
+        base = stage.name
+        number = 1
         while names[stage.name]:
             number += 1
             stage.name = f"{base}_{number}"

@@ -88,7 +88,8 @@ async def correct_instruction(run: Run, agent: BaseAgent, ctx: InvocationContext
     Raises:
         UnknownValueError: It may have another saga's value, and cannot be corrected.
     """
-    state, events = dict(ctx.session.state), run.whole.events()
+    state = dict(ctx.session.state)
+    events = run.whole.events()
     own = {key: run.given.own_value(key, events) for key in _placeholders(agent) if key in state and events}
     if not (keys := [key for key, value in own.items() if str(value) != str(state[key])]):
         return
@@ -107,7 +108,8 @@ async def correct_instruction(run: Run, agent: BaseAgent, ctx: InvocationContext
 
 def _writers(agents: Iterable[BaseAgent]) -> Iterator[object]:
     """Yield the agents, their tools, and the agents below them, including those of an `AgentTool`."""
-    pending, seen = list(descendants(agents)), set[int]()
+    pending = list(descendants(agents))
+    seen = set[int]()
     while pending:
         agent = pending.pop()
         tools: list[object] = [] if id(agent) in seen else getattr(agent, "tools", None) or []
@@ -136,7 +138,8 @@ def record_plans(run: Run, event: Event) -> None:
     """Store which fields the plans lose. After a pause, no search finds an agent that code has built."""
     if event.partial:
         return
-    plans, run.unrecorded_plans = _losses(run.unrecorded_plans), []
+    plans = _losses(run.unrecorded_plans)
+    run.unrecorded_plans = []
     if any(plans.values()):
         event.custom_metadata = {**(event.custom_metadata or {}), PLANS: plans}
 
@@ -180,15 +183,24 @@ class FreshState(Mapping[str, Any]):
 
     def __init__(self, run: Run, ctx: InvocationContext, stage: BaseAgent | None = None) -> None:
         sequence = run.sequence
-        self._run, self._state, self._stage, self._root = run, ctx.session.state, stage, sequence.root_agent
-        self._in_phase, self._in_saga = output_keys(run.agents), output_keys(sequence.sub_agents)
+        self._run = run
+        self._state = ctx.session.state
+        self._stage = stage
+        self._root = sequence.root_agent
+        self._in_phase = output_keys(run.agents)
+        self._in_saga = output_keys(sequence.sub_agents)
         self._events = [*run.given.outer, *active_events(run.ctx.session.events), *_nested(run, ctx)]
-        invocation, whole = run.whole.invocation(), run.whole.events()
+        invocation = run.whole.invocation()
+        whole = run.whole.events()
         before = invocation[: next(number for number, each in enumerate(invocation) if each.id == run.whole.first.id)]
         before[:0] = (each for each in run.given.outer if each.invocation_id == run.whole.first.invocation_id)
-        self._phase, self._whole = [*run.history.events(), *_nested(run, ctx)], [*whole, *_nested(run, ctx)]
-        self._before, self._all, self._invocation = before, [*before, *self._whole], run.whole.first.invocation_id
-        self._given, self._start = run.given, run.whole.first
+        self._phase = [*run.history.events(), *_nested(run, ctx)]
+        self._whole = [*whole, *_nested(run, ctx)]
+        self._before = before
+        self._all = [*before, *self._whole]
+        self._invocation = run.whole.first.invocation_id
+        self._given = run.given
+        self._start = run.whole.first
         self._has_secrets = False
         self.read: dict[str, object] = {}
         self._values: dict[str, Any] = {}
@@ -299,7 +311,9 @@ class FreshState(Mapping[str, Any]):
 
     def _as_given(self, key: str, last: Event | None) -> Any:
         """Return the value with which the saga began, unless the sequence's own code has assigned another."""
-        given, run, value = self._given, self._run, self._state.get(key)
+        given = self._given
+        run = self._run
+        value = self._state.get(key)
         is_stored = last is not None and not _is_changed(value, last, key)
         may_assign = not run.ctx.branch or DELEGATE.get() or any(map(is_custom, run.started.values()))
         if may_assign and not (given.is_unchanged(key) or is_stored or given.is_outside(key, value)):
@@ -341,7 +355,8 @@ class FreshState(Mapping[str, Any]):
         is_plan = text_of(write) or any(getattr(each, "output_key", None) == key for each in self._agents)
         is_outside = bool(since) and self._run.sequence.find_sub_agent(write.author) is None
         # A saga that had begun by then may have written the value itself.
-        begun, later = _statuses(earlier[: len(earlier) - len(since) + 1]), _statuses(since)
+        begun = _statuses(earlier[: len(earlier) - len(since) + 1])
+        later = _statuses(since)
         is_undone = all(status == "compensated" and saga_id not in begun for saga_id, status in later.items())
         return is_outside and not is_plan and is_undone
 

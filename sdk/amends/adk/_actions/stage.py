@@ -159,7 +159,8 @@ class SagaStage(BaseAgent):
 
     async def _compare(self, run: Run, ctx: InvocationContext, earlier: Event, kept: set[str]) -> _Changes | None:
         """Compare on the state that `earlier` saw, changed only by the custom callers and the `kept` events."""
-        step, callers = (earlier.custom_metadata or {})[STEP], run.restarts.custom_callers(self.name)
+        step = (earlier.custom_metadata or {})[STEP]
+        callers = run.restarts.custom_callers(self.name)
         if run.is_decided:
             await _load_follow_up(run, step)
         later = dropwhile(lambda each: each.id != earlier.id, run.history.events())
@@ -229,7 +230,8 @@ class SagaStage(BaseAgent):
         if not (around := reruns.around(open_turns(run))):
             return ""
         is_own_turn = [each.agent for each in around] == [self.name]
-        asked, run.asked = run.asked, {}
+        asked = run.asked
+        run.asked = {}
         is_approved = self.require_confirmation and isinstance(self._confirmed(run, ctx, request), Request)
         run.asked = asked
         again = cache(lambda: self._request(run, ctx).build())
@@ -257,7 +259,8 @@ class SagaStage(BaseAgent):
         earlier = {each.call.id for each in run.whole.calls()} - {each.call.id for each in run.history.calls()}
         keys = list(takewhile({*answered, *earlier}.__contains__, (f"{first}-{number}" for number in count())))
         last = answered.get(keys[-1]) if keys else None
-        message, key = request.build(), f"{first}-{len(keys)}"
+        message = request.build()
+        key = f"{first}-{len(keys)}"
         shown = (last.call.args or {})[ORIGINAL_CALL]["args"] if last else None
         if last and last.answer and shown:
             check_unedited(self.name, ToolConfirmation.from_response_dict(last.answer.response or {}), shown)
@@ -281,7 +284,8 @@ class SagaStage(BaseAgent):
         return new_event(ctx, actions, custom_metadata={STEP: result.step, READ: sorted(run.read)})
 
     def _request(self, run: Run, ctx: InvocationContext) -> Request:
-        state, delegate = FreshState(run, ctx, self), run.delegate_of(ctx.session)
+        state = FreshState(run, ctx, self)
+        delegate = run.delegate_of(ctx.session)
         given = state.validated(self._input(run, state), self.action.method.request)
         events = [*run.history.events(), *run.delegated]
         steps = [
@@ -314,9 +318,12 @@ class SagaStage(BaseAgent):
 
     async def _follow_up(self, run: Run, request: Request) -> Result:
         """Commit a saga that has only this step. Its id is derived, so a resumed run finds it and sends nothing."""
-        method, name, parent = self.action.method, slug(self.action.name), run.steps.saga.saga_id
+        method = self.action.method
+        name = slug(self.action.name)
+        parent = run.steps.saga.saga_id
         options = {key: value for key, value in self.action.options.items() if key in _FOLLOW_UP_OPTIONS}
-        number, attempt = run.steps.follow_up_number(request), 0
+        number = run.steps.follow_up_number(request)
+        attempt = 0
         while True:  # A crash before the commit leaves an empty saga, which rolls back.
             saga_id = f"{parent}-{digest(request.call, self.name, number, attempt := attempt + 1)}"
             async with _open_follow_up(run, saga_id) as saga:
@@ -363,7 +370,8 @@ def _without(run: Run, dropped: set[str]) -> Run:
 
 def _open_follow_up(run: Run, saga_id: str) -> OpenSaga:
     """Use the sequence's saga name, so that one grant in a token covers both sagas."""
-    name, labels = slug(run.sequence.name), {**labels_of(run.ctx), "adk.follows": run.steps.saga.saga_id}
+    name = slug(run.sequence.name)
+    labels = {**labels_of(run.ctx), "adk.follows": run.steps.saga.saga_id}
     return run.client.open(saga_id, name=name, labels=labels, wait_timeout=FOLLOW_UP_WAIT, resume=True)
 
 

@@ -103,8 +103,11 @@ class SagaTool(BaseTool):
         repeatable: bool,
     ) -> None:
         super().__init__(name=action.name, description=description)
-        self.action, self.output_key, self.abort_on_rejection = action, output_key, abort_on_rejection
-        self.require_confirmation, self._repeatable = require_confirmation, repeatable
+        self.action = action
+        self.output_key = output_key
+        self.abort_on_rejection = abort_on_rejection
+        self.require_confirmation = require_confirmation
+        self._repeatable = repeatable
 
     def _get_declaration(self) -> types.FunctionDeclaration:
         """Implement ADK's hook for subclasses of `BaseTool`."""
@@ -119,7 +122,8 @@ class SagaTool(BaseTool):
         return next((each.blocked for each in reversed(calls) if each.call.id == tool_context.function_call_id), False)
 
     async def run_async(self, *, args: dict[str, Any], tool_context: ToolContext) -> Any:
-        run, confirmation = current_run(), tool_context.tool_confirmation
+        run = current_run()
+        confirmation = tool_context.tool_confirmation
         run.reached.add((tool_context.agent_name, tool_context.function_call_id))
         turn = run.turn_of(tool_context)
         request = Request(
@@ -172,7 +176,8 @@ class SagaTool(BaseTool):
 
         `is_first` says that the result is an earlier run's, and that this run had not requested it yet.
         """
-        run, response = current_run(), to_json(result.response)
+        run = current_run()
+        response = to_json(result.response)
         around = run.restarts.reruns.around(open_turns(run) if is_first else ())
         reruns = list(filter(run.restarts.reruns.is_judged, around))
         outputs = output_delta(self.output_key, result, context.session.state) if self.output_key else {}
@@ -186,7 +191,8 @@ class SagaTool(BaseTool):
 
     def _build(self, arguments: dict[str, Any], context: ToolContext) -> Message:
         """Validate the arguments. After a confirmation, return the request that the question showed."""
-        message, responses = self.action.arguments.parse(arguments), current_run().steps.responses()
+        message = self.action.arguments.parse(arguments)
+        responses = current_run().steps.responses()
         others = (each for step, each in responses.items() if tool_of(step) != slug(self.name))
         check_request(self.action.method.request, message, [arguments], hidden_in(others))
         if not (self.require_confirmation and context.tool_confirmation):

@@ -50,7 +50,8 @@ _OWN: ContextVar[Mapping[str, Assignment] | None] = ContextVar("amends_adk_assig
 
 
 def record_assignments(state: State, values: Mapping[str, object]) -> None:
-    newest, own = _NEWEST.setdefault(state, {}), dict(_OWN.get() or {})
+    newest = _NEWEST.setdefault(state, {})
+    own = dict(_OWN.get() or {})
     for key, value in values.items():
         previous = own[key] if key in own and own[key].newest is newest else None
         own[key] = newest[key] = Assignment(value, newest, previous)

@@ -61,7 +61,8 @@ def _calls(node: Context) -> list[_Call]:
 def running_node(node: Context, name: str, node_input: object) -> Generator[None]:
     """Note a node's run, and the runs beside it."""
     NODE.set(node)
-    call, calls = _Call(node, value_digest([name, node_input])), _calls(node)
+    call = _Call(node, value_digest([name, node_input]))
+    calls = _calls(node)
     for each in (each for each in calls if each.node.parent_ctx is node.parent_ctx):
         each.siblings.append(call)
         call.siblings.append(each)
@@ -81,7 +82,8 @@ def node_of(ctx: InvocationContext) -> Context | None:
 
 def nodes_above(ctx: InvocationContext) -> list[Context]:
     """Return the nodes and tools above a sequence that is itself a node, innermost first."""
-    found, node = list["Context"](), node_of(ctx)
+    found = list["Context"]()
+    node = node_of(ctx)
     while node and (node := node.parent_ctx):
         found.append(node)
     return found
@@ -89,7 +91,8 @@ def nodes_above(ctx: InvocationContext) -> list[Context]:
 
 def _outer_events(ctx: InvocationContext) -> list[Event]:
     """Return the events that wrote an `AgentTool`'s copy of the state. Its callers' invocations count as its own."""
-    earlier, current = list[Event](), list[Event]()
+    earlier = list[Event]()
+    current = list[Event]()
     for tool in calling_tools(ctx):
         for event in (each for each in active_events(tool.session.events) if each.actions.state_delta):
             (current if event.invocation_id == tool.invocation_id else earlier).append(event)
@@ -113,7 +116,8 @@ def _givers(ctx: InvocationContext) -> list[Context]:
     """Return the nodes and tools above a sequence, unless a custom agent below them may have assigned other values."""
     if node_of(ctx) or any(map(is_custom, ancestors(cast("BaseAgent", ctx.agent)))):
         return nodes_above(ctx)
-    found, caller = list["Context"](), current_caller()
+    found = list["Context"]()
+    caller = current_caller()
     while caller and caller.session is ctx.session:
         found.append(caller)
         caller = caller.parent_ctx
@@ -149,8 +153,10 @@ class Given:
     """
 
     def __init__(self, ctx: InvocationContext) -> None:
-        self._ctx, self._found = ctx, dict(ctx.session.state)
-        self._parents, node = _givers(ctx), node_of(ctx)
+        self._ctx = ctx
+        self._found = dict(ctx.session.state)
+        self._parents = _givers(ctx)
+        node = node_of(ctx)
         self._pending = _pending_above(ctx, self._parents)
         self._call = next((each for each in _calls(node) if each.node is node), None) if node else None
         self._values = {**self._found, **self._of_own_branch(), **self._pending}
@@ -181,7 +187,10 @@ class Given:
 
     def _of_own_branch(self) -> dict[str, Any]:
         """Return the values from this branch that a parallel branch has replaced."""
-        ctx, state, own, found = self._ctx, self._ctx.session.state, dict[str, "Event"](), dict[str, Any]()
+        ctx = self._ctx
+        state = self._ctx.session.state
+        own = dict[str, "Event"]()
+        found = dict[str, Any]()
         for event in (each for each in ctx.session.events if each.invocation_id == ctx.invocation_id):
             for key in event.actions.state_delta:
                 if not is_parallel(event.branch, ctx.branch):
@@ -232,7 +241,8 @@ class Given:
 
     def has_stepped(self, start: Event, key: str, limit: int) -> bool:
         """Return whether an integer or a list's length has moved by 1 to `limit` since a saga began."""
-        value, began = self._values.get(key), self._recorded(start)["digests"].get(key)
+        value = self._values.get(key)
+        began = self._recorded(start)["digests"].get(key)
         if isinstance(value, list):
             return 0 < abs(len(cast("list[object]", value)) - self.size_at(start, key)) <= limit
         if type(value) is not int:
@@ -247,7 +257,8 @@ class Given:
         Raises:
             UnknownValueError: Neither has the value.
         """
-        wanted, events = self._recorded(start)["digests"][key], self._ctx.session.events
+        wanted = self._recorded(start)["digests"][key]
+        events = self._ctx.session.events
         if self.digests.get(key) == wanted:
             return self._values[key]
         changes = [each for each in events if key in each.actions.state_delta]
@@ -264,7 +275,8 @@ class Given:
 
     def is_from_queue(self, start: Event, keys: set[str], *, is_open: bool) -> bool:
         """Return whether these keys now hold a later item of a list that has become shorter since a saga began."""
-        began, now = self._recorded(start)["digests"], self.digests
+        began = self._recorded(start)["digests"]
+        now = self.digests
         for name in (
             each for each in began if isinstance(self._values.get(each), list) and self.has_changed(start, each)
         ):
@@ -281,7 +293,8 @@ class Given:
 
     def _list_at_start(self, start: Event, name: str, keys: set[str]) -> list[object]:
         """Return an earlier list. No event has the initial state, but the list may have lost only that saga's item."""
-        began, rest = self._recorded(start)["digests"], self._values[name]
+        began = self._recorded(start)["digests"]
+        rest = self._values[name]
         for key in [name, *sorted(keys & began.keys())]:
             with suppress(UnknownValueError):
                 value = self.at_start(start, key)
@@ -294,7 +307,8 @@ class Given:
         """Raise `UnknownValueError` if the parent may have set a key for another saga."""
         if key in self.replaced:
             raise UnknownValueError(key, f"the agent above the sequence started again with another value: {ADVICE}")
-        call, own = self._call, self.assignments.get(key)
+        call = self._call
+        own = self.assignments.get(key)
         if not (call and call.node.parent_ctx and key in call.node.parent_ctx.actions.state_delta):
             return
         # The parent may have changed the value in place, or have set each item before it awaited any run.
@@ -312,7 +326,8 @@ class Given:
 
     def own_value(self, key: str, events: list[Event]) -> object:
         """Return the session's value, unless another run has replaced that of the saga with these events."""
-        value, own = self._ctx.session.state.get(key), _last_change(events, key)
+        value = self._ctx.session.state.get(key)
+        own = _last_change(events, key)
         if own is None and not any(writes(each, key) for each in events) and self.is_pending(events[0], key):
             self.check_own(key)
             is_foreign = self.is_outside(key, value) or (key in self._found and self._found[key] is value)

@@ -27,7 +27,8 @@ class Groups:
     def __init__(self, sequence: BaseAgent, events: list[Event]) -> None:
         parents = list(ancestors(sequence))
         self.agents = list(takewhile(lambda each: not is_custom(each), parents)) if any(map(is_custom, parents)) else []
-        self._events, self._loops = events, [each for each in self.agents if is_loop(each)]
+        self._events = events
+        self._loops = [each for each in self.agents if is_loop(each)]
         children = zip(self.agents, [sequence, *self.agents], strict=False)
         self._has_later = any(group.sub_agents[-1].name != child.name for group, child in children)
 

@@ -104,7 +104,8 @@ class OuterCall:
 
         A rollback stands if agents may have told the user about it.
         """
-        entries, name = self._entries(), slug(self.sequence.name)
+        entries = self._entries()
+        name = slug(self.sequence.name)
         while True:
             entries["count"] = entries.get("count", 0) + 1
             saga_id = f"{name}-{digest(self._identity(), entries['count'])}"
@@ -123,7 +124,8 @@ class OuterCall:
 
     def _repeat_outcome(self, steps: Steps, outcome: Outcome) -> Event:
         """Report the saga of an earlier run. Only the stages' outputs have survived its session."""
-        status, reason = STATUSES[type(outcome)], ""
+        status = STATUSES[type(outcome)]
+        reason = ""
         if not self.is_direct:
             raise AmendsError(
                 f"{self.sequence.name} did not start: {_REPLAYED}, whose saga {outcome.saga_id} has ended as {status}. "
@@ -145,7 +147,8 @@ class OuterCall:
         return getattr(self.sequence, _PHASES.get(type(outcome), ""), [])
 
     def _identity(self) -> str:
-        caller, session = self.caller, self.caller.session
+        caller = self.caller
+        session = self.caller.session
         where = [self.call.event.id, self.call.call.id or ""] if self.call else [caller.node_path]
         return digest(session.app_name, session.user_id, session.id, caller.invocation_id, self.sequence.name, *where)
 

@@ -52,10 +52,15 @@ class NextItem:
         sagas: list[Record],
         saga: Record,
     ) -> None:
-        self._sequence, self._given, self._callers, self._sagas, self._saga = sequence, given, callers, sagas, saga
+        self._sequence = sequence
+        self._given = given
+        self._callers = callers
+        self._sagas = sagas
+        self._saga = saga
         self._is_declared = getattr(sequence, "resume", None) == "rerun"
         self._outside = outside = [each for each in events if sequence.find_agent(each.author) is None]
-        self._before, self._since = _before(events, saga.start, outside), _after(events, sagas[-1].start, outside)
+        self._before = _before(events, saga.start, outside)
+        self._since = _after(events, sagas[-1].start, outside)
         self._later = _after(events, sagas[-1].decision, outside)
         inside = (each for each in events if sequence.find_agent(each.author))
         self._used = instruction_keys(sequence.sub_agents).union(*map(_read, inside))
@@ -94,7 +99,8 @@ class NextItem:
 
     def refusal(self) -> str:
         """Return why the sequence can neither pass nor continue the saga, or ""."""
-        keys, advice = self._changed, _SAME_ITEMS if self._is_declared else ADVICE
+        keys = self._changed
+        advice = _SAME_ITEMS if self._is_declared else ADVICE
         if not self._saga.ended:
             keys = keys & self.replaced()
         elif self._is_declared:
@@ -143,7 +149,8 @@ class NextItem:
 
     def _has_given(self, key: str) -> bool:
         """Return whether a key's last writer also wrote it for the saga."""
-        earlier, last = self._last(key, self._before), self._last(key, self._since)
+        earlier = self._last(key, self._before)
+        last = self._last(key, self._since)
         return bool(earlier and last and earlier.author == last.author)
 
     def _is_from_callers(self, key: str) -> bool:
@@ -164,7 +171,8 @@ class NextItem:
         """Return whether an event sets the index of the next item, or moves one item into or out of a list."""
         if event.author not in self._callers or event is not self._last(key, self._later):
             return False
-        value, size = event.actions.state_delta[key], self._given.size_at(self._sagas[-1].start, key)
+        value = event.actions.state_delta[key]
+        size = self._given.size_at(self._sagas[-1].start, key)
         if isinstance(value, list):
             count = len(cast("list[object]", value))
             return count > 0 and abs(count - size) == 1 and (count < size or key not in self._changed)
@@ -172,7 +180,8 @@ class NextItem:
 
     def _is_new(self, key: str, generated: re.Pattern[str] = _GENERATED) -> bool:
         """Return whether a value differs from the saga's in more than a time or an id."""
-        new, old = value_text(self._now(key)), self._value(key, self._before)
+        new = value_text(self._now(key))
+        old = self._value(key, self._before)
         if key != TEXT and self._given.is_unstored(self._saga.start, key):  # Only its digest is known.
             return not generated.search(new)
         return generated.sub("", new) != generated.sub("", value_text(old))

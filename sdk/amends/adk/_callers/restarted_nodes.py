@@ -21,13 +21,15 @@ def hidden_events(ctx: InvocationContext) -> tuple[str, list[Event]]:
     """Return an id of the restarts of the agents above a context, and the events that their models no longer see."""
     events = [each for each in ctx.session.events if each.invocation_id in (ctx.invocation_id, "")]
     inputs = [each for each in events if each.author == USER and not each.invocation_id and each.node_info.path]
-    restarts, hidden = "", list["Event"]()
+    restarts = ""
+    hidden = list["Event"]()
     for given in (each for each in inputs if _is_below(ctx.node_path, ctx.branch, each)):
         is_shared = (
             sum((each.node_info.path, each.branch) == (given.node_info.path, given.branch) for each in inputs) > 1
         )
         if not is_shared and (earlier := _earlier_run(events, given)):
-            restarts, hidden = restarts + given.id, hidden + earlier
+            restarts = restarts + given.id
+            hidden = hidden + earlier
     return restarts, hidden
 
 
@@ -37,7 +39,9 @@ def _is_below(path: str | None, branch: str | None, given: Event) -> bool:
 
 def _earlier_run(events: list[Event], given: Event) -> list[Event]:
     """Return a node's events before its input. All of a tool's runs share a path, so a finished one is left out."""
-    end, path, start = [each.id for each in events].index(given.id), given.node_info.path, 0
+    end = [each.id for each in events].index(given.id)
+    path = given.node_info.path
+    start = 0
     calls = (
         each.event for each in tool_calls(events[:end]) if not each.responded and each.event.branch == given.branch
     )
@@ -53,10 +57,8 @@ def failed_attempts(ctx: InvocationContext) -> dict[str, list[Event]]:
     nodes = [*nodes_above(ctx), *(each for each in CALLERS.get() if each.session is ctx.session)]
     for node in nodes:  # The list grows.
         nodes += [node.parent_ctx] if node.parent_ctx and node.parent_ctx not in nodes else []
-    events, found = (
-        [each for each in ctx.session.events if each.invocation_id == ctx.invocation_id],
-        dict[str, list["Event"]](),
-    )
+    events = [each for each in ctx.session.events if each.invocation_id == ctx.invocation_id]
+    found = dict[str, list["Event"]]()
     for path in (each.node_path for each in nodes if each.attempt_count > 1):
         errors = (number for number, each in enumerate(events) if each.error_code and each.node_info.path == path)
         found[path] = [each for each in events[: max(errors, default=0)] if is_within(each.node_info.path, path, "/")]
@@ -68,15 +70,14 @@ def forgotten_sagas(ctx: InvocationContext, name: str, *, is_called: bool) -> tu
     restarts, hidden = hidden_events(ctx)
     if not hidden:
         return None, []
-    events, ids = (
-        [each for each in ctx.session.events if each.invocation_id == ctx.invocation_id],
-        {each.id for each in hidden},
-    )
+    events = [each for each in ctx.session.events if each.invocation_id == ctx.invocation_id]
+    ids = {each.id for each in hidden}
     calls = tool_calls(events)
     own = next((each for each in reversed(calls) if is_under_call(ctx.branch, each.call.id)), None)
     if own is None or own.event.id in ids:  # ADK replays that call, which finds its sagas itself.
         return None, []
-    passed, left = ctx.agent_states.setdefault(f"amends:{name}:{restarts}", {}), list["Record"]()
+    passed = ctx.agent_states.setdefault(f"amends:{name}:{restarts}", {})
+    left = list["Record"]()
     for call in (each for each in calls if each.event.id in ids):
         sagas = [each for each in records(events, name) if is_under_call(each.start.branch, call.call.id)]
         is_equal = is_called and (call.call.name, call.call.args) == (own.call.name, own.call.args)

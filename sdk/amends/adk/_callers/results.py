@@ -112,7 +112,8 @@ def _used_by_tool(caller: Context, node: object, name: str) -> list[Event]:
     """
     if (tool := _calling_tool(caller)) is None or (is_sequence(node) and tool is caller):
         return []
-    is_repeat, events = _count_run(tool, f"{caller.node_path}/{name}") > 1, _events_at(caller, name, 1)
+    is_repeat = _count_run(tool, f"{caller.node_path}/{name}") > 1
+    events = _events_at(caller, name, 1)
     if not (_has_saga(events) or (CURRENT.get() and events and isinstance(node, Workflow))):
         return []
     later = dropwhile(lambda each: each.id != events[-1].id, caller.session.events)

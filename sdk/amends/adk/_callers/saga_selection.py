@@ -106,10 +106,15 @@ class Place:
     """
 
     def __init__(self, sequence: BaseAgent, ctx: InvocationContext, given: Given | None = None) -> None:
-        self._sequence, self._ctx, self._given, self.doubt, self.refusal = sequence, ctx, given, "", ""
+        self._sequence = sequence
+        self._ctx = ctx
+        self._given = given
+        self.doubt = ""
+        self.refusal = ""
         nodes = [each.partition(ID_MARK)[0] for each in ctx.node_path.split("/")] if ctx.node_path else []
         self._node = next((each for each in (sequence, *ancestors(sequence)) if [each.name] == nodes[-1:]), None)
-        self.is_node, self._position = self._node is sequence, set[str]()
+        self.is_node = self._node is sequence
+        self._position = set[str]()
         tool = tool_above(node_of(ctx))
         self.is_called = tool is not None and (ctx.branch or "").endswith(f"{ID_MARK}{tool.function_call_id}")
         self._is_in_tool = any(each.function_call_id for each in nodes_above(ctx))
@@ -117,7 +122,8 @@ class Place:
         self._path = ctx.node_path or "" if nodes[:1] != [sequence.root_agent.name] and not self.is_called else ""
         self._active = active_events(ctx.session.events)
         inline = self._inline_path()
-        self._path, self._is_replayed = inline or self._path, bool(inline)
+        self._path = inline or self._path
+        self._is_replayed = bool(inline)
         self.records = [each for each in records(self._active, sequence.name) if self._is_here(each.start)]
         self.known = {each.id for each in ctx.session.events}
 
@@ -126,7 +132,8 @@ class Place:
 
         A single-turn agent does that with its transfer's target. A resume runs that target again, as a node below it.
         """
-        names, path = {each.name for each in (self._sequence, *ancestors(self._sequence))}, self._path
+        names = {each.name for each in (self._sequence, *ancestors(self._sequence))}
+        path = self._path
         begun = {each.start.node_info.path for each in records(self._invocation(), self._sequence.name)}
         while path not in begun and node_name(path) in names:
             path = path.rpartition("/")[0]
@@ -168,7 +175,8 @@ class Place:
     def reloaded(self, ctx: InvocationContext) -> Place:
         """Return the same entry into the sequence, after the session was read again."""
         place = Place(self._sequence, ctx, self.given)
-        place.doubt, place.refusal = self.doubt, self.refusal
+        place.doubt = self.doubt
+        place.refusal = self.refusal
         return place
 
     @property
@@ -203,9 +211,11 @@ class Place:
 
     def enter(self) -> Record | None:
         """Return the saga that this run continues or has already ended, or None if it needs a new one."""
-        found, ctx = self.records, self._ctx
+        found = self.records
+        ctx = self._ctx
         if not (ctx.is_resumable or ctx.node_path):  # A retry of the invocation passes the sagas that it committed.
-            committed, count = [each for each in found if each.ended and each.is_committed], self._count_entry("")
+            committed = [each for each in found if each.ended and each.is_committed]
+            count = self._count_entry("")
             if count < len(committed):
                 return committed[count]
         if self.is_node or not (ctx.is_resumable or ctx.node_path):
@@ -221,18 +231,23 @@ class Place:
 
     def _is_entered_by_runner(self) -> bool:
         """Return whether ADK has brought an answer straight here. It skips a root that has recorded no state."""
-        ctx, last = self._ctx, self._active[-1]
+        ctx = self._ctx
+        last = self._active[-1]
         is_skipped = self.has_parent and not ctx.node_path and self._sequence.root_agent.name not in ctx.end_of_agents
         return is_skipped and last.author == USER and bool(last.get_function_responses())
 
     def _since_state_of(self, parents: list[BaseAgent]) -> tuple[list[Record], str]:
         """Return the sagas that began after the last `agent_state` of these agents, and the id of its event."""
-        ctx, names, found, since = self._ctx, {each.name for each in parents}, self.records, ""
+        ctx = self._ctx
+        names = {each.name for each in parents}
+        found = self.records
+        since = ""
         for number, event in enumerate([] if ctx.node_path else self._active):
             is_parent = event.invocation_id == ctx.invocation_id and event.author in names
             if is_parent and event.actions.agent_state is not None:
                 later = {each.id for each in self._active[number:]}
-                found, since = [each for each in found if each.start.id in later], event.id
+                found = [each for each in found if each.start.id in later]
+                since = event.id
         return found, since
 
     def _enter_from_code(self, recent: list[Record]) -> Record | None:
@@ -243,7 +258,8 @@ class Place:
         """
         groups = Groups(self._sequence, self._invocation())
         found, since = self._since_state_of(list(ancestors(self._sequence))[len(groups.agents) :])
-        entries, turns = self._entries(since), groups.loop_turns()
+        entries = self._entries(since)
+        turns = groups.loop_turns()
         first: int = entries.get("count", 0)
         if first and found[first:] and entries.get("turns") != turns:  # A resumed loop had fewer iterations left.
             first += groups.count_in_turn(found[first - 1], found[first:])
@@ -255,9 +271,11 @@ class Place:
             if number < len(left) and _given(left[number]):
                 item = NextItem(self._sequence, self.given, self._invocation(), self._callers(), found, left[number])
                 if item.is_due():
-                    chosen, is_guess = len(found), True
+                    chosen = len(found)
+                    is_guess = True
                 else:
-                    self.refusal, self.given.replaced = self.refusal or item.refusal(), item.replaced()
+                    self.refusal = self.refusal or item.refusal()
+                    self.given.replaced = item.replaced()
                     self.refusal = self.refusal or ("" if first else item.skipped_position())
                     is_guess |= item.is_unclear()
             entries["is_guess"] = entries.get("is_guess", is_guess)
@@ -296,11 +314,14 @@ class Place:
         `recent` is None after this run's first entry. A number past the end of `left` stands for a new saga. A new saga
         needs evidence of a new item, because an input also changes if it has a time or a generated id.
         """
-        now, fresh, last = {**self.given.digests, **self._text()}, self._given_again(left[-1]), left[-1]
+        now = {**self.given.digests, **self._text()}
+        fresh = self._given_again(left[-1])
+        last = left[-1]
         began: list[dict[str, str]] = [_given(each).get("digests", {}) for each in left]
         # An earlier release recorded no input, so its sagas fit any.
         scores = [sum(not each or each.get(key) == now[key] for key in fresh) for each in began]
-        best, is_declared = scores.index(max(scores)), getattr(self._sequence, "resume", None) == "rerun"
+        best = scores.index(max(scores))
+        is_declared = getattr(self._sequence, "resume", None) == "rerun"
         changed = {key for key in fresh if began[best].get(key, now[key]) != now[key]}
         new = {key for key in changed if all(each.get(key) != now[key] for each in began)}
         is_latest = scores[best] == scores[-1] and (scores[-1] > scores[0] or groups.is_looping(left[0]))
@@ -326,14 +347,17 @@ class Place:
 
     def _has_advanced(self, began: dict[str, str]) -> bool:
         """Return whether the callers have changed a number or a list, which may be a position, since a saga began."""
-        callers, state = self._callers(), self._ctx.session.state
+        callers = self._callers()
+        state = self._ctx.session.state
         keys = {key for each in self._invocation() if each.author in callers for key in each.actions.state_delta}
         positions = (key for key in keys if type(state.get(key)) in (int, list))
         return bool(began) and any(began.get(key) != self.given.digests.get(key) for key in positions)
 
     def _given_again(self, last: Record) -> set[str]:
         """Return the keys that the callers may have set since the last saga began. Older values always fit that one."""
-        callers, is_later, left_over = self._callers(), False, dict[str, bool]()
+        callers = self._callers()
+        is_later = False
+        left_over = dict[str, bool]()
         for event in self._active:
             is_later |= event.id == last.start.id
             is_given = is_later and event.author in callers
@@ -358,7 +382,8 @@ class Place:
 
     def _text(self) -> dict[str, str]:
         """Return the digest of the callers' last text."""
-        callers, invocation = self._callers(), self._ctx.invocation_id
+        callers = self._callers()
+        invocation = self._ctx.invocation_id
         events = (each for each in reversed(self._active) if each.invocation_id == invocation)
         text = next((text_of(each) for each in events if each.author in callers and text_of(each)), "")
         return {TEXT: value_digest(text)} if text else {}
@@ -381,7 +406,8 @@ class Place:
         return count
 
     def new_saga_id(self) -> str:
-        ctx, name = self._ctx, self._sequence.name
+        ctx = self._ctx
+        name = self._sequence.name
         earlier = sum(self._is_here(each.start) for each in records(ctx.session.events, name))
         where = [self._path, ctx.branch or ""] if self._path or ctx.branch else []
         identity = digest(ctx.app_name, ctx.user_id, ctx.session.id, ctx.invocation_id, name, earlier, *where)
@@ -395,7 +421,8 @@ class Place:
 
     def rewound(self) -> list[str]:
         """Return the open sagas of this sequence that a rewind has removed since it last ran."""
-        events, name = self._ctx.session.events, self._sequence.name
+        events = self._ctx.session.events
+        name = self._sequence.name
         last = next(
             (each for each in reversed(events) if each.author == name or each.actions.rewind_before_invocation_id), None
         )
@@ -409,7 +436,8 @@ class Place:
 
         No sequence finds such a saga if a deploy has renamed or moved the one that began it.
         """
-        reached, events = self._ctx.agent_states.setdefault("amends:reached", {}), self._invocation()
+        reached = self._ctx.agent_states.setdefault("amends:reached", {})
+        events = self._invocation()
         reached.update(dict.fromkeys(each.saga_id for each in self.records))
         last = next((each for each in reversed(events) if each.author == USER and each.content), None)
         answers = {each.id for each in last.get_function_responses()} if last else set[str]()
@@ -434,7 +462,8 @@ class Place:
 
     async def is_superseded(self) -> bool:
         """Return whether another run of this invocation has written to the session, for example a second approval."""
-        known, invocation = self.known | {each.id for each in self._ctx.session.events}, self._ctx.invocation_id
+        known = self.known | {each.id for each in self._ctx.session.events}
+        invocation = self._ctx.invocation_id
         return any(each.invocation_id == invocation and each.id not in known for each in await stored_events(self._ctx))
 
     @asynccontextmanager
@@ -483,7 +512,8 @@ class Place:
 
     def _is_caught(self, later: list[Event]) -> bool:
         """Return whether the calling node went on after a rollback. ADK runs a failed node again on each resume."""
-        node, caller = node_of(self._ctx), self._calling_path()
+        node = node_of(self._ctx)
+        caller = self._calling_path()
         if not (node and caller) or any(each.attempt_count > 1 for each in (node, *nodes_above(self._ctx))):
             return False
         paths = (each.node_info.path for each in later if each.invocation_id == self._ctx.invocation_id)

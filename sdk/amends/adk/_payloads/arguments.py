@@ -46,7 +46,8 @@ class Arguments:
     """The JSON form of a request: Pydantic's for dataclasses and models, and protobuf's for messages."""
 
     def __init__(self, request: type[object]) -> None:
-        self._request, self.message = request, message_class(request)
+        self._request = request
+        self.message = message_class(request)
         self._fields = fields_of(request)
         self._adapter: TypeAdapter[Any] | None = None
         if self._fields is None:
@@ -79,7 +80,8 @@ class Arguments:
 
     def _sensitive_fields(self) -> set[str]:
         """Return every name that JSON may use for a field that holds a marked value, or whose validator reads one."""
-        fields, codec = descriptor_of(self.message).fields, codec_of(self._request)
+        fields = descriptor_of(self.message).fields
+        codec = codec_of(self._request)
         names = {each.name for each in fields if holds_marked(each)}
         declared = codec.kind.fields if codec and names else ()
         names |= {each.name for each in declared if any(map(reads_others, each.functions))}

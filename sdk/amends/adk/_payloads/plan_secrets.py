@@ -113,7 +113,8 @@ def _with_excluded(value: Any, dump: Any) -> Any:
         return {key: _with_excluded(value.get(key), each) for key, each in dump.items()}
     whole = dict(dump)
     for name in _field_names(value.__class__):
-        infos, part = _field_infos(value.__class__, name), getattr(value, name, None)
+        infos = _field_infos(value.__class__, name)
+        part = getattr(value, name, None)
         if key := next((each for each in (name, *(info.serialization_alias for info in infos)) if each in dump), None):
             whole[key] = _with_excluded(part, dump[key])
         elif any(each.exclude or getattr(each, "exclude_if", None) for each in infos):

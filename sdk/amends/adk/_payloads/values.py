@@ -89,7 +89,8 @@ def fields_of(cls: object) -> tuple[PayloadField, ...] | None:
 
 @cache
 def _fields(codec: Codec) -> tuple[PayloadField, ...]:
-    cls, found = codec.kind.cls, list[PayloadField]()
+    cls = codec.kind.cls
+    found = list[PayloadField]()
     decorators = getattr(cls, "__pydantic_decorators__", None)
     serialized = (
         {name for each in decorators.field_serializers.values() for name in each.info.fields}
@@ -270,11 +271,13 @@ def prepared(content: Any, hint: Any, path: str) -> Any:
     Raises:
         ValueError: The message begins with the field's path.
     """
-    is_object, is_array = isinstance(content, dict), isinstance(content, list)
+    is_object = isinstance(content, dict)
+    is_array = isinstance(content, list)
     if is_object and content.keys() == {INT}:
         return _converted(int, content[INT], path, "a whole number")
     hint = _choose(content, _options(hint))
-    cls, arguments = get_origin(hint) or hint, get_args(hint)
+    cls = get_origin(hint) or hint
+    arguments = get_args(hint)
     if _is_subclass(cls, Message) and not _is_subclass(content.__class__, (Message, NoneType)):
         return _parsed(content, cls, path)
     if _is_subclass(cls, Enum):
@@ -336,7 +339,8 @@ def _is_secret(hint: object) -> bool:
 
 def _options(hint: Any) -> list[Any]:
     """Return the members of a union, or the one type, without `Annotated`, `Final`, `NewType` and `type` aliases."""
-    origin, arguments = get_origin(hint), get_args(hint)
+    origin = get_origin(hint)
+    arguments = get_args(hint)
     if origin in (Annotated, Final):  # Pydantic decodes `Base64Bytes` itself.
         return [Any] if any(isinstance(each, EncodedBytes) for each in arguments) else _options(arguments[0])
     if origin in (Union, UnionType):
@@ -351,7 +355,8 @@ def _leaves(hint: Any) -> list[Any]:
     """Return the types of the values that a type can hold, without the keys of dicts and without entering classes."""
     leaves: list[Any] = []
     for option in _options(hint):
-        origin, arguments = get_origin(option), get_args(option)
+        origin = get_origin(option)
+        arguments = get_args(option)
         if origin is None or origin is Literal:
             leaves.append(Any if option in (dict, list) else option)
         else:
@@ -362,7 +367,8 @@ def _leaves(hint: Any) -> list[Any]:
 
 def _choose(content: Any, options: list[Any]) -> Any:
     """Guess which member of a union the content is for."""
-    is_object, is_array = isinstance(content, dict), isinstance(content, list)
+    is_object = isinstance(content, dict)
+    is_array = isinstance(content, list)
 
     def fit(option: Any) -> int:
         cls = get_origin(option) or option

@@ -49,7 +49,8 @@ def layout_of(agents: Sequence[BaseAgent], parent: str = "") -> list[list[str]]:
 def _source(stage: SagaStage) -> str:
     if not stage.is_named_by_step:
         return ""
-    function, values = stage.request, list[object]()
+    function = stage.request
+    values = list[object]()
     if isinstance(function, FunctionType):
         code = function.__code__
         values += [code.co_name, *code.co_names, *code.co_consts, *(function.__defaults__ or ())]
@@ -89,7 +90,8 @@ def _is_renumbered(stage: _Entry, old: list[_Entry], new: list[_Entry]) -> bool:
 
 def _has_moved(top: str, old: list[_Entry], new: list[_Entry], *, is_finished: bool) -> bool:
     """Compare the agents at and below one of the sequence's own. New agents change no recorded progress."""
-    names, paths = {each.name for each in old}, {each.path for each in old}
+    names = {each.name for each in old}
+    paths = {each.path for each in old}
     before, now = (
         [(one.path, one.method) for one in each if one.top == top and one.name in names] for each in (old, new)
     )

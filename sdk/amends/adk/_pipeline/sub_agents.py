@@ -133,9 +133,12 @@ def _move_restored(restored: dict[str, Any], event: Event) -> None:
 
 def _prepare(run: Run) -> dict[str | None, Event]:
     """Give the agents a context with the plugin and with their recorded states. Return as `arrange_events` does."""
-    name, stalled, own = run.sequence.name, dict[str | None, Event](), dict[str, Any]()
+    name = run.sequence.name
+    stalled = dict[str | None, Event]()
+    own = dict[str, Any]()
     if run.ctx.is_resumable:
-        stalled, events = arrange_events(run.history), run.history.events()
+        stalled = arrange_events(run.history)
+        events = run.history.events()
         run.progress = progress_in(events, {each.name: each for each in descendants(run.agents)})
         own = next(
             (each.actions.agent_state for each in reversed(events) if each.author == name and each.actions.agent_state),
@@ -157,7 +160,8 @@ async def in_order(run: Run, ctx: InvocationContext, agents: Sequence[BaseAgent]
     """Run the agents that have not finished. Stop after one that leaves a question open."""
     name = cast("BaseAgent", ctx.agent).name
     finished: list[str] = ctx.agent_states.get(name, {}).get("finished", [])
-    to_skip, is_outermost = Counter(finished), agents is run.agents
+    to_skip = Counter(finished)
+    is_outermost = agents is run.agents
     for number, agent in enumerate(agents, 1):
         if to_skip[agent.name] > 0:
             to_skip[agent.name] -= 1
@@ -238,7 +242,8 @@ def note_assignment(state: State, values: Mapping[str, object]) -> None:
     if (run := CURRENT.get()) is None:
         note_assigned(values)
     elif _ABORT in values and not run.is_decided:
-        run.abort_request, run.ctx.session.state[_ABORT] = values[_ABORT], None
+        run.abort_request = values[_ABORT]
+        run.ctx.session.state[_ABORT] = None
 
 
 def earlier_abort(ctx: InvocationContext, given: Given) -> object:
@@ -256,7 +261,8 @@ def earlier_abort(ctx: InvocationContext, given: Given) -> object:
 
 def _abort_request(run: Run) -> object:
     """Return this saga's value of `saga_abort`. The session may have that of a concurrent saga."""
-    value, events = run.ctx.session.state.get(_ABORT), run.ctx.session.events
+    value = run.ctx.session.state.get(_ABORT)
+    events = run.ctx.session.events
     changes = [each for each in events if _ABORT in each.actions.state_delta]
     if run.abort_request or not (value or any(each.actions.state_delta[_ABORT] for each in changes)):
         return run.abort_request

@@ -135,7 +135,8 @@ def tool_calls(events: Sequence[Event]) -> list[ToolCall]:
                 same_branch = [each for each in by_id.get(target_id(call), []) if each.event.branch == event.branch]
                 added.target = same_branch[-1] if same_branch else None
             if added.target is not None:
-                added.target.blocked, added.target.request = True, None
+                added.target.blocked = True
+                added.target.request = None
             by_id.setdefault(call.id, []).append(added)
     last_in_scope = {event.isolation_scope: event for event in events if event.isolation_scope and event.content}
     for each in calls:
@@ -156,7 +157,8 @@ def _respond(candidates: list[ToolCall], response: types.FunctionResponse, event
             waiting[-1].answer = waiting[-1].answer or response
     elif same_branch := [each for each in candidates if each.event.branch == event.branch]:
         own = [each for each in same_branch if each.event.author == event.author]
-        found, actions = (own or same_branch)[-1], event.actions
+        found = (own or same_branch)[-1]
+        actions = event.actions
         found.responded = True
         found.blocked = response.id in (*actions.requested_tool_confirmations, *actions.requested_auth_configs)
         questions = [each for each in calls if each.target is found]
@@ -186,7 +188,8 @@ def records(events: Iterable[Event], author: str) -> list[Record]:
     found: dict[str, Record] = {}
     latest: dict[tuple[str, str | None], Record] = {}
     for event in (each for each in events if each.author == author):
-        delta, place = event.actions.state_delta, (event.invocation_id, event.branch)
+        delta = event.actions.state_delta
+        place = (event.invocation_id, event.branch)
         metadata = event.custom_metadata or {}
         # A later event can repeat the status, but only a start clears `saga_abort`.
         if (
@@ -198,7 +201,8 @@ def records(events: Iterable[Event], author: str) -> list[Record]:
         # Earlier releases did not repeat the id beside the outcome.
         record = found.get(delta.get("saga_id", "")) or latest.get(place)
         if record is not None and delta.get("saga_status", RUNNING) != RUNNING:
-            record.decision, record.report = record.decision or event, event
+            record.decision = record.decision or event
+            record.report = event
             record.ended = event.actions.agent_state is None and CONTINUES not in metadata
         for saga_id in found.keys() & set(metadata.get(CLOSED, ())):
             found[saga_id].ended = True

@@ -59,7 +59,8 @@ def _merged(key: str, edited: Any, public: Any, whole: Any) -> Any:
         return cast("Any", edited)
     if not isinstance(edited, dict) or not isinstance(whole, dict):
         raise UnknownValueError(key, "a list that holds sensitive fields was changed")
-    changed, full = cast("dict[str, Any]", edited), cast("dict[str, Any]", whole)
+    changed = cast("dict[str, Any]", edited)
+    full = cast("dict[str, Any]", whole)
     return {name: each for name, each in full.items() if name not in public} | {
         name: _merged(key, each, public[name], full[name]) if name in public else each for name, each in changed.items()
     }

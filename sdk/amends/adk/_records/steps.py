@@ -104,11 +104,14 @@ class Action:
             raise DefinitionError(f"{maker} needs a function step or a Method, got {step!r}")
         if unknown := options.keys() - {"compensation", "undo", "lookup", *CallOptions.__optional_keys__}:
             raise DefinitionError(f"{maker} has no option {min(unknown)}")
-        self.method, self.options = step.method, options
-        self.name, self.description = name or slug(self.method.descriptor.name), f"Calls {self.method.full_name}."
+        self.method = step.method
+        self.options = options
+        self.name = name or slug(self.method.descriptor.name)
+        self.description = f"Calls {self.method.full_name}."
         if isinstance(step, FunctionStep):
             function = cast("FunctionStep[Any, Any]", step).function  # type: ignore[redundant-cast]  # for pyright
-            self.name, self.description = name or step.name, inspect.getdoc(function) or self.description
+            self.name = name or step.name
+            self.description = inspect.getdoc(function) or self.description
         self.arguments = Arguments(self.method.request)
         _RESPONSE_TYPES[self.method.full_name] = self.method.response
 
@@ -200,7 +203,8 @@ class Steps:
         Raises:
             InvalidInputError: From `request.build`. Nothing ran.
         """
-        prefix, first = f"{slug(request.action.name)}_", self._written(request)
+        prefix = f"{slug(request.action.name)}_"
+        first = self._written(request)
         ending = self._written(request, self.number(request)) + request.call
         for name in self._requests:
             if name.startswith(prefix) and name.endswith(ending):
@@ -297,7 +301,8 @@ class Steps:
         self._claims.is_assumed = True
 
     def watch(self, on_request: Callable[[str], None], on_claim: Callable[[str], None]) -> None:
-        self._claims.guard, self._claims.listener = on_request, on_claim
+        self._claims.guard = on_request
+        self._claims.listener = on_claim
 
     def record_with(self, recorder: Callable[[str], Awaitable[None]]) -> None:
         self._claims.recorder = recorder
@@ -340,7 +345,8 @@ class Steps:
         """Return the old and new value of each field in which a step differs. `again` exposes generated values."""
         if request.given.__class__ is dict and self.is_equal(request, name, request.given):
             return []
-        old, new = leaves(self._recorded(request, name)), leaves(request.build())
+        old = leaves(self._recorded(request, name))
+        new = leaves(request.build())
         changed = [path for path in old | new if old.get(path) != new.get(path)]
         second = leaves(again()) if changed else new
         return [(old.get(path), new.get(path)) for path in changed if new.get(path) == second.get(path)]

@@ -71,7 +71,8 @@ class Watcher(BasePlugin):
         return marker
 
     async def after_agent_callback(self, *, agent: BaseAgent, callback_context: Context) -> None:
-        run, task = CURRENT.get(), asyncio.current_task()
+        run = CURRENT.get()
+        task = asyncio.current_task()
         if run is None or (task and task.cancelling()):
             return
         turn = run.turns.get((callback_context.invocation_id, callback_context.branch, agent.name))
@@ -104,7 +105,8 @@ class Watcher(BasePlugin):
                 except UnknownValueError as error:
                     await run.fail(f"the instruction of {turn.agent.name} is wrong: {error}")
             if turn and (own_steps.open_turns(run) or run.is_decided):
-                turn.request, turn.texts = llm_request, turn_matching.texts_in(llm_request)
+                turn.request = llm_request
+                turn.texts = turn_matching.texts_in(llm_request)
                 turn.prompt = None if turn.worked else turn.texts
             if turn and not _is_direct(run, callback_context):
                 turn.stored_before = _count_stored(turn)
@@ -138,14 +140,16 @@ class Watcher(BasePlugin):
         is_plain = not (isinstance(tool, AgentTool | turn_matching.RecordedTool) or tool.is_long_running)
         if tool.action.options.get("read_only") if isinstance(tool, SagaTool) else is_plain:
             run.restarts.reruns.plain_calls.add((tool_context.agent_name, tool_context.function_call_id))
-        outer, answered = run.delegate_of(tool_context.session), answered_events(run, tool_context)
+        outer = run.delegate_of(tool_context.session)
+        answered = answered_events(run, tool_context)
         if run.is_decided and any(each.name == tool.name for event in answered for each in event.get_function_calls()):
             await run.fail(f"ADK asked {tool_context.agent_name} again after its answer, and it repeats {tool.name}")
             return {"error": "This call has not run, because it may repeat an earlier one."}
         answered += around.answered if (around := DELEGATE.get()) else []
         # Each call has its own task, so this ends with it.
         actions = outer.actions if outer else tool_context.actions
-        call, required = identify(tool_context), dict(around.required if around else {})
+        call = identify(tool_context)
+        required = dict(around.required if around else {})
         if tool.name in getattr(run.sequence, "required_tools", ()):
             required[f"{call}/{tool_context.function_call_id}" if around else call] = tool.name
         DELEGATE.set(Delegate(call, actions, bool(confirmation and confirmation.confirmed), answered, required))
@@ -178,7 +182,8 @@ class Watcher(BasePlugin):
             output = await _run_task(run, cast("AgentTool", tool).agent, tool_args, tool_context)
         if reason := _delegation_failure(run, tool, tool_context, result):
             await run.fail(reason)
-        confirmation, call = tool_context.tool_confirmation, (tool_context.agent_name, tool_context.function_call_id)
+        confirmation = tool_context.tool_confirmation
+        call = (tool_context.agent_name, tool_context.function_call_id)
         if isinstance(tool, SagaTool) and confirmation and confirmation.confirmed and call not in run.reached:
             await run.fail(f"{tool.name} was approved, but a callback or a plugin skipped it")
         return output
@@ -370,7 +375,8 @@ async def _enter(run: Run, agent: BaseAgent, context: Context) -> types.Content 
 
 def _adopt(run: Run, agent: BaseAgent) -> None:
     """Load the progress of an agent outside `sub_agents`, since an agent above it last recorded its own."""
-    agents, events = {each.name: each for each in descendants([agent])}, run.history.events()
+    agents = {each.name: each for each in descendants([agent])}
+    events = run.history.events()
     above = dict(run.restarts.paths[agent.name][:-1])
     since = [
         number for number, each in enumerate(events) if each.author in above and each.actions.agent_state is not None
@@ -476,7 +482,8 @@ def _unreported_output(agent: BaseAgent, context: Context) -> dict[str, Any] | N
     is_complete = calls and len(results) == len(calls) and "error" not in results[-1]
     if not is_complete or any(each.output is not None for each in events):
         return None
-    arguments, schema = calls[-1].args or {}, getattr(agent, "output_schema", None)
+    arguments = calls[-1].args or {}
+    schema = getattr(agent, "output_schema", None)
     is_object = schema is None or TypeAdapter[Any](schema).json_schema().get("type") == "object"
     output: Any = arguments if is_object else arguments.get(_internals.TASK_RESULT, arguments)
     if key := getattr(agent, "output_key", None):
@@ -498,7 +505,8 @@ def _node_failure(run: Run, name: str, detail: str) -> str:
 
 def _delegation_failure(run: Run, tool: BaseTool, context: Context, result: object) -> str:
     """Return why the agents that a tool ran have failed. ADK gives their errors to the model as ordinary results."""
-    delegate, events = DELEGATE.get(), _events_under(context)
+    delegate = DELEGATE.get()
+    events = _events_under(context)
     reason = _last_error([*(delegate.events if delegate else []), *events])
     turns = delegate.turns if delegate else []
     nodes = [] if events else [each for each in turns if _is_node(each, context)]  # from `Context.run_node`

@@ -48,7 +48,9 @@ def arrange_events(history: History) -> dict[str | None, Event]:
     stalled = {id(each.call) for each in calls if not (each.responded or each.blocked or each.is_question)}
     # A crash came between a request for confirmation and its question, so the tool must ask again.
     stalled |= {id(part) for each in calls if each.request for part in (each.call, each.request)}
-    own, arranged, last = {id(each) for each in events}, list["Event"](), list["Event"]()
+    own = {id(each) for each in events}
+    arranged = list["Event"]()
+    last = list["Event"]()
     for event in history.session.events:
         if id(event) not in own:
             arranged.append(event)
@@ -86,7 +88,8 @@ async def stored_events(ctx: InvocationContext) -> list[Event]:
 
 async def reload_session(ctx: InvocationContext, before: Session) -> None:
     """Drop what a replaced attempt has not stored. Its direct assignments would hide those of the next attempt."""
-    session, known = ctx.session, {each.id for each in before.events}
+    session = ctx.session
+    known = {each.id for each in before.events}
     session.events[:] = await stored_events(ctx)
     if ctx.branch:  # A parallel agent may still need its own assignments.
         return
@@ -114,7 +117,8 @@ def move_to_end(events: list[Event], event: Event) -> None:
 
 def hide_repeated_texts(events: list[Event], invocation: str, agent: str, callers: Sequence[str]) -> None:
     """Hide the texts that restarted custom `callers` have repeated inside an agent's turn. They hide calls from ADK."""
-    said, is_inside = set[str](), False
+    said = set[str]()
+    is_inside = False
     for event in [each for each in events if each.invocation_id == invocation]:
         if event.author == agent:
             is_inside = not event.actions.end_of_agent

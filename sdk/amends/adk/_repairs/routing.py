@@ -33,7 +33,8 @@ async def hand_over(sequence: BaseAgent, node: Context, node_input: object) -> b
     ctx = runner.get_invocation_context()
     if getattr(ctx.agent, "name", "") != sequence.name or _ROUTED in ctx.agent_states:  # An agent has chosen it.
         return False
-    ctx.agent_states[_ROUTED], events = {}, _invocation(ctx)
+    ctx.agent_states[_ROUTED] = {}
+    events = _invocation(ctx)
     found = _askers(sequence.root_agent, events)
     if not (found or records(events, sequence.name)):
         root, *below = reversed([*ancestors(sequence)])
@@ -102,7 +103,8 @@ def prepare_router(router: object) -> None:
 def _return_to_saga(callback_context: Context) -> None:
     """Make a restarted single-turn router repeat its transfer. Otherwise it asks its model again, and ends."""
     ctx = callback_context.get_invocation_context()
-    router, events = cast("LlmAgent", ctx.agent), _invocation(ctx)
+    router = cast("LlmAgent", ctx.agent)
+    events = _invocation(ctx)
     sagas = (each for sequence in filter(is_sequence, router.sub_agents) for each in records(events, sequence.name))
     places = {(each.start.node_info.path, each.start.branch) for each in sagas if not each.ended}
     if ctx.is_resumable and router.mode == "single_turn" and (ctx.node_path or "", ctx.branch) in places:

@@ -36,7 +36,8 @@ def is_finished(run: Run, turn: Turn) -> bool:
 
 def answered_events(run: Run, context: Context) -> list[Event]:
     """Return the events of a model's current turn that came before its answer in an earlier run."""
-    name, turn = context.agent_name, run.turn_of(context)
+    name = context.agent_name
+    turn = run.turn_of(context)
     is_task = turn is not None and getattr(turn.agent, "mode", None) == "task"  # Its texts ask the user.
     if is_task or not (run.ctx.is_resumable and context.session is run.ctx.session):
         return []
@@ -46,7 +47,8 @@ def answered_events(run: Run, context: Context) -> list[Event]:
         own = [*takewhile(lambda number: not events[number].actions.end_of_agent, reversed(own))][::-1]
     remarks = {each for number in own for each in (events[number].custom_metadata or {}).get(REMARKS, ())}
     for number in reversed(own):
-        event, before = events[number], events[own[0] : number]
+        event = events[number]
+        before = events[own[0] : number]
         is_text = event.id in run.restarts.loaded and text_of(event) and not event.get_function_calls()
         if (
             is_text
@@ -78,7 +80,8 @@ def check_repeat(run: Run, request: Request) -> None:
 
 
 def _has_ended_in_node(run: Run, turn: Turn) -> bool:
-    name, path = turn.agent.name, turn.context.node_path
+    name = turn.agent.name
+    path = turn.context.node_path
     if isinstance(turn.agent, LlmAgent) and node_name(path) == name:
         return False  # ADK continues a model that is itself the node.
     events = [each for each in run.history.events() if each.node_info.path == path]

@@ -58,7 +58,8 @@ def is_attached(run: Run, agent: BaseAgent) -> bool:
 
 def _callers(run: Run, agent: BaseAgent) -> tuple[BaseAgent, ...]:
     """Return the agents that run an agent. ADK knows no parent of one that a custom agent holds in a field."""
-    parents, running = tuple(reversed(list(ancestors(agent)))), _RUNNING.get()
+    parents = tuple(reversed(list(ancestors(agent))))
+    running = _RUNNING.get()
     names = [each.name for each in parents]
     if run.sequence.name in names:
         return parents[names.index(run.sequence.name) :]
@@ -108,7 +109,8 @@ def agent_ended(run: Run, agent: BaseAgent, actions: EventActions) -> None:
 
 def _requester() -> str:
     """Return the name of the agent, or the digest of the tool call, whose own code is running."""
-    delegate, agent = DELEGATE.get(), _OWNER.get()[0] or next(filter(is_custom, _RUNNING.get()[-1:]), None)
+    delegate = DELEGATE.get()
+    agent = _OWNER.get()[0] or next(filter(is_custom, _RUNNING.get()[-1:]), None)
     return delegate.call if delegate else agent.name if agent else ""
 
 
@@ -124,7 +126,8 @@ def _add_tool_step(run: Run, name: str) -> None:
 
 def step_requested(run: Run, name: str) -> None:
     """Refuse a step of code that has started again and has visibly chosen differently."""
-    reruns, turns = run.restarts.reruns, open_turns(run)
+    reruns = run.restarts.reruns
+    turns = open_turns(run)
     has_effect = name not in run.steps.read_only
     is_new = has_effect and name not in run.requested and name not in run.steps.inherited
     run.requested.add(name)
@@ -137,7 +140,8 @@ def step_requested(run: Run, name: str) -> None:
     for turn in () if call_of(name) else run.turns.values():
         turn.is_supplied |= turn.agent.name in turns
     # A stage's request may differ only by a time, so its parent must declare that it continues midway.
-    needs_claim, is_kept = run.is_strict or call_of(name).startswith("s"), not run.restarts.kept.isdisjoint(turns)
+    needs_claim = run.is_strict or call_of(name).startswith("s")
+    is_kept = not run.restarts.kept.isdisjoint(turns)
     # Earlier releases let a model take its next item. Before an unfinished sub-agent, that is a second choice.
     trusts_model = not (needs_claim or is_kept or any(map(run.restarts.is_on_the_way, turns)))
     is_refused = needs_claim and not is_kept
@@ -212,7 +216,8 @@ async def record_restored(run: Run, values: dict[str, Any]) -> None:
 
 async def _store(run: Run, metadata: dict[str, Any], state: dict[str, Any] | None = None) -> None:
     """Add an event straight to the session service, because the running code cannot yield one here."""
-    ctx, branch = run.ctx, run.whole.first.branch
+    ctx = run.ctx
+    branch = run.whole.first.branch
     async with run.writing:
         event = Event(
             invocation_id=ctx.invocation_id, author=run.sequence.name, branch=branch, custom_metadata=metadata
@@ -233,7 +238,8 @@ def hide_records(run: Run) -> None:
 
     Those of a parallel sequence stay, because it may have yet to read them.
     """
-    events, own = run.ctx.session.events, (run.sequence.name, run.whole.first.branch)
+    events = run.ctx.session.events
+    own = (run.sequence.name, run.whole.first.branch)
     events[:] = [
         each
         for each in events
@@ -297,7 +303,8 @@ def record_steps(run: Run, event: Event) -> None:
     if calls := {call: run.tool_steps[call] for call in run.unrecorded_calls}:
         event.custom_metadata = {**(event.custom_metadata or {}), TOOL_STEPS: calls}
         run.unrecorded_calls.clear()
-    actions, paths = event.actions, run.restarts.paths
+    actions = event.actions
+    paths = run.restarts.paths
     if event.author in paths and run.sequence.find_agent(event.author) is None:
         event.custom_metadata = {**(event.custom_metadata or {}), PATH: paths[event.author]}
     is_checkpoint = actions.agent_state is not None or bool(actions.end_of_agent)
@@ -317,7 +324,8 @@ def record_steps(run: Run, event: Event) -> None:
 
 
 def _record_inputs(run: Run, event: Event) -> None:
-    inputs, path = run.restarts.inputs, dict(run.restarts.paths.get(event.author, ()))
+    inputs = run.restarts.inputs
+    path = dict(run.restarts.paths.get(event.author, ()))
     if path.get(event.author):
         inputs.observe(event)
     if begun := {name: inputs.unrecorded.pop(name) for name in path if name in inputs.unrecorded}:

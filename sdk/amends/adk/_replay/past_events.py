@@ -39,7 +39,8 @@ async def _with_past(run: Run, agent: str, events: AsyncGenerator[Event]) -> Asy
     """Yield the copies before the turn's first event, or in place of the marker of a skipped turn."""
     async with aclosing(events):
         past = run.restarts.past_events[agent] = list["Event"]()  # The plugin fills it when the agent starts.
-        first, shown = await anext(events, None), {each.id for each in past}
+        first = await anext(events, None)
+        shown = {each.id for each in past}
         for each in past:
             yield each
         if first and first.id not in shown and not (past and isinstance(first.content, Skipped)):
@@ -51,7 +52,8 @@ async def _with_past(run: Run, agent: str, events: AsyncGenerator[Event]) -> Asy
 
 def repeat_events(run: Run, agent: BaseAgent, ctx: InvocationContext, number: int, *, is_finished: bool) -> None:
     """Queue a recorded turn's events for the agent's parent. Turns are numbered as in `turns_of`."""
-    own, past = _own_events(run, agent, ctx, number), run.restarts.past_events.pop(agent.name, None)
+    own = _own_events(run, agent, ctx, number)
+    past = run.restarts.past_events.pop(agent.name, None)
     if past is not None:
         past += filter(None, map(_copy, _without_replaced(run, own, is_finished=is_finished)))
     answers = [each for each in own if each.author == agent.name and each.content]
@@ -87,7 +89,8 @@ def stage_event(run: Run, step: str) -> Event | None:
 
 def _without_replaced(run: Run, events: list[Event], *, is_finished: bool) -> list[Event]:
     """Leave out an answer if a crash came before its agent's end. ADK then asks the model again."""
-    kept, following = list["Event"](), dict[str, "Event"]()
+    kept = list["Event"]()
+    following = dict[str, "Event"]()
     for event in reversed(events):
         if later := following.get(event.author):
             is_cut = not later.actions.end_of_agent and event.id not in (later.custom_metadata or {}).get(REMARKS, ())
@@ -103,7 +106,8 @@ def _copy(event: Event) -> Event | None:
     """Copy an event without its questions, and without the interim results of the tools that asked them."""
     copy = event.model_copy(update={"long_running_tool_ids": None}, deep=True)
     asked = {*copy.actions.requested_tool_confirmations, *copy.actions.requested_auth_configs}
-    copy.actions.requested_tool_confirmations, copy.actions.requested_auth_configs = {}, {}
+    copy.actions.requested_tool_confirmations = {}
+    copy.actions.requested_auth_configs = {}
     if not (copy.content and copy.content.parts):
         return copy
     parts = [

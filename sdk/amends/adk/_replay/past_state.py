@@ -27,7 +27,8 @@ _SHARED = ("user:", "app:")
 
 async def replay(run: Run, agent: str, written: Mapping[str, Any]) -> None:
     """Show the values that a finished turn wrote."""
-    replayed, state = run.restarts.inputs.replayed, run.ctx.session.state
+    replayed = run.restarts.inputs.replayed
+    state = run.ctx.session.state
     for key, value in written.items():
         last = _last_change(run, key)
         if last is None or _is_repeated(run, last, key) or value_digest(state.get(key)) == value_digest(value):
@@ -44,7 +45,9 @@ async def replay(run: Run, agent: str, written: Mapping[str, Any]) -> None:
 
 async def restore(run: Run, agent: str, written: Mapping[str, Any]) -> None:
     """Store an agent's values again where a repeated write has replaced them. Note each value that stays lost."""
-    state, doubts, restored = run.ctx.session.state, run.restarts.doubts, dict[str, Any]()
+    state = run.ctx.session.state
+    doubts = run.restarts.doubts
+    restored = dict[str, Any]()
     for key, value in written.items():
         if value_digest(state.get(key)) == value_digest(value):
             continue
@@ -75,7 +78,8 @@ def _is_repeated(run: Run, change: Event, key: str) -> bool:
 
 def check_overwritten(run: Run, branch: str | None) -> None:
     """Note each key that showed an agent's value, if restarted code has not repeated the changes that came after it."""
-    restarts, doubts = run.restarts, run.restarts.doubts
+    restarts = run.restarts
+    doubts = run.restarts.doubts
     for key, (agent, own_branch) in list(doubts.overwritten.items()):
         if is_parallel(own_branch, branch):
             continue
@@ -96,7 +100,8 @@ def _unrepeated(run: Run, agent: str, key: str) -> set[str]:
 def end_replay(run: Run, branch: str | None = None) -> None:
     """Put the stored values back, except for parallel agents, and where code has assigned another value since."""
     check_overwritten(run, branch)
-    replayed, state = run.restarts.inputs.replayed, run.ctx.session.state
+    replayed = run.restarts.inputs.replayed
+    state = run.ctx.session.state
     for key in list(replayed):
         last = _last_change(run, key)
         if last and not is_parallel(last.branch, branch) and state.get(key) is replayed.pop(key):

@@ -48,7 +48,9 @@ async def match_turn(run: Run, agent: BaseAgent, ctx: InvocationContext) -> tupl
     Returns:
         Whether that turn is finished, and a reason to roll back if it can neither run nor be skipped.
     """
-    name, restarts, reruns = agent.name, run.restarts, run.restarts.reruns
+    name = agent.name
+    restarts = run.restarts
+    reruns = run.restarts.reruns
     if not (callers := restarts.custom_callers(name)):
         return False, ""
     given = restarts.inputs.take(agent, callers, run.ctx.session)
@@ -57,7 +59,8 @@ async def match_turn(run: Run, agent: BaseAgent, ctx: InvocationContext) -> tupl
     given = _ignore_new_values(run, name, given, callers[-1])
     reruns.add(custom_children(restarts.paths[name]), *(fact(CODE, name, *each) for each in given.given.items()))
     turns = restarts.doubts.of[name]
-    turns.parent, turns.is_declared = callers[-1], _is_declared(run, name)
+    turns.parent = callers[-1]
+    turns.is_declared = _is_declared(run, name)
     turns.add(given, restarts.inputs_of(name), is_kept=name in restarts.kept)
     if not run.ctx.is_resumable:
         return False, ""
@@ -96,7 +99,8 @@ def _is_declared(run: Run, agent: str) -> bool:
 
 async def _match_after_outcome(run: Run, agent: BaseAgent, ctx: InvocationContext, given: Input) -> tuple[bool, str]:
     """Skip a turn if a finished one had its input and its requests. No rerun is possible, because nothing is undone."""
-    name, restarts = agent.name, run.restarts
+    name = agent.name
+    restarts = run.restarts
     turns, finished = restarts.turns_of(name)
     fitting = [number for number, each in turns.items() if given.fits(each)]
     is_known = len(fitting) == 1 and (run.is_strict or (len(turns) == 1 and restarts.is_on_the_way(name)))
@@ -131,7 +135,9 @@ async def _has_equal_requests(run: Run, agent: BaseAgent, ctx: InvocationContext
 
 
 async def _match(run: Run, agent: BaseAgent, ctx: InvocationContext, given: Input, parent: str) -> tuple[bool, str]:
-    name, restarts, reruns = agent.name, run.restarts, run.restarts.reruns
+    name = agent.name
+    restarts = run.restarts
+    reruns = run.restarts.reruns
     finished = run.progress.ends[name] if run.ctx.end_of_agents.get(name) else 0
     is_waiting = any(run.is_below(each.owner, name) for each in run.history.calls() if each.is_open or each.is_unused)
     if is_waiting and run.lists_own_steps:  # `Progress` has none then: earlier releases ended an agent that waited.
@@ -171,7 +177,8 @@ def _may_ask_forever(run: Run, agent: str, given: Input) -> bool:
 
     It would then ask that question again after each answer. With "rerun", the passed steps rule out a commit anyway.
     """
-    restarts, (turns, finished) = run.restarts, run.restarts.turns_of(agent)
+    restarts = run.restarts
+    turns, finished = run.restarts.turns_of(agent)
     if agent in restarts.kept or finished not in turns or given.fits(turns[finished]):
         return False
     if run.is_strict and not set(restarts.unclaimed()).isdisjoint(restarts.reruns.finished_steps(agent)):
@@ -182,14 +189,17 @@ def _may_ask_forever(run: Run, agent: str, given: Input) -> bool:
 
 def endless_question(run: Run) -> str:
     """Return a reason to roll back if the last answers to an open question have only made turns repeat their steps."""
-    calls, events = run.history.calls(), run.history.events()
+    calls = run.history.calls()
+    events = run.history.events()
     answered = [each.target or each for each in calls if each.answer is not None]
     for asked in (each.target or each for each in calls if each.is_open):
-        author, key = asked.event.author, _call_digest(asked.call)
+        author = asked.event.author
+        key = _call_digest(asked.call)
         equal = [each.event for each in answered if (each.event.author, _call_digest(each.call)) == (author, key)]
         if len(equal) >= _MAX_EQUAL_TURNS and (callers := run.restarts.custom_callers(author)):
             first = events.index(equal[-_MAX_EQUAL_TURNS])
-            later, turns = events[first:], custom_children(run.restarts.paths[author])
+            later = events[first:]
+            turns = custom_children(run.restarts.paths[author])
             ends = sum(bool(each.actions.end_of_agent) and each.author in turns for each in later)
             results = (each.response or {} for event in later for each in event.get_function_responses())
             has_repeated = any(each.get("already_done") for each in results) or bool(_steps_in(later))
@@ -212,14 +222,16 @@ def _calls_with_arguments(events: list[Event]) -> set[str]:
 
 def _check_unfinished(run: Run, agent: BaseAgent, given: Input, parent: str) -> None:
     """Note an assumption if ADK continues a turn that had another input. Its parent may mean the next item."""
-    name, recorded = agent.name, run.restarts.turns_of(agent.name)[0].get(0)
+    name = agent.name
+    recorded = run.restarts.turns_of(agent.name)[0].get(0)
     is_continued = name in run.progress.states and not (is_custom(agent) or hasattr(agent, "action"))
     if is_continued and recorded and not (given.fits(recorded) or _is_declared(run, name)):
         assume(run, f"{parent} started again, and {name} continued an unfinished turn with another input: {ADVICE}")
 
 
 async def _skip(run: Run, agent: BaseAgent, ctx: InvocationContext, number: int) -> None:
-    turns, is_unchecked = run.restarts.doubts.of[agent.name], _was_supplied(run, agent)
+    turns = run.restarts.doubts.of[agent.name]
+    is_unchecked = _was_supplied(run, agent)
     turns.is_assumed |= is_unchecked if turns.is_declared else run.restarts.reruns.has_steps(agent.name)
     if is_unchecked:
         run.restarts.reruns.skip_unchecked(agent.name)
@@ -254,7 +266,8 @@ async def start_turn(run: Run, agent: BaseAgent, ctx: InvocationContext) -> None
     """Clear what earlier turns have left in the state and in a built-in group. ADK resets only a `LoopAgent`'s."""
     if not (run.ctx.is_resumable and run.restarts.custom_callers(agent.name)):
         return
-    reruns, is_stage = run.restarts.reruns, hasattr(agent, "action")
+    reruns = run.restarts.reruns
+    is_stage = hasattr(agent, "action")
     around = reruns.around(custom_children(run.restarts.paths[agent.name]))
     if not (is_custom(agent) or any(is_stage or reruns.is_judged(each) for each in around)):
         end_replay(run, ctx.branch)  # The turn is new or unfinished.
@@ -306,8 +319,11 @@ def _find(run: Run, agent: BaseAgent, given: Input, finished: int, *, is_waiting
 
     `finished` stands for the unfinished turn or a new one.
     """
-    name, restarts = agent.name, run.restarts
-    turns, is_on_the_way, is_kept = restarts.turns_of(name)[0], restarts.is_on_the_way(name), name in restarts.kept
+    name = agent.name
+    restarts = run.restarts
+    turns = restarts.turns_of(name)[0]
+    is_on_the_way = restarts.is_on_the_way(name)
+    is_kept = name in restarts.kept
     equal = [number for number in range(finished + 1) if turns.get(number) == given.whole]
     fitting = [number for number in range(finished + 1) if given.fits(turns.get(number))]
     if _is_declared(run, name) and fitting:
@@ -364,7 +380,8 @@ async def reuse_step(
 
     `again` builds a stage's request once more. For `may_be_due`, see `Reruns.reuse`.
     """
-    reruns, turns = run.restarts.reruns, open_turns(run)
+    reruns = run.restarts.reruns
+    turns = open_turns(run)
     if not (request.repeatable and (name := run.steps.find_equal(request, reruns.reusable(turns)))):
         return None
     if again and run.steps.differences(request, name, again):
@@ -390,7 +407,9 @@ def note_response(run: Run, turn: Turn, response: LlmResponse) -> None:
     """Add the facts of a turn's first prompt, and of a model's calls or else its text."""
     if response.partial or run.is_decided:
         return
-    name, reruns, turns = turn.agent.name, run.restarts.reruns, open_turns(run)
+    name = turn.agent.name
+    reruns = run.restarts.reruns
+    turns = open_turns(run)
     parts = (response.content.parts or []) if response.content else []
     prompt = _prompt(run, turn.agent, turn.request, turn.prompt) if turn.request and turn.prompt else []
     turn.prompt = None
@@ -442,7 +461,8 @@ def reuse_answers(run: Run, turn: Turn, response: LlmResponse) -> None:
     if response.partial or turn.request is None or not run.restarts.reruns.around(open_turns(run)):
         return
     parts = (response.content.parts or []) if response.content else []
-    calls, tools = [part.function_call for part in parts if part.function_call], turn.request.tools_dict
+    calls = [part.function_call for part in parts if part.function_call]
+    tools = turn.request.tools_dict
     for tool in {each.name or "" for each in calls if not hasattr(tools.get(each.name or ""), "action")}:
         if found := _answers(run, turn.agent.name, [_call_digest(each) for each in calls if each.name == tool]):
             tools[tool] = RecordedTool(tool, found)
@@ -459,7 +479,9 @@ def replayed_answer(run: Run, context: Context) -> dict[str, Any] | None:
 
 def _answers(run: Run, agent: str, keys: list[str]) -> dict[str, Any]:
     """Return the recorded result of each of these calls by its digest, or nothing unless all repeat a question."""
-    reruns, turns, found = run.restarts.reruns, open_turns(run), dict[str, Any]()
+    reruns = run.restarts.reruns
+    turns = open_turns(run)
+    found = dict[str, Any]()
     rerun = reruns.repeating(turns, fact(MODEL, agent, keys[0]))
     if rerun is None or not any(map(run.restarts.is_on_the_way, turns[: turns.index(rerun.agent) + 1])):
         return {}
@@ -482,7 +504,8 @@ def note_results(run: Run, event: Event) -> None:
     An interim result is no fact. It may hold a new ticket each time, or be lost if the caller stops at the question.
     """
     asked = {*event.actions.requested_tool_confirmations, *event.actions.requested_auth_configs}
-    reruns, responses = run.restarts.reruns, event.get_function_responses()
+    reruns = run.restarts.reruns
+    responses = event.get_function_responses()
     turns = custom_children(run.restarts.paths[event.author]) if event.author in run.restarts.paths else open_turns(run)
     for each in responses:
         if (event.author, each.id) in reruns.plain_calls and each.id not in asked and turns:
@@ -492,7 +515,8 @@ def note_results(run: Run, event: Event) -> None:
 
 def _prompt(run: Run, agent: BaseAgent, request: LlmRequest, before: list[str]) -> list[str]:
     """Return the texts of a request that code has built: the instruction, and what the callbacks have added."""
-    old, new = Counter(before), Counter(texts_in(request))
+    old = Counter(before)
+    new = Counter(texts_in(request))
     added = list(new - old)
     for text in sorted(old - new, key=len, reverse=True):  # A callback has extended or removed it.
         added = [each.removeprefix(text) if each.startswith(text) else each.removesuffix(text) for each in added]

@@ -62,7 +62,8 @@ class Turns:
         self.is_alike |= any(number < self.matched for number in fitting)
         others = [each for each in (*recorded, *self.inputs) if not given.fits(each)]
         self.is_numbered |= any(map(given.fits_without_positions, others))
-        self.matched, self.recorded_count = min(fitting, default=self.matched), len(recorded)
+        self.matched = min(fitting, default=self.matched)
+        self.recorded_count = len(recorded)
         self.inputs.append(given.given)
 
 
@@ -91,7 +92,8 @@ class Doubts:
         """Yield each doubt with its fix, and whether it rolls the saga back. Otherwise the commit is unproven."""
         yield from ((problem, False) for problem in self._lost_results())
         for name, each in self.of.items():
-            start, is_unclear = f"{each.parent} started again, and {name}", each.is_alike or each.is_numbered
+            start = f"{each.parent} started again, and {name}"
+            is_unclear = each.is_alike or each.is_numbered
             if each.is_varying:
                 yield f"{start} built another request than in its earlier turn: {_SAME_REQUEST}", each.is_alike
             if name in self._reruns.reordered and is_unclear:

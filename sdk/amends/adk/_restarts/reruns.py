@@ -123,7 +123,8 @@ class Reruns:
 
     def record(self, event: Event, agents: Iterable[str]) -> None:
         """Store the new facts of the turns around an event, and whether it ends a turn that only repeated another."""
-        metadata, name = dict[str, object](), event.author
+        metadata = dict[str, object]()
+        name = event.author
         if facts := {each: found for each in agents if (found := self._unrecorded.pop(each, None))}:
             metadata[FACTS] = facts
         if event.actions.end_of_agent and (rerun := self.active.pop(name, None)) and self.is_judged(rerun):
@@ -134,7 +135,8 @@ class Reruns:
                 if self._first_change(name) == MODEL and not self.has_steps(name):  # It may choose with a plain tool.
                     self.chose_again = name
         if self.chose_again and not self._is_choice_recorded:
-            metadata[CHOSE_AGAIN], self._is_choice_recorded = self.chose_again, True
+            metadata[CHOSE_AGAIN] = self.chose_again
+            self._is_choice_recorded = True
         if metadata:
             event.custom_metadata = {**(event.custom_metadata or {}), **metadata}
         if event.actions.end_of_agent:
@@ -143,7 +145,8 @@ class Reruns:
             self._end(event)
 
     def _end(self, event: Event) -> None:
-        facts, finished = self._current.pop(event.author, []), self._finished[event.author]
+        facts = self._current.pop(event.author, [])
+        finished = self._finished[event.author]
         self.progress.pop(event.author, None)
         if REPEATED not in (event.custom_metadata or {}):
             if _work(each for each in facts if each not in finished) & _work(finished):
@@ -200,7 +203,8 @@ class Reruns:
         return next((each for each in changes if each in (CODE, MODEL)), "")
 
     def is_new(self, rerun: Rerun) -> bool:
-        change, known = self._first_change(rerun.agent), self._finished[rerun.agent]
+        change = self._first_change(rerun.agent)
+        known = self._finished[rerun.agent]
         has_new_step = any(each.startswith(STEP_NAME) and each not in known for each in self._current[rerun.agent])
         if (change == CODE or (change == MODEL and has_new_step)) and not (self.chose_again or rerun.is_declared):
             self._continuing.add(rerun.parent)

@@ -128,7 +128,8 @@ class Restarts:
         agents: list[BaseAgent],
     ) -> None:
         """Read the earlier runs. `steps` are all their steps, oldest first, and `effects` those with an effect."""
-        self._steps, outer = steps, len(path_of(sequence)) - 1
+        self._steps = steps
+        outer = len(path_of(sequence)) - 1
         self.paths = {each.name: path_of(each)[outer:] for each in (sequence, *descendants(agents))}
         self.loaded = {each.id for each in events}
         callers: dict[str | None, Path] = {}
@@ -172,7 +173,8 @@ class Restarts:
 
     def _track(self, event: Event, position: int, path: Path) -> None:
         """Count an event of an earlier run in the turns of the agents that lead to its author."""
-        author, actions = event.author, event.actions
+        author = event.author
+        actions = event.actions
         self._load_turns(event, path)
         self.reruns.load(event)
         for name in (name for name, custom in path if custom and changes_in(event)):
@@ -270,7 +272,8 @@ class Restarts:
                 return event.author in path
             return event.actions.agent_state is not None and event.author != choice.by and not path[event.author]
 
-        skipped, reason = list[str](), ""
+        skipped = list[str]()
+        reason = ""
         for name, step in self._earlier.items():
             closed = {each for each in step.choices if is_closed(each, step)}
             step.choices -= closed
@@ -286,7 +289,8 @@ class Restarts:
 
     def is_on_the_way(self, agent: str) -> bool:
         """Return whether an agent's parent has yet to reach another sub-agent that it left unfinished."""
-        by, paths = self._next_turn(agent).by, (dict(self.paths[name]) for name in self._to_continue)
+        by = self._next_turn(agent).by
+        paths = (dict(self.paths[name]) for name in self._to_continue)
         return any(by in path and agent not in path for path in paths)
 
     def turns_of(self, agent: str) -> tuple[dict[int, Digests], int]:
@@ -374,7 +378,8 @@ class Restarts:
 
     def leave(self, agent: str) -> list[str] | None:
         """Note that a custom agent has returned. Return its skipped steps, or None if they are already recorded."""
-        before, self._dropped[agent] = self._dropped.get(agent, []), self.skipped_by(agent)
+        before = self._dropped.get(agent, [])
+        self._dropped[agent] = self.skipped_by(agent)
         return None if before == self._dropped[agent] else self._dropped[agent]
 
     def skipped_by(self, by: str) -> list[str]:
@@ -390,7 +395,8 @@ class Restarts:
         return self._reason(choice.by, is_later) if any(map(is_later, others)) else ""
 
     def _reason(self, by: str, is_later: Callable[[str], bool] = lambda _: False) -> str:
-        steps, who = [name for name in self.skipped_by(by) if not is_later(name)], by if by in self.paths else "a tool"
+        steps = [name for name in self.skipped_by(by) if not is_later(name)]
+        who = by if by in self.paths else "a tool"
         return f"{who} started again and took another branch. It skipped: {', '.join(steps)}" if steps else ""
 
 

@@ -95,7 +95,8 @@ class Inputs:
 
     def start(self, agent: str, session: Session) -> None:
         """Note that a custom agent starts."""
-        self._texts[agent], self._heard[agent] = [], {}
+        self._texts[agent] = []
+        self._heard[agent] = {}
         if agent not in self._initial:
             self._initial[agent] = {key: _input_digest(value) for key, value in session.state.items()}
 
@@ -114,7 +115,9 @@ class Inputs:
 
     def take(self, agent: BaseAgent, callers: Sequence[str], session: Session) -> Input:
         """Return the input of the turn that starts now. `callers` are the custom agents above it, outermost first."""
-        earlier, given, texts = Digests(), Digests(), list[str]()
+        earlier = Digests()
+        given = Digests()
+        texts = list[str]()
         for name in callers:
             earlier |= self._earlier[name]
             given |= self._written[name]
