@@ -221,8 +221,8 @@ class _Keeping:
         result = await self._run(invocation_context=invocation_context, event=event)
         # ADK takes only the fields that a result has set.
         replacements = [result] if result and "custom_metadata" in result.model_fields_set else []
-        for each in (event, *replacements) if own else ():
-            each.custom_metadata = {**(each.custom_metadata or {}), **own}
+        for marked in (event, *replacements) if own else ():
+            marked.custom_metadata = {**(marked.custom_metadata or {}), **own}
         return result
 
 

@@ -201,8 +201,8 @@ class Run:
 
     def redact(self, text: str) -> str:
         """Mask the responses' sensitive values in a text that a model may read."""
-        secrets = {each for response in self.steps.responses().values() for each in secrets_in(response)}
-        for secret in sorted((each for each in secrets if len(each) >= _SHORTEST_SECRET), key=len, reverse=True):
+        secrets = {secret for response in self.steps.responses().values() for secret in secrets_in(response)}
+        for secret in sorted((secret for secret in secrets if len(secret) >= _SHORTEST_SECRET), key=len, reverse=True):
             text = text.replace(secret, "***")
         return text
 
@@ -211,7 +211,7 @@ class Run:
 
     def repeated_turn(self) -> str:
         """Return a reason to refuse a new step, if ADK is running a finished turn again."""
-        names = (each.agent.name for each in self.turns.values() if each.is_repeat and not each.ended)
+        names = (turn.agent.name for turn in self.turns.values() if turn.is_repeat and not turn.ended)
         advice = "make it a sub-agent of the sequence or of a SequentialAgent"
         return next((f"ADK started {name} again after it had finished: {advice}" for name in names), "")
 
@@ -269,9 +269,9 @@ def labels_of(ctx: InvocationContext) -> dict[str, str]:
 
 def call_event(context: Context) -> Event | None:
     """Find the event that holds a running tool's call."""
-    events = (each for each in reversed(context.session.events) if each.branch == context.branch)
+    events = (event for event in reversed(context.session.events) if event.branch == context.branch)
     return next(
-        (each for each in events if any(call.id == context.function_call_id for call in each.get_function_calls())),
+        (event for event in events if any(call.id == context.function_call_id for call in event.get_function_calls())),
         None,
     )
 
@@ -279,7 +279,7 @@ def call_event(context: Context) -> Event | None:
 def written(arguments: dict[str, Any], context: Context) -> dict[str, Any]:
     """Return the arguments as the model wrote them. A callback may have added values that differ on each attempt."""
     event = call_event(context)
-    calls = [each for each in event.get_function_calls() if each.id == context.function_call_id] if event else []
+    calls = [call for call in event.get_function_calls() if call.id == context.function_call_id] if event else []
     return calls[0].args or {} if len(calls) == 1 else arguments
 
 
@@ -297,7 +297,7 @@ def calls_in_turn(context: Context) -> frozenset[str]:
             if event.actions.end_of_agent or is_answer:
                 break
             remarks.update((event.custom_metadata or {}).get(REMARKS, ()))
-            calls |= {call_digest(event.id, each.id) for each in event.get_function_calls()}
+            calls |= {call_digest(event.id, call.id) for call in event.get_function_calls()}
     return frozenset(calls)
 
 

@@ -98,7 +98,7 @@ async def _run(agent: LlmAgent) -> list[Event]:
     runner = InMemoryRunner(app=app)
     session = await runner.session_service.create_session(app_name=app.name, user_id="u", state={"key": "<value>"})
     events = runner.run_async(user_id="u", session_id=session.id, new_message=types.UserContent("go"))
-    return [each async for each in events]
+    return [event async for event in events]
 
 
 async def _probe() -> dict[str, bool]:
@@ -116,10 +116,10 @@ async def _probe_sub_agents() -> dict[str, bool]:
     agents = [sub_agent("single_turn", _Model(calls={})), sub_agent("task", task), sub_agent("chat", _Model(calls={}))]
     events = await _run(LlmAgent(name="caller", model=model, sub_agents=agents, tools=[exit_loop], instruction="{key}"))
     tools = model.request.tools_dict
-    (call,) = next(filter(None, (each.get_function_calls() for each in events)))
-    (output,) = (each for each in events if each.output is not None)
+    (call,) = next(filter(None, (event.get_function_calls() for event in events)))
+    (output,) = (event for event in events if event.output is not None)
     return {
-        "sub-agent tools": all(adk.sub_agent_mode(tools[each]) == each for each in ("single_turn", "task")),
+        "sub-agent tools": all(adk.sub_agent_mode(tools[mode]) == mode for mode in ("single_turn", "task")),
         "tool names": {adk.EXIT_LOOP, adk.TRANSFER_TO_AGENT} <= tools.keys(),
         "task result": output.output == {adk.TASK_RESULT: "done"},
         "call ids": str(call.id).startswith(adk.CALL_ID_PREFIX) and adk.is_under_call(output.branch, call.id),
@@ -152,11 +152,11 @@ async def _probe_questions() -> dict[str, bool]:
 
     model = _Model(calls={name: {"request": "go"} for name in ("ask", "inner")})
     events = await _run(LlmAgent(name="asker", model=model, tools=[ask, AgentTool(_Node(name="inner"))]))
-    calls = {str(call.name): call for each in events for call in each.get_function_calls()}
-    results = {one.name: one.response for each in events for one in each.get_function_responses()}
-    targets = {adk.target_id(calls[each]) for each in (adk.CONFIRMATION, adk.CREDENTIAL)}
+    calls = {str(call.name): call for event in events for call in event.get_function_calls()}
+    results = {one.name: one.response for event in events for one in event.get_function_responses()}
+    targets = {adk.target_id(calls[name]) for name in (adk.CONFIRMATION, adk.CREDENTIAL)}
     return found | {
         "questions": calls.keys() == {"ask", "inner", *adk.QUESTIONS} and targets == {calls["ask"].id},
-        "confirmation": any(adk.TOOL_CONFIRMATION in (each.args or {}) for each in calls.values()),
+        "confirmation": any(adk.TOOL_CONFIRMATION in (call.args or {}) for call in calls.values()),
         "AgentTool context": results["inner"] == {"result": "1"},
     }

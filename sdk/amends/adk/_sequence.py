@@ -188,7 +188,7 @@ class SagaSequence(NodeAgent):
     def clone(self, update: Mapping[str, Any] | None = None) -> Self:
         """Copy the sequence with all its agents. The copy shares the steps and the client."""
         lists = {"after_commit": self.after_commit, "after_rollback": self.after_rollback}
-        copies = {name: [each.clone() for each in agents] for name, agents in lists.items()}
+        copies = {name: [agent.clone() for agent in agents] for name, agents in lists.items()}
         copied = super().clone({**copies, **(update or {})})
         copied._adopt()  # noqa: SLF001 - same class
         copied._is_clone = True  # noqa: SLF001 - same class
@@ -215,7 +215,7 @@ class SagaSequence(NodeAgent):
     def find_sub_agent(self, name: str) -> BaseAgent | None:
         """Find an agent below this one, including those of `after_commit` and `after_rollback`."""
         agents = (*self.sub_agents, *self.after_commit, *self.after_rollback)
-        return next(filter(None, (each.find_agent(name) for each in agents)), None)
+        return next(filter(None, (agent.find_agent(name) for agent in agents)), None)
 
     async def _run_as_node(self, ctx: Context, node_input: Any) -> AsyncGenerator[Event]:
         """Implement ADK's hook for nodes. The route tells a workflow that this node has finished."""
@@ -296,7 +296,7 @@ class SagaSequence(NodeAgent):
         if (
             record := await self._find_record(ctx, place)
         ) and record.ended:  # A resumed parent must not start a second saga.
-            await self._refuse(place.refusal, [each.saga_id for each in place.records if not each.decision])
+            await self._refuse(place.refusal, [record.saga_id for record in place.records if not record.decision])
             if event := self._pass(ctx, place, record):
                 yield event
             await self._raise_again(place, record)
@@ -327,7 +327,7 @@ class SagaSequence(NodeAgent):
         if record is not None:
             return record
         record, forgotten = forgotten_sagas(ctx, self.name, is_called=place.is_called)
-        for saga_id in (each.saga_id for each in forgotten):
+        for saga_id in (record.saga_id for record in forgotten):
             async with self._connect() as client:
                 with suppress(SagaNotFoundError):  # The crash came before it was opened.
                     with suppress(PastPointOfNoReturnError, SagaNotRunningError):
@@ -572,7 +572,7 @@ class SagaSequence(NodeAgent):
             return
         run.steps.saga.detach()
         # A partial event is not stored. A parent agent pauses at a question itself, and a workflow at its id.
-        if (place.has_parent or place.is_node) and not any(each.call.id in asked for each in questions):
+        if (place.has_parent or place.is_node) and not any(question.call.id in asked for question in questions):
             fields = asking(questions)
             yield new_event(ctx, partial=True, **fields if place.has_parent else {**fields, "content": None})
 
@@ -633,11 +633,11 @@ class SagaSequence(NodeAgent):
 
 def _missing_tools(run: Run, required: Sequence[str], steps: Steps) -> list[str]:
     events = [*run.history.events(), *run.delegated]
-    stages = {step: each.author for each in events if (step := (each.custom_metadata or {}).get(STEP))}
-    tools = {call_digest(each.id, call.id): call.name or "" for each in events for call in each.get_function_calls()}
+    stages = {step: event.author for event in events if (step := (event.custom_metadata or {}).get(STEP))}
+    tools = {call_digest(event.id, call.id): call.name or "" for event in events for call in event.get_function_calls()}
     callers = {step: stages.get(step) or tools.get(call_of(step), "") for step in steps.succeeded()}
     unstaged = (name for name in required if name not in stages.values())
-    return [name for name in unstaged if not any(is_step_of(name, *each) for each in callers.items())]
+    return [name for name in unstaged if not any(is_step_of(name, *item) for item in callers.items())]
 
 
 def _error_of(outcome: Compensated | CompensationFailed, error: Exception | None) -> Exception:
@@ -659,8 +659,8 @@ def _unfinished(phase: str, saga_id: str, why: str) -> str:
 
 def _number_stages(agents: list[BaseAgent]) -> None:
     """Name the second stage of a step "reserve_2", because ADK tracks agents by name."""
-    names = Counter(each.name for each in descendants(agents) if not isinstance(each, SagaStage))
-    for stage in (each for each in descendants(agents) if isinstance(each, SagaStage)):
+    names = Counter(descendant.name for descendant in descendants(agents) if not isinstance(descendant, SagaStage))
+    for stage in (descendant for descendant in descendants(agents) if isinstance(descendant, SagaStage)):
         base = stage.name
         number = 1
         while names[stage.name]:
@@ -672,7 +672,7 @@ def _number_stages(agents: list[BaseAgent]) -> None:
 def _after(ctx: InvocationContext, run: Run, agents: list[BaseAgent], decision: Event) -> Run:
     """Prepare the run of the agents that follow the outcome."""
     before = list(takewhile(lambda event: event.id != decision.id, run.whole.events()))
-    if decision.actions.state_delta["saga_reason"] and any(each.long_running_tool_ids for each in before):
+    if decision.actions.state_delta["saga_reason"] and any(event.long_running_tool_ids for event in before):
         # ADK silences every agent on a branch where a pause has left calls without a response.
         ctx = ctx.model_copy(update={"branch": ".".join(filter(None, [ctx.branch, decision.author]))})
     history = replace(run.whole, first=decision)
@@ -692,8 +692,8 @@ def _after_error(after: Run) -> dict[str, str]:
 def _open_tasks(run: Run) -> list[str]:
     """Return the scopes of the task sub-agents that have not finished."""
     events = run.whole.events()
-    done = {each.isolation_scope for each in events if each.output is not None} | {None, run.ctx.isolation_scope}
-    return sorted({each.isolation_scope or "" for each in events if each.isolation_scope not in done})
+    done = {event.isolation_scope for event in events if event.output is not None} | {None, run.ctx.isolation_scope}
+    return sorted({event.isolation_scope or "" for event in events if event.isolation_scope not in done})
 
 
 def _restore_state(run: Run) -> dict[str, Any]:
@@ -702,9 +702,9 @@ def _restore_state(run: Run) -> dict[str, Any]:
     keys.update(getattr(run.sequence, "reset_keys", ()))
     own: dict[str, Any] = {}
     before = takewhile(lambda each: each.id != run.whole.first.id, run.whole.invocation())
-    for key in {key for each in before if each.author == USER for key in each.actions.state_delta if ":" not in key}:
-        changes = [each for each in run.ctx.session.events if key in each.actions.state_delta]
-        last = next(each for each in reversed(changes) if each.invocation_id == run.whole.first.invocation_id)
+    for key in {key for event in before if event.author == USER for key in event.actions.state_delta if ":" not in key}:
+        changes = [event for event in run.ctx.session.events if key in event.actions.state_delta]
+        last = next(change for change in reversed(changes) if change.invocation_id == run.whole.first.invocation_id)
         own |= {} if last is changes[-1] else {key: last.actions.state_delta[key]}
     for event in run.whole.events():
         own |= {key: value for key, value in event.actions.state_delta.items() if key in keys}

@@ -65,16 +65,16 @@ class StaleInputError(KeyError):
 
 def output_keys(agents: Iterable[BaseAgent]) -> set[str]:
     """Return the `output_key` of each agent, stage and tool."""
-    return {key for each in _writers(agents) if (key := getattr(each, "output_key", None))}
+    return {key for writer in _writers(agents) if (key := getattr(writer, "output_key", None))}
 
 
 def asks_for_approval(agents: Iterable[BaseAgent]) -> bool:
-    return any(getattr(each, "require_confirmation", False) for each in _writers(agents))
+    return any(getattr(writer, "require_confirmation", False) for writer in _writers(agents))
 
 
 def instruction_keys(agents: Iterable[BaseAgent]) -> set[str]:
     """Return the state keys that the instructions of these agents and of all agents below them name."""
-    return {key for each in _writers(agents) for key in _placeholders(each)}
+    return {key for writer in _writers(agents) for key in _placeholders(writer)}
 
 
 def _placeholders(agent: object) -> list[str]:
@@ -94,14 +94,14 @@ async def correct_instruction(run: Run, agent: BaseAgent, ctx: InvocationContext
     if not (keys := [key for key, value in own.items() if str(value) != str(state[key])]):
         return
     views = (
-        ctx.model_copy(update={"session": ctx.session.model_copy(update={"state": each})})
-        for each in (state, state | own)
+        ctx.model_copy(update={"session": ctx.session.model_copy(update={"state": values})})
+        for values in (state, state | own)
     )
     wrong, right = [
-        await inject_session_state(getattr(agent, "instruction", ""), ReadonlyContext(each)) for each in views
+        await inject_session_state(getattr(agent, "instruction", ""), ReadonlyContext(view)) for view in views
     ]
     text = str(cast("Any", request.config).system_instruction)
-    if not (found := [each for each in (wrong, right) if each in text]):
+    if not (found := [candidate for candidate in (wrong, right) if candidate in text]):
         raise UnknownValueError(keys[0], "a concurrent run has replaced it in the session: give each run its own key")
     request.config.system_instruction = text.replace(max(found, key=len), right, 1)
 
@@ -114,24 +114,24 @@ def _writers(agents: Iterable[BaseAgent]) -> Iterator[object]:
         agent = pending.pop()
         tools: list[object] = [] if id(agent) in seen else getattr(agent, "tools", None) or []
         seen.add(id(agent))
-        pending += descendants(each.agent for each in tools if isinstance(each, AgentTool))
+        pending += descendants(tool.agent for tool in tools if isinstance(tool, AgentTool))
         yield from (agent, *tools)
 
 
 def _held(agents: Iterable[object]) -> list[BaseAgent]:
     """Return the agents that custom agents hold in fields of their own, or in lists and dicts there."""
-    values: list[Any] = [each for each in agents if isinstance(each, BaseAgent) and is_custom(each)]
-    seen = {id(each) for each in values}
+    values: list[Any] = [agent for agent in agents if isinstance(agent, BaseAgent) and is_custom(agent)]
+    seen = {id(value) for value in values}
     for value in values:  # The list grows.
         if isinstance(value, BaseAgent):
-            parts = [each for name, each in value if name != "parent_agent"]
+            parts = [content for name, content in value if name != "parent_agent"]
         else:
-            parts = [each for _, each in _parts(value)]
+            parts = [part for _, part in _parts(value)]
         values += (
-            each for each in parts if id(each) not in seen and issubclass(each.__class__, BaseAgent | list | dict)
+            part for part in parts if id(part) not in seen and issubclass(part.__class__, BaseAgent | list | dict)
         )
         seen.update(map(id, parts))
-    return [each for each in values if isinstance(each, BaseAgent)]
+    return [value for value in values if isinstance(value, BaseAgent)]
 
 
 def record_plans(run: Run, event: Event) -> None:
@@ -145,8 +145,8 @@ def record_plans(run: Run, event: Event) -> None:
 
 
 def _losses(plans: list[tuple[Any, str]]) -> dict[str, Any]:
-    lost = (each for schema, text in plans for each in (left_out_of(schema, text) if text else excluded_in(schema)))
-    excluded = [{"name": each.name, "visible": sorted(each.visible)} for each in dict.fromkeys(lost)]
+    lost = (field for schema, text in plans for field in (left_out_of(schema, text) if text else excluded_in(schema)))
+    excluded = [{"name": field.name, "visible": sorted(field.visible)} for field in dict.fromkeys(lost)]
     return {"excluded": excluded, "has_secret": any(declares_secret(schema) for schema, _ in plans)}
 
 
@@ -192,8 +192,8 @@ class FreshState(Mapping[str, Any]):
         self._events = [*run.given.outer, *active_events(run.ctx.session.events), *_nested(run, ctx)]
         invocation = run.whole.invocation()
         whole = run.whole.events()
-        before = invocation[: next(number for number, each in enumerate(invocation) if each.id == run.whole.first.id)]
-        before[:0] = (each for each in run.given.outer if each.invocation_id == run.whole.first.invocation_id)
+        before = invocation[: next(number for number, event in enumerate(invocation) if event.id == run.whole.first.id)]
+        before[:0] = (event for event in run.given.outer if event.invocation_id == run.whole.first.invocation_id)
         self._phase = [*run.history.events(), *_nested(run, ctx)]
         self._whole = [*whole, *_nested(run, ctx)]
         self._before = before
@@ -236,7 +236,7 @@ class FreshState(Mapping[str, Any]):
         source = self._source(key, event)
         if source or (value.__class__ is dict and (event.author != USER if event else key.startswith("temp:"))):
             whole, responses = with_secrets(key, value, source, self._responses)
-            self._sources += [(whole, canonical(whole), partial(_responded, each)) for each in responses]
+            self._sources += [(whole, canonical(whole), partial(_responded, response)) for response in responses]
             if responses:
                 self._copies.pop(key, None)
             self._has_secrets |= bool(source) or any(map(holds_secrets, responses))
@@ -245,22 +245,22 @@ class FreshState(Mapping[str, Any]):
 
     def _unmasked(self, key: str, value: Any) -> Any:
         """Restore a plan's sensitive fields from the model's text. Refuse a mask that may stand for a plan's secret."""
-        for event in (each for each in reversed(self._all) if writes(each, key) and text_of(each)):
+        for event in (event for event in reversed(self._all) if writes(event, key) and text_of(event)):
             author = self._author(event)
             if getattr(author, "output_key", None) == key and (schema := getattr(author, "output_schema", None)):
                 if has_mask(value) or may_exclude(schema):
                     value = unmasked(value, plan_dump(schema, text_of(event)), plan_dump(schema, text_of(event)))
                     self._has_secrets = True
                 break
-        if has_mask(value) and any(each["has_secret"] for each in self._plans()):
+        if has_mask(value) and any(plan["has_secret"] for plan in self._plans()):
             raise UnknownValueError(key, "the session has stored only the mask of a secret in it")
         return value
 
     @cached_property
     def _agents(self) -> list[object]:
         run = self._run
-        callers = (each.get_invocation_context().agent for each in calling_tools(run.ctx))
-        roots = [self._root, *(each.root_agent for each in callers if isinstance(each, BaseAgent))]
+        callers = (tool.get_invocation_context().agent for tool in calling_tools(run.ctx))
+        roots = [self._root, *(caller.root_agent for caller in callers if isinstance(caller, BaseAgent))]
         found = list(_writers([*run.started.values(), *run.agents, *run.adopted.values(), *roots]))
         return [*found, *_writers(_held(found))]
 
@@ -269,24 +269,26 @@ class FreshState(Mapping[str, Any]):
         turn = self._run.turns.get((event.invocation_id, event.branch, event.author))
         if turn and isinstance(turn.agent, LlmAgent):  # Agents in different tools can share a name.
             return turn.agent
-        return next((each for each in self._agents if isinstance(each, LlmAgent) and each.name == event.author), None)
+        return next(
+            (agent for agent in self._agents if isinstance(agent, LlmAgent) and agent.name == event.author), None
+        )
 
     def _plans(self) -> list[dict[str, Any]]:
         """Return what the plans of the known agents and of the session's events lose, in the form of `PLANS`."""
-        known = [(schema, "") for each in self._agents if (schema := getattr(each, "output_schema", None))]
-        recorded = (plans for each in self._events if (plans := (each.custom_metadata or {}).get(PLANS)))
+        known = [(schema, "") for agent in self._agents if (schema := getattr(agent, "output_schema", None))]
+        recorded = (plans for event in self._events if (plans := (event.custom_metadata or {}).get(PLANS)))
         return [_losses([*known, *self._run.unrecorded_plans]), *recorded]
 
     def check_request(self, kind: type[object], request: Message) -> None:
         """Raise `LostFieldError` if a request has a default for a sensitive field that a value read here has lost."""
         if self._copies:
-            excluded = (each for plans in self._plans() for each in plans["excluded"])
-            planned = [Hidden(each["name"], frozenset(each["visible"])) for each in excluded]
+            excluded = (field for plans in self._plans() for field in plans["excluded"])
+            planned = [Hidden(field["name"], frozenset(field["visible"])) for field in excluded]
             check_request(kind, request, self._copies.values(), [*hidden_in(self._responses.values()), *planned])
 
     def _stored(self, key: str) -> tuple[Event | None, Any]:
         """Return the event of this run that wrote a key, and the value. A custom agent can change it in place."""
-        last = next((each for each in reversed(self._events) if key in each.actions.state_delta), None)
+        last = next((event for event in reversed(self._events) if key in event.actions.state_delta), None)
         is_output = key in self._in_phase or key in self._in_saga
         event = self.write_of(key, required=False)
         is_result = event is not None and event.author != USER and ":" not in key
@@ -326,8 +328,8 @@ class FreshState(Mapping[str, Any]):
 
     def _inherited(self, key: str, *, is_output: bool) -> Any:
         """Return the value of a key that this run did not write, as it was before any later invocation."""
-        start = next(number for number, each in enumerate(self._events) if each.invocation_id == self._invocation)
-        own = (each for each in self._events[start:] if each.invocation_id == self._invocation)
+        start = next(number for number, event in enumerate(self._events) if event.invocation_id == self._invocation)
+        own = (event for event in self._events[start:] if event.invocation_id == self._invocation)
         write = _last_write([*self._events[:start], *own], key)
         if write is None:
             if key in (self._run.whole.first.custom_metadata or {}).get(STATE_KEYS, [key]):
@@ -352,7 +354,7 @@ class FreshState(Mapping[str, Any]):
     def _is_unused(self, write: Event, key: str, earlier: list[Event]) -> bool:
         """Return whether code outside the sequence wrote a value in an earlier turn, and each later saga was undone."""
         since = [*dropwhile(lambda each: each is not write, earlier)]
-        is_plan = text_of(write) or any(getattr(each, "output_key", None) == key for each in self._agents)
+        is_plan = text_of(write) or any(getattr(agent, "output_key", None) == key for agent in self._agents)
         is_outside = bool(since) and self._run.sequence.find_sub_agent(write.author) is None
         # A saga that had begun by then may have written the value itself.
         begun = _statuses(earlier[: len(earlier) - len(since) + 1])
@@ -436,21 +438,25 @@ class FreshState(Mapping[str, Any]):
         forwarded = changes.get(WRITTEN, {}).get(self._run.sequence.name, {})
         if key in forwarded and forwarded[key] == value_digest(changes.get(key)):
             return True  # The sequence's `AgentTool` has forwarded what an earlier order wrote.
-        events = self._all[next(number for number, each in enumerate(self._all) if each is write) + 1 :]
-        runs = [number for number, each in enumerate(events) if is_run_of(self._stage, each)]
+        events = self._all[next(number for number, event in enumerate(self._all) if event is write) + 1 :]
+        runs = [number for number, event in enumerate(events) if is_run_of(self._stage, event)]
         if not runs:
             return False
         writer = self._root.find_agent(write.author)
-        loops = {each.name for each in ancestors(self._stage) if is_loop(each)}
-        if writer is not None and writer is not self._stage and any(each.name in loops for each in ancestors(writer)):
+        loops = {ancestor.name for ancestor in ancestors(self._stage) if is_loop(ancestor)}
+        if (
+            writer is not None
+            and writer is not self._stage
+            and any(ancestor.name in loops for ancestor in ancestors(writer))
+        ):
             return True
-        return any(each.author == write.author != self._stage.name for each in events[runs[0] :])
+        return any(event.author == write.author != self._stage.name for event in events[runs[0] :])
 
 
 def _last_write(events: list[Event], key: str) -> Event | None:
     """Return the event that a key's value comes from. An event that only restores a value stands for its writer."""
-    written = [each for each in reversed(events) if writes(each, key)]
-    last = next((each for each in reversed(events) if key in each.actions.state_delta), None)
+    written = [event for event in reversed(events) if writes(event, key)]
+    last = next((event for event in reversed(events) if key in event.actions.state_delta), None)
     if last and not writes(last, key):
         value = value_digest(last.actions.state_delta[key])
         written.sort(key=lambda each: value_digest(each.actions.state_delta.get(key)) != value)
@@ -459,8 +465,8 @@ def _last_write(events: list[Event], key: str) -> Event | None:
 
 def _statuses(events: list[Event]) -> dict[str, object]:
     """Return the last status that the events report for each saga."""
-    changes = (each.actions.state_delta for each in events)
-    return {each["saga_id"]: each.get("saga_status") for each in changes if "saga_id" in each}
+    changes = (event.actions.state_delta for event in events)
+    return {change["saga_id"]: change.get("saga_status") for change in changes if "saga_id" in change}
 
 
 def _is_changed(value: object, event: Event, key: str) -> bool:
@@ -487,7 +493,7 @@ def _child(parent: Any, place: tuple[int, Any]) -> Any:
     number, key = place
     if parent.__class__ in (dict, list, tuple):
         return list(parent.values() if parent.__class__ is dict else parent)[number]
-    names = {each.key: each.name for each in _payload_fields(parent)}
+    names = {field.key: field.name for field in _payload_fields(parent)}
     return getattr(parent, names.get(key, str(key)), None)
 
 
@@ -531,7 +537,7 @@ def _without_omitted(dump: Any, stored: Any) -> Any:
 
 def _copy_generated(output: object, stored: object) -> None:
     """Keep the ids and times that were generated for the stored dict, which the user may have seen."""
-    generated = {each.name: each for each in _payload_fields(output) if each.is_generated}
+    generated = {field.name: field for field in _payload_fields(output) if field.is_generated}
     for number, (key, part) in enumerate(_parts(stored)):
         child = _child(output, (number, key))
         if key in generated and not _parts(part) and child is not None:

@@ -21,8 +21,8 @@ if TYPE_CHECKING:
 
 def declined_stage(run: Run) -> str:
     """Return the name of a stage whose request the user has declined, or ""."""
-    for name, each in _stage_questions(run):
-        if each.answer and not ToolConfirmation.from_response_dict(each.answer.response or {}).confirmed:
+    for name, question in _stage_questions(run):
+        if question.answer and not ToolConfirmation.from_response_dict(question.answer.response or {}).confirmed:
             return name
     return ""
 
@@ -31,13 +31,13 @@ def check_unedited(name: str, answer: ToolConfirmation, *shown: Mapping[str, Any
     """Raise `InvalidInputError` if an answer's payload approves another value than the question has shown."""
     payload: Any = answer.payload if answer.payload.__class__ is dict else {}
     for key, value in payload.items():
-        if (values := [each[key] for each in shown if key in each]) and value not in values:
+        if (values := [result[key] for result in shown if key in result]) and value not in values:
             raise InvalidInputError(f"the approval of {name} changes {key!r}, but only the shown request can run")
 
 
 def dropped_question(run: Run) -> str:
     """Return a reason if a stage has asked a question that did not reach the session."""
-    recorded = {each.call.id for each in run.history.calls()} if run.asked else set[str | None]()
+    recorded = {call.call.id for call in run.history.calls()} if run.asked else set[str | None]()
     for key, name in run.asked.items():
         if key not in recorded:
             return f"stage {name} asked for confirmation, but its parent agent did not yield that event"
@@ -46,10 +46,10 @@ def dropped_question(run: Run) -> str:
 
 def skipped_stage(run: Run, later_agents: Sequence[BaseAgent]) -> str:
     """Return a reason if a stage has an answer, has not run since its question, and is not still to come."""
-    for name, each in _stage_questions(run):
-        if each.answer and name not in run.staged and not any(agent.find_agent(name) for agent in later_agents):
+    for name, question in _stage_questions(run):
+        if question.answer and name not in run.staged and not any(agent.find_agent(name) for agent in later_agents):
             events = run.history.events()
-            later = events[[event.id for event in events].index(each.event.id) :]
+            later = events[[event.id for event in events].index(question.event.id) :]
             if not any(event.author == name and STEP in (event.custom_metadata or {}) for event in later):
                 return f"stage {name} was approved, but the resumed run skipped it"
     return ""
@@ -57,6 +57,6 @@ def skipped_stage(run: Run, later_agents: Sequence[BaseAgent]) -> str:
 
 def _stage_questions(run: Run) -> list[tuple[str, ToolCall]]:
     """Return each question with its stage's name. Only a stage derives the original call's id from the question's."""
-    questions = (each for each in run.history.calls() if each.call.name == CONFIRMATION)
-    originals = (((each.call.args or {}).get(ORIGINAL_CALL, {}), each) for each in questions)
-    return [(call["name"], each) for call, each in originals if call.get("id") == f"{each.call.id}-call"]
+    questions = (call for call in run.history.calls() if call.call.name == CONFIRMATION)
+    originals = (((question.call.args or {}).get(ORIGINAL_CALL, {}), question) for question in questions)
+    return [(call["name"], question) for call, question in originals if call.get("id") == f"{question.call.id}-call"]

@@ -152,10 +152,10 @@ class SagaStage(BaseAgent):
 
     async def differences(self, run: Run, ctx: InvocationContext, earlier: Event) -> _Changes | None:
         """Compare the request with that of a finished run of this stage. Return None if it cannot be built."""
-        events = [each for each in run.history.events() if each.id not in run.restarts.loaded]
-        if self.request is None and not any(writes(each, self.input_key) for each in events):
+        events = [event for event in run.history.events() if event.id not in run.restarts.loaded]
+        if self.request is None and not any(writes(event, self.input_key) for event in events):
             return []
-        return await self._compare(run, ctx, earlier, {each.id for each in events})
+        return await self._compare(run, ctx, earlier, {event.id for event in events})
 
     async def _compare(self, run: Run, ctx: InvocationContext, earlier: Event, kept: set[str]) -> _Changes | None:
         """Compare on the state that `earlier` saw, changed only by the custom callers and the `kept` events."""
@@ -164,7 +164,7 @@ class SagaStage(BaseAgent):
         if run.is_decided:
             await _load_follow_up(run, step)
         later = dropwhile(lambda each: each.id != earlier.id, run.history.events())
-        past = _without(run, {each.id for each in later if each.author not in callers} - kept)
+        past = _without(run, {event.id for event in later if event.author not in callers} - kept)
         ctx = ctx.model_copy(update={"session": past.ctx.session})
         with suppress(Exception):
             return self._differences(run, self._request(past, ctx), step, lambda: self._request(past, ctx).build())
@@ -184,17 +184,17 @@ class SagaStage(BaseAgent):
         Raises:
             AmendsError: The request may be a sent one with another draft or time.
         """
-        sent = [each for each in run.restarts.sent if each.author == self.name and not request.delegated]
+        sent = [event for event in run.restarts.sent if event.author == self.name and not request.delegated]
         again = cache(lambda: self._request(run, ctx).build())
-        for each in sent:
-            await _load_follow_up(run, step := (each.custom_metadata or {})[STEP])
+        for event in sent:
+            await _load_follow_up(run, step := (event.custom_metadata or {})[STEP])
             if not self._differences(run, request, step, again):
-                run.restarts.sent.remove(each)
+                run.restarts.sent.remove(event)
                 assume_sent(run, custom_children(run.restarts.paths[self.name]))
                 cancel_turn(run, self.name)
                 return str(step)
-        for each in sent:
-            changes = await self._compare(run, ctx, each, set())
+        for event in sent:
+            changes = await self._compare(run, ctx, event, set())
             if all(_DIGITS.sub("", str(old)) == _DIGITS.sub("", str(new)) for old, new in changes or ()):
                 problem = "only digits differ from" if changes else "its request may repeat"
                 raise AmendsError(f"{self.name} started again, and {problem} a request that it has sent: {ADVICE}")
@@ -210,14 +210,14 @@ class SagaStage(BaseAgent):
         step = run.steps.step_of(request)
         if step and self._differences(run, request, step, lambda: self._request(run, ctx).build()):
             raise AmendsError(f"stage {self.name} started again with another request than step {step}: {SAME_ITEMS}")
-        finished = {(each.custom_metadata or {})[STEP] for each in run.restarts.sent} | run.restarts.received
+        finished = {(event.custom_metadata or {})[STEP] for event in run.restarts.sent} | run.restarts.received
         if step in finished and not self.action.options.get("read_only"):  # A retry, or a dropped event.
             run.restarts.reruns.reused.update(open_turns(run))
 
     def _check_approvals(self, run: Run) -> None:
         """Refuse to ask a third time. Each answer restarts the custom agents above, which may change the request."""
         since = takewhile(lambda each: not is_run_of(self, each), reversed(run.history.events()))
-        asked = {call.id for each in since if each.author == self.name for call in each.get_function_calls()}
+        asked = {call.id for event in since if event.author == self.name for call in event.get_function_calls()}
         if len(asked) >= _MAX_UNUSED_APPROVALS and (callers := run.restarts.custom_callers(self.name)):
             advice = SAME_ITEMS if run.is_strict else ADVICE
             raise AmendsError(
@@ -229,15 +229,15 @@ class SagaStage(BaseAgent):
         reruns = run.restarts.reruns
         if not (around := reruns.around(open_turns(run))):
             return ""
-        is_own_turn = [each.agent for each in around] == [self.name]
+        is_own_turn = [rerun.agent for rerun in around] == [self.name]
         asked = run.asked
         run.asked = {}
         is_approved = self.require_confirmation and isinstance(self._confirmed(run, ctx, request), Request)
         run.asked = asked
         again = cache(lambda: self._request(run, ctx).build())
         if not (result := await reuse_step(run, request, again, may_be_due=is_approved or not is_own_turn)):
-            if any(each.agent in run.restarts.kept for each in around) and again() == request.build():
-                reruns.add([each.agent for each in around], fact(CODE, self.name, request.call))
+            if any(rerun.agent in run.restarts.kept for rerun in around) and again() == request.build():
+                reruns.add([rerun.agent for rerun in around], fact(CODE, self.name, request.call))
             return ""
         if self.output_key:
             await replay(run, self.name, output_delta(self.output_key, result, ctx.session.state))
@@ -254,9 +254,9 @@ class SagaStage(BaseAgent):
         if not self.require_confirmation or (not run.is_decided and run.steps.step_of(request)):
             return request
         first = f"{CALL_ID_PREFIX}{digest(run.steps.saga.saga_id, request.call, canonical(request.written))}"
-        answered = {each.call.id: each for each in run.history.calls() if each.answer}
+        answered = {call.call.id: call for call in run.history.calls() if call.answer}
         # An equal stage may have asked before the outcome. A repeat of that answer must not approve this request.
-        earlier = {each.call.id for each in run.whole.calls()} - {each.call.id for each in run.history.calls()}
+        earlier = {call.call.id for call in run.whole.calls()} - {call.call.id for call in run.history.calls()}
         keys = list(takewhile({*answered, *earlier}.__contains__, (f"{first}-{number}" for number in count())))
         last = answered.get(keys[-1]) if keys else None
         message = request.build()
@@ -289,7 +289,9 @@ class SagaStage(BaseAgent):
         given = state.validated(self._input(run, state), self.action.method.request)
         events = [*run.history.events(), *run.delegated]
         steps = [
-            (each.custom_metadata or {})[STEP] for each in events if is_run_of(self, each) and each.branch == ctx.branch
+            (event.custom_metadata or {})[STEP]
+            for event in events
+            if is_run_of(self, event) and event.branch == ctx.branch
         ]
         # A custom agent may not have yielded the event of an earlier run.
         unlisted = {step for step, branch in run.staged.get(self.name, {}).items() if branch == ctx.branch} - set(steps)
@@ -356,9 +358,9 @@ def recorded_outputs(agents: list[BaseAgent], steps: Steps, ctx: InvocationConte
 def _without(run: Run, dropped: set[str]) -> Run:
     """Return a run on a copy of the session that lacks these events and their state changes."""
     session = run.ctx.session
-    events = [each for each in session.events if each.id not in dropped]
-    before = {key: value for each in events for key, value in each.actions.state_delta.items()}
-    changed = {key for each in session.events if each.id in dropped for key in each.actions.state_delta}
+    events = [event for event in session.events if event.id not in dropped]
+    before = {key: value for event in events for key, value in event.actions.state_delta.items()}
+    changed = {key for event in session.events if event.id in dropped for key in event.actions.state_delta}
     changed |= {key for key, value in run.restarts.inputs.replayed.items() if session.state.get(key) is value}
     state = {key: value for key, value in session.state.items() if key not in changed}
     state |= {key: before[key] for key in changed & before.keys()}
@@ -377,8 +379,8 @@ def _open_follow_up(run: Run, saga_id: str) -> OpenSaga:
 
 async def _load_follow_ups(run: Run) -> None:
     """Fetch the responses with sensitive fields that stages stored after the outcome and before a resume."""
-    changes = (each.actions.state_delta for each in run.history.events() if run.is_decided)
-    sources = {value for each in changes for key, value in each.items() if key.endswith(SOURCE) and value}
+    changes = (event.actions.state_delta for event in run.history.events() if run.is_decided)
+    sources = {value for change in changes for key, value in change.items() if key.endswith(SOURCE) and value}
     for saga_id in sources:
         await _load_follow_up(run, saga_id)
 

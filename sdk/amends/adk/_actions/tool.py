@@ -119,7 +119,7 @@ class SagaTool(BaseTool):
         if not self.require_confirmation or tool_context.tool_confirmation is not None:
             return False
         calls = tool_calls(tool_context.session.events)
-        return next((each.blocked for each in reversed(calls) if each.call.id == tool_context.function_call_id), False)
+        return next((call.blocked for call in reversed(calls) if call.call.id == tool_context.function_call_id), False)
 
     async def run_async(self, *, args: dict[str, Any], tool_context: ToolContext) -> Any:
         run = current_run()
@@ -186,20 +186,20 @@ class SagaTool(BaseTool):
         elif reruns:
             await replay(run, context.agent_name, outputs)
         response = {"status": "done"} if response in (None, {}) else response
-        is_repeat = result.repeated and not any(each.is_declared for each in reruns)
+        is_repeat = result.repeated and not any(rerun.is_declared for rerun in reruns)
         return {"already_done": True, "result": response} if is_repeat else response
 
     def _build(self, arguments: dict[str, Any], context: ToolContext) -> Message:
         """Validate the arguments. After a confirmation, return the request that the question showed."""
         message = self.action.arguments.parse(arguments)
         responses = current_run().steps.responses()
-        others = (each for step, each in responses.items() if tool_of(step) != slug(self.name))
+        others = (response for step, response in responses.items() if tool_of(step) != slug(self.name))
         check_request(self.action.method.request, message, [arguments], hidden_in(others))
         if not (self.require_confirmation and context.tool_confirmation):
             return message
-        calls = (each for each in reversed(tool_calls(context.session.events)) if each.event.branch == context.branch)
-        questions = (each.call for each in calls if each.target and each.target.call.id == context.function_call_id)
-        asked = ((each.args or {}).get(TOOL_CONFIRMATION) for each in questions)
+        calls = (call for call in reversed(tool_calls(context.session.events)) if call.event.branch == context.branch)
+        questions = (call.call for call in calls if call.target and call.target.call.id == context.function_call_id)
+        asked = ((question.args or {}).get(TOOL_CONFIRMATION) for question in questions)
         shown = next(filter(None, asked), dict[str, Any]()).get("payload")
         check_unedited(self.name, context.tool_confirmation, shown or {}, written(arguments, context))
         if (approved := message if shown is None else self.action.arguments.approved(message, shown)) is None:
@@ -220,4 +220,4 @@ def _check_retry(request: Request) -> None:
 def _has_written(context: ToolContext, key: str) -> bool:
     """Return whether this run has set a key. A repeated call must not replace the result of a later one."""
     run = current_run()
-    return any(key in each.actions.state_delta for each in (*run.history.events(), *run.delegated))
+    return any(key in event.actions.state_delta for event in (*run.history.events(), *run.delegated))

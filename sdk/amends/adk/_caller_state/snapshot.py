@@ -63,9 +63,9 @@ def running_node(node: Context, name: str, node_input: object) -> Generator[None
     NODE.set(node)
     call = _Call(node, value_digest([name, node_input]))
     calls = _calls(node)
-    for each in (each for each in calls if each.node.parent_ctx is node.parent_ctx):
-        each.siblings.append(call)
-        call.siblings.append(each)
+    for other in (call for call in calls if call.node.parent_ctx is node.parent_ctx):
+        other.siblings.append(call)
+        call.siblings.append(other)
     calls.append(call)
     try:
         yield
@@ -94,10 +94,10 @@ def _outer_events(ctx: InvocationContext) -> list[Event]:
     earlier = list[Event]()
     current = list[Event]()
     for tool in calling_tools(ctx):
-        for event in (each for each in active_events(tool.session.events) if each.actions.state_delta):
+        for event in (event for event in active_events(tool.session.events) if event.actions.state_delta):
             (current if event.invocation_id == tool.invocation_id else earlier).append(event)
         current.append(Event(author=tool.agent_name, actions=EventActions(state_delta={**tool.actions.state_delta})))
-    return [*earlier, *(each.model_copy(update={"invocation_id": ctx.invocation_id}) for each in current)]
+    return [*earlier, *(event.model_copy(update={"invocation_id": ctx.invocation_id}) for event in current)]
 
 
 def shown_results(ctx: InvocationContext) -> list[dict[str, Any]]:
@@ -108,8 +108,8 @@ def shown_results(ctx: InvocationContext) -> list[dict[str, Any]]:
 def note_assigned(values: Mapping[str, object]) -> None:
     """Tell the running sagas that code outside them has assigned these values, perhaps for another saga."""
     if caller := current_caller():
-        for each in caller.get_invocation_context().agent_states.get("amends:given", {}).get("entries", ()):
-            each.assigned.append(values)
+        for entry in caller.get_invocation_context().agent_states.get("amends:given", {}).get("entries", ()):
+            entry.assigned.append(values)
 
 
 def _givers(ctx: InvocationContext) -> list[Context]:
@@ -158,17 +158,21 @@ class Given:
         self._parents = _givers(ctx)
         node = node_of(ctx)
         self._pending = _pending_above(ctx, self._parents)
-        self._call = next((each for each in _calls(node) if each.node is node), None) if node else None
+        self._call = next((call for call in _calls(node) if call.node is node), None) if node else None
         self._values = {**self._found, **self._of_own_branch(), **self._pending}
         self.assignments: dict[str, Assignment] = take_assignments(self._values)
-        self._pending |= {key: each.value for key, each in self.assignments.items() if each is not each.newest[key]}
+        self._pending |= {
+            key: assignment.value
+            for key, assignment in self.assignments.items()
+            if assignment is not assignment.newest[key]
+        }
         self._values |= self._pending
         self.replaced = set[str]()
         if self._call:
             self._call.given = self._call.given or self
         self.digests = {key: value_digest(value) for key, value in self._values.items()}
         self.outer = _outer_events(ctx)
-        changes = {key: each for each in (*self.outer, *ctx.session.events) for key in each.actions.state_delta}
+        changes = {key: event for event in (*self.outer, *ctx.session.events) for key in event.actions.state_delta}
         self._unstored = {
             key
             for key, value in self._values.items()
@@ -180,9 +184,9 @@ class Given:
         self.assigned: list[Mapping[str, object]] = []
         """What nodes and tools have assigned since this entry."""
         entries: list[Given] = ctx.agent_states.setdefault("amends:given", {}).setdefault("entries", [])
-        for each in entries:
-            is_beside = is_parallel(each._ctx.branch, ctx.branch) or each._ctx.node_path != ctx.node_path  # noqa: SLF001 - same class
-            each._later += [self] if is_beside else []  # noqa: SLF001 - same class
+        for entry in entries:
+            is_beside = is_parallel(entry._ctx.branch, ctx.branch) or entry._ctx.node_path != ctx.node_path  # noqa: SLF001 - same class
+            entry._later += [self] if is_beside else []  # noqa: SLF001 - same class
         entries += [self] if ctx.branch or ctx.node_path else []
 
     def _of_own_branch(self) -> dict[str, Any]:
@@ -191,7 +195,7 @@ class Given:
         state = self._ctx.session.state
         own = dict[str, "Event"]()
         found = dict[str, Any]()
-        for event in (each for each in ctx.session.events if each.invocation_id == ctx.invocation_id):
+        for event in (event for event in ctx.session.events if event.invocation_id == ctx.invocation_id):
             for key in event.actions.state_delta:
                 if not is_parallel(event.branch, ctx.branch):
                     own[key] = event
@@ -261,11 +265,15 @@ class Given:
         events = self._ctx.session.events
         if self.digests.get(key) == wanted:
             return self._values[key]
-        changes = [each for each in events if key in each.actions.state_delta]
-        for value in (each.actions.state_delta[key] for each in reversed(changes)):
+        changes = [event for event in events if key in event.actions.state_delta]
+        for value in (change.actions.state_delta[key] for change in reversed(changes)):
             if value_digest(value) == wanted:
                 return value
-        if changes and key not in self._unstored and all(each.invocation_id != start.invocation_id for each in changes):
+        if (
+            changes
+            and key not in self._unstored
+            and all(change.invocation_id != start.invocation_id for change in changes)
+        ):
             raise UnknownValueError(key, "a later invocation has replaced its initial value")
         raise UnknownValueError(
             key,
@@ -278,10 +286,10 @@ class Given:
         began = self._recorded(start)["digests"]
         now = self.digests
         for name in (
-            each for each in began if isinstance(self._values.get(each), list) and self.has_changed(start, each)
+            name for name in began if isinstance(self._values.get(name), list) and self.has_changed(start, name)
         ):
             queue, rest = (
-                list(map(value_digest, each)) for each in (self._list_at_start(start, name, keys), self._values[name])
+                list(map(value_digest, items)) for items in (self._list_at_start(start, name, keys), self._values[name])
             )
             items = [key for key in keys if began.get(key) in queue]
             if is_open and not items:  # The saga's item may have left the list before it began.
@@ -313,10 +321,10 @@ class Given:
             return
         # The parent may have changed the value in place, or have set each item before it awaited any run.
         is_unclear = own is None or own.replaces_unused
-        for each in call.siblings:
-            other = each.given
+        for sibling in call.siblings:
+            other = sibling.given
             is_shared = other and other.assignments.get(key) is own and other.digests.get(key) == self.digests.get(key)
-            is_twin = other and each.digest == call.digest and other.assignments == self.assignments
+            is_twin = other and sibling.digest == call.digest and other.assignments == self.assignments
             if is_shared and (is_unclear or is_twin):
                 raise UnknownValueError(
                     key,
@@ -328,7 +336,7 @@ class Given:
         """Return the session's value, unless another run has replaced that of the saga with these events."""
         value = self._ctx.session.state.get(key)
         own = _last_change(events, key)
-        if own is None and not any(writes(each, key) for each in events) and self.is_pending(events[0], key):
+        if own is None and not any(writes(event, key) for event in events) and self.is_pending(events[0], key):
             self.check_own(key)
             is_foreign = self.is_outside(key, value) or (key in self._found and self._found[key] is value)
             return self._values.get(key) if is_foreign else value
@@ -339,14 +347,14 @@ class Given:
 
     def is_outside(self, key: str, value: object) -> bool:
         """Return whether the session has a value only because code outside the sequence has assigned it."""
-        if any(each.has_unstored(key, value) for each in (self, *self._later)):
+        if any(snapshot.has_unstored(key, value) for snapshot in (self, *self._later)):
             return True
-        assigned = (*self.assigned, *(each.actions.state_delta for each in self._parents))
-        if any(key in each and each[key] is value for each in (*assigned, *shown_results(self._ctx))):
+        assigned = (*self.assigned, *(parent.actions.state_delta for parent in self._parents))
+        if any(key in values and values[key] is value for values in (*assigned, *shown_results(self._ctx))):
             return True
-        events = (each for each in self._ctx.session.events if each.invocation_id == self._ctx.invocation_id)
+        events = (event for event in self._ctx.session.events if event.invocation_id == self._ctx.invocation_id)
         # A parallel sequence restores its own values when it resumes.
-        return any(is_parallel(each.branch, self._ctx.branch) and _holds(each, key, value) for each in events)
+        return any(is_parallel(event.branch, self._ctx.branch) and _holds(event, key, value) for event in events)
 
     def has_unstored(self, key: str, value: object) -> bool:
         return key in self._unstored and self._values[key] is value
@@ -357,7 +365,7 @@ class Given:
 
 
 def _last_change(events: list[Event], key: str) -> Event | None:
-    return next((each for each in reversed(events) if key in each.actions.state_delta), None)
+    return next((event for event in reversed(events) if key in event.actions.state_delta), None)
 
 
 def _holds(event: Event, key: str, value: object) -> bool:

@@ -28,7 +28,7 @@ class Groups:
         parents = list(ancestors(sequence))
         self.agents = list(takewhile(lambda each: not is_custom(each), parents)) if any(map(is_custom, parents)) else []
         self._events = events
-        self._loops = [each for each in self.agents if is_loop(each)]
+        self._loops = [agent for agent in self.agents if is_loop(agent)]
         children = zip(self.agents, [sequence, *self.agents], strict=False)
         self._has_later = any(group.sub_agents[-1].name != child.name for group, child in children)
 
@@ -37,27 +37,27 @@ class Groups:
 
     def loop_turns(self) -> int:
         """Return how often the outermost loop has ended."""
-        return sum(_ends(self._loops, each) for each in self._events)
+        return sum(_ends(self._loops, event) for event in self._events)
 
     def is_looping(self, record: Record) -> bool:
         """Return whether the outermost loop is still in the turn that began a saga."""
-        return bool(self._loops) and not any(_ends(self._loops, each) for each in self._since(record))
+        return bool(self._loops) and not any(_ends(self._loops, event) for event in self._since(record))
 
     def count_in_turn(self, record: Record, later: list[Record]) -> int:
         """Return how many of the `later` sagas began in the same turn of the outermost loop."""
-        turn = {each.id for each in takewhile(lambda each: not _ends(self._loops, each), self._since(record))}
-        return sum(each.start.id in turn for each in later)
+        turn = {event.id for event in takewhile(lambda each: not _ends(self._loops, each), self._since(record))}
+        return sum(other.start.id in turn for other in later)
 
     def may_have_skipped(self, record: Record) -> bool:
         """Return whether this run may have ended a turn that had passed the sequence. No event marks a run's start."""
         recent = takewhile(lambda each: each.author != USER, reversed(self._since(record)))
-        return self._has_later and any(_ends(self.agents, each) for each in recent)
+        return self._has_later and any(_ends(self.agents, event) for event in recent)
 
     def restart_in_turn(self, record: Record, callers: set[str]) -> list[Event]:
         """Return what the user and the `callers` wrote after a saga's outcome, and before the end of its turn."""
         later = dropwhile(lambda each: each is not record.decision, self._since(record))
         turn = takewhile(lambda each: not _ends(self.agents, each), later)
-        return [each for each in turn if each.author in {USER, *callers}]
+        return [event for event in turn if event.author in {USER, *callers}]
 
 
 def _ends(agents: list[BaseAgent], event: Event) -> bool:

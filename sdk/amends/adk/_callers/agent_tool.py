@@ -63,8 +63,8 @@ class OuterCall:
         if (event := call_event(caller) if caller.function_call_id else None) is None:
             is_callback = isinstance(caller.node, BaseAgent | None)  # Nothing tells its runs apart.
             return None if is_callback else cls(sequence, ctx, caller, None, is_direct=False)
-        calls = [each for each in event.get_function_calls() if each.id == caller.function_call_id]
-        is_direct = len(tools) == 1 and [each.name for each in calls] == [sequence.name]
+        calls = [call for call in event.get_function_calls() if call.id == caller.function_call_id]
+        is_direct = len(tools) == 1 and [call.name for call in calls] == [sequence.name]
         return cls(sequence, ctx, caller, ToolCall(event, calls[0]), is_direct)
 
     async def find_saga(self, client: SagaClient, open_saga: Callable[[str], OpenSaga]) -> tuple[str, Event | None]:
@@ -81,11 +81,11 @@ class OuterCall:
         hidden = self._hidden()[1]
         found = (
             replace(
-                self, call=each, is_direct=self.is_direct and _is_equal(each, own), is_hidden=each.event.id in hidden
+                self, call=call, is_direct=self.is_direct and _is_equal(call, own), is_hidden=call.event.id in hidden
             )
-            for each in tool_calls(self.caller.session.events)
-            if each.call.name == own.call.name and each.event.id != own.event.id
-            if each.event.id in hidden or (_origin(each) == _origin(own) and self._is_dropped(each))
+            for call in tool_calls(self.caller.session.events)
+            if call.call.name == own.call.name and call.event.id != own.event.id
+            if call.event.id in hidden or (_origin(call) == _origin(own) and self._is_dropped(call))
         )
         return [] if own.event.id in hidden else sorted(found, key=lambda each: not each.is_direct)
 
@@ -96,8 +96,8 @@ class OuterCall:
     def _hidden(self) -> tuple[str, set[str]]:
         """Return an id of the restarts above the caller, and the ids of the events that they have hidden."""
         restarts, hidden = hidden_events(ctx := self.caller.get_invocation_context())
-        failed = [each for events in failed_attempts(ctx).values() for each in events]
-        return f"{restarts}:{len(failed)}", {each.id for each in (*hidden, *failed)}
+        failed = [event for events in failed_attempts(ctx).values() for event in events]
+        return f"{restarts}:{len(failed)}", {event.id for event in (*hidden, *failed)}
 
     async def _search(self, client: SagaClient, open_saga: Callable[[str], OpenSaga]) -> tuple[str, Event | None]:
         """Go through this call's sagas. An open one rolls back, because its models have forgotten their steps.
@@ -176,8 +176,8 @@ def written_in_tool(sequence: BaseAgent, ctx: InvocationContext, events: list[Ev
     """Return the change to `WRITTEN`, which keeps a later call from taking this saga's values for its caller's."""
     if not calling_tools(ctx):
         return {}
-    changes = (each.actions.state_delta for each in events if each.author != sequence.name)
-    own = {key: value_digest(value) for each in changes for key, value in each.items()}
+    changes = (event.actions.state_delta for event in events if event.author != sequence.name)
+    own = {key: value_digest(value) for change in changes for key, value in change.items()}
     earlier: dict[str, Any] = ctx.session.state.get(WRITTEN) or {}
     return {WRITTEN: {**earlier, sequence.name: {**earlier.get(sequence.name, {}), **own}}} if own else {}
 
@@ -188,7 +188,7 @@ def result_for_schema(sequence: BaseAgent, ctx: InvocationContext, events: list[
         return None
     if rollback:
         return _as_result(sequence, new_event(ctx, partial=True), rollback)
-    texts = (each.content for each in reversed(events) if each.author == author and text_of(each))
+    texts = (event.content for event in reversed(events) if event.author == author and text_of(event))
     return new_event(ctx, partial=True, content=next(texts, None))
 
 

@@ -58,14 +58,14 @@ class NextItem:
         self._sagas = sagas
         self._saga = saga
         self._is_declared = getattr(sequence, "resume", None) == "rerun"
-        self._outside = outside = [each for each in events if sequence.find_agent(each.author) is None]
+        self._outside = outside = [event for event in events if sequence.find_agent(event.author) is None]
         self._before = _before(events, saga.start, outside)
         self._since = _after(events, sagas[-1].start, outside)
         self._later = _after(events, sagas[-1].decision, outside)
-        inside = (each for each in events if sequence.find_agent(each.author))
+        inside = (event for event in events if sequence.find_agent(event.author))
         self._used = instruction_keys(sequence.sub_agents).union(*map(_read, inside))
         self._changed = {key for key in self._used if self._has_changed(key)}
-        has_model = any(isinstance(each, LlmAgent) for each in descendants(sequence.sub_agents))
+        has_model = any(isinstance(descendant, LlmAgent) for descendant in descendants(sequence.sub_agents))
         if has_model and self._text(self._before) and self._text(self._since) and self._is_new(TEXT):
             self._changed.add(TEXT)
 
@@ -85,7 +85,7 @@ class NextItem:
 
     def is_unclear(self) -> bool:
         """Return whether the callers have changed a value that the saga has used, in any run."""
-        written = {key for each in self._outside if each.author in self._callers for key in each.actions.state_delta}
+        written = {key for event in self._outside if event.author in self._callers for key in event.actions.state_delta}
         keys = self._used & written if self._saga.ended else filter(self._is_from_callers, self._changed)
         return any(self._given.has_changed(self._saga.start, key) for key in keys)
 
@@ -116,7 +116,7 @@ class NextItem:
         """Return why a run's first entry cannot pass the saga: a loop may be at a later, equal item. Or return ""."""
         if self._is_declared or not self._sagas[-1].ended or self._has_unused_answer():
             return ""
-        keys = {key for each in self._outside if each.author in self._callers for key in each.actions.state_delta}
+        keys = {key for event in self._outside if event.author in self._callers for key in event.actions.state_delta}
         keys -= self._used  # `is_due` and `refusal` judge these.
         steps = len(self._sagas) - self._sagas.index(self._saga)
         names = ", ".join(repr(key) for key in sorted(keys) if self._given.has_stepped(self._saga.start, key, steps))
@@ -137,10 +137,10 @@ class NextItem:
 
     def _has_unused_answer(self) -> bool:
         """Return whether an agent after the last saga has paused, and the callers have not yet returned to it."""
-        events = [each for each in self._later if not is_parallel(each.branch, self._saga.start.branch)]
+        events = [event for event in self._later if not is_parallel(event.branch, self._saga.start.branch)]
         for number, question in enumerate(events):
             resumed = dropwhile(lambda each: each.author != USER, events[number:])
-            if question.long_running_tool_ids and all(each.author != question.author for each in resumed):
+            if question.long_running_tool_ids and all(event.author != question.author for event in resumed):
                 return True
         return False
 
@@ -195,10 +195,12 @@ class NextItem:
         return last.actions.state_delta.get(key) if (last := self._last(key, events)) else None
 
     def _text(self, events: list[Event]) -> str:
-        return next((text_of(each) for each in reversed(events) if each.author in self._callers and text_of(each)), "")
+        return next(
+            (text_of(event) for event in reversed(events) if event.author in self._callers and text_of(event)), ""
+        )
 
     def _last(self, key: str, events: list[Event]) -> Event | None:
-        return next((each for each in reversed(events) if writes(each, key)), None)
+        return next((event for event in reversed(events) if writes(event, key)), None)
 
 
 def _read(event: Event) -> list[str]:
@@ -206,8 +208,8 @@ def _read(event: Event) -> list[str]:
 
 
 def _before(events: list[Event], end: Event, kept: list[Event]) -> list[Event]:
-    ids = {each.id for each in takewhile(lambda each: each.id != end.id, events)}
-    return [each for each in kept if each.id in ids]
+    ids = {event.id for event in takewhile(lambda each: each.id != end.id, events)}
+    return [event for event in kept if event.id in ids]
 
 
 def _after(events: list[Event], start: Event | None, kept: list[Event]) -> list[Event]:

@@ -19,13 +19,13 @@ if TYPE_CHECKING:
 
 def hidden_events(ctx: InvocationContext) -> tuple[str, list[Event]]:
     """Return an id of the restarts of the agents above a context, and the events that their models no longer see."""
-    events = [each for each in ctx.session.events if each.invocation_id in (ctx.invocation_id, "")]
-    inputs = [each for each in events if each.author == USER and not each.invocation_id and each.node_info.path]
+    events = [event for event in ctx.session.events if event.invocation_id in (ctx.invocation_id, "")]
+    inputs = [event for event in events if event.author == USER and not event.invocation_id and event.node_info.path]
     restarts = ""
     hidden = list["Event"]()
-    for given in (each for each in inputs if _is_below(ctx.node_path, ctx.branch, each)):
+    for given in (event for event in inputs if _is_below(ctx.node_path, ctx.branch, event)):
         is_shared = (
-            sum((each.node_info.path, each.branch) == (given.node_info.path, given.branch) for each in inputs) > 1
+            sum((event.node_info.path, event.branch) == (given.node_info.path, given.branch) for event in inputs) > 1
         )
         if not is_shared and (earlier := _earlier_run(events, given)):
             restarts = restarts + given.id
@@ -39,29 +39,31 @@ def _is_below(path: str | None, branch: str | None, given: Event) -> bool:
 
 def _earlier_run(events: list[Event], given: Event) -> list[Event]:
     """Return a node's events before its input. All of a tool's runs share a path, so a finished one is left out."""
-    end = [each.id for each in events].index(given.id)
+    end = [event.id for event in events].index(given.id)
     path = given.node_info.path
     start = 0
     calls = (
-        each.event for each in tool_calls(events[:end]) if not each.responded and each.event.branch == given.branch
+        call.event for call in tool_calls(events[:end]) if not call.responded and call.event.branch == given.branch
     )
-    if tools := {each.id for each in calls if path.startswith(f"{each.node_info.path}/")}:
-        own = (each for each in events if each.node_info.path == path and each.author != USER and each.content)
-        bounds = tools | {each.id for each in own if each.is_final_response() and not each.error_code}
-        start = max(number for number, each in enumerate(events, 1) if each.id in bounds)
-    return [each for each in events[start:end] if _is_below(each.node_info.path, each.branch, given)]
+    if tools := {call.id for call in calls if path.startswith(f"{call.node_info.path}/")}:
+        own = (event for event in events if event.node_info.path == path and event.author != USER and event.content)
+        bounds = tools | {event.id for event in own if event.is_final_response() and not event.error_code}
+        start = max(number for number, event in enumerate(events, 1) if event.id in bounds)
+    return [event for event in events[start:end] if _is_below(event.node_info.path, event.branch, given)]
 
 
 def failed_attempts(ctx: InvocationContext) -> dict[str, list[Event]]:
     """Return the events of the earlier attempts of each node that is being retried above a context, by its path."""
-    nodes = [*nodes_above(ctx), *(each for each in CALLERS.get() if each.session is ctx.session)]
+    nodes = [*nodes_above(ctx), *(caller for caller in CALLERS.get() if caller.session is ctx.session)]
     for node in nodes:  # The list grows.
         nodes += [node.parent_ctx] if node.parent_ctx and node.parent_ctx not in nodes else []
-    events = [each for each in ctx.session.events if each.invocation_id == ctx.invocation_id]
+    events = [event for event in ctx.session.events if event.invocation_id == ctx.invocation_id]
     found = dict[str, list["Event"]]()
-    for path in (each.node_path for each in nodes if each.attempt_count > 1):
-        errors = (number for number, each in enumerate(events) if each.error_code and each.node_info.path == path)
-        found[path] = [each for each in events[: max(errors, default=0)] if is_within(each.node_info.path, path, "/")]
+    for path in (node.node_path for node in nodes if node.attempt_count > 1):
+        errors = (number for number, event in enumerate(events) if event.error_code and event.node_info.path == path)
+        found[path] = [
+            event for event in events[: max(errors, default=0)] if is_within(event.node_info.path, path, "/")
+        ]
     return found
 
 
@@ -70,19 +72,19 @@ def forgotten_sagas(ctx: InvocationContext, name: str, *, is_called: bool) -> tu
     restarts, hidden = hidden_events(ctx)
     if not hidden:
         return None, []
-    events = [each for each in ctx.session.events if each.invocation_id == ctx.invocation_id]
-    ids = {each.id for each in hidden}
+    events = [event for event in ctx.session.events if event.invocation_id == ctx.invocation_id]
+    ids = {event.id for event in hidden}
     calls = tool_calls(events)
-    own = next((each for each in reversed(calls) if is_under_call(ctx.branch, each.call.id)), None)
+    own = next((call for call in reversed(calls) if is_under_call(ctx.branch, call.call.id)), None)
     if own is None or own.event.id in ids:  # ADK replays that call, which finds its sagas itself.
         return None, []
     passed = ctx.agent_states.setdefault(f"amends:{name}:{restarts}", {})
     left = list["Record"]()
-    for call in (each for each in calls if each.event.id in ids):
-        sagas = [each for each in records(events, name) if is_under_call(each.start.branch, call.call.id)]
+    for call in (call for call in calls if call.event.id in ids):
+        sagas = [record for record in records(events, name) if is_under_call(record.start.branch, call.call.id)]
         is_equal = is_called and (call.call.name, call.call.args) == (own.call.name, own.call.args)
         if is_equal and len(sagas) == 1 and sagas[0].ended and sagas[0].saga_id not in passed:
             passed[sagas[0].saga_id] = True
             return sagas[0], []
-        left += [each for each in sagas if each.saga_id not in passed]
+        left += [saga for saga in sagas if saga.saga_id not in passed]
     return None, left

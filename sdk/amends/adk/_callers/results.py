@@ -52,8 +52,8 @@ def outcome_state(outcome: Outcome, reason: str) -> dict[str, Any]:
 def results_in(node: object, events: Iterable[Event]) -> dict[str, Any]:
     """Return the status and the outputs that a node's events have stored."""
     agents = [node, *getattr(node, "after_commit", ()), *getattr(node, "after_rollback", ())]
-    keys = {*RESULT_KEYS, "saga_after_error", *output_keys(each for each in agents if isinstance(each, BaseAgent))}
-    return {key: value for each in events for key, value in each.actions.state_delta.items() if key in keys}
+    keys = {*RESULT_KEYS, "saga_after_error", *output_keys(agent for agent in agents if isinstance(agent, BaseAgent))}
+    return {key: value for event in events for key, value in event.actions.state_delta.items() if key in keys}
 
 
 def show_results(ctx: InvocationContext, name: str, results: dict[str, Any]) -> None:
@@ -66,7 +66,7 @@ def show_results(ctx: InvocationContext, name: str, results: dict[str, Any]) -> 
 
 
 def _show(ctx: InvocationContext, values: dict[str, Any]) -> None:
-    changes = {key: each for key, each in values.items() if ctx.session.state.get(key) is not each}
+    changes = {key: value for key, value in values.items() if ctx.session.state.get(key) is not value}
     ctx.session.state.update(changes)
     shown_results(ctx).append(changes)
 
@@ -76,19 +76,19 @@ def _show_skipped(caller: Context, node: object, name: str, events: list[Event])
     ctx = caller.get_invocation_context()
     if _has_saga(events):
         show_results(ctx, name, results_in(node, events))
-    changes = {key: value for each in events for key, value in each.actions.state_delta.items()}
-    if changes := {key: changes[key] for each in shown_results(ctx) for key in each.keys() & changes.keys()}:
+    changes = {key: value for event in events for key, value in event.actions.state_delta.items()}
+    if changes := {key: changes[key] for result in shown_results(ctx) for key in result.keys() & changes.keys()}:
         _show(ctx, changes)
 
 
 def _has_saga(events: list[Event]) -> bool:
-    return any({"saga_id", "saga_status", "saga_reason"} <= each.actions.state_delta.keys() for each in events)
+    return any({"saga_id", "saga_status", "saga_reason"} <= event.actions.state_delta.keys() for event in events)
 
 
 def _events_at(caller: Context, name: str, run_id: object) -> list[Event]:
-    events = (each for each in caller.session.events if each.invocation_id == caller.invocation_id)
+    events = (event for event in caller.session.events if event.invocation_id == caller.invocation_id)
     return [
-        each for each in events if is_within(each.node_info.path, f"{caller.node_path}/{name}{ID_MARK}{run_id}", "/")
+        event for event in events if is_within(event.node_info.path, f"{caller.node_path}/{name}{ID_MARK}{run_id}", "/")
     ]
 
 
@@ -117,7 +117,7 @@ def _used_by_tool(caller: Context, node: object, name: str) -> list[Event]:
     if not (_has_saga(events) or (CURRENT.get() and events and isinstance(node, Workflow))):
         return []
     later = dropwhile(lambda each: each.id != events[-1].id, caller.session.events)
-    answered = {one.id for each in later if each.author == tool.agent_name for one in each.get_function_responses()}
+    answered = {one.id for event in later if event.author == tool.agent_name for one in event.get_function_responses()}
     # A call that has asked for a confirmation has a response too, and ADK replays it.
     is_new_call = answered and not (tool.tool_confirmation and tool.function_call_id in answered)
     return events if is_repeat or is_new_call else []
@@ -126,7 +126,7 @@ def _used_by_tool(caller: Context, node: object, name: str) -> list[Event]:
 def _check_ran(caller: Context, name: str, used: list[Event]) -> None:
     """Raise `AmendsError` if a node has stored nothing but its end, because ADK took its run for an earlier one."""
     added = _events_at(caller, name, 1)[len(used) :] if used else []
-    if used and not any(each.content or each.actions.state_delta or each.custom_metadata for each in added):
+    if used and not any(event.content or event.actions.state_delta or event.custom_metadata for event in added):
         raise AmendsError(
             f"ADK skipped the node {name}, because a tool has already run it in this invocation: "
             "let the tool run the SagaSequence itself, or give each run a run_id"
@@ -151,7 +151,7 @@ async def watch_node(caller: Context, node: Any, run_id: object, run_node: Calla
         CALLERS.reset(callers_token)
         _REPORTED.reset(reported_token)
         for sequence, results in reported[-1:]:  # A node around the sequence may have changed its outputs since.
-            kept = {key: each for key, each in results.items() if sequence == name or key.startswith("saga_")}
+            kept = {key: result for key, result in results.items() if sequence == name or key.startswith("saga_")}
             show_results(caller.get_invocation_context(), sequence, kept)
     _check_ran(caller, name, used)
     if run_id and "saga_status" in caller.session.state and not (reported or CURRENT.get()):

@@ -69,8 +69,8 @@ def on_call_branch(ctx: InvocationContext, name: str) -> InvocationContext:
     """
     if (tool := tool_above(node_of(ctx))) is None:
         return ctx
-    begun = [each for each in records(ctx.session.events, name) if each.start.invocation_id == ctx.invocation_id]
-    if any(not each.ended and GIVEN not in (each.start.custom_metadata or {}) for each in begun):
+    begun = [record for record in records(ctx.session.events, name) if record.start.invocation_id == ctx.invocation_id]
+    if any(not record.ended and GIVEN not in (record.start.custom_metadata or {}) for record in begun):
         return ctx  # An earlier release began it on the tool's branch.
     event, call = call_event(tool), tool.function_call_id  # Providers can reuse the id of a call.
     entries = ctx.agent_states.setdefault(key := f"amends:{name}:{event.id if event else ''}:{call}", {})
@@ -85,7 +85,7 @@ def _given(record: Record) -> dict[str, Any]:
 
 def _digests_in(events: list[Event]) -> dict[str, str]:
     """Return the digests of the state changes and of the last text."""
-    changes = {key: value for each in events for key, value in each.actions.state_delta.items()}
+    changes = {key: value for event in events for key, value in event.actions.state_delta.items()}
     changes |= [(TEXT, text) for text in map(text_of, events) if text]
     return {key: value_digest(value) for key, value in changes.items()}
 
@@ -111,30 +111,30 @@ class Place:
         self._given = given
         self.doubt = ""
         self.refusal = ""
-        nodes = [each.partition(ID_MARK)[0] for each in ctx.node_path.split("/")] if ctx.node_path else []
-        self._node = next((each for each in (sequence, *ancestors(sequence)) if [each.name] == nodes[-1:]), None)
+        nodes = [segment.partition(ID_MARK)[0] for segment in ctx.node_path.split("/")] if ctx.node_path else []
+        self._node = next((agent for agent in (sequence, *ancestors(sequence)) if [agent.name] == nodes[-1:]), None)
         self.is_node = self._node is sequence
         self._position = set[str]()
         tool = tool_above(node_of(ctx))
         self.is_called = tool is not None and (ctx.branch or "").endswith(f"{ID_MARK}{tool.function_call_id}")
-        self._is_in_tool = any(each.function_call_id for each in nodes_above(ctx))
+        self._is_in_tool = any(node.function_call_id for node in nodes_above(ctx))
         # Behind a transfer, ADK resumes a node under another path, so only a workflow's paths identify a run.
         self._path = ctx.node_path or "" if nodes[:1] != [sequence.root_agent.name] and not self.is_called else ""
         self._active = active_events(ctx.session.events)
         inline = self._inline_path()
         self._path = inline or self._path
         self._is_replayed = bool(inline)
-        self.records = [each for each in records(self._active, sequence.name) if self._is_here(each.start)]
-        self.known = {each.id for each in ctx.session.events}
+        self.records = [record for record in records(self._active, sequence.name) if self._is_here(record.start)]
+        self.known = {event.id for event in ctx.session.events}
 
     def _inline_path(self) -> str:
         """Return the path of a node that has run the sequence inside itself, or "".
 
         A single-turn agent does that with its transfer's target. A resume runs that target again, as a node below it.
         """
-        names = {each.name for each in (self._sequence, *ancestors(self._sequence))}
+        names = {agent.name for agent in (self._sequence, *ancestors(self._sequence))}
         path = self._path
-        begun = {each.start.node_info.path for each in records(self._invocation(), self._sequence.name)}
+        begun = {record.start.node_info.path for record in records(self._invocation(), self._sequence.name)}
         while path not in begun and node_name(path) in names:
             path = path.rpartition("/")[0]
         parent = self._sequence.root_agent.find_agent(node_name(path))
@@ -202,7 +202,7 @@ class Place:
         if self.is_node or not isinstance(router, LlmAgent) or router.mode != "single_turn":
             return ""
         between = [*takewhile(lambda each: each is not router, ancestors(self._sequence))]
-        if any(router.parent_agent or isinstance(each, LlmAgent) for each in between):
+        if any(router.parent_agent or isinstance(agent, LlmAgent) for agent in between):
             return (
                 f"ADK cannot resume {self._sequence.name} through {between[-1].name} under the single-turn agent "
                 f'{router.name}: give {router.name} mode="chat"'
@@ -214,7 +214,7 @@ class Place:
         found = self.records
         ctx = self._ctx
         if not (ctx.is_resumable or ctx.node_path):  # A retry of the invocation passes the sagas that it committed.
-            committed = [each for each in found if each.ended and each.is_committed]
+            committed = [record for record in found if record.ended and record.is_committed]
             count = self._count_entry("")
             if count < len(committed):
                 return committed[count]
@@ -239,14 +239,14 @@ class Place:
     def _since_state_of(self, parents: list[BaseAgent]) -> tuple[list[Record], str]:
         """Return the sagas that began after the last `agent_state` of these agents, and the id of its event."""
         ctx = self._ctx
-        names = {each.name for each in parents}
+        names = {parent.name for parent in parents}
         found = self.records
         since = ""
         for number, event in enumerate([] if ctx.node_path else self._active):
             is_parent = event.invocation_id == ctx.invocation_id and event.author in names
             if is_parent and event.actions.agent_state is not None:
-                later = {each.id for each in self._active[number:]}
-                found = [each for each in found if each.start.id in later]
+                later = {event.id for event in self._active[number:]}
+                found = [record for record in found if record.start.id in later]
                 since = event.id
         return found, since
 
@@ -266,7 +266,9 @@ class Place:
         chosen = len(found) if found and found[-1].ended else max(len(found) - 1, 0)
         taken = self._count_dequeued(found[first:])
         if left := found[first + taken :]:
-            number, is_guess = self._choose(left, None if first else [each for each in recent if each in left], groups)
+            number, is_guess = self._choose(
+                left, None if first else [record for record in recent if record in left], groups
+            )
             chosen = first + taken + number
             if number < len(left) and _given(left[number]):
                 item = NextItem(self._sequence, self.given, self._invocation(), self._callers(), found, left[number])
@@ -292,11 +294,13 @@ class Place:
 
     def _has_stood_still(self, keys: set[str], found: list[Record]) -> bool:
         """Return whether the keys that were taken for a loop's position still have the values of an earlier saga."""
-        began: list[dict[str, str]] = [_given(each).get("digests", {}) for each in found]
-        return bool(keys) and any(all(each.get(key) == self.given.digests.get(key) for key in keys) for each in began)
+        began: list[dict[str, str]] = [_given(record).get("digests", {}) for record in found]
+        return bool(keys) and any(
+            all(digests.get(key) == self.given.digests.get(key) for key in keys) for digests in began
+        )
 
     def _invocation(self) -> list[Event]:
-        return [each for each in self._active if each.invocation_id == self._ctx.invocation_id]
+        return [event for event in self._active if event.invocation_id == self._ctx.invocation_id]
 
     def _count_dequeued(self, left: list[Record]) -> int:
         """Return how many sagas are behind a parent that takes its items from a list in the state."""
@@ -317,20 +321,22 @@ class Place:
         now = {**self.given.digests, **self._text()}
         fresh = self._given_again(left[-1])
         last = left[-1]
-        began: list[dict[str, str]] = [_given(each).get("digests", {}) for each in left]
+        began: list[dict[str, str]] = [_given(record).get("digests", {}) for record in left]
         # An earlier release recorded no input, so its sagas fit any.
-        scores = [sum(not each or each.get(key) == now[key] for key in fresh) for each in began]
+        scores = [sum(not digests or digests.get(key) == now[key] for key in fresh) for digests in began]
         best = scores.index(max(scores))
         is_declared = getattr(self._sequence, "resume", None) == "rerun"
         changed = {key for key in fresh if began[best].get(key, now[key]) != now[key]}
-        new = {key for key in changed if all(each.get(key) != now[key] for each in began)}
+        new = {key for key in changed if all(digests.get(key) != now[key] for digests in began)}
         is_latest = scores[best] == scores[-1] and (scores[-1] > scores[0] or groups.is_looping(left[0]))
         if recent is not None and is_latest and groups.is_looping(last):  # The loop continues from its own state.
             return left.index(recent[0]) if recent else len(left), False
         may_have_skipped = recent is not None and groups.may_have_skipped(last)
         if may_have_skipped and (restart := groups.restart_in_turn(last, self._callers())):
             again = _digests_in(restart)  # A key whose value changes on each run shows no new item.
-            if stable := {key for key in new if key not in again or any(again[key] == each.get(key) for each in began)}:
+            if stable := {
+                key for key in new if key not in again or any(again[key] == digests.get(key) for digests in began)
+            }:
                 return len(left), stable.isdisjoint(again)
         differs = left[best].ended and bool(changed)
         is_ahead = recent is not None and left[best].ended and not is_declared and self._has_advanced(began[best])
@@ -349,7 +355,7 @@ class Place:
         """Return whether the callers have changed a number or a list, which may be a position, since a saga began."""
         callers = self._callers()
         state = self._ctx.session.state
-        keys = {key for each in self._invocation() if each.author in callers for key in each.actions.state_delta}
+        keys = {key for event in self._invocation() if event.author in callers for key in event.actions.state_delta}
         positions = (key for key in keys if type(state.get(key)) in (int, list))
         return bool(began) and any(began.get(key) != self.given.digests.get(key) for key in positions)
 
@@ -373,19 +379,19 @@ class Place:
 
     def _callers(self) -> set[str]:
         """Return the custom agents above the sequence. One that holds it in a field is known only by its events."""
-        if custom := {each.name for each in ancestors(self._sequence) if is_custom(each)}:
+        if custom := {ancestor.name for ancestor in ancestors(self._sequence) if is_custom(ancestor)}:
             return custom
         if self.is_node or self._sequence.parent_agent is not None:
             return set()
         before = takewhile(lambda each: each.author != self._sequence.name, self._invocation())
-        return ({each.author for each in before} - {USER}) or ({""} if len(self.records) > 1 else set())
+        return ({event.author for event in before} - {USER}) or ({""} if len(self.records) > 1 else set())
 
     def _text(self) -> dict[str, str]:
         """Return the digest of the callers' last text."""
         callers = self._callers()
         invocation = self._ctx.invocation_id
-        events = (each for each in reversed(self._active) if each.invocation_id == invocation)
-        text = next((text_of(each) for each in events if each.author in callers and text_of(each)), "")
+        events = (event for event in reversed(self._active) if event.invocation_id == invocation)
+        text = next((text_of(event) for event in events if event.author in callers and text_of(event)), "")
         return {TEXT: value_digest(text)} if text else {}
 
     def given_metadata(self) -> dict[str, Any]:
@@ -408,14 +414,14 @@ class Place:
     def new_saga_id(self) -> str:
         ctx = self._ctx
         name = self._sequence.name
-        earlier = sum(self._is_here(each.start) for each in records(ctx.session.events, name))
+        earlier = sum(self._is_here(record.start) for record in records(ctx.session.events, name))
         where = [self._path, ctx.branch or ""] if self._path or ctx.branch else []
         identity = digest(ctx.app_name, ctx.user_id, ctx.session.id, ctx.invocation_id, name, earlier, *where)
         return f"{slug(name)}-{identity}"
 
     def history(self, start: Event) -> History:
-        inside = {each.name for each in descendants([self._sequence])}
-        outside = {each.name for each in descendants([self._sequence.root_agent])} - inside
+        inside = {descendant.name for descendant in descendants([self._sequence])}
+        outside = {descendant.name for descendant in descendants([self._sequence.root_agent])} - inside
         outsiders = {name for name in outside if not self._finds(name)}
         return History(self._ctx.session, start, self._path, outsiders)
 
@@ -424,12 +430,15 @@ class Place:
         events = self._ctx.session.events
         name = self._sequence.name
         last = next(
-            (each for each in reversed(events) if each.author == name or each.actions.rewind_before_invocation_id), None
+            (event for event in reversed(events) if event.author == name or event.actions.rewind_before_invocation_id),
+            None,
         )
         if last is None or last.author == name:
             return []
-        active = {each.id for each in self._active}
-        return [each.saga_id for each in records(events, name) if not each.decision and each.start.id not in active]
+        active = {event.id for event in self._active}
+        return [
+            record.saga_id for record in records(events, name) if not record.decision and record.start.id not in active
+        ]
 
     def claim(self, record: Record | None) -> list[str]:
         """Note that this run has reached a saga. For a new one, return the answered sagas that the run has passed.
@@ -438,33 +447,39 @@ class Place:
         """
         reached = self._ctx.agent_states.setdefault("amends:reached", {})
         events = self._invocation()
-        reached.update(dict.fromkeys(each.saga_id for each in self.records))
-        last = next((each for each in reversed(events) if each.author == USER and each.content), None)
-        answers = {each.id for each in last.get_function_responses()} if last else set[str]()
+        reached.update(dict.fromkeys(known.saga_id for known in self.records))
+        last = next((event for event in reversed(events) if event.author == USER and event.content), None)
+        answers = {response.id for response in last.get_function_responses()} if last else set[str]()
         if record or not answers or self.is_called or self._calling_path():
             return []
         return [
-            each.saga_id
+            started.saga_id
             for author in {event.author for event in events if "saga_id" in event.actions.state_delta}
-            for each in records(events, author)
-            if not (each.ended or each.saga_id in reached or is_parallel(each.start.branch, self._ctx.branch))
-            and any(one.call.id in answers for one in History(self._ctx.session, each.start, "").calls())
+            for started in records(events, author)
+            if not (started.ended or started.saga_id in reached or is_parallel(started.start.branch, self._ctx.branch))
+            and any(one.call.id in answers for one in History(self._ctx.session, started.start, "").calls())
         ]
 
     def abandoned(self) -> list[Record]:
         """Return the sagas that earlier invocations left unfinished here, if ADK cannot resume those invocations."""
         found = [] if self._ctx.is_resumable else records(self._active, self._sequence.name)
-        earlier = (each for each in found if each.start.invocation_id != self._ctx.invocation_id and not each.ended)
+        earlier = (
+            record for record in found if record.start.invocation_id != self._ctx.invocation_id and not record.ended
+        )
         # Earlier releases had no agents after the outcome.
         return [
-            each for each in earlier if STATE_KEYS in (each.start.custom_metadata or {}) and self._is_at(each.start)
+            record
+            for record in earlier
+            if STATE_KEYS in (record.start.custom_metadata or {}) and self._is_at(record.start)
         ]
 
     async def is_superseded(self) -> bool:
         """Return whether another run of this invocation has written to the session, for example a second approval."""
-        known = self.known | {each.id for each in self._ctx.session.events}
+        known = self.known | {event.id for event in self._ctx.session.events}
         invocation = self._ctx.invocation_id
-        return any(each.invocation_id == invocation and each.id not in known for each in await stored_events(self._ctx))
+        return any(
+            event.invocation_id == invocation and event.id not in known for event in await stored_events(self._ctx)
+        )
 
     @asynccontextmanager
     async def handing_over(self, saga: OpenSaga) -> AsyncGenerator[None]:
@@ -486,17 +501,19 @@ class Place:
 
     def _is_paused(self) -> bool:
         return not self._ctx.is_aborted and any(
-            each.is_open
-            for each in tool_calls(self._ctx.session.events)
-            if each.event.invocation_id == self._ctx.invocation_id
+            call.is_open
+            for call in tool_calls(self._ctx.session.events)
+            if call.event.invocation_id == self._ctx.invocation_id
         )
 
     def is_cut(self, record: Record) -> bool:
         """Return whether a rewind has removed some of a run's events, and left its start."""
         events = self._ctx.session.events
-        active = {each.id for each in active_events(events)}
-        start = next(number for number, each in enumerate(events) if each.id == record.start.id)
-        return any(each.invocation_id == self._ctx.invocation_id and each.id not in active for each in events[start:])
+        active = {event.id for event in active_events(events)}
+        start = next(number for number, event in enumerate(events) if event.id == record.start.id)
+        return any(
+            event.invocation_id == self._ctx.invocation_id and event.id not in active for event in events[start:]
+        )
 
     def _runs_again(self, last: Record) -> bool:
         """Return whether a workflow retries the node or a loop repeats the agent, and no late answer woke it."""
@@ -505,20 +522,20 @@ class Place:
         if self.is_node:
             decision = last.decision.id
             later = [*dropwhile(lambda each: each.id != decision, self._active)]
-            is_woken = any(each.author == USER and each.get_function_responses() for each in later)
+            is_woken = any(event.author == USER and event.get_function_responses() for event in later)
             return bool(self._path) and not (last.is_committed or is_woken or self._is_caught(later))
         parts = (self._ctx.user_content.parts or []) if self._ctx.user_content else []
-        return not any(each.function_response for each in parts)
+        return not any(part.function_response for part in parts)
 
     def _is_caught(self, later: list[Event]) -> bool:
         """Return whether the calling node went on after a rollback. ADK runs a failed node again on each resume."""
         node = node_of(self._ctx)
         caller = self._calling_path()
-        if not (node and caller) or any(each.attempt_count > 1 for each in (node, *nodes_above(self._ctx))):
+        if not (node and caller) or any(context.attempt_count > 1 for context in (node, *nodes_above(self._ctx))):
             return False
-        paths = (each.node_info.path for each in later if each.invocation_id == self._ctx.invocation_id)
+        paths = (event.node_info.path for event in later if event.invocation_id == self._ctx.invocation_id)
         return any(
-            each != caller and is_within(each, caller, "/") and not is_within(each, self._path, "/") for each in paths
+            path != caller and is_within(path, caller, "/") and not is_within(path, self._path, "/") for path in paths
         )
 
     def _finds(self, name: str) -> bool:

@@ -82,11 +82,11 @@ class Arguments:
         """Return every name that JSON may use for a field that holds a marked value, or whose validator reads one."""
         fields = descriptor_of(self.message).fields
         codec = codec_of(self._request)
-        names = {each.name for each in fields if holds_marked(each)}
+        names = {field.name for field in fields if holds_marked(field)}
         declared = codec.kind.fields if codec and names else ()
-        names |= {each.name for each in declared if any(map(reads_others, each.functions))}
-        aliases = (alias for each in declared if each.name in names for alias in each.aliases)
-        return {*names, *aliases, *(each.json_name for each in fields if each.name in names)}
+        names |= {field.name for field in declared if any(map(reads_others, field.functions))}
+        aliases = (alias for field in declared if field.name in names for alias in field.aliases)
+        return {*names, *aliases, *(field.json_name for field in fields if field.name in names)}
 
     def _describe(self, error: Exception) -> str:
         """The text may become the saga's abort reason. Protobuf's parser and validators quote the values."""
@@ -146,13 +146,13 @@ def without_fence(text: str) -> str:
 def problems_in(error: ValidationError, sensitive: Collection[str] = (), *, is_secret: bool = False) -> str:
     """Describe an error without the input that its own text quotes. With `is_secret`, every field is sensitive."""
     problems: list[str] = []
-    for each in error.errors():
-        place = each["loc"]
+    for detail in error.errors():
+        place = detail["loc"]
         if is_secret or (sensitive and (not place or place[0] in sensitive)):  # The rest may be a dict's key.
-            problems.append(f"{place[0] if place else ''}: {without_input(each)}")
+            problems.append(f"{place[0] if place else ''}: {without_input(detail)}")
         else:
-            problems.append(f"{'.'.join(map(str, place))}: {each['msg']}")
-    return "; ".join(each.removeprefix(": ") for each in problems)
+            problems.append(f"{'.'.join(map(str, place))}: {detail['msg']}")
+    return "; ".join(problem.removeprefix(": ") for problem in problems)
 
 
 def _validate(adapter: TypeAdapter[Any], content: object) -> Any:
@@ -186,7 +186,7 @@ class _Schema(GenerateJsonSchema):
 
 
 def _without_secrets(schema: JsonSchemaValue, cls: type) -> JsonSchemaValue:
-    for each in fields_of(cls) or ():
-        for key in (each.key, each.name) if each.is_hidden else ():
+    for field in fields_of(cls) or ():
+        for key in (field.key, field.name) if field.is_hidden else ():
             schema.get("properties", {}).get(key, {}).pop("default", None)
     return schema

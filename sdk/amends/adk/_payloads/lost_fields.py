@@ -49,7 +49,9 @@ class Hidden:
 
 
 def hidden_in(responses: Iterable[object]) -> list[Hidden]:
-    return [found for each in responses for found in _left_out(to_json(each), to_json(each, sensitive=True))]
+    return [
+        found for response in responses for found in _left_out(to_json(response), to_json(response, sensitive=True))
+    ]
 
 
 def _left_out(public: Any, whole: Any) -> Iterator[Hidden]:
@@ -68,11 +70,11 @@ def _left_out(public: Any, whole: Any) -> Iterator[Hidden]:
 
 def check_request(kind: type[object], request: Message, inputs: Iterable[object], hidden: list[Hidden]) -> None:
     """Raise `LostFieldError` if the request leaves a field unset that one of its `inputs` has lost."""
-    copies = [each for value in inputs for each in _dicts(value)] if hidden else []
-    lost = [each for each in hidden if any(map(each.is_lost_in, copies))]
+    copies = [mapping for value in inputs for mapping in _dicts(value)] if hidden else []
+    lost = [field for field in hidden if any(map(field.is_lost_in, copies))]
     for name, value, may_be_default in _fields(from_message(kind, request)) if lost else ():
-        is_unset = may_be_default and not any(value and (each.name, each.value) == (name, value) for each in hidden)
-        if any(each.name == name and (is_unset if each.mask is None else value == each.mask) for each in lost):
+        is_unset = may_be_default and not any(value and (field.name, field.value) == (name, value) for field in hidden)
+        if any(field.name == name and (is_unset if field.mask is None else value == field.mask) for field in lost):
             raise LostFieldError(
                 f"{kind.__name__} would lose the sensitive field {name!r}, which a copy of a response or a plan does "
                 "not hold: read it from the original output_key with a stage, pivot= or then=, or set it in the copy"
@@ -85,15 +87,15 @@ def _dicts(value: Any) -> Iterator[dict[str, Any]]:
             value = json.loads(without_fence(value))
     if value.__class__ is dict:
         yield value
-    for each in _elements(value):
-        yield from _dicts(each)
+    for element in _elements(value):
+        yield from _dicts(element)
 
 
 def _fields(value: Any) -> Iterator[tuple[str, object, bool]]:
     """Yield the name and JSON of each field at any depth, and whether that may be its default."""
     parts = _elements(value)
     if isinstance(value, Message):
-        given = {field.name: each for field, each in value.ListFields()}
+        given = {field.name: content for field, content in value.ListFields()}
         yield from ((name, None, True) for name in value.DESCRIPTOR.fields_by_name if name not in given)
         parts = list(given.values())
     for field in fields_of(value.__class__) or ():
@@ -101,8 +103,8 @@ def _fields(value: Any) -> Iterator[tuple[str, object, bool]]:
         is_default = part == field.default or (not part and not field.is_required and hasattr(part, "__len__"))
         for name in (field.name, field.key):
             yield name, to_json(part, sensitive=True), is_default or field.is_generated
-    for each in parts:
-        yield from _fields(each)
+    for inner in parts:
+        yield from _fields(inner)
 
 
 def _elements(value: Any) -> list[Any]:

@@ -33,12 +33,12 @@ _SECRETS = (Secret, SecretStr, SecretBytes)
 
 
 def has_mask(value: Any) -> bool:
-    return any(each.__class__ is str and each == _MASK for each in _scalars(value))
+    return any(scalar.__class__ is str and scalar == _MASK for scalar in _scalars(value))
 
 
 def declares_secret(schema: Any) -> bool:
     """Return whether a type has a secret at any depth."""
-    return any(issubclass(each, _SECRETS) for each in _classes(schema))
+    return any(issubclass(kind, _SECRETS) for kind in _classes(schema))
 
 
 def excluded_in(schema: Any) -> list[Hidden]:
@@ -46,7 +46,7 @@ def excluded_in(schema: Any) -> list[Hidden]:
     found: list[Hidden] = []
     for cls in _classes(schema):
         infos = {name: _field_infos(cls, name) for name in _field_names(cls)}
-        names = {name for name, each in infos.items() if any(info.exclude for info in each)}
+        names = {name for name, field_infos in infos.items() if any(info.exclude for info in field_infos)}
         fixed = (name for name in names if all(info.default_factory in (None, list, dict) for info in infos[name]))
         found += [Hidden(name, frozenset(infos.keys() - names)) for name in fixed]
     return found
@@ -59,22 +59,22 @@ def left_out_of(schema: Any, text: str) -> list[Hidden]:
 
 def _left_out(dump: Any, again: Any) -> list[Hidden]:
     if dump.__class__ in (list, tuple) and again.__class__ in (list, tuple):
-        return [each for pair in zip(dump, again, strict=False) for each in _left_out(*pair)]
+        return [lost for pair in zip(dump, again, strict=False) for lost in _left_out(*pair)]
     if dump.__class__ is not dict or again.__class__ is not dict:
         return []
-    visible = {key: each for key, each in dump.items() if not isinstance(key, Excluded)}
+    visible = {key: content for key, content in dump.items() if not isinstance(key, Excluded)}
     lost = (key for key in dump.keys() - visible.keys() if dump[key] is not None and dump[key] == again.get(key))
-    below = (found for key, each in visible.items() for found in _left_out(each, again.get(key)))
+    below = (found for key, content in visible.items() for found in _left_out(content, again.get(key)))
     return [*(Hidden(str(key), frozenset(map(str, visible))) for key in sorted(lost)), *below]
 
 
 def may_exclude(schema: Any) -> bool:
     infos = (info for cls in _classes(schema) for name in _field_names(cls) for info in _field_infos(cls, name))
-    return any(each.exclude or getattr(each, "exclude_if", None) for each in infos)
+    return any(info.exclude or getattr(info, "exclude_if", None) for info in infos)
 
 
 def _field_infos(cls: type, name: str) -> list[FieldInfo]:
-    return [each for each in marks_of(cls, name, Any) if isinstance(each, FieldInfo)]
+    return [mark for mark in marks_of(cls, name, Any) if isinstance(mark, FieldInfo)]
 
 
 def _field_names(cls: type) -> list[str]:
@@ -85,12 +85,12 @@ def _classes(schema: Any) -> list[type]:
     hints = [schema]
     for hint in hints:  # The list grows.
         fields: dict[str, Any] = getattr(hint, "__pydantic_fields__", {})
-        parts = [*get_args(hint), *(each.annotation for each in fields.values()), getattr(hint, "__value__", None)]
+        parts = [*get_args(hint), *(field.annotation for field in fields.values()), getattr(hint, "__value__", None)]
         if not fields and isinstance(hint, type) and (is_dataclass(hint) or issubclass(hint, dict)):  # a `TypedDict`
             with suppress(NameError):
                 parts += get_type_hints(cast("Any", hint)).values()
-        hints += (each for each in parts if each is not None and each not in hints)
-    return [cls for each in hints if isinstance(cls := get_origin(each) or each, type)]
+        hints += (part for part in parts if part is not None and part not in hints)
+    return [cls for hint in hints if isinstance(cls := get_origin(hint) or hint, type)]
 
 
 def plan_dump(schema: Any, text: str) -> Any:
@@ -110,21 +110,21 @@ def _with_excluded(value: Any, dump: Any) -> Any:
     if dump.__class__ is not dict:
         return dump
     if value.__class__ is dict:
-        return {key: _with_excluded(value.get(key), each) for key, each in dump.items()}
+        return {key: _with_excluded(value.get(key), content) for key, content in dump.items()}
     whole = dict(dump)
     for name in _field_names(value.__class__):
         infos = _field_infos(value.__class__, name)
         part = getattr(value, name, None)
-        if key := next((each for each in (name, *(info.serialization_alias for info in infos)) if each in dump), None):
+        if key := next((key for key in (name, *(info.serialization_alias for info in infos)) if key in dump), None):
             whole[key] = _with_excluded(part, dump[key])
-        elif any(each.exclude or getattr(each, "exclude_if", None) for each in infos):
+        elif any(info.exclude or getattr(info, "exclude_if", None) for info in infos):
             whole[Excluded(name)] = _with_excluded(part, TypeAdapter[Any](Any).dump_python(part))
     return whole
 
 
 def without_excluded(value: Any) -> Any:
     if value.__class__ is dict:
-        return {key: without_excluded(each) for key, each in for_fields(value, ()).items()}
+        return {key: without_excluded(content) for key, content in for_fields(value, ()).items()}
     return list(map(without_excluded, value)) if value.__class__ in (list, tuple) else value
 
 
@@ -140,7 +140,8 @@ def unmasked(stored: Any, dump: Any, again: Any) -> Any:
         keys = {str(key): key for key in dump}  # JSON has only text keys.
         excluded = (key for key in dump if isinstance(key, Excluded) and key not in stored)
         return {
-            key: unmasked(each, dump.get(name := keys.get(str(key))), again.get(name)) for key, each in stored.items()
+            key: unmasked(content, dump.get(name := keys.get(str(key))), again.get(name))
+            for key, content in stored.items()
         } | {key: dump[key] for key in excluded if dump[key] == again.get(key)}
     if stored.__class__ in (list, tuple) and dump.__class__ in (list, tuple) and _is_unchanged(stored, dump, again):
         return list(map(unmasked, stored, dump, again))
@@ -151,7 +152,8 @@ def _is_unchanged(stored: Any, dump: Any, again: Any) -> bool:
     """Return whether each value in `stored` is still that of `dump`. Generated values do not count."""
     if stored.__class__ is dict and dump.__class__ is dict and again.__class__ is dict:
         return all(
-            _is_unchanged(stored.get(str(key)), each, again.get(key)) for key, each in for_fields(dump, ()).items()
+            _is_unchanged(stored.get(str(key)), content, again.get(key))
+            for key, content in for_fields(dump, ()).items()
         )
     if stored.__class__ in (list, tuple) and dump.__class__ in (list, tuple):
         return len(stored) == len(dump) == len(again) and all(map(_is_unchanged, stored, dump, again))
@@ -162,5 +164,5 @@ def _is_unchanged(stored: Any, dump: Any, again: Any) -> bool:
 
 def _scalars(value: Any) -> list[object]:
     if value.__class__ in (dict, list, tuple, set, frozenset):
-        return [each for part in (value.values() if value.__class__ is dict else value) for each in _scalars(part)]
+        return [scalar for part in (value.values() if value.__class__ is dict else value) for scalar in _scalars(part)]
     return [value]

@@ -62,8 +62,8 @@ def _redacted_field(value: Any, field: FieldDescriptor) -> Any:
     if (message := field.message_type) is None:
         return value
     if message.GetOptions().map_entry:
-        return {key: _redacted_field(each, message.fields_by_name["value"]) for key, each in value.items()}
-    return [_redacted(each, message) for each in value] if is_repeated(field) else _redacted(value, message)
+        return {key: _redacted_field(content, message.fields_by_name["value"]) for key, content in value.items()}
+    return [_redacted(element, message) for element in value] if is_repeated(field) else _redacted(value, message)
 
 
 def message_schema(message: Descriptor, parents: tuple[Descriptor, ...] = ()) -> Json:
@@ -95,7 +95,7 @@ def leaves(value: Any, path: tuple[object, ...] = ()) -> dict[tuple[object, ...]
     if isinstance(value, str | bytes | int | float | None):
         return {path: repr(value)}
     if isinstance(value, Message):
-        parts = [(field.full_name, each) for field, each in value.ListFields()]
+        parts = [(field.full_name, content) for field, content in value.ListFields()]
     else:
         parts = list(container.items() if hasattr(container, "items") else enumerate[Any](container))
-    return {path: ""} | {key: leaf for name, each in parts for key, leaf in leaves(each, (*path, name)).items()}
+    return {path: ""} | {key: leaf for name, part in parts for key, leaf in leaves(part, (*path, name)).items()}

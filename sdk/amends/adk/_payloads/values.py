@@ -59,7 +59,7 @@ class Excluded(str):
 def for_fields(content: Any, names: Container[str]) -> Any:
     if content.__class__ is not dict:
         return content
-    return {key: each for key, each in content.items() if key in names or not isinstance(key, Excluded)}
+    return {key: part for key, part in content.items() if key in names or not isinstance(key, Excluded)}
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -79,7 +79,7 @@ class PayloadField:
     has_serializer: bool
 
     def given_in(self, content: Mapping[str, Any]) -> str | None:
-        return next((each for each in (self.key, self.name) if each in content), None)
+        return next((key for key in (self.key, self.name) if key in content), None)
 
 
 def fields_of(cls: object) -> tuple[PayloadField, ...] | None:
@@ -93,26 +93,26 @@ def _fields(codec: Codec) -> tuple[PayloadField, ...]:
     found = list[PayloadField]()
     decorators = getattr(cls, "__pydantic_decorators__", None)
     serialized = (
-        {name for each in decorators.field_serializers.values() for name in each.info.fields}
+        {name for serializer in decorators.field_serializers.values() for name in serializer.info.fields}
         if decorators
         else set[str]()
     )
     serialized |= {"*"} if decorators and decorators.model_serializers else set()
-    for each in codec.kind.fields:
-        marks = marks_of(cls, each.name, each.hint)
+    for field in codec.kind.fields:
+        marks = marks_of(cls, field.name, field.hint)
         infos = [mark for mark in marks if isinstance(mark, FieldInfo)]
-        is_marked = each.redacted or any(info.exclude or not info.repr for info in infos)
+        is_marked = field.redacted or any(info.exclude or not info.repr for info in infos)
         found.append(
             PayloadField(
-                each.name,
-                each.alias or each.name,
-                each.hint,
-                is_hidden=is_marked or any(map(_is_secret, _leaves(each.hint))),
-                is_required=not each.has_default,
-                is_generated=each.varies or each.factory not in (None, dict, *_COLLECTIONS),
-                default=each.default,
+                field.name,
+                field.alias or field.name,
+                field.hint,
+                is_hidden=is_marked or any(map(_is_secret, _leaves(field.hint))),
+                is_required=not field.has_default,
+                is_generated=field.varies or field.factory not in (None, dict, *_COLLECTIONS),
+                default=field.default,
                 exclude_if=tuple(filter(None, (getattr(info, "exclude_if", None) for info in infos))),
-                has_serializer=bool(serialized & {each.name, "*"})
+                has_serializer=bool(serialized & {field.name, "*"})
                 or any(isinstance(mark, PlainSerializer | WrapSerializer) for mark in marks),
             )
         )
@@ -133,7 +133,7 @@ def _metadata(hint: Any, aliases: tuple[object, ...] = ()) -> list[object]:
         return [*get_args(hint)[1:], *_metadata(get_args(hint)[0], aliases)]
     inner = getattr(hint, "__supertype__", None) or getattr(hint, "__value__", None)
     parts = () if hint in aliases else (*get_args(hint), *filter(None, [inner]))
-    return [mark for each in parts for mark in _metadata(each, (*aliases, hint))]
+    return [mark for part in parts for mark in _metadata(part, (*aliases, hint))]
 
 
 def holds_secrets(value: object) -> bool:
@@ -148,7 +148,7 @@ def secrets_in(value: object) -> set[str]:
 
 def _texts(content: Any) -> set[str]:
     if content.__class__ in (dict, list):
-        return {text for each in (content.values() if content.__class__ is dict else content) for text in _texts(each)}
+        return {text for part in (content.values() if content.__class__ is dict else content) for text in _texts(part)}
     return {str(content)} if content.__class__ in (str, int) else set()
 
 
@@ -183,24 +183,24 @@ def _dump(value: Any, hint: Any, sensitive: bool, written: Any) -> Any:
     if _is_subclass(value.__class__, Mapping):
         items = value.items()
         keys = {key: str(_dump(key, int, True, _UNKNOWN)) for key, _ in items}
-        return {keys[key]: _dump(each, hint, sensitive, _part(written, keys[key])) for key, each in items}
+        return {keys[key]: _dump(part, hint, sensitive, _part(written, keys[key])) for key, part in items}
     if isinstance(value, _COLLECTIONS):
         elements = enumerate(cast("list[Any]", value))
-        dumped = [_dump(each, hint, sensitive, _part(written, number)) for number, each in elements]
+        dumped = [_dump(element, hint, sensitive, _part(written, number)) for number, element in elements]
         return sorted(dumped, key=canonical) if isinstance(value, set | frozenset) else dumped
     return _dump_scalar(value, hint, sensitive)
 
 
 def _dump_fields(value: Any, fields: tuple[PayloadField, ...], sensitive: bool, written: Any) -> Any:
     content: dict[str, Any] = {}
-    for each in fields:
-        given = each.given_in(cast("Any", written)) if isinstance(written, Mapping) else None
-        is_chosen = written is _UNKNOWN or not each.is_generated or (given and _part(written, given) != each.default)
-        part = getattr(value, each.name, None)
-        if is_chosen and (sensitive or not (each.is_hidden or any(test(part) for test in each.exclude_if))):
-            content[each.key] = _dump(part, each.hint, sensitive, _part(written, given))
-            if each.has_serializer and not sensitive:
-                content |= _serialized(value, each, content.pop(each.key))
+    for field in fields:
+        given = field.given_in(cast("Any", written)) if isinstance(written, Mapping) else None
+        is_chosen = written is _UNKNOWN or not field.is_generated or (given and _part(written, given) != field.default)
+        part = getattr(value, field.name, None)
+        if is_chosen and (sensitive or not (field.is_hidden or any(test(part) for test in field.exclude_if))):
+            content[field.key] = _dump(part, field.hint, sensitive, _part(written, given))
+            if field.has_serializer and not sensitive:
+                content |= _serialized(value, field, content.pop(field.key))
     return content
 
 
@@ -230,15 +230,15 @@ def as_shown(value: Any, shown: Any, *, only_generated: bool, hint: Any = Any) -
         return value
     if (fields := fields_of(value.__class__)) is not None and shown.__class__ is dict:
         value = copy(value)
-        for each in (each for each in fields if each.key in shown):
-            is_fixed = only_generated and not each.is_generated
-            part = as_shown(getattr(value, each.name), shown[each.key], only_generated=is_fixed, hint=each.hint)
-            object.__setattr__(value, each.name, part)
+        for field in (candidate for candidate in fields if candidate.key in shown):
+            is_fixed = only_generated and not field.is_generated
+            part = as_shown(getattr(value, field.name), shown[field.key], only_generated=is_fixed, hint=field.hint)
+            object.__setattr__(value, field.name, part)
         return value
     elements = cast("list[Any]", value) if value.__class__ in (list, tuple) and shown.__class__ is list else []
-    if elements and len(elements) == len(shown) and all(fields_of(each.__class__) for each in elements):
+    if elements and len(elements) == len(shown) and all(fields_of(element.__class__) for element in elements):
         pairs = zip(elements, shown, strict=True)
-        return type(elements)(as_shown(each, part, only_generated=only_generated) for each, part in pairs)
+        return type(elements)(as_shown(element, part, only_generated=only_generated) for element, part in pairs)
     return value if only_generated else _read_back(shown, hint)
 
 
@@ -250,7 +250,7 @@ def _dump_scalar(value: Any, hint: Any, sensitive: bool) -> Any:
     if isinstance(value, bytes | bytearray):
         return base64.b64encode(value).decode()
     if isinstance(value, int) and abs(value) >= _EXACT_LIMIT and not sensitive:
-        return {INT: str(value)} if any(each in (Any, object, str) for each in _leaves(hint)) else str(value)
+        return {INT: str(value)} if any(leaf in (Any, object, str) for leaf in _leaves(hint)) else str(value)
     if isinstance(value, float) and not math.isfinite(value):
         return str(value)
     if sensitive and isinstance(value, Iterator):  # Pydantic would consume a file or a generator in the state.
@@ -281,12 +281,12 @@ def prepared(content: Any, hint: Any, path: str) -> Any:
     if _is_subclass(cls, Message) and not _is_subclass(content.__class__, (Message, NoneType)):
         return _parsed(content, cls, path)
     if _is_subclass(cls, Enum):
-        return next((each for each in cls if each.value != content and to_json(each) == content), content)
+        return next((member for member in cls if member.value != content and to_json(member) == content), content)
     if is_object:
-        hints = {key: each.hint for each in fields_of(cls) or () for key in (each.name, each.key)}
+        hints = {key: field.hint for field in fields_of(cls) or () for key in (field.name, field.key)}
         other = arguments[-1] if arguments else Any
         content = for_fields(content, hints or content)
-        return _each({key: (each, hints.get(key, other)) for key, each in content.items()}, path)
+        return _each({key: (part, hints.get(key, other)) for key, part in content.items()}, path)
     if is_array:
         is_fixed = cls is tuple and ... not in arguments and len(arguments) == len(content)
         kinds = arguments if is_fixed else [arguments[0] if arguments else Any] * len(content)
@@ -342,9 +342,9 @@ def _options(hint: Any) -> list[Any]:
     origin = get_origin(hint)
     arguments = get_args(hint)
     if origin in (Annotated, Final):  # Pydantic decodes `Base64Bytes` itself.
-        return [Any] if any(isinstance(each, EncodedBytes) for each in arguments) else _options(arguments[0])
+        return [Any] if any(isinstance(argument, EncodedBytes) for argument in arguments) else _options(arguments[0])
     if origin in (Union, UnionType):
-        return [option for each in arguments for option in _options(each)]
+        return [option for argument in arguments for option in _options(argument)]
     if hint is JsonValue:
         return [Any]
     inner = None if origin else getattr(hint, "__supertype__", None) or getattr(hint, "__value__", None)
@@ -361,7 +361,7 @@ def _leaves(hint: Any) -> list[Any]:
             leaves.append(Any if option in (dict, list) else option)
         else:
             values = arguments[-1:] if _is_subclass(origin, Mapping) else arguments
-            leaves += [leaf for each in values for leaf in _leaves(each)]
+            leaves += [leaf for value in values for leaf in _leaves(value)]
     return leaves
 
 
@@ -373,9 +373,11 @@ def _choose(content: Any, options: list[Any]) -> Any:
     def fit(option: Any) -> int:
         cls = get_origin(option) or option
         if is_object and (fields := fields_of(option)):
-            given = [(each, content[key]) for each in fields if (key := each.given_in(content))]
-            tags = (_is_choice(value, each.hint) for each, value in given)
-            is_whole = len(given) == len(content) and all(each.given_in(content) for each in fields if each.is_required)
+            given = [(field, content[key]) for field in fields if (key := field.given_in(content))]
+            tags = (_is_choice(value, field.hint) for field, value in given)
+            is_whole = len(given) == len(content) and all(
+                field.given_in(content) for field in fields if field.is_required
+            )
             return 1 + is_whole + 2 * all(tags)
         if is_object or is_array:
             return 2 * _is_subclass(cls, (Mapping, Message) if is_object else (*_COLLECTIONS, MutableSequence, Set))
@@ -386,4 +388,4 @@ def _choose(content: Any, options: list[Any]) -> Any:
 
 def _is_choice(value: object, hint: Any) -> bool:
     """Return False if the type is a `Literal`, such as a union's discriminator, that does not allow the value."""
-    return any(get_origin(each) is not Literal or value in to_json(get_args(each)) for each in _options(hint))
+    return any(get_origin(option) is not Literal or value in to_json(get_args(option)) for option in _options(hint))

@@ -57,20 +57,20 @@ def _source(stage: SagaStage) -> str:
         for cell in function.__closure__ or ():
             with suppress(ValueError):  # It has no value yet.
                 values.append(cell.cell_contents)
-    return digest(stage.input_key, stage.output_key, *(each for each in values if isinstance(each, str)))[:8]
+    return digest(stage.input_key, stage.output_key, *(value for value in values if isinstance(value, str)))[:8]
 
 
 def changed_layout(run: Run) -> str:
     """Return a reason if the recorded progress no longer fits the agents."""
-    old = [_Entry(*each) for each in (run.history.first.custom_metadata or {}).get(LAYOUT, ())]
-    new = [_Entry(*each) for each in layout_of(run.agents)]
+    old = [_Entry(*row) for row in (run.history.first.custom_metadata or {}).get(LAYOUT, ())]
+    new = [_Entry(*row) for row in layout_of(run.agents)]
     if old == new:
         return ""
     events = run.history.events()
-    states = [each.actions.agent_state or {} for each in events if each.author == run.sequence.name]
-    finished = {name for each in states for name in each.get("finished", ())}
-    begun = finished | {each.author for each in events}
-    for entry in (each for each in old if each.name in begun):
+    states = [event.actions.agent_state or {} for event in events if event.author == run.sequence.name]
+    finished = {name for state in states for name in state.get("finished", ())}
+    begun = finished | {event.author for event in events}
+    for entry in (entry for entry in old if entry.name in begun):
         if _is_renumbered(entry, old, new):
             return f"the stages of {entry.method} have changed since {entry.name} began: give each stage a name="
         if _has_moved(entry.top, old, new, is_finished=entry.top in finished):
@@ -81,7 +81,7 @@ def changed_layout(run: Run) -> str:
 def _is_renumbered(stage: _Entry, old: list[_Entry], new: list[_Entry]) -> bool:
     """Return whether a stage's name may now belong to another stage of its step, because their order numbers them."""
     before, now = (
-        {one.name: one.source for one in each if one.source and one.method == stage.method} for each in (old, new)
+        {one.name: one.source for one in layout if one.source and one.method == stage.method} for layout in (old, new)
     )
     if not stage.source or stage.name not in now:
         return False
@@ -90,11 +90,11 @@ def _is_renumbered(stage: _Entry, old: list[_Entry], new: list[_Entry]) -> bool:
 
 def _has_moved(top: str, old: list[_Entry], new: list[_Entry], *, is_finished: bool) -> bool:
     """Compare the agents at and below one of the sequence's own. New agents change no recorded progress."""
-    names = {each.name for each in old}
-    paths = {each.path for each in old}
+    names = {entry.name for entry in old}
+    paths = {entry.path for entry in old}
     before, now = (
-        [(one.path, one.method) for one in each if one.top == top and one.name in names] for each in (old, new)
+        [(one.path, one.method) for one in layout if one.top == top and one.name in names] for layout in (old, new)
     )
     # Finished agents can go, unless a new agent may be one of them. A stage's step may have moved past the commit.
-    is_removed = is_finished and set(now) <= set(before) and all(each.path in paths for each in new)
+    is_removed = is_finished and set(now) <= set(before) and all(entry.path in paths for entry in new)
     return before != now and (not is_removed or any(method for _, method in set(before) - set(now)))

@@ -21,12 +21,12 @@ _RELEASED_TOOL = re.compile(r"_[0-9a-f]{20}$")
 def keep_finished(run: Run) -> None:
     """Claim the steps of earlier runs. Only interrupted work must request its steps again."""
     calls = tool_calls(run.history.invocation())
-    interrupted = {call_digest(each.event.id, each.call.id) for each in calls if not each.responded}
-    staged = {(each.custom_metadata or {}).get(STEP) for each in run.history.events()}
+    interrupted = {call_digest(call.event.id, call.call.id) for call in calls if not call.responded}
+    staged = {(event.custom_metadata or {}).get(STEP) for event in run.history.events()}
     own = recorded_steps(run)
     # An earlier release listed no steps. Any of them may belong to an interrupted `AgentTool`.
     if not run.lists_own_steps and not any(
-        _is_agent_tool(run, each) for each in run.history.calls() if not each.responded
+        _is_agent_tool(run, call) for call in run.history.calls() if not call.responded
     ):
         own = {name for name in run.steps.inherited if not call_of(name)}
         has_custom = any(map(is_custom, descendants(run.agents)))
@@ -43,7 +43,7 @@ def keep_finished(run: Run) -> None:
 async def check_guess(run: Run, doubt: str) -> str:
     """Make the commit unproven. Return a reason if a finished stage shows that the parent means another saga."""
     assume(run, f"{doubt}: {ADVICE}")
-    for event in (each for each in run.history.events() if STEP in (each.custom_metadata or {})):
+    for event in (event for event in run.history.events() if STEP in (event.custom_metadata or {})):
         stage = run.sequence.find_agent(event.author)
         if isinstance(stage, SagaStage) and await stage.differences(run, run.ctx, event):
             return f"{doubt}, and {stage.name} now has another request: {ADVICE}"
@@ -59,4 +59,4 @@ async def fail_unless_rejected(run: Run, steps: list[str]) -> None:
 
 def _is_agent_tool(run: Run, call: ToolCall) -> bool:
     tools: list[Any] = getattr(run.sequence.find_agent(call.event.author), "tools", [])
-    return any(has_own_session(each) and each.name == call.call.name for each in tools)
+    return any(has_own_session(tool) and tool.name == call.call.name for tool in tools)

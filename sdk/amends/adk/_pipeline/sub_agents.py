@@ -58,8 +58,8 @@ class _AgentStates(dict[str, Any]):
 
 def asking(questions: Sequence[ToolCall]) -> dict[str, Any]:
     """Return the fields of an event at which ADK's sequential, parallel and loop agents pause."""
-    parts = [types.Part(function_call=each.call) for each in questions]
-    ids = {each.call.id for each in questions}
+    parts = [types.Part(function_call=question.call) for question in questions]
+    ids = {question.call.id for question in questions}
     return {"content": types.Content(role="model", parts=parts), "long_running_tool_ids": ids}
 
 
@@ -139,9 +139,13 @@ def _prepare(run: Run) -> dict[str | None, Event]:
     if run.ctx.is_resumable:
         stalled = arrange_events(run.history)
         events = run.history.events()
-        run.progress = progress_in(events, {each.name: each for each in descendants(run.agents)})
+        run.progress = progress_in(events, {descendant.name: descendant for descendant in descendants(run.agents)})
         own = next(
-            (each.actions.agent_state for each in reversed(events) if each.author == name and each.actions.agent_state),
+            (
+                event.actions.agent_state
+                for event in reversed(events)
+                if event.author == name and event.actions.agent_state
+            ),
             own,
         )
         if run.restarts.events:
@@ -174,10 +178,10 @@ async def in_order(run: Run, ctx: InvocationContext, agents: Sequence[BaseAgent]
         if await _must_stop(run):
             return
         calls = _calls_of(run, [agent])
-        if any(each.is_open for each in calls):
+        if any(call.is_open for call in calls):
             return
         reason = _unfinished_call(run, agent, calls, is_outermost=is_outermost)
-        later = [each for each in agents[number:] if not to_skip[each.name]]
+        later = [agent for agent in agents[number:] if not to_skip[agent.name]]
         if reason := reason or (skipped_stage(run, later) if is_outermost else ""):
             await run.fail(reason)
             return
@@ -187,32 +191,34 @@ async def in_order(run: Run, ctx: InvocationContext, agents: Sequence[BaseAgent]
 
 
 def is_waiting(run: Run, agents: Sequence[BaseAgent]) -> bool:
-    return any(each.is_open for each in _calls_of(run, agents))
+    return any(call.is_open for call in _calls_of(run, agents))
 
 
 def _live(agent: BaseAgent) -> BaseAgent:
     """Give a live agent the tool with which ADK lets it end its turn."""
     tools: list[object] = getattr(agent, "tools", [])
-    if not isinstance(agent, LlmAgent) or any(getattr(each, "__name__", "") == TASK_COMPLETED for each in tools):
+    if not isinstance(agent, LlmAgent) or any(getattr(tool, "__name__", "") == TASK_COMPLETED for tool in tools):
         return agent
     return agent.model_copy(update={"tools": [*tools, task_completed]})
 
 
 def _calls_of(run: Run, agents: Sequence[BaseAgent]) -> list[ToolCall]:
     """Return the calls of these agents. Those of an author outside the agent tree count for every agent."""
-    others = {each.name for each in descendants(run.agents)} - {each.name for each in descendants(agents)}
-    return [each for each in run.history.calls() if each.owner not in others]
+    others = {descendant.name for descendant in descendants(run.agents)} - {
+        descendant.name for descendant in descendants(agents)
+    }
+    return [call for call in run.history.calls() if call.owner not in others]
 
 
 def _unfinished_call(run: Run, agent: BaseAgent, calls: list[ToolCall], *, is_outermost: bool) -> str:
     """Check the calls of models. Beside a nested sequence, other agents may still be running."""
-    outside = {each.name: each for each in run.started.values()} | run.adopted
+    outside = {started.name: started for started in run.started.values()} | run.adopted
 
     def is_due(owner: str) -> bool:
         found = agent.find_agent(owner) or (outside.get(owner) if is_outermost else None)
         return isinstance(found, LlmAgent)
 
-    return unfinished_call(run.history.events(), [each for each in calls if is_due(each.owner)], run.raised)
+    return unfinished_call(run.history.events(), [call for call in calls if is_due(call.owner)], run.raised)
 
 
 def _intercept(run: Run, event: Event) -> bool:
@@ -226,7 +232,7 @@ def _intercept(run: Run, event: Event) -> bool:
     if event.content is WAIT:
         questions = run.history.questions()
     elif event.actions.end_of_agent:
-        questions = [each for each in run.history.questions() if run.is_below(each.owner, event.author)]
+        questions = [question for question in run.history.questions() if run.is_below(question.owner, event.author)]
     else:
         return False
     if questions:
@@ -263,12 +269,13 @@ def _abort_request(run: Run) -> object:
     """Return this saga's value of `saga_abort`. The session may have that of a concurrent saga."""
     value = run.ctx.session.state.get(_ABORT)
     events = run.ctx.session.events
-    changes = [each for each in events if _ABORT in each.actions.state_delta]
-    if run.abort_request or not (value or any(each.actions.state_delta[_ABORT] for each in changes)):
+    changes = [event for event in events if _ABORT in event.actions.state_delta]
+    if run.abort_request or not (value or any(change.actions.state_delta[_ABORT] for change in changes)):
         return run.abort_request
-    own = [each for each in run.history.events() if _ABORT in each.actions.state_delta]
+    own = [event for event in run.history.events() if _ABORT in event.actions.state_delta]
     is_foreign = any(
-        IN_SAGA in (each.custom_metadata or {}) and each.actions.state_delta[_ABORT] == value for each in changes[-1:]
+        IN_SAGA in (change.custom_metadata or {}) and change.actions.state_delta[_ABORT] == value
+        for change in changes[-1:]
     )
     return (own and own[-1].actions.state_delta[_ABORT]) or (not is_foreign and value)
 
@@ -299,7 +306,7 @@ async def _check_pause(run: Run) -> None:
     if await _must_stop(run):
         return
     questions = run.history.questions()
-    misrouted = (misrouted_answer(run.sequence, each.event.author) for each in questions)
+    misrouted = (misrouted_answer(run.sequence, question.event.author) for question in questions)
     if questions and run.cannot_pause:
         await run.fail(f"{questions[0].event.author} paused, but {run.cannot_pause}")
     elif run.halted and not questions:

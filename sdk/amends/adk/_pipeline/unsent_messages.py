@@ -35,16 +35,16 @@ def cannot_repeat(agents: list[BaseAgent]) -> str:
 
 
 def has_stage(agents: list[BaseAgent]) -> bool:
-    return any(isinstance(each, SagaStage) for each in descendants(agents))
+    return any(isinstance(descendant, SagaStage) for descendant in descendants(agents))
 
 
 def earlier_context(ctx: InvocationContext, start: Event) -> InvocationContext:
     """Return the context of an earlier invocation, on a copy of the session that has no later conversation."""
     events = ctx.session.events
-    end = max(number for number, each in enumerate(events) if each.invocation_id == start.invocation_id) + 1
+    end = max(number for number, event in enumerate(events) if event.invocation_id == start.invocation_id) + 1
     update = {"events": [*events[:end], *map(state_change, events[end:])], "state": deepcopy(ctx.session.state)}
     message = next(
-        (each for each in events if each.invocation_id == start.invocation_id and each.author == USER), start
+        (event for event in events if event.invocation_id == start.invocation_id and event.author == USER), start
     )
     session = ctx.session.model_copy(update=update)
     return ctx.model_copy(

@@ -31,7 +31,7 @@ def active_events(events: Sequence[Event]) -> list[Event]:
     for number, event in enumerate(events):
         first.setdefault(event.invocation_id, number)
         if target := event.actions.rewind_before_invocation_id:
-            kept = [each for each in kept if each[0] < first.get(target, number)]
+            kept = [entry for entry in kept if entry[0] < first.get(target, number)]
         else:
             kept.append((number, event))
     return [event for _, event in kept]
@@ -57,7 +57,9 @@ class Link(BaseAgent):
 
 
 def is_sequence(node: object) -> bool:
-    return isinstance(node, BaseAgent) and any(isinstance(each.parent_agent, Link) for each in node.sub_agents)
+    return isinstance(node, BaseAgent) and any(
+        isinstance(sub_agent.parent_agent, Link) for sub_agent in node.sub_agents
+    )
 
 
 def ancestors(agent: BaseAgent) -> Iterable[BaseAgent]:
@@ -132,37 +134,39 @@ def tool_calls(events: Sequence[Event]) -> list[ToolCall]:
         for call in event.get_function_calls():
             calls.append(added := ToolCall(event, call))
             if added.is_question:
-                same_branch = [each for each in by_id.get(target_id(call), []) if each.event.branch == event.branch]
+                same_branch = [
+                    target for target in by_id.get(target_id(call), []) if target.event.branch == event.branch
+                ]
                 added.target = same_branch[-1] if same_branch else None
             if added.target is not None:
                 added.target.blocked = True
                 added.target.request = None
             by_id.setdefault(call.id, []).append(added)
     last_in_scope = {event.isolation_scope: event for event in events if event.isolation_scope and event.content}
-    for each in calls:
-        segments = (each.event.branch or "").split(".")
+    for other in calls:
+        segments = (other.event.branch or "").split(".")
         callers = (by_id.get(segment.rpartition(ID_MARK)[2]) for segment in segments if ID_MARK in segment)
-        each.caller = next((found[-1] for found in callers if found), None)
-        if not each.responded and (last := last_in_scope.get(each.call.id or "")):
-            each.chats = last.author != USER and not last.get_function_calls() and not last.get_function_responses()
+        other.caller = next((found[-1] for found in callers if found), None)
+        if not other.responded and (last := last_in_scope.get(other.call.id or "")):
+            other.chats = last.author != USER and not last.get_function_calls() and not last.get_function_responses()
     return calls
 
 
 def _respond(candidates: list[ToolCall], response: types.FunctionResponse, event: Event, calls: list[ToolCall]) -> None:
     if event.author == USER:  # The user answers only questions. A node reports a task's result under this name too.
-        asked = [each for each in candidates if each.is_question or event.node_info.path]
-        waiting = [each for each in asked if each.is_question and each.answer is None] or asked
+        asked = [candidate for candidate in candidates if candidate.is_question or event.node_info.path]
+        waiting = [call for call in asked if call.is_question and call.answer is None] or asked
         if waiting and not response.will_continue:
             waiting[-1].responded = True
             waiting[-1].answer = waiting[-1].answer or response
-    elif same_branch := [each for each in candidates if each.event.branch == event.branch]:
-        own = [each for each in same_branch if each.event.author == event.author]
+    elif same_branch := [candidate for candidate in candidates if candidate.event.branch == event.branch]:
+        own = [call for call in same_branch if call.event.author == event.author]
         found = (own or same_branch)[-1]
         actions = event.actions
         found.responded = True
         found.blocked = response.id in (*actions.requested_tool_confirmations, *actions.requested_auth_configs)
-        questions = [each for each in calls if each.target is found]
-        found.blocked |= any(each.answer is None for each in questions)
+        questions = [call for call in calls if call.target is found]
+        found.blocked |= any(question.answer is None for question in questions)
         found.request = response if response.id in actions.requested_tool_confirmations and not questions else None
 
 
@@ -187,7 +191,7 @@ def records(events: Iterable[Event], author: str) -> list[Record]:
     """List the sagas of the sequence named `author`. A run ends on the branch and at the node where it started."""
     found: dict[str, Record] = {}
     latest: dict[tuple[str, str | None], Record] = {}
-    for event in (each for each in events if each.author == author):
+    for event in (event for event in events if event.author == author):
         delta = event.actions.state_delta
         place = (event.invocation_id, event.branch)
         metadata = event.custom_metadata or {}
@@ -220,19 +224,21 @@ class History:
     """The names of the app's agents that are not below the sequence."""
 
     def invocation(self) -> list[Event]:
-        return [each for each in active_events(self.session.events) if each.invocation_id == self.first.invocation_id]
+        return [
+            event for event in active_events(self.session.events) if event.invocation_id == self.first.invocation_id
+        ]
 
     def events(self) -> list[Event]:
         events = self.invocation()
-        start = next((number for number, each in enumerate(events) if each.id == self.first.id), len(events))
-        return [each for each in events[start:] if each.author == USER or self._is_own(each)]
+        start = next((number for number, event in enumerate(events) if event.id == self.first.id), len(events))
+        return [event for event in events[start:] if event.author == USER or self._is_own(event)]
 
     def calls(self) -> list[ToolCall]:
         return tool_calls(self.events())
 
     def questions(self) -> list[ToolCall]:
         """Return the calls that wait for the user."""
-        return [each for each in self.calls() if each.is_open]
+        return [call for call in self.calls() if call.is_open]
 
     def _is_own(self, event: Event) -> bool:
         if event.author in self.outsiders and event.branch == self.first.branch:
@@ -255,7 +261,7 @@ class Progress:
 
     def add(self, event: Event, agent: BaseAgent) -> None:
         if event.actions.escalate:
-            self.exits |= {each.name for each in ancestors(agent) if is_loop(each)}
+            self.exits |= {ancestor.name for ancestor in ancestors(agent) if is_loop(ancestor)}
         if event.actions.end_of_agent:
             self.ends[agent.name] += REPEATED not in (event.custom_metadata or {})
             self.states.pop(agent.name, None)
@@ -263,30 +269,32 @@ class Progress:
             self.returning.discard(agent.name)
             if getattr(agent, "mode", None) in (None, "chat"):
                 senders = takewhile(lambda each: isinstance(each, LlmAgent), ancestors(agent))
-                self.returning |= {each.name for each in senders if each.name in self.states}
+                self.returning |= {sender.name for sender in senders if sender.name in self.states}
         elif event.actions.agent_state is not None:
             self.states[agent.name] = event.actions.agent_state
-            for each in descendants(agent.sub_agents):  # They start afresh, for example in a loop's next iteration.
-                self.states.pop(each.name, None)
-                self.returning.discard(each.name)
-                del self.ends[each.name]
+            for descendant in descendants(
+                agent.sub_agents
+            ):  # They start afresh, for example in a loop's next iteration.
+                self.states.pop(descendant.name, None)
+                self.returning.discard(descendant.name)
+                del self.ends[descendant.name]
         elif event.content:
             self.states.setdefault(agent.name, {})
 
 
 def progress_in(events: Sequence[Event], agents: Mapping[str, BaseAgent]) -> Progress:
     progress = Progress()
-    for event in (each for each in events if each.author in agents):
+    for event in (event for event in events if event.author in agents):
         progress.add(event, agents[event.author])
         for name in agents.keys() & _sequences_above(agents[event.author]):  # They record no state at their start.
             progress.states.setdefault(name, {})
     progress.ends.update(progress.returning)
     # Earlier releases let ADK end an agent that still waited.
-    waiting = [agents.get(each.owner) for each in tool_calls(events) if each.is_open or each.is_unused]
-    for name in {each.name for agent in waiting if agent for each in (agent, *ancestors(agent))}:
+    waiting = [agents.get(call.owner) for call in tool_calls(events) if call.is_open or call.is_unused]
+    for name in {member.name for agent in waiting if agent for member in (agent, *ancestors(agent))}:
         del progress.ends[name]
     return progress
 
 
 def _sequences_above(agent: BaseAgent) -> list[str]:
-    return [each.parent_agent.name for each in (agent, *ancestors(agent)) if isinstance(each.parent_agent, Link)]
+    return [member.parent_agent.name for member in (agent, *ancestors(agent)) if isinstance(member.parent_agent, Link)]

@@ -43,8 +43,8 @@ def with_secrets(key: str, value: Any, source: str | None, responses: Mapping[st
         raise UnknownValueError(key, "this run does not have the response that holds its sensitive fields")
     if source and to_json(responses[source]) == value:
         return to_json(responses[source], sensitive=True), [responses[source]]
-    equal = [each for each in responses.values() if value and to_json(each) == value]
-    if len({canonical(each) for each in equal}) + bool(source) > 1:
+    equal = [response for response in responses.values() if value and to_json(response) == value]
+    if len({canonical(equal_value) for equal_value in equal}) + bool(source) > 1:
         raise UnknownValueError(key, "its sensitive fields could come from more than one response")
     if source:
         return _merged(key, value, to_json(responses[source]), to_json(responses[source], sensitive=True)), []
@@ -61,6 +61,7 @@ def _merged(key: str, edited: Any, public: Any, whole: Any) -> Any:
         raise UnknownValueError(key, "a list that holds sensitive fields was changed")
     changed = cast("dict[str, Any]", edited)
     full = cast("dict[str, Any]", whole)
-    return {name: each for name, each in full.items() if name not in public} | {
-        name: _merged(key, each, public[name], full[name]) if name in public else each for name, each in changed.items()
+    return {name: content for name, content in full.items() if name not in public} | {
+        name: _merged(key, content, public[name], full[name]) if name in public else content
+        for name, content in changed.items()
     }

@@ -172,10 +172,10 @@ class Steps:
     def __init__(self, saga: OpenSaga, recorded: Saga | None) -> None:
         self.saga = saga
         self._claims = saga._claims  # noqa: SLF001 - same package  # pyright: ignore[reportPrivateUsage]
-        actions = [each for each in recorded.intents if each.direction == DIRECTION_ACTION] if recorded else []
-        self.inherited = {each.step: each for each in actions}
-        self._requests = {each.step: each.request for each in actions}
-        self._rejected = {each.step for each in actions if each.state == Intent.STATE_REJECTED}
+        actions = [intent for intent in recorded.intents if intent.direction == DIRECTION_ACTION] if recorded else []
+        self.inherited = {action.step: action for action in actions}
+        self._requests = {action.step: action.request for action in actions}
+        self._rejected = {action.step for action in actions if action.state == Intent.STATE_REJECTED}
         self._responses: dict[str, object] = {}
         self.follow_ups: dict[str, Intent] = {}
         """The steps of the stages after the outcome, by the id of their saga."""
@@ -266,7 +266,7 @@ class Steps:
 
     def succeeded(self) -> list[str]:
         """Return the names of the steps that have a response, oldest first."""
-        inherited = {name for name, each in self.inherited.items() if each.state in _DONE}
+        inherited = {name for name, intent in self.inherited.items() if intent.state in _DONE}
         return [name for name in self._requests if name in self._responses or name in inherited]
 
     def satisfy(self, tool: str, steps: list[str]) -> bool:
@@ -285,12 +285,14 @@ class Steps:
 
     def responses(self) -> dict[str, object]:
         """Return the responses whose type this process knows, by `Result.step`."""
-        recorded = {name: each for name, each in self.inherited.items() if each.state in _DONE and call_of(name)}
+        recorded = {name: intent for name, intent in self.inherited.items() if intent.state in _DONE and call_of(name)}
         found: dict[str, object] = {}
-        for name, each in (recorded | self.follow_ups).items():
-            if name not in self._responses and each.method in _RESPONSE_TYPES and each.HasField("response"):
+        for name, intent in (recorded | self.follow_ups).items():
+            if name not in self._responses and intent.method in _RESPONSE_TYPES and intent.HasField("response"):
                 with suppress(AmendsError):  # The class has changed. Only a step that needs this response fails.
-                    found[name] = unpack(each.response, _RESPONSE_TYPES[each.method], f"the response of {each.step!r}")
+                    found[name] = unpack(
+                        intent.response, _RESPONSE_TYPES[intent.method], f"the response of {intent.step!r}"
+                    )
         return found | self._responses
 
     def unclaimed(self, recorded: Saga | None = None) -> list[str]:

@@ -84,7 +84,7 @@ class Watcher(BasePlugin):
             end_replay(run, callback_context.branch)
         if is_direct and _internals.is_custom(agent):
             turn_matching.check_ends(
-                run, [each for each in run.restarts.continued if agent.name in run.restarts.custom_callers(each)]
+                run, [name for name in run.restarts.continued if agent.name in run.restarts.custom_callers(name)]
             )
         if is_direct:
             await own_steps.record_return(run, agent)
@@ -142,7 +142,7 @@ class Watcher(BasePlugin):
             run.restarts.reruns.plain_calls.add((tool_context.agent_name, tool_context.function_call_id))
         outer = run.delegate_of(tool_context.session)
         answered = answered_events(run, tool_context)
-        if run.is_decided and any(each.name == tool.name for event in answered for each in event.get_function_calls()):
+        if run.is_decided and any(call.name == tool.name for event in answered for call in event.get_function_calls()):
             await run.fail(f"ADK asked {tool_context.agent_name} again after its answer, and it repeats {tool.name}")
             return {"error": "This call has not run, because it may repeat an earlier one."}
         answered += around.answered if (around := DELEGATE.get()) else []
@@ -194,7 +194,7 @@ WATCHER = Watcher("amends")
 
 def with_watcher(plugins: PluginManager) -> PluginManager:
     """Return a copy in which the watcher comes first, so that no other plugin can hide a failure from it."""
-    return PluginManager([WATCHER, *(each for each in plugins.plugins if each is not WATCHER)])
+    return PluginManager([WATCHER, *(plugin for plugin in plugins.plugins if plugin is not WATCHER)])
 
 
 def expose_work(run: Run, agent: str, branch: str | None) -> None:
@@ -221,19 +221,22 @@ def observe(run: Run, event: Event) -> str:
     if turn is not None and event.content:
         turn.skipped |= event.actions is turn.context.actions
         turn.streaming = bool(event.partial)
-        turn.tools |= {each.name or "" for each in event.get_function_calls()}
+        turn.tools |= {call.name or "" for call in event.get_function_calls()}
     if not event.actions.escalate:
         return ""
     agent = turn.agent if turn else run.sequence.find_agent(event.author)
     if not agent or not _is_in_loop(agent):
         return ": ".join(filter(None, [f"{event.author} escalated", text_of(event)]))
     if _internals.is_parallel_agent(parent := agent.parent_agent):
-        others = {each.name for each in descendants(each for each in parent.sub_agents if each is not agent)}
-        running = {each.agent.name for each in run.turns.values() if not each.ended and not each.skipped} & others
-        acted = {each.agent.name for each in run.turns.values() if each.tools} | {
-            each.author
-            for each in run.history.events()
-            if each.get_function_calls() or STEP in (each.custom_metadata or {})
+        others = {
+            descendant.name
+            for descendant in descendants(sub_agent for sub_agent in parent.sub_agents if sub_agent is not agent)
+        }
+        running = {turn.agent.name for turn in run.turns.values() if not turn.ended and not turn.skipped} & others
+        acted = {turn.agent.name for turn in run.turns.values() if turn.tools} | {
+            past.author
+            for past in run.history.events()
+            if past.get_function_calls() or STEP in (past.custom_metadata or {})
         }
         if running and others & acted:
             return f"{event.author} escalated, which cancels {min(running)} before it has finished"
@@ -277,8 +280,8 @@ def _incomplete(agent: str) -> str:
 
 
 def _count_stored(turn: Turn) -> int:
-    events = (each for each in turn.context.session.events if each.content or model_failure(each))
-    return sum((each.author, each.branch) == (turn.agent.name, turn.context.branch) for each in events)
+    events = (event for event in turn.context.session.events if event.content or model_failure(event))
+    return sum((event.author, event.branch) == (turn.agent.name, turn.context.branch) for event in events)
 
 
 def _has_lost_response(turn: Turn) -> bool:
@@ -289,9 +292,9 @@ def _has_lost_response(turn: Turn) -> bool:
 def ended_invocation(run: Run, finished: BaseAgent | None = None) -> str:
     """Return a reason if an agent set `end_invocation`. One without events counts only at or below `finished`."""
     known = (
-        each
-        for each in run.turns.values()
-        if each.seen or (finished and _is_direct(run, each.context) and run.is_below(each.agent.name, finished.name))
+        turn
+        for turn in run.turns.values()
+        if turn.seen or (finished and _is_direct(run, turn.context) and run.is_below(turn.agent.name, finished.name))
     )
     return _ended_by(run, known)
 
@@ -301,12 +304,14 @@ def _ended_by(run: Run, turns: Iterable[Turn]) -> str:
 
     ADK also sets the flag to skip an agent or to request a credential. Only the turn's events show the difference.
     """
-    for turn in (each for each in turns if not each.ended and not each.skipped):
+    for turn in (turn for turn in turns if not turn.ended and not turn.skipped):
         is_last = turn.agent is run.agents[-1] and _internals.is_custom(turn.agent)  # No agent is left to run.
         if not turn.context.get_invocation_context().end_invocation or (is_last and not run.is_strict):
             continue
-        logins = (each for each in run.history.questions() if each.call.name == _internals.CREDENTIAL)
-        if _internals.CREDENTIAL not in turn.tools and all(each.event.branch != turn.context.branch for each in logins):
+        logins = (question for question in run.history.questions() if question.call.name == _internals.CREDENTIAL)
+        if _internals.CREDENTIAL not in turn.tools and all(
+            login.event.branch != turn.context.branch for login in logins
+        ):
             return f"{turn.agent.name} ended the invocation"
     return ""
 
@@ -375,11 +380,11 @@ async def _enter(run: Run, agent: BaseAgent, context: Context) -> types.Content 
 
 def _adopt(run: Run, agent: BaseAgent) -> None:
     """Load the progress of an agent outside `sub_agents`, since an agent above it last recorded its own."""
-    agents = {each.name: each for each in descendants([agent])}
+    agents = {descendant.name: descendant for descendant in descendants([agent])}
     events = run.history.events()
     above = dict(run.restarts.paths[agent.name][:-1])
     since = [
-        number for number, each in enumerate(events) if each.author in above and each.actions.agent_state is not None
+        number for number, event in enumerate(events) if event.author in above and event.actions.agent_state is not None
     ]
     progress = progress_in(events[max(since, default=0) :], agents)
     run.adopted |= agents
@@ -399,18 +404,18 @@ def _hold(run: Run, agent: BaseAgent, context: Context) -> types.Content | None:
         run.progress.ends[agent.name] -= 1
         return SKIP
     calls = run.history.calls()
-    questions = [each for each in calls if each.is_open]
-    if own := [each for each in questions if each.owner == agent.name]:
+    questions = [call for call in calls if call.is_open]
+    if own := [question for question in questions if question.owner == agent.name]:
         # ADK can run an approved tool beside an open question, but not inside a sub-agent that it runs as a tool.
-        has_work = any(each.is_unused and each.owner == agent.name for each in calls)
-        if has_work and not any(each.caller or each.chats for each in own):
+        has_work = any(call.is_unused and call.owner == agent.name for call in calls)
+        if has_work and not any(declared.caller or declared.chats for declared in own):
             return None
         run.halted |= run.progress.ends[agent.name] < 0  # A custom agent calls it in a loop.
         run.progress.ends[agent.name] = -1
         return WAIT
-    for each in questions:
-        branch = (each.caller or each).event.branch
-        if not (is_parallel(branch, context.branch) or is_transfer or run.is_below(each.owner, agent.name)):
+    for question in questions:
+        branch = (question.caller or question).event.branch
+        if not (is_parallel(branch, context.branch) or is_transfer or run.is_below(question.owner, agent.name)):
             run.halted = True  # A custom agent has ignored the pause.
             return WAIT
     return None
@@ -420,7 +425,7 @@ def _exit_loop(run: Run, agent: BaseAgent, context: Context) -> bool:
     """Repeat an escalation from before the resume, which the loop has forgotten."""
     if agent.parent_agent is None or agent.parent_agent.name not in run.progress.exits:
         return False
-    run.progress.exits -= {each.name for each in ancestors(agent)}
+    run.progress.exits -= {ancestor.name for ancestor in ancestors(agent)}
     context.actions.escalate = True
     return True
 
@@ -431,7 +436,7 @@ def _unfinished(run: Run, turn: Turn) -> str:
         return ""
     last = _internals.TASK_COMPLETED if run.live else _internals.FINISH_TASK if agent.mode == "task" else ""
     if (last in turn.tools if last else turn.worked) or any(
-        each.owner == agent.name for each in run.history.questions()
+        question.owner == agent.name for question in run.history.questions()
     ):
         return ""
     if last:
@@ -475,12 +480,12 @@ async def _run_task(run: Run, agent: BaseAgent, arguments: dict[str, Any], conte
 
 def _unreported_output(agent: BaseAgent, context: Context) -> dict[str, Any] | None:
     """Return the output of a task whose `finish_task` call a crash interrupted. ADK completes the call but drops it."""
-    events = [each for each in _events_under(context) if each.author == agent.name]
-    calls = [call for each in events for call in each.get_function_calls() if call.name == _internals.FINISH_TASK]
-    responses = (one for each in events for one in each.get_function_responses())
-    results = [each.response or {} for each in responses if each.name == _internals.FINISH_TASK]
+    events = [event for event in _events_under(context) if event.author == agent.name]
+    calls = [call for event in events for call in event.get_function_calls() if call.name == _internals.FINISH_TASK]
+    responses = (one for event in events for one in event.get_function_responses())
+    results = [response.response or {} for response in responses if response.name == _internals.FINISH_TASK]
     is_complete = calls and len(results) == len(calls) and "error" not in results[-1]
-    if not is_complete or any(each.output is not None for each in events):
+    if not is_complete or any(event.output is not None for event in events):
         return None
     arguments = calls[-1].args or {}
     schema = getattr(agent, "output_schema", None)
@@ -509,13 +514,13 @@ def _delegation_failure(run: Run, tool: BaseTool, context: Context, result: obje
     events = _events_under(context)
     reason = _last_error([*(delegate.events if delegate else []), *events])
     turns = delegate.turns if delegate else []
-    nodes = [] if events else [each for each in turns if _is_node(each, context)]  # from `Context.run_node`
-    if reason := reason or next(filter(None, (observe(run, each) for each in events or _events_of(nodes))), ""):
+    nodes = [] if events else [turn for turn in turns if _is_node(turn, context)]  # from `Context.run_node`
+    if reason := reason or next(filter(None, (observe(run, event) for event in events or _events_of(nodes))), ""):
         return reason
     if _internals.sub_agent_mode(tool) and isinstance(result, str) and result.startswith(_internals.SUB_AGENT_ERROR):
         return _node_failure(run, tool.name, result.removeprefix(_internals.SUB_AGENT_ERROR))
     # An ordinary tool can hide the events of an agent that it runs in its own invocation.
-    elsewhere = [each for each in turns if each.context.invocation_id != context.invocation_id]
+    elsewhere = [turn for turn in turns if turn.context.invocation_id != context.invocation_id]
     reason = _ended_by(run, turns if isinstance(tool, AgentTool) else [*elsewhere, *nodes])
     if reason := reason or unfinished_delegated_call(run, elsewhere):
         return reason
@@ -524,8 +529,8 @@ def _delegation_failure(run: Run, tool: BaseTool, context: Context, result: obje
 
 
 def _events_under(context: Context) -> list[Event]:
-    events = (each for each in context.session.events if each.invocation_id == context.invocation_id)
-    return [each for each in events if _internals.is_under_call(each.branch, context.function_call_id)]
+    events = (event for event in context.session.events if event.invocation_id == context.invocation_id)
+    return [event for event in events if _internals.is_under_call(event.branch, context.function_call_id)]
 
 
 def _is_node(turn: Turn, caller: Context) -> bool:
@@ -535,9 +540,9 @@ def _is_node(turn: Turn, caller: Context) -> bool:
 
 def _events_of(turns: Sequence[Turn]) -> list[Event]:
     """Return the events of turns that ran in the nodes of one invocation."""
-    own = {(each.context.invocation_id, each.context.node_path, each.agent.name) for each in turns}
+    own = {(turn.context.invocation_id, turn.context.node_path, turn.agent.name) for turn in turns}
     events = turns[0].context.session.events if turns else []
-    return [each for each in events if (each.invocation_id, each.node_info.path, each.author) in own]
+    return [event for event in events if (event.invocation_id, event.node_info.path, event.author) in own]
 
 
 def _node_error(run: Run, turn: Turn) -> str:
@@ -549,15 +554,17 @@ def _node_error(run: Run, turn: Turn) -> str:
 def _last_error(events: Sequence[Event]) -> str:
     """Return an error that no retry has made good. Only a node is retried, and it then emits further events."""
     last = {
-        (each.author, each.node_info.path or each.id): each for each in events if each.content or model_failure(each)
+        (event.author, event.node_info.path or event.id): event
+        for event in events
+        if event.content or model_failure(event)
     }
-    return next((reason for each in last.values() if (reason := model_failure(each))), "")
+    return next((reason for event in last.values() if (reason := model_failure(event))), "")
 
 
 def _abandoned(run: Run, tool: BaseTool, delegate: Delegate) -> str:
     """Return a reason if a tool ran its agents again after a crash, and a model chose differently."""
     # The commit judges the steps of the user's own code, unless an earlier release left them unlisted.
     calls = {delegate.call} if run.lists_own_steps or not _internals.has_own_session(tool) else {delegate.call, ""}
-    if names := [each for each in run.steps.unclaimed() if call_of(each) in calls]:
+    if names := [step for step in run.steps.unclaimed() if call_of(step) in calls]:
         return f"{tool.name} ran again after a crash and did not repeat these steps: {', '.join(names)}"
     return ""

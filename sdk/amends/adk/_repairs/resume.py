@@ -42,13 +42,13 @@ def arrange_events(history: History) -> dict[str | None, Event]:
     """
     events = history.events()
     calls = tool_calls(events)
-    answered = [each for each in calls if each.is_question and each.answer is not None]
+    answered = [call for call in calls if call.is_question and call.answer is not None]
     before = tool_calls(list(takewhile(lambda each: each.id != history.first.id, history.invocation())))
-    answered += [each for each in before if each.is_question and each.answer is not None and not each.is_unused]
-    stalled = {id(each.call) for each in calls if not (each.responded or each.blocked or each.is_question)}
+    answered += [call for call in before if call.is_question and call.answer is not None and not call.is_unused]
+    stalled = {id(call.call) for call in calls if not (call.responded or call.blocked or call.is_question)}
     # A crash came between a request for confirmation and its question, so the tool must ask again.
-    stalled |= {id(part) for each in calls if each.request for part in (each.call, each.request)}
-    own = {id(each) for each in events}
+    stalled |= {id(part) for call in calls if call.request for part in (call.call, call.request)}
+    own = {id(event) for event in events}
     arranged = list["Event"]()
     last = list["Event"]()
     for event in history.session.events:
@@ -64,20 +64,20 @@ def arrange_events(history: History) -> dict[str | None, Event]:
             stays, moves = _divide(event, stalled)
             arranged += stays
             last += moves
-    unused = [(each.event, types.Part(function_response=each.answer)) for each in answered if each.is_unused]
-    answers = _by_branch(next(each for each in reversed(events) if each.author == USER), unused) if unused else []
+    unused = [(call.event, types.Part(function_response=call.answer)) for call in answered if call.is_unused]
+    answers = _by_branch(next(event for event in reversed(events) if event.author == USER), unused) if unused else []
     history.session.events[:] = [*arranged, *last, *answers]
-    return {each.branch: each for each in last if any(answer.branch == each.branch for answer in answers)}
+    return {event.branch: event for event in last if any(answer.branch == event.branch for answer in answers)}
 
 
 async def load_invocation(ctx: InvocationContext) -> None:
     """Add the events that `RunConfig.get_session_config` has left out. Other invocations add only state changes."""
     if ctx.run_config is None or ctx.run_config.get_session_config is None:
         return
-    loaded = {each.id for each in ctx.session.events}
+    loaded = {event.id for event in ctx.session.events}
     earlier = takewhile(lambda each: each.id not in loaded, await stored_events(ctx))
     ctx.session.events[:0] = [
-        each if each.invocation_id == ctx.invocation_id else state_change(each) for each in earlier
+        event if event.invocation_id == ctx.invocation_id else state_change(event) for event in earlier
     ]
 
 
@@ -89,7 +89,7 @@ async def stored_events(ctx: InvocationContext) -> list[Event]:
 async def reload_session(ctx: InvocationContext, before: Session) -> None:
     """Drop what a replaced attempt has not stored. Its direct assignments would hide those of the next attempt."""
     session = ctx.session
-    known = {each.id for each in before.events}
+    known = {event.id for event in before.events}
     session.events[:] = await stored_events(ctx)
     if ctx.branch:  # A parallel agent may still need its own assignments.
         return
@@ -108,64 +108,66 @@ def state_change(event: Event) -> Event:
 def move_to_end(events: list[Event], event: Event) -> None:
     """Make an event the newest. Its state change stays in place if a later event has replaced one of its values."""
     later = takewhile(lambda each: each is not event, reversed(events))
-    if all(each.actions.state_delta.keys().isdisjoint(event.actions.state_delta) for each in later):
-        events[:] = [*(each for each in events if each is not event), event]
+    if all(other.actions.state_delta.keys().isdisjoint(event.actions.state_delta) for other in later):
+        events[:] = [*(other for other in events if other is not event), event]
         return
     moved = event.model_copy(update={"actions": event.actions.model_copy(update={"state_delta": {}})})
-    events[:] = [*(state_change(each) if each is event else each for each in events), moved]
+    events[:] = [*(state_change(other) if other is event else other for other in events), moved]
 
 
 def hide_repeated_texts(events: list[Event], invocation: str, agent: str, callers: Sequence[str]) -> None:
     """Hide the texts that restarted custom `callers` have repeated inside an agent's turn. They hide calls from ADK."""
     said = set[str]()
     is_inside = False
-    for event in [each for each in events if each.invocation_id == invocation]:
+    for event in [event for event in events if event.invocation_id == invocation]:
         if event.author == agent:
             is_inside = not event.actions.end_of_agent
         elif event.author in callers and (text := text_of(event)) and not event.get_function_calls():
             if not is_inside:
                 said.add(text)
             elif text in said and event.actions == EventActions():
-                events[:] = [each for each in events if each is not event]
+                events[:] = [other for other in events if other is not event]
 
 
 def expose_call(
     events: list[Event], calls: list[ToolCall], agent: str, branch: str | None, callers: Sequence[str]
 ) -> None:
     """Move an agent's interrupted call past the events that callbacks and its custom `callers` have added since."""
-    related = (each for each in reversed(events) if not is_parallel(each.branch, branch))
-    visible = (each for each in related if each.author == USER or is_within(branch, each.branch))  # as in ADK
-    last = next((each for each in visible if each.content and each.author not in callers), None)
+    related = (event for event in reversed(events) if not is_parallel(event.branch, branch))
+    visible = (other for other in related if other.author == USER or is_within(branch, other.branch))  # as in ADK
+    last = next((other for other in visible if other.content and other.author not in callers), None)
     if (
         last
         and last.author == agent
-        and any(each.event is last and not (each.responded or each.is_question) for each in calls)
+        and any(call.event is last and not (call.responded or call.is_question) for call in calls)
     ):
         move_to_end(events, last)
 
 
 def expose_credential(events: list[Event], calls: list[ToolCall], agent: str) -> None:
     """Move an agent's unused credential past the texts that restarted code has added. ADK reads only the last event."""
-    unused = {each.call.id for each in calls if each.owner == agent and each.is_unused and each.call.name == CREDENTIAL}
-    answers = (each for each in reversed(events) if unused and each.author == USER)
-    if last := next((each for each in answers if any(one.id in unused for one in each.get_function_responses())), None):
+    unused = {call.call.id for call in calls if call.owner == agent and call.is_unused and call.call.name == CREDENTIAL}
+    answers = (event for event in reversed(events) if unused and event.author == USER)
+    if last := next(
+        (answer for answer in answers if any(one.id in unused for one in answer.get_function_responses())), None
+    ):
         move_to_end(events, last)
 
 
 def expose_turn(events: list[Event], calls: list[ToolCall], invocation: str, agent: str) -> None:
     """Move an agent's unfinished turn past the reruns of other agents. They may reuse the ids of its calls."""
-    own = {each.call.id for each in calls if each.event.author == agent}
+    own = {call.call.id for call in calls if call.event.author == agent}
 
     def is_own(event: Event) -> bool:
-        is_answer = event.author == USER and any(each.id in own for each in event.get_function_responses())
+        is_answer = event.author == USER and any(response.id in own for response in event.get_function_responses())
         return is_answer or (event.author == agent and event.content is not None)
 
-    current = (each for each in reversed(events) if each.invocation_id == invocation)
+    current = (event for event in reversed(events) if event.invocation_id == invocation)
     turn = list(filter(is_own, takewhile(lambda each: each.author != agent or not each.actions.end_of_agent, current)))
     last = next(iter(turn), None)
     if last and (last.get_function_responses() or (last.get_function_calls() and not last.long_running_tool_ids)):
-        for each in reversed(turn):
-            move_to_end(events, each)
+        for moved in reversed(turn):
+            move_to_end(events, moved)
 
 
 def prepare_sub_agent(ctx: InvocationContext, agent: str) -> None:
@@ -175,7 +177,7 @@ def prepare_sub_agent(ctx: InvocationContext, agent: str) -> None:
     agent's input last, and the model forgets its work.
     """
     events = ctx.session.events
-    own = [number for number, each in enumerate(events) if each.branch == ctx.branch]
+    own = [number for number, event in enumerate(events) if event.branch == ctx.branch]
     if all(events[number].author != agent for number in own):
         ctx.agent_states.pop(agent, None)
     if len(own) > 1 and (last := events[own[-1]]).author == USER and not last.invocation_id:
@@ -185,8 +187,8 @@ def prepare_sub_agent(ctx: InvocationContext, agent: str) -> None:
 def _divide(event: Event, stalled: set[int]) -> tuple[list[Event], list[Event]]:
     """Return an event without its stalled calls and their responses, and an event with only those calls."""
     parts = (event.content.parts or []) if event.content else []
-    moves = [each for each in parts if id(each.function_call) in stalled]
-    stays = [each for each in parts if id(each.function_call or each.function_response) not in stalled]
+    moves = [part for part in parts if id(part.function_call) in stalled]
+    stays = [part for part in parts if id(part.function_call or part.function_response) not in stalled]
     if event.content is None or len(stays) == len(parts):
         return [event], []
     if moves and len(moves) == len(event.get_function_calls()):
@@ -201,9 +203,9 @@ def _split(message: Event, answered: list[ToolCall]) -> list[Event]:
     kept: list[tuple[Event, types.Part]] = []
     for part in (message.content.parts or []) if message.content else []:
         response = part.function_response
-        if question := next((each for each in answered if each.answer is response), None):
+        if question := next((call for call in answered if call.answer is response), None):
             kept += [] if question.is_unused else [(question.event, part)]
-        elif not response or not any(_is_repeated(response, each) for each in answered):
+        elif not response or not any(_is_repeated(response, call) for call in answered):
             kept.append((message, part))
     return _by_branch(message, kept)
 
@@ -218,7 +220,7 @@ def _by_branch(message: Event, parts: list[tuple[Event, types.Part]]) -> list[Ev
         grouped.setdefault((source.branch, source.isolation_scope), []).append(part)
     return [
         message.model_copy(
-            update={"branch": branch, "isolation_scope": scope, "content": types.Content(role=USER, parts=each)}
+            update={"branch": branch, "isolation_scope": scope, "content": types.Content(role=USER, parts=answers)}
         )
-        for (branch, scope), each in grouped.items()
+        for (branch, scope), answers in grouped.items()
     ]

@@ -45,7 +45,9 @@ async def hand_over(sequence: BaseAgent, node: Context, node_input: object) -> b
         return False
     trunk = "" if ctx.branch else None
     runs = (runner.run_node(agent, node_input, override_branch=branch or trunk) for agent, branch in found)
-    raised = [each for each in await asyncio.gather(*runs, return_exceptions=True) if isinstance(each, BaseException)]
+    raised = [
+        result for result in await asyncio.gather(*runs, return_exceptions=True) if isinstance(result, BaseException)
+    ]
     if raised:  # A pause is no `Exception`, and must not hide one.
         raise max(raised, key=lambda each: isinstance(each, Exception))
     return True
@@ -59,25 +61,25 @@ def other_asker(sequence: BaseAgent, ctx: InvocationContext) -> tuple[BaseAgent,
     events = _invocation(ctx)
     calls = _answered_calls(events) if events and events[-1].content else []
     first = root.find_agent(calls[0].author) if calls else None
-    if first is None or all(each is not sequence for each in ancestors(first)):
+    if first is None or all(ancestor is not sequence for ancestor in ancestors(first)):
         return None
     found = _asker(root, events, calls[0])
     return found if found and found[0] is not sequence else None
 
 
 def _invocation(ctx: InvocationContext) -> list[Event]:
-    return [each for each in active_events(ctx.session.events) if each.invocation_id == ctx.invocation_id]
+    return [event for event in active_events(ctx.session.events) if event.invocation_id == ctx.invocation_id]
 
 
 def _answered_calls(events: list[Event]) -> list[Event]:
     """Return the events of the calls that the last message responds to."""
-    calls = {call.id: each for each in events for call in each.get_function_calls()}
-    last = next((each for each in reversed(events) if each.content), None)
-    return [calls[each.id] for each in last.get_function_responses() if each.id in calls] if last else []
+    calls = {call.id: event for event in events for call in event.get_function_calls()}
+    last = next((event for event in reversed(events) if event.content), None)
+    return [calls[response.id] for response in last.get_function_responses() if response.id in calls] if last else []
 
 
 def _askers(root: BaseAgent, events: list[Event]) -> list[tuple[BaseAgent, str | None]]:
-    found = filter(None, (_asker(root, events, each) for each in _answered_calls(events)))
+    found = filter(None, (_asker(root, events, call) for call in _answered_calls(events)))
     return list({(agent.name, branch): (agent, branch) for agent, branch in found}.values())
 
 
@@ -88,8 +90,8 @@ def _asker(root: BaseAgent, events: list[Event], call: Event) -> tuple[BaseAgent
         for record in records(before, sequence.name):
             if not record.ended and is_within(call.branch, record.start.branch):
                 return sequence, record.start.branch
-    namesakes = (each for each in descendants([root]) if each.name == call.author)
-    return next(((each, call.branch) for each in namesakes if not _is_in_sequence(each)), None)
+    namesakes = (descendant for descendant in descendants([root]) if descendant.name == call.author)
+    return next(((namesake, call.branch) for namesake in namesakes if not _is_in_sequence(namesake)), None)
 
 
 def prepare_router(router: object) -> None:
@@ -105,8 +107,8 @@ def _return_to_saga(callback_context: Context) -> None:
     ctx = callback_context.get_invocation_context()
     router = cast("LlmAgent", ctx.agent)
     events = _invocation(ctx)
-    sagas = (each for sequence in filter(is_sequence, router.sub_agents) for each in records(events, sequence.name))
-    places = {(each.start.node_info.path, each.start.branch) for each in sagas if not each.ended}
+    sagas = (record for sequence in filter(is_sequence, router.sub_agents) for record in records(events, sequence.name))
+    places = {(saga.start.node_info.path, saga.start.branch) for saga in sagas if not saga.ended}
     if ctx.is_resumable and router.mode == "single_turn" and (ctx.node_path or "", ctx.branch) in places:
         ctx.set_agent_state(router.name, agent_state=BaseAgentState())
 

@@ -21,13 +21,13 @@ def unfinished_call(
 ) -> str:
     """Return a reason if one of these calls has no result, although its agent has ended. For `raised`, see `Run`."""
     # A custom agent has caught the exception. ADK then drops the results of the calls beside it too.
-    handled = {each.event.id for each in calls if (each.event.author, each.call.id) in raised and not each.responded}
+    handled = {call.event.id for call in calls if (call.event.author, call.call.id) in raised and not call.responded}
     # A failed attempt leaves its calls to a retry. A resume reorders the events, so their times show the attempt.
-    failed_at = {_node(each): each.timestamp for each in events if each.error_code}
-    for each in calls:
-        is_done = each.responded or each.event.timestamp <= failed_at.get(_node(each.event), -1)
-        if each.event.id not in handled and (each.blocked or not is_done):
-            return f"{each.event.author} ended before its call of {each.call.name} had a result"
+    failed_at = {_node(event): event.timestamp for event in events if event.error_code}
+    for call in calls:
+        is_done = call.responded or call.event.timestamp <= failed_at.get(_node(call.event), -1)
+        if call.event.id not in handled and (call.blocked or not is_done):
+            return f"{call.event.author} ended before its call of {call.call.name} had a result"
     return ""
 
 
@@ -37,10 +37,10 @@ def _node(event: Event) -> tuple[str | None, str]:
 
 def unfinished_delegated_call(run: Run, turns: Sequence[Turn]) -> str:
     """Check the turns that a tool has run in other invocations. A crash loses them, so this cannot wait."""
-    models = [each for each in turns if isinstance(each.agent, LlmAgent)]
-    for invocation, session in {each.context.invocation_id: each.context.session for each in models}.items():
-        events = [each for each in session.events if each.invocation_id == invocation]
-        calls = [each for each in tool_calls(events) if any(one.agent.name == each.owner for one in models)]
+    models = [turn for turn in turns if isinstance(turn.agent, LlmAgent)]
+    for invocation, session in {model.context.invocation_id: model.context.session for model in models}.items():
+        events = [event for event in session.events if event.invocation_id == invocation]
+        calls = [call for call in tool_calls(events) if any(one.agent.name == call.owner for one in models)]
         if reason := unfinished_call(events, calls, run.raised):
             return reason
     return ""

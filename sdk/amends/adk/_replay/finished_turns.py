@@ -41,11 +41,13 @@ def answered_events(run: Run, context: Context) -> list[Event]:
     is_task = turn is not None and getattr(turn.agent, "mode", None) == "task"  # Its texts ask the user.
     if is_task or not (run.ctx.is_resumable and context.session is run.ctx.session):
         return []
-    events = [each for each in run.history.events() if each.author == USER or is_within(each.branch, context.branch)]
-    own = [number for number, each in enumerate(events) if (each.author, each.branch) == (name, context.branch)]
+    events = [
+        event for event in run.history.events() if event.author == USER or is_within(event.branch, context.branch)
+    ]
+    own = [number for number, event in enumerate(events) if (event.author, event.branch) == (name, context.branch)]
     if not is_call_branch(context.branch):  # A sub-agent has a branch for each call, with one turn.
         own = [*takewhile(lambda number: not events[number].actions.end_of_agent, reversed(own))][::-1]
-    remarks = {each for number in own for each in (events[number].custom_metadata or {}).get(REMARKS, ())}
+    remarks = {remark for number in own for remark in (events[number].custom_metadata or {}).get(REMARKS, ())}
     for number in reversed(own):
         event = events[number]
         before = events[own[0] : number]
@@ -53,7 +55,7 @@ def answered_events(run: Run, context: Context) -> list[Event]:
         if (
             is_text
             and event.id not in remarks
-            and not any(each.is_open or each.is_unused for each in tool_calls(before))
+            and not any(call.is_open or call.is_unused for call in tool_calls(before))
         ):
             return before
     return []
@@ -68,7 +70,7 @@ def check_repeat(run: Run, request: Request) -> None:
     delegate = DELEGATE.get()
     if not (delegate and request.repeatable) or request.action.options.get("read_only") or run.steps.step_of(request):
         return
-    calls = {call_digest(event.id, each.id) for event in delegate.answered for each in event.get_function_calls()}
+    calls = {call_digest(event.id, call.id) for event in delegate.answered for call in event.get_function_calls()}
     staged = {(event.custom_metadata or {}).get(STEP) for event in delegate.answered}
     steps = [
         name for name in run.steps.inherited if not run.ctx.is_resumable or call_of(name) in calls or name in staged
@@ -84,21 +86,21 @@ def _has_ended_in_node(run: Run, turn: Turn) -> bool:
     path = turn.context.node_path
     if isinstance(turn.agent, LlmAgent) and node_name(path) == name:
         return False  # ADK continues a model that is itself the node.
-    events = [each for each in run.history.events() if each.node_info.path == path]
-    failed = max((number for number, each in enumerate(events) if each.error_code), default=0)
-    earlier = (each for number, each in enumerate(events) if number < failed or each.id in run.restarts.loaded)
-    return any(_ends(each, name) for each in earlier)
+    events = [event for event in run.history.events() if event.node_info.path == path]
+    failed = max((number for number, event in enumerate(events) if event.error_code), default=0)
+    earlier = (event for number, event in enumerate(events) if number < failed or event.id in run.restarts.loaded)
+    return any(_ends(event, name) for event in earlier)
 
 
 def _has_ended_every_transfer(run: Run, agent: str) -> bool:
     """Compare counts, because a resume reorders the events."""
     events = run.history.events()
     transfers = {
-        each.id
-        for each in events
-        if agent in (each.actions.transfer_to_agent, (each.custom_metadata or {}).get(TRANSFER))
+        event.id
+        for event in events
+        if agent in (event.actions.transfer_to_agent, (event.custom_metadata or {}).get(TRANSFER))
     }
-    return 0 < len(transfers) <= len({each.id for each in events if _ends(each, agent)} & run.restarts.loaded)
+    return 0 < len(transfers) <= len({event.id for event in events if _ends(event, agent)} & run.restarts.loaded)
 
 
 def _ends(event: Event, agent: str) -> bool:

@@ -53,18 +53,18 @@ _RUNNING: ContextVar[tuple[BaseAgent, ...]] = ContextVar("amends_adk_running", d
 
 def is_attached(run: Run, agent: BaseAgent) -> bool:
     """Return whether `sub_agents` lead from the sequence to an agent."""
-    return any(each.name == run.sequence.name for each in ancestors(agent))
+    return any(ancestor.name == run.sequence.name for ancestor in ancestors(agent))
 
 
 def _callers(run: Run, agent: BaseAgent) -> tuple[BaseAgent, ...]:
     """Return the agents that run an agent. ADK knows no parent of one that a custom agent holds in a field."""
     parents = tuple(reversed(list(ancestors(agent))))
     running = _RUNNING.get()
-    names = [each.name for each in parents]
+    names = [parent.name for parent in parents]
     if run.sequence.name in names:
         return parents[names.index(run.sequence.name) :]
     root = [*names, agent.name][0]
-    names = [each.name for each in running]
+    names = [running_agent.name for running_agent in running]
     running = running[: names.index(root)] if root in names else running
     while running and not is_custom(running[-1]):  # A callback has skipped it, so its end was not reported.
         running = running[:-1]
@@ -72,7 +72,7 @@ def _callers(run: Run, agent: BaseAgent) -> tuple[BaseAgent, ...]:
 
 
 def _path(agents: tuple[BaseAgent, ...]) -> Path:
-    return tuple(path_of(each)[-1] for each in agents)
+    return tuple(path_of(agent)[-1] for agent in agents)
 
 
 def open_turns(run: Run) -> list[str]:
@@ -150,9 +150,9 @@ def step_requested(run: Run, name: str) -> None:
     reruns.trust_progress(turns if has_effect else ())
     if not call_of(name) and (delegate := DELEGATE.get()) and delegate.is_confirmed:
         reason = reason or reruns.check_approved(turns, name)
-    for each in filter(reruns.is_judged, reruns.around(turns) if has_effect and not reason else ()):
-        if each.agent not in run.restarts.kept and name not in each.reusable and reruns.is_new(each):
-            _assume_done(run, [step for step in each.reusable if step not in run.requested])
+    for rerun in filter(reruns.is_judged, reruns.around(turns) if has_effect and not reason else ()):
+        if rerun.agent not in run.restarts.kept and name not in rerun.reusable and reruns.is_new(rerun):
+            _assume_done(run, [step for step in rerun.reusable if step not in run.requested])
     if reason := reason or ("" if run.is_strict else detour):
         run.failure = run.failure or reason
         raise AmendsError(reason)
@@ -172,7 +172,7 @@ def step_claimed(run: Run, name: str) -> None:
         actions = delegate.actions
     else:
         run.unrecorded[name] = Requester(agent, _RUNNING.get())
-    if actions is not None and all(each.actions is not actions for each in run.ctx.session.events):
+    if actions is not None and all(event.actions is not actions for event in run.ctx.session.events):
         _add(actions, name, None)
 
 
@@ -193,7 +193,7 @@ async def record_dropped(run: Run, ctx: InvocationContext, event: Event) -> None
     step = (event.custom_metadata or {}).get(STEP)
     if not step or run.live or run.delegate_of(ctx.session) or not open_turns(run) or step in run.restarts.received:
         return
-    if not any((each.custom_metadata or {}).get(STEP) == step for each in reversed(ctx.session.events)):
+    if not any((other.custom_metadata or {}).get(STEP) == step for other in reversed(ctx.session.events)):
         await _store(run, {RECEIVED: {step: ""}})
 
 
@@ -241,9 +241,9 @@ def hide_records(run: Run) -> None:
     events = run.ctx.session.events
     own = (run.sequence.name, run.whole.first.branch)
     events[:] = [
-        each
-        for each in events
-        if (each.author, each.branch) != own or {RECEIVED, DROPPED}.isdisjoint(each.custom_metadata or {})
+        event
+        for event in events
+        if (event.author, event.branch) != own or {RECEIVED, DROPPED}.isdisjoint(event.custom_metadata or {})
     ]
 
 
@@ -269,8 +269,8 @@ async def judge_skipped(run: Run, event: Event | None) -> None:
     if unrecorded := [text for text, is_recorded in assumptions.items() if not is_recorded]:
         event.custom_metadata = {**(event.custom_metadata or {}), ASSUMED: unrecorded}
         assumptions |= dict.fromkeys(unrecorded, True)
-    for name, each in run.restarts.paths.items() if event.actions.agent_state is not None else ():
-        if event.author in dict(each[:-1]):  # The agents below start afresh.
+    for name, agent_path in run.restarts.paths.items() if event.actions.agent_state is not None else ():
+        if event.author in dict(agent_path[:-1]):  # The agents below start afresh.
             run.restarts.reruns.forget(name)
             run.restarts.doubts.of.pop(name, None)
 
@@ -350,17 +350,17 @@ def _owner(requester: Requester, event: Event) -> BaseAgent | None:
 def load_tool_steps(run: Run) -> None:
     """Read the `TOOL_STEPS` of earlier runs. Earlier releases recorded only the steps that succeeded."""
     events = run.history.events()
-    tools = {call_digest(each.id, call.id): call.name or "" for each in events for call in each.get_function_calls()}
-    for metadata in (each.custom_metadata or {} for each in events):
+    tools = {call_digest(event.id, call.id): call.name or "" for event in events for call in event.get_function_calls()}
+    for metadata in (event.custom_metadata or {} for event in events):
         for step, call in metadata.get(RECEIVED, {}).items():
             if call in tools and is_named_after(tools[call], step):
-                named = [each for each in run.steps.inherited if is_named_after(tools[call], each)]
+                named = [step for step in run.steps.inherited if is_named_after(tools[call], step)]
                 run.tool_steps.setdefault(call, [tools[call], *named])
         run.tool_steps |= metadata.get(TOOL_STEPS, {})
 
 
 def recorded_steps(run: Run) -> set[str]:
-    return {name for each in run.history.events() for name in each.actions.state_delta.get(OWN_STEPS, ())}
+    return {name for event in run.history.events() for name in event.actions.state_delta.get(OWN_STEPS, ())}
 
 
 def _add(actions: EventActions, name: str, owner: BaseAgent | None) -> None:

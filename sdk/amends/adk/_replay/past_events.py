@@ -40,14 +40,14 @@ async def _with_past(run: Run, agent: str, events: AsyncGenerator[Event]) -> Asy
     async with aclosing(events):
         past = run.restarts.past_events[agent] = list["Event"]()  # The plugin fills it when the agent starts.
         first = await anext(events, None)
-        shown = {each.id for each in past}
-        for each in past:
-            yield each
+        shown = {event.id for event in past}
+        for event in past:
+            yield event
         if first and first.id not in shown and not (past and isinstance(first.content, Skipped)):
             yield first
-        async for each in events:
-            if each.id not in shown:  # A custom agent further down gets copies too.
-                yield each
+        async for event in events:
+            if event.id not in shown:  # A custom agent further down gets copies too.
+                yield event
 
 
 def repeat_events(run: Run, agent: BaseAgent, ctx: InvocationContext, number: int, *, is_finished: bool) -> None:
@@ -56,8 +56,10 @@ def repeat_events(run: Run, agent: BaseAgent, ctx: InvocationContext, number: in
     past = run.restarts.past_events.pop(agent.name, None)
     if past is not None:
         past += filter(None, map(_copy, _without_replaced(run, own, is_finished=is_finished)))
-    answers = [each for each in own if each.author == agent.name and each.content]
-    has_answered = any(text_of(each) or each.actions.transfer_to_agent or each.is_final_response() for each in answers)
+    answers = [event for event in own if event.author == agent.name and event.content]
+    has_answered = any(
+        text_of(answer) or answer.actions.transfer_to_agent or answer.is_final_response() for answer in answers
+    )
     if own and (past is None or (is_finished and isinstance(agent, LlmAgent) and not has_answered)):
         advice = "call its run_async, and yield each of its events"
         assume(run, f"code started again, and {agent.name} could not repeat the events of its turn: {advice}")
@@ -66,25 +68,25 @@ def repeat_events(run: Run, agent: BaseAgent, ctx: InvocationContext, number: in
 def has_results(run: Run, agent: BaseAgent, ctx: InvocationContext, number: int) -> bool:
     """Return whether an unfinished turn has given its parent a text or a result that ADK does not yield again."""
     events = _without_replaced(run, _own_events(run, agent, ctx, number), is_finished=False)
-    asked = {name for each in events for name in each.long_running_tool_ids or ()}
+    asked = {name for event in events for name in event.long_running_tool_ids or ()}
     return any(
-        text_of(each)
-        or any(one.id not in asked for one in each.get_function_responses())
-        or (STEP in (each.custom_metadata or {}) and each.actions.state_delta)
-        for each in filter(None, map(_copy, events))
+        text_of(event)
+        or any(one.id not in asked for one in event.get_function_responses())
+        or (STEP in (event.custom_metadata or {}) and event.actions.state_delta)
+        for event in filter(None, map(_copy, events))
     )
 
 
 def _own_events(run: Run, agent: BaseAgent, ctx: InvocationContext, number: int) -> list[Event]:
     """Leave out the events of an agent that a tool call started. They go straight to the runner."""
     recorded = run.restarts.events_of(agent.name, number)
-    return [each for each in recorded if ID_MARK not in (each.branch or "").removeprefix(ctx.branch or "")]
+    return [event for event in recorded if ID_MARK not in (event.branch or "").removeprefix(ctx.branch or "")]
 
 
 def stage_event(run: Run, step: str) -> Event | None:
     """Copy the event of the stage that called a step in an earlier run. A stage that reuses the step yields it."""
-    earlier = (each for each in run.history.events() if each.id in run.restarts.loaded)
-    return next((_copy(each) for each in earlier if (each.custom_metadata or {}).get(STEP) == step), None)
+    earlier = (event for event in run.history.events() if event.id in run.restarts.loaded)
+    return next((_copy(event) for event in earlier if (event.custom_metadata or {}).get(STEP) == step), None)
 
 
 def _without_replaced(run: Run, events: list[Event], *, is_finished: bool) -> list[Event]:
@@ -111,10 +113,10 @@ def _copy(event: Event) -> Event | None:
     if not (copy.content and copy.content.parts):
         return copy
     parts = [
-        each
-        for each in copy.content.parts
-        if not (each.function_call and each.function_call.name in QUESTIONS)
-        and not (each.function_response and each.function_response.id in asked)
+        part
+        for part in copy.content.parts
+        if not (part.function_call and part.function_call.name in QUESTIONS)
+        and not (part.function_response and part.function_response.id in asked)
     ]
     copy.content = Skipped(role=copy.content.role, parts=parts)
     return copy if parts else None

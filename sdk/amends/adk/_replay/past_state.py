@@ -64,7 +64,7 @@ async def restore(run: Run, agent: str, written: Mapping[str, Any]) -> None:
 def _may_repeat(run: Run, agent: str, change: Event, written: Mapping[str, Any]) -> bool:
     """Return whether restarted code is likely to make a change again. Undeclared code may skip it by another key."""
     callers = run.restarts.custom_callers(agent)
-    is_restarted = change.id in run.restarts.loaded and any(run.is_below(change.author, each) for each in callers)
+    is_restarted = change.id in run.restarts.loaded and any(run.is_below(change.author, caller) for caller in callers)
     return is_restarted and (run.is_strict or set(run.restarts.inputs.earlier_keys()) <= written.keys())
 
 
@@ -72,8 +72,8 @@ def _is_repeated(run: Run, change: Event, key: str) -> bool:
     """Return whether this run has stored a value only because it goes through the work of an earlier run again."""
     if change.id in run.restarts.loaded:
         return False
-    earlier = (each for each in _writes(run, key) if each.id in run.restarts.loaded)
-    return change.author == run.sequence.name or any(_write(each, key) == _write(change, key) for each in earlier)
+    earlier = (write for write in _writes(run, key) if write.id in run.restarts.loaded)
+    return change.author == run.sequence.name or any(_write(event, key) == _write(change, key) for event in earlier)
 
 
 def check_overwritten(run: Run, branch: str | None) -> None:
@@ -85,16 +85,18 @@ def check_overwritten(run: Run, branch: str | None) -> None:
             continue
         del doubts.overwritten[key]
         reached = doubts.of.keys() - set(restarts.custom_callers(agent))
-        others = (each for each in _unrepeated(run, agent, key) if not any(run.is_below(each, one) for one in reached))
-        doubts.lost_outputs |= {(each, key) for each in others}
+        others = (
+            writer for writer in _unrepeated(run, agent, key) if not any(run.is_below(writer, one) for one in reached)
+        )
+        doubts.lost_outputs |= {(author, key) for author in others}
 
 
 def _unrepeated(run: Run, agent: str, key: str) -> set[str]:
     """Return who has changed a key since an agent first wrote it, with a value that this run has not written."""
     events = _writes(run, key)
-    repeated = {_write(each, key) for each in events if each.id not in run.restarts.loaded}
+    repeated = {_write(event, key) for event in events if event.id not in run.restarts.loaded}
     later = dropwhile(lambda each: not run.is_below(each.author, agent), events)
-    return {each.author for each in later if _write(each, key) not in repeated}
+    return {event.author for event in later if _write(event, key) not in repeated}
 
 
 def end_replay(run: Run, branch: str | None = None) -> None:
@@ -109,7 +111,7 @@ def end_replay(run: Run, branch: str | None = None) -> None:
 
 
 def _writes(run: Run, key: str) -> list[Event]:
-    return [each for each in run.history.events() if writes(each, key)]
+    return [event for event in run.history.events() if writes(event, key)]
 
 
 def _write(event: Event, key: str) -> tuple[str, str]:
@@ -118,4 +120,4 @@ def _write(event: Event, key: str) -> tuple[str, str]:
 
 def _last_change(run: Run, key: str) -> Event | None:
     events = () if key.startswith("temp:") else reversed(run.history.events())
-    return next((each for each in events if key in each.actions.state_delta), None)
+    return next((event for event in events if key in event.actions.state_delta), None)

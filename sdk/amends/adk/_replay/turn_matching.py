@@ -57,7 +57,7 @@ async def match_turn(run: Run, agent: BaseAgent, ctx: InvocationContext) -> tupl
     if not restarts.paths[name][-2][1]:  # A built-in parent records its own position.
         return False, ""
     given = _ignore_new_values(run, name, given, callers[-1])
-    reruns.add(custom_children(restarts.paths[name]), *(fact(CODE, name, *each) for each in given.given.items()))
+    reruns.add(custom_children(restarts.paths[name]), *(fact(CODE, name, *item) for item in given.given.items()))
     turns = restarts.doubts.of[name]
     turns.parent = callers[-1]
     turns.is_declared = _is_declared(run, name)
@@ -102,9 +102,9 @@ async def _match_after_outcome(run: Run, agent: BaseAgent, ctx: InvocationContex
     name = agent.name
     restarts = run.restarts
     turns, finished = restarts.turns_of(name)
-    fitting = [number for number, each in turns.items() if given.fits(each)]
+    fitting = [number for number, turn in turns.items() if given.fits(turn)]
     is_known = len(fitting) == 1 and (run.is_strict or (len(turns) == 1 and restarts.is_on_the_way(name)))
-    for number in (each for each in fitting if each < finished):
+    for number in (number for number in fitting if number < finished):
         is_equal = await _has_equal_requests(run, agent, ctx, number)
         if is_equal is not False and _was_supplied(run, agent) and not is_known:
             return False, f"{name} started again, and its input does not show whether its turn is finished: {ADVICE}"
@@ -128,9 +128,11 @@ def assume_sent(run: Run, agents: list[str]) -> None:
 
 async def _has_equal_requests(run: Run, agent: BaseAgent, ctx: InvocationContext, number: int) -> bool | None:
     """Compare the requests that an agent's stages would make with those of a finished turn. None means unknown."""
-    events = {each.author: each for each in reversed(run.restarts.stages_in(agent.name, number))}
-    stages: list[Any] = [each for each in descendants([agent]) if each.name in events and hasattr(each, "action")]
-    changes = [await each.differences(run, ctx, events[each.name]) for each in stages]
+    events = {stage.author: stage for stage in reversed(run.restarts.stages_in(agent.name, number))}
+    stages: list[Any] = [
+        descendant for descendant in descendants([agent]) if descendant.name in events and hasattr(descendant, "action")
+    ]
+    changes = [await stage.differences(run, ctx, events[stage.name]) for stage in stages]
     return False if any(changes) else None if None in changes else True
 
 
@@ -139,7 +141,7 @@ async def _match(run: Run, agent: BaseAgent, ctx: InvocationContext, given: Inpu
     restarts = run.restarts
     reruns = run.restarts.reruns
     finished = run.progress.ends[name] if run.ctx.end_of_agents.get(name) else 0
-    is_waiting = any(run.is_below(each.owner, name) for each in run.history.calls() if each.is_open or each.is_unused)
+    is_waiting = any(run.is_below(call.owner, name) for call in run.history.calls() if call.is_open or call.is_unused)
     if is_waiting and run.lists_own_steps:  # `Progress` has none then: earlier releases ended an agent that waited.
         finished = restarts.turns_of(name)[1]
     if finished <= 0:
@@ -163,7 +165,7 @@ async def _match(run: Run, agent: BaseAgent, ctx: InvocationContext, given: Inpu
     elif number == finished and name not in restarts.kept:
         turns = restarts.turns_of(name)[0]
         first = next(filter(given.fits, turns.values()), given.whole)
-        reruns.progress[name] = [fact(PROGRESS, parent, *each) for each in given.whole.items() - first.items()]
+        reruns.progress[name] = [fact(PROGRESS, parent, *item) for item in given.whole.items() - first.items()]
         if turns.get(finished) == given.whole and first != given.whole:
             restarts.rejoin(parent)
             restarts.doubts.of[name].is_counted = True
@@ -184,25 +186,25 @@ def _may_ask_forever(run: Run, agent: str, given: Input) -> bool:
     if run.is_strict and not set(restarts.unclaimed()).isdisjoint(restarts.reruns.finished_steps(agent)):
         return True
     calls = {number: _calls_with_arguments(restarts.events_of(agent, number)) for number in turns}
-    return bool(calls[finished]) and sum(calls[finished] <= each for each in calls.values()) >= _MAX_EQUAL_TURNS
+    return bool(calls[finished]) and sum(calls[finished] <= call for call in calls.values()) >= _MAX_EQUAL_TURNS
 
 
 def endless_question(run: Run) -> str:
     """Return a reason to roll back if the last answers to an open question have only made turns repeat their steps."""
     calls = run.history.calls()
     events = run.history.events()
-    answered = [each.target or each for each in calls if each.answer is not None]
-    for asked in (each.target or each for each in calls if each.is_open):
+    answered = [call.target or call for call in calls if call.answer is not None]
+    for asked in (call.target or call for call in calls if call.is_open):
         author = asked.event.author
         key = _call_digest(asked.call)
-        equal = [each.event for each in answered if (each.event.author, _call_digest(each.call)) == (author, key)]
+        equal = [call.event for call in answered if (call.event.author, _call_digest(call.call)) == (author, key)]
         if len(equal) >= _MAX_EQUAL_TURNS and (callers := run.restarts.custom_callers(author)):
             first = events.index(equal[-_MAX_EQUAL_TURNS])
             later = events[first:]
             turns = custom_children(run.restarts.paths[author])
-            ends = sum(bool(each.actions.end_of_agent) and each.author in turns for each in later)
-            results = (each.response or {} for event in later for each in event.get_function_responses())
-            has_repeated = any(each.get("already_done") for each in results) or bool(_steps_in(later))
+            ends = sum(bool(event.actions.end_of_agent) and event.author in turns for event in later)
+            results = (response.response or {} for event in later for response in event.get_function_responses())
+            has_repeated = any(result.get("already_done") for result in results) or bool(_steps_in(later))
             if ends >= _MAX_EQUAL_TURNS and has_repeated and _steps_in(later) <= _steps_in(events[:first]):
                 advice = SAME_ITEMS if run.is_strict else ADVICE
                 return f"{callers[-1]} started again, and {author} asks again after each answer: {advice}"
@@ -211,13 +213,13 @@ def endless_question(run: Run) -> str:
 
 def _steps_in(events: list[Event]) -> set[str]:
     """Return the steps that turns under custom agents have requested."""
-    turns = (facts for each in events for facts in (each.custom_metadata or {}).get(FACTS, {}).values())
-    return {each for facts in turns for each in facts if each.startswith(STEP_NAME)}
+    turns = (facts for event in events for facts in (event.custom_metadata or {}).get(FACTS, {}).values())
+    return {fact for facts in turns for fact in facts if fact.startswith(STEP_NAME)}
 
 
 def _calls_with_arguments(events: list[Event]) -> set[str]:
-    calls = (call for each in events for call in each.get_function_calls())
-    return {_call_digest(each) for each in calls if each.args and each.name not in (CONFIRMATION, CREDENTIAL)}
+    calls = (call for event in events for call in event.get_function_calls())
+    return {_call_digest(call) for call in calls if call.args and call.name not in (CONFIRMATION, CREDENTIAL)}
 
 
 def _check_unfinished(run: Run, agent: BaseAgent, given: Input, parent: str) -> None:
@@ -256,10 +258,10 @@ def cancel_turn(run: Run, agent: str) -> None:
 
 def _forget_ends(run: Run, agent: BaseAgent) -> None:
     """Let an agent run. In a new turn, the agents below it run too."""
-    for each in [agent] if agent.name in run.progress.states else descendants([agent]):
-        if run.progress.ends[each.name] > 0:
-            del run.progress.ends[each.name]
-            run.ctx.end_of_agents.pop(each.name, None)
+    for member in [agent] if agent.name in run.progress.states else descendants([agent]):
+        if run.progress.ends[member.name] > 0:
+            del run.progress.ends[member.name]
+            run.ctx.end_of_agents.pop(member.name, None)
 
 
 async def start_turn(run: Run, agent: BaseAgent, ctx: InvocationContext) -> None:
@@ -269,16 +271,16 @@ async def start_turn(run: Run, agent: BaseAgent, ctx: InvocationContext) -> None
     reruns = run.restarts.reruns
     is_stage = hasattr(agent, "action")
     around = reruns.around(custom_children(run.restarts.paths[agent.name]))
-    if not (is_custom(agent) or any(is_stage or reruns.is_judged(each) for each in around)):
+    if not (is_custom(agent) or any(is_stage or reruns.is_judged(rerun) for rerun in around)):
         end_replay(run, ctx.branch)  # The turn is new or unfinished.
         finished = run.restarts.turns_of(agent.name)[1]
         if agent.name in run.ctx.agent_states:
             await restore(run, agent.name, run.restarts.outputs_of(agent.name, finished))
             _continue_turn(run, agent, ctx, finished)
     if not (is_custom(agent) or isinstance(agent, LlmAgent) or agent.name in run.ctx.agent_states):
-        for each in descendants(agent.sub_agents):
-            del run.progress.ends[each.name]
-            run.ctx.set_agent_state(each.name)
+        for descendant in descendants(agent.sub_agents):
+            del run.progress.ends[descendant.name]
+            run.ctx.set_agent_state(descendant.name)
     if is_parallel_agent(agent.parent_agent):
         # The parent ends only if each child has this flag, which a custom or a skipped agent never sets.
         run.ctx.end_of_agents[agent.name] = True
@@ -288,9 +290,9 @@ def _continue_turn(run: Run, agent: BaseAgent, ctx: InvocationContext, number: i
     if agent.name in run.restarts.continued:
         check_ends(run, [agent.name])
         return
-    events = (each for each in run.restarts.events_of(agent.name, number) if not each.long_running_tool_ids)
-    final = (each for each in events if each.content and each.is_final_response())
-    run.restarts.continued[agent.name] = any(not each.actions.requested_tool_confirmations for each in final)
+    events = (event for event in run.restarts.events_of(agent.name, number) if not event.long_running_tool_ids)
+    final = (event for event in events if event.content and event.is_final_response())
+    run.restarts.continued[agent.name] = any(not event.actions.requested_tool_confirmations for event in final)
     if _is_declared(run, agent.name):
         repeat_events(run, agent, ctx, number, is_finished=False)
     elif has_results(run, agent, ctx, number):  # Code that continues midway has already used them.
@@ -311,7 +313,7 @@ def check_ends(run: Run, agents: Iterable[str]) -> None:
 
 def _may_run_again(run: Run, agent: BaseAgent) -> bool:
     """Earlier releases ran a finished agent again, and custom agents may rely on that. They had no stages."""
-    return not run.is_strict and not any(hasattr(each, "action") for each in descendants([agent]))
+    return not run.is_strict and not any(hasattr(descendant, "action") for descendant in descendants([agent]))
 
 
 def _find(run: Run, agent: BaseAgent, given: Input, finished: int, *, is_waiting: bool) -> tuple[int | None, bool]:
@@ -344,7 +346,7 @@ def _find(run: Run, agent: BaseAgent, given: Input, finished: int, *, is_waiting
     # A rerun would continue an unfinished turn with another turn's input, so only a position is worth that check.
     may_check = name not in run.progress.states or restarts.doubts.of[name].is_numbered
     # Distinct inputs may only count the items. After a rerun, a later agent may read what that has written.
-    is_distinct = len({frozenset(each.items()) for each in turns.values()}) == len(turns) > 1
+    is_distinct = len({frozenset(turn.items()) for turn in turns.values()}) == len(turns) > 1
     is_distinct = is_distinct and not (may_check and restarts.reruns.left)
     is_planner = is_on_the_way and _only_plans(run, agent)
     is_only = sum(map(given.fits, turns.values())) == 1 and (is_distinct or is_planner)
@@ -355,8 +357,8 @@ def _only_plans(run: Run, agent: BaseAgent) -> bool:
     """Return whether an agent has no tools, or has used none and added no step."""
     if isinstance(agent, LlmAgent) and not (dict(agent)["tools"] or agent.sub_agents):
         return True
-    callers = (each.owner for each in run.history.calls() if each.call.name != EXIT_LOOP)
-    has_called = any(run.is_below(each, agent.name) for each in callers)
+    callers = (call.owner for call in run.history.calls() if call.call.name != EXIT_LOOP)
+    has_called = any(run.is_below(caller, agent.name) for caller in callers)
     return not (has_called or run.restarts.reruns.has_steps(agent.name) or _was_supplied(run, agent))
 
 
@@ -398,8 +400,10 @@ def note_replay(run: Run, request: Request) -> None:
     """Note an assumption if a custom agent inside an `AgentTool` gets an earlier run's result for a request."""
     has_effect = request.repeatable and not request.action.options.get("read_only")
     if request.delegated and has_effect and not run.is_strict and run.steps.step_of(request) in run.steps.inherited:
-        inside = (each for each in run.turns.values() if not each.ended and run.delegate_of(each.context.session))
-        for agent in (each.agent for each in inside if is_custom(each.agent) and each.agent.find_agent(request.agent)):
+        inside = (turn for turn in run.turns.values() if not turn.ended and run.delegate_of(turn.context.session))
+        for agent in (
+            rerun.agent for rerun in inside if is_custom(rerun.agent) and rerun.agent.find_agent(request.agent)
+        ):
             assume(run, f"{agent.name} started again, and {request.agent} {MAY_BE_DUE}")
 
 
@@ -415,16 +419,16 @@ def note_response(run: Run, turn: Turn, response: LlmResponse) -> None:
     turn.prompt = None
     calls = [_call_digest(each) for part in parts if (each := part.function_call)]
     text = "".join(part.text for part in parts if part.text and not part.thought)
-    reruns.add(turns, *(fact(CODE, name, each) for each in prompt))
-    reruns.add(turns, *(fact(MODEL, name, each) for each in calls or [text]))
-    acts = any(hasattr(each, "action") for each in getattr(turn.agent, "tools", None) or ())
+    reruns.add(turns, *(fact(CODE, name, text) for text in prompt))
+    reruns.add(turns, *(fact(MODEL, name, call) for call in calls or [text]))
+    acts = any(hasattr(tool, "action") for tool in getattr(turn.agent, "tools", None) or ())
     acts = acts or (name in turns and reruns.has_steps(name))
     if calls or (acts and not getattr(turn.agent, "output_key", None)):  # Its steps are its choice.
         return
     if delegate := run.delegate_of(turn.context.session):  # A crash has lost its earlier answer.
         reruns.chose_again = name if run.restarts.skipped_by(delegate.call) else reruns.chose_again
     elif turns or not run.ctx.is_resumable:
-        has_asked = any(each.is_question and each.owner == name for each in run.history.calls())
+        has_asked = any(call.is_question and call.owner == name for call in run.history.calls())
         if not has_asked or any(map(reruns.is_judged, reruns.around(turns))):  # It may only have said that it waits.
             reruns.note_answer(turns, name, text)
 
@@ -432,7 +436,7 @@ def note_response(run: Run, turn: Turn, response: LlmResponse) -> None:
 def response_digest(content: types.Content | None) -> str:
     """Identify the texts and calls of a model's response. ADK adds the calls' ids later."""
     parts = (content.parts or []) if content else []
-    return value_digest([_call_digest(each.function_call) if each.function_call else each.text for each in parts])
+    return value_digest([_call_digest(part.function_call) if part.function_call else part.text for part in parts])
 
 
 def note_arguments(run: Run, turn: Turn, request: Request) -> None:
@@ -463,8 +467,8 @@ def reuse_answers(run: Run, turn: Turn, response: LlmResponse) -> None:
     parts = (response.content.parts or []) if response.content else []
     calls = [part.function_call for part in parts if part.function_call]
     tools = turn.request.tools_dict
-    for tool in {each.name or "" for each in calls if not hasattr(tools.get(each.name or ""), "action")}:
-        if found := _answers(run, turn.agent.name, [_call_digest(each) for each in calls if each.name == tool]):
+    for tool in {call.name or "" for call in calls if not hasattr(tools.get(call.name or ""), "action")}:
+        if found := _answers(run, turn.agent.name, [_call_digest(call) for call in calls if call.name == tool]):
             tools[tool] = RecordedTool(tool, found)
 
 
@@ -473,7 +477,7 @@ def replayed_answer(run: Run, context: Context) -> dict[str, Any] | None:
     event = call_event(context)
     if event is None or context.function_call_id in (event.long_running_tool_ids or ()):
         return None
-    keys = [_call_digest(each) for each in event.get_function_calls() if each.id == context.function_call_id]
+    keys = [_call_digest(call) for call in event.get_function_calls() if call.id == context.function_call_id]
     return _answers(run, context.agent_name, keys).get(keys[0])
 
 
@@ -485,12 +489,14 @@ def _answers(run: Run, agent: str, keys: list[str]) -> dict[str, Any]:
     rerun = reruns.repeating(turns, fact(MODEL, agent, keys[0]))
     if rerun is None or not any(map(run.restarts.is_on_the_way, turns[: turns.index(rerun.agent) + 1])):
         return {}
-    asked = [each.target or each for each in run.history.calls() if each.answer is not None and not each.is_unused]
-    results = {each.id: each.response for event in run.history.events() for each in event.get_function_responses()}
-    for number, each in enumerate(asked):
-        key = _call_digest(each.call)
-        if each.event.author == agent and key in keys and key not in found and number not in rerun.answered:
-            found[key] = results.get(each.call.id)
+    asked = [call.target or call for call in run.history.calls() if call.answer is not None and not call.is_unused]
+    results = {
+        response.id: response.response for event in run.history.events() for response in event.get_function_responses()
+    }
+    for number, question in enumerate(asked):
+        key = _call_digest(question.call)
+        if question.event.author == agent and key in keys and key not in found and number not in rerun.answered:
+            found[key] = results.get(question.call.id)
             rerun.answered.add(number)
     if found.keys() != set(keys):
         return {}
@@ -507,10 +513,10 @@ def note_results(run: Run, event: Event) -> None:
     reruns = run.restarts.reruns
     responses = event.get_function_responses()
     turns = custom_children(run.restarts.paths[event.author]) if event.author in run.restarts.paths else open_turns(run)
-    for each in responses:
-        if (event.author, each.id) in reruns.plain_calls and each.id not in asked and turns:
-            reruns.add(turns, fact(CODE, event.author, value_digest([each.name, each.response])))
-    reruns.plain_calls -= {(event.author, each.id) for each in responses}
+    for response in responses:
+        if (event.author, response.id) in reruns.plain_calls and response.id not in asked and turns:
+            reruns.add(turns, fact(CODE, event.author, value_digest([response.name, response.response])))
+    reruns.plain_calls -= {(event.author, response.id) for response in responses}
 
 
 def _prompt(run: Run, agent: BaseAgent, request: LlmRequest, before: list[str]) -> list[str]:
@@ -519,17 +525,17 @@ def _prompt(run: Run, agent: BaseAgent, request: LlmRequest, before: list[str]) 
     new = Counter(texts_in(request))
     added = list(new - old)
     for text in sorted(old - new, key=len, reverse=True):  # A callback has extended or removed it.
-        added = [each.removeprefix(text) if each.startswith(text) else each.removesuffix(text) for each in added]
+        added = [part.removeprefix(text) if part.startswith(text) else part.removesuffix(text) for part in added]
     # A template counts only for a parent's state. Other keys may hold what the agent's earlier turns have written.
     instruction = getattr(agent, "instruction", "")
     is_built = callable(instruction) or agent.before_agent_callback or has_plugins(run)
     is_built = is_built or any(f"{{{key}" in str(instruction) for key in run.restarts.inputs.earlier_keys())
-    return [each.strip() for each in (*before[: bool(is_built)], *added)]
+    return [part.strip() for part in (*before[: bool(is_built)], *added)]
 
 
 def texts_in(request: LlmRequest) -> list[str]:
     """Return the system instruction, and then the other texts."""
     system: object = getattr(request.config, "system_instruction", None)
     contents = [*request.contents, *([system] if isinstance(system, types.Content) else [])]
-    texts = [part.text for each in contents for part in each.parts or [] if part.text]
+    texts = [part.text for content in contents for part in content.parts or [] if part.text]
     return [system if isinstance(system, str) else "", *texts]

@@ -56,11 +56,11 @@ class Turns:
 
     def add(self, given: Input, recorded: list[Digests], *, is_kept: bool) -> None:
         """Note the input of a turn that starts."""
-        fitting = [number for number, each in enumerate(recorded) if given.fits(each)]
+        fitting = [number for number, turn_input in enumerate(recorded) if given.fits(turn_input)]
         self.is_from_top |= not self.inputs and 0 in fitting
         self.is_alike |= len(fitting) > 1 or given.given in self.inputs or (is_kept and 0 in fitting)
         self.is_alike |= any(number < self.matched for number in fitting)
-        others = [each for each in (*recorded, *self.inputs) if not given.fits(each)]
+        others = [turn_input for turn_input in (*recorded, *self.inputs) if not given.fits(turn_input)]
         self.is_numbered |= any(map(given.fits_without_positions, others))
         self.matched = min(fitting, default=self.matched)
         self.recorded_count = len(recorded)
@@ -80,13 +80,13 @@ class Doubts:
 
     def leave(self, parent: str, *, has_repeated_state: bool) -> None:
         """Note that a custom agent has returned with no question open."""
-        for name, each in self.of.items():
-            if each.parent != parent or not each.is_from_top:
+        for name, turns in self.of.items():
+            if turns.parent != parent or not turns.is_from_top:
                 continue
-            if each.is_declared:
-                each.has_diverged = len(each.inputs) < each.recorded_count and self._reruns.has_steps(name)
+            if turns.is_declared:
+                turns.has_diverged = len(turns.inputs) < turns.recorded_count and self._reruns.has_steps(name)
             else:
-                each.has_diverged = not has_repeated_state
+                turns.has_diverged = not has_repeated_state
 
     def problems(self) -> Iterator[tuple[str, bool]]:
         """Yield each doubt with its fix, and whether it rolls the saga back. Otherwise the commit is unproven."""
@@ -114,5 +114,5 @@ class Doubts:
             yield f"code started again, and the state key {key!r} lacks the value that {name} wrote: {_OWN_KEY}"
 
     def _loop_has_steps(self, parent: str) -> bool:
-        looped = (name for name, each in self.of.items() if each.parent == parent and len(each.inputs) > 1)
+        looped = (name for name, turns in self.of.items() if turns.parent == parent and len(turns.inputs) > 1)
         return any(map(self._reruns.has_steps, looped))

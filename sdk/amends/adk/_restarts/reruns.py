@@ -97,7 +97,7 @@ class Reruns:
         metadata = event.custom_metadata or {}
         for name, facts in metadata.get(FACTS, {}).items():
             self._current[name] += facts
-            self._trusted |= {each: name for each in facts if each.startswith(PROGRESS)}
+            self._trusted |= {fact: name for fact in facts if fact.startswith(PROGRESS)}
         if (text := text_of(event)) and not event.get_function_calls():
             self._answers[event.author].add(text)
             for name, facts in self._current.items():
@@ -109,15 +109,15 @@ class Reruns:
 
     def forget(self, agent: str) -> None:
         """Drop an agent's turns, because an agent above it has recorded its position."""
-        for each in (self._finished, self._current, self._unrecorded, self._answers, self.active, self.left):
-            each.pop(agent, None)
+        for by_agent in (self._finished, self._current, self._unrecorded, self._answers, self.active, self.left):
+            by_agent.pop(agent, None)
         self._unchecked.pop(agent, None)
         for agents in (self.reused, self.equal_work, self.reordered):
             agents.discard(agent)
 
     def add(self, agents: Iterable[str], *facts: str) -> None:
         for name in agents:
-            unseen = [each for each in dict.fromkeys(facts) if each not in self._current[name]]
+            unseen = [fact for fact in dict.fromkeys(facts) if fact not in self._current[name]]
             self._current[name] += unseen
             self._unrecorded[name] += unseen
 
@@ -125,7 +125,7 @@ class Reruns:
         """Store the new facts of the turns around an event, and whether it ends a turn that only repeated another."""
         metadata = dict[str, object]()
         name = event.author
-        if facts := {each: found for each in agents if (found := self._unrecorded.pop(each, None))}:
+        if facts := {agent: found for agent in agents if (found := self._unrecorded.pop(agent, None))}:
             metadata[FACTS] = facts
         if event.actions.end_of_agent and (rerun := self.active.pop(name, None)) and self.is_judged(rerun):
             if self.is_new(rerun):
@@ -149,20 +149,20 @@ class Reruns:
         finished = self._finished[event.author]
         self.progress.pop(event.author, None)
         if REPEATED not in (event.custom_metadata or {}):
-            if _work(each for each in facts if each not in finished) & _work(finished):
+            if _work(fact for fact in facts if fact not in finished) & _work(finished):
                 self.equal_work.add(event.author)
             finished |= dict.fromkeys(facts)
 
     def note_answer(self, agents: Iterable[str], agent: str, text: str) -> None:
         """Note a model's text that code may act on. `agents` are the turns around it."""
-        facts = (one for each in agents for one in self._current[each] if one not in self._earlier[each])
-        is_asked_again = not self._continuing and not any(each.startswith(CODE) for each in facts)
+        facts = (one for name in agents for one in self._current[name] if one not in self._earlier[name])
+        is_asked_again = not self._continuing and not any(fact.startswith(CODE) for fact in facts)
         if is_asked_again and self._answers[agent] and text not in self._answers[agent]:
             self.chose_again = agent
 
     def check_progress(self, parent: str, changes: Iterable[tuple[str, str]]) -> str:
         """Return a reason if a custom agent repeats a state change that was taken for a sign of its progress."""
-        if agent := next(filter(None, (self._trusted.get(fact(PROGRESS, parent, *each)) for each in changes)), ""):
+        if agent := next(filter(None, (self._trusted.get(fact(PROGRESS, parent, *change)) for change in changes)), ""):
             return _reason(Rerun(agent, parent, []), "has added a step")
         return ""
 
@@ -178,16 +178,16 @@ class Reruns:
         """Drop a turn that has had no event."""
         self.active.pop(agent, None)
         unrecorded = self._unrecorded.pop(agent, [])
-        self._current[agent] = [each for each in self._current[agent] if each not in unrecorded]
+        self._current[agent] = [fact for fact in self._current[agent] if fact not in unrecorded]
 
     def around(self, agents: Iterable[str]) -> list[Rerun]:
         return [self.active[name] for name in agents if name in self.active]
 
     def finished_steps(self, agent: str) -> list[str]:
-        return [each.removeprefix(STEP_NAME) for each in self._finished[agent] if each.startswith(STEP_NAME)]
+        return [fact.removeprefix(STEP_NAME) for fact in self._finished[agent] if fact.startswith(STEP_NAME)]
 
     def has_steps(self, agent: str) -> bool:
-        return any(each.startswith(STEP_NAME) for each in (*self._finished[agent], *self._current[agent]))
+        return any(fact.startswith(STEP_NAME) for fact in (*self._finished[agent], *self._current[agent]))
 
     def is_judged(self, rerun: Rerun) -> bool:
         return _JUDGED in self._current[rerun.agent]
@@ -199,25 +199,25 @@ class Reruns:
     def _first_change(self, agent: str) -> str:
         """Return the source of the first difference from the finished turns. Earlier releases recorded no facts."""
         known = self._finished[agent]
-        changes = (each[:2] for each in self._current[agent] if known and each not in known)
-        return next((each for each in changes if each in (CODE, MODEL)), "")
+        changes = (fact[:2] for fact in self._current[agent] if known and fact not in known)
+        return next((change for change in changes if change in (CODE, MODEL)), "")
 
     def is_new(self, rerun: Rerun) -> bool:
         change = self._first_change(rerun.agent)
         known = self._finished[rerun.agent]
-        has_new_step = any(each.startswith(STEP_NAME) and each not in known for each in self._current[rerun.agent])
+        has_new_step = any(fact.startswith(STEP_NAME) and fact not in known for fact in self._current[rerun.agent])
         if (change == CODE or (change == MODEL and has_new_step)) and not (self.chose_again or rerun.is_declared):
             self._continuing.add(rerun.parent)
         return rerun.parent in self._continuing
 
     def reusable(self, agents: Iterable[str]) -> list[str]:
         """Return the steps that stand for an equal repeatable request, unless the turn is known to be new."""
-        reruns = (each for each in self.around(agents) if not (self.is_judged(each) and self.is_new(each)))
-        return [name for each in reruns for name in each.reusable]
+        reruns = (rerun for rerun in self.around(agents) if not (self.is_judged(rerun) and self.is_new(rerun)))
+        return [name for rerun in reruns for name in rerun.reusable]
 
     def reuse(self, agents: Iterable[str], step: str, *, may_be_due: bool) -> str:
         """Note a reused step. Return a reason to roll back if an unfinished turn may need that effect again."""
-        for rerun in (each for each in self.around(agents) if step in each.reusable):
+        for rerun in (rerun for rerun in self.around(agents) if step in rerun.reusable):
             if may_be_due and not self.is_judged(rerun):
                 return _reason(rerun, f"repeats the request of step {step}")
             rerun.reusable.remove(step)
@@ -227,8 +227,8 @@ class Reruns:
 
     def check_approved(self, agents: Iterable[str], step: str) -> str:
         """Return a reason if an approved tool of an unfinished turn repeats a finished one. It would ask forever."""
-        reruns = (each for each in self.around(agents) if step in each.reusable and not self.is_judged(each))
-        return next((_reason(each, f"uses an approval to repeat step {step}") for each in reruns), "")
+        reruns = (rerun for rerun in self.around(agents) if step in rerun.reusable and not self.is_judged(rerun))
+        return next((_reason(rerun, f"uses an approval to repeat step {step}") for rerun in reruns), "")
 
     def skip_unchecked(self, agent: str) -> None:
         """Note that a turn is skipped although code could have given it another item."""
@@ -240,8 +240,8 @@ class Reruns:
 
     def repeating(self, agents: Iterable[str], call: str) -> Rerun | None:
         """Return a rerun that is not known to be new, if a finished turn has the fact of this call."""
-        reruns = (each for each in self.around(agents) if self.is_judged(each) and not self.is_new(each))
-        return next((each for each in reruns if call in self._finished[each.agent]), None)
+        reruns = (rerun for rerun in self.around(agents) if self.is_judged(rerun) and not self.is_new(rerun))
+        return next((rerun for rerun in reruns if call in self._finished[rerun.agent]), None)
 
     def judge(self, agents: Sequence[str], step: str, *, is_refused: bool, trusts_model: bool) -> str:
         """Return a reason to roll back in place of a new effect.
@@ -264,8 +264,8 @@ class Reruns:
 
 def _work(facts: Iterable[str]) -> set[str]:
     """Return the steps among these facts, without the part of each name that identifies the call."""
-    steps = (each for each in facts if each.startswith(STEP_NAME))
-    return {each[:-15] if call_of(each) else each for each in steps}
+    steps = (fact for fact in facts if fact.startswith(STEP_NAME))
+    return {step[:-15] if call_of(step) else step for step in steps}
 
 
 def _reason(rerun: Rerun, problem: str) -> str:

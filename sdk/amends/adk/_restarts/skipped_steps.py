@@ -64,7 +64,7 @@ class _Earlier:
 
 
 def path_of(agent: BaseAgent) -> Path:
-    return tuple((each.name, is_custom(each)) for each in reversed([agent, *ancestors(agent)]))
+    return tuple((member.name, is_custom(member)) for member in reversed([agent, *ancestors(agent)]))
 
 
 class Restarts:
@@ -130,8 +130,8 @@ class Restarts:
         """Read the earlier runs. `steps` are all their steps, oldest first, and `effects` those with an effect."""
         self._steps = steps
         outer = len(path_of(sequence)) - 1
-        self.paths = {each.name: path_of(each)[outer:] for each in (sequence, *descendants(agents))}
-        self.loaded = {each.id for each in events}
+        self.paths = {member.name: path_of(member)[outer:] for member in (sequence, *descendants(agents))}
+        self.loaded = {event.id for event in events}
         callers: dict[str | None, Path] = {}
         for position, event in enumerate(events):
             metadata = event.custom_metadata or {}
@@ -142,11 +142,12 @@ class Restarts:
             own = recorded or self.paths.get(event.author)
             # The events of a tool's node record no path. Its steps belong to the turn of the model that called it.
             if not (
-                path := own or next((each for call, each in callers.items() if is_under_call(event.branch, call)), ())
+                path := own
+                or next((caller for call, caller in callers.items() if is_under_call(event.branch, call)), ())
             ):
                 continue
-            callers |= dict.fromkeys((each.id for each in event.get_function_calls()), path)
-            calls = {call_digest(event.id, each.id) for each in event.get_function_calls()}
+            callers |= dict.fromkeys((call.id for call in event.get_function_calls()), path)
+            calls = {call_digest(event.id, call.id) for call in event.get_function_calls()}
             added = [name for name in effects if name == metadata.get(keys.STEP) or (calls and call_of(name) in calls)]
             listed: dict[str, str] = event.actions.state_delta.get(keys.OWN_STEPS, {})
             self.received.update(metadata.get(keys.RECEIVED, ()), listed)
@@ -169,7 +170,7 @@ class Restarts:
         choices = {_Choice(by, child, self._ends[child]) for by, child in _pairs(path)}
         found = self._earlier.setdefault(name, _Earlier(position, path, choices | own))
         if not own:  # The tool or the callback that requested the step has returned.
-            found.choices = {each for each in found.choices if each.child}
+            found.choices = {choice for choice in found.choices if choice.child}
 
     def _track(self, event: Event, position: int, path: Path) -> None:
         """Count an event of an earlier run in the turns of the agents that lead to its author."""
@@ -196,13 +197,17 @@ class Restarts:
         else:
             self._ends[author] += bool(actions.end_of_agent)
         if actions.agent_state is not None:  # As in `Progress`, the agents below start afresh.
-            below = {name for name, each in self.paths.items() if name != author and author in dict(each)}
+            below = {name for name, agent_path in self.paths.items() if name != author and author in dict(agent_path)}
             self._to_continue -= below
-            self._known = {key: each for key, each in self._known.items() if key[0] not in below}
+            self._known = {key: known for key, known in self._known.items() if key[0] not in below}
             if dict(path).get(author):
                 self._known[author, _AGENT_STATE] = self._known_at(event, author)
             parents = {author, *below}
-            self.sent = [each for each in self.sent if parents.isdisjoint(self.custom_callers(each.author)[-1:])]
+            self.sent = [
+                sent_event
+                for sent_event in self.sent
+                if parents.isdisjoint(self.custom_callers(sent_event.author)[-1:])
+            ]
             for name in below:
                 del self._ends[name]
                 self._unfinished.pop(name, None)
@@ -211,8 +216,10 @@ class Restarts:
                 self._outputs.pop(name, None)
                 self.events.pop(name, None)
                 self.reruns.forget(name)
-            for each in self._earlier.values():
-                each.choices = {one._replace(turn=_NO_TURN) if one.child in below else one for one in each.choices}
+            for earlier in self._earlier.values():
+                earlier.choices = {
+                    one._replace(turn=_NO_TURN) if one.child in below else one for one in earlier.choices
+                }
 
     def _load_turns(self, event: Event, path: Path) -> None:
         """Read what an event says about the inputs, the stages and the outputs of the turns around it."""
@@ -226,7 +233,9 @@ class Restarts:
             for name in children:
                 self._staged.setdefault(name, {}).setdefault(self._ends[name], []).append(event)
         changes = {
-            key: each for key, each in event.actions.state_delta.items() if key != keys.OWN_STEPS and writes(event, key)
+            key: value
+            for key, value in event.actions.state_delta.items()
+            if key != keys.OWN_STEPS and writes(event, key)
         }
         changes = {key: _UNSTORED for key in metadata.get(keys.TEMPORARY, ()) if key != keys.LOOP_EXIT} | changes
         for name in filter(self._turns.get, custom_children(path)):  # An `after_agent_callback` writes after the end.
@@ -237,25 +246,27 @@ class Restarts:
 
     def _known_at(self, event: Event, agent: str) -> list[str]:
         unclaimed = (event.custom_metadata or {}).get(keys.UNCLAIMED, ())
-        return [name for name, each in self._earlier.items() if agent in dict(each.path) and name not in unclaimed]
+        return [
+            name for name, earlier in self._earlier.items() if agent in dict(earlier.path) and name not in unclaimed
+        ]
 
     def continue_at(self, agent: str, point: int = _AGENT_STATE) -> None:
         """Claim the steps before a sub-agent's recorded turn, or before a custom agent's latest write."""
         outer = self.custom_callers(agent)[: -1 if point >= 0 else None]
         for name in self._known.get((agent, point), ()):
-            self._earlier[name].choices = {each for each in self._earlier[name].choices if each.by in outer}
+            self._earlier[name].choices = {choice for choice in self._earlier[name].choices if choice.by in outer}
 
     def rejoin(self, agent: str) -> None:
         """Note that a custom agent has reached the point where it stopped.
 
         If it has made no other choice on its way, its state still describes the steps that came before that state.
         """
-        has_new_step = any(each.by == agent and step not in self._steps for each, step in self._requested)
+        has_new_step = any(choice.by == agent and step not in self._steps for choice, step in self._requested)
         if not (self.is_strict or has_new_step or self.inputs.has_overwritten(agent)):
             self.continue_at(agent, _SESSION_STATE)
 
     def unclaimed(self) -> list[str]:
-        return [name for name, each in self._earlier.items() if each.choices]
+        return [name for name, earlier in self._earlier.items() if earlier.choices]
 
     def close(self, event: Event | None) -> tuple[list[str], str]:
         """Settle the choices that no resume repeats after this event. None stands for the commit.
@@ -275,7 +286,7 @@ class Restarts:
         skipped = list[str]()
         reason = ""
         for name, step in self._earlier.items():
-            closed = {each for each in step.choices if is_closed(each, step)}
+            closed = {choice for choice in step.choices if is_closed(choice, step)}
             step.choices -= closed
             skipped += [name] if closed else []
             for by, child, turn in sorted(closed):
@@ -299,13 +310,13 @@ class Restarts:
         The turns are numbered from the next one, so those that this run has passed are negative.
         """
         entries = self._entries[agent]
-        turns = {number - entries: each for number, each in self._turns.get(agent, {}).items()}
+        turns = {number - entries: turn for number, turn in self._turns.get(agent, {}).items()}
         return turns, self._ends[agent] - entries
 
     def inputs_of(self, agent: str) -> list[Digests]:
         """Return the inputs of an agent's recorded turns, without that of an interrupted rerun."""
         last = self._ends[agent] if agent in self.reruns.interrupted else None
-        return [each for number, each in self._turns.get(agent, {}).items() if number != last]
+        return [turn for number, turn in self._turns.get(agent, {}).items() if number != last]
 
     def stages_in(self, agent: str, number: int) -> list[Event]:
         """Return the events of the stages in a recorded turn, numbered as in `turns_of`."""
@@ -321,8 +332,8 @@ class Restarts:
 
     def take_turn(self, agent: str, number: int) -> None:
         """Remove a recorded turn, so that no later one matches it."""
-        taken = {each.id for each in self.stages_in(agent, number)}
-        self.sent = [each for each in self.sent if each.id not in taken]
+        taken = {stage.id for stage in self.stages_in(agent, number)}
+        self.sent = [event for event in self.sent if event.id not in taken]
         del self._turns[agent][number + self._entries[agent]]
 
     def pass_turns(self, agent: str, count: int) -> None:
@@ -341,8 +352,8 @@ class Restarts:
             self.rejoin(choice.by)
         if choice.turn >= self._ends[agent]:
             self._to_continue.discard(agent)
-        for each in self._earlier.values():
-            each.choices.discard(choice)
+        for earlier in self._earlier.values():
+            earlier.choices.discard(choice)
         began = [position for name, position in self._unfinished.items() if agent in dict(self.paths[name])]
         if not (began and choice.by and choice.turn == self._ends[agent]):
             return ""
@@ -357,14 +368,16 @@ class Restarts:
         self.keep(name)
         choices = [_Choice(by, child) for by, child in _pairs(path)] + [_Choice(owner)] * bool(owner)
         reason = ""
-        for each in choices if name in self._steps[-1:] and name not in self._earlier else ():  # It was interrupted.
-            self.rejoin(each.by)
+        for choice in choices if name in self._steps[-1:] and name not in self._earlier else ():  # It was interrupted.
+            self.rejoin(choice.by)
         if name in self._steps:
             before = self._steps[: self._steps.index(name) + 1]
-            reason = next(filter(None, (self._detour(each, lambda step: step not in before) for each in choices)), "")
+            reason = next(
+                filter(None, (self._detour(choice, lambda step: step not in before) for choice in choices)), ""
+            )
         elif not dict(self.paths.get(owner, ())).get(owner, True) and owner in self._unfinished:
             reason = self._reason(owner)  # The agent of this `before_agent_callback` is about to continue.
-        self._requested += [(each, name) for each in choices]
+        self._requested += [(choice, name) for choice in choices]
         return reason
 
     def keep(self, name: str) -> None:
@@ -374,7 +387,7 @@ class Restarts:
     def steps_of(self, agent: str) -> list[str]:
         """Return the steps of an agent and those below it, without the ones that they have skipped themselves."""
         dropped = {name for names in self._dropped.values() for name in names}
-        return [name for name, each in self._earlier.items() if agent in dict(each.path) and name not in dropped]
+        return [name for name, earlier in self._earlier.items() if agent in dict(earlier.path) and name not in dropped]
 
     def leave(self, agent: str) -> list[str] | None:
         """Note that a custom agent has returned. Return its skipped steps, or None if they are already recorded."""
@@ -383,14 +396,14 @@ class Restarts:
         return None if before == self._dropped[agent] else self._dropped[agent]
 
     def skipped_by(self, by: str) -> list[str]:
-        return [name for name, each in self._earlier.items() if any(one.by == by for one in each.choices)]
+        return [name for name, earlier in self._earlier.items() if any(one.by == by for one in earlier.choices)]
 
     def _detour(self, choice: _Choice, is_later: Callable[[str], bool]) -> str:
         """Return a reason if code has skipped a step and requested a later one before it returned to this choice."""
         others = (
             step
-            for each, step in self._requested
-            if each.by == choice.by and (each.child != choice.child or not each.child)
+            for requested, step in self._requested
+            if requested.by == choice.by and (requested.child != choice.child or not requested.child)
         )
         return self._reason(choice.by, is_later) if any(map(is_later, others)) else ""
 

@@ -45,7 +45,7 @@ class Input:
 
     def new_keys(self, recorded: Collection[Digests]) -> list[str]:
         """Return the keys whose values no recorded turn had."""
-        return [key for key, value in self.given.items() if all(each.get(key) != value for each in recorded)]
+        return [key for key, value in self.given.items() if all(inputs.get(key) != value for inputs in recorded)]
 
     def as_recorded(self, recorded: Collection[Digests]) -> Input | None:
         """Replace the new values, such as a time, by those of a recorded turn, if the other values identify one."""
@@ -110,8 +110,8 @@ class Inputs:
 
     def earlier_keys(self) -> list[str]:
         """Return the state keys that custom agents wrote in earlier runs and not in this one."""
-        keys = (each.keys() - self._written[name].keys() for name, each in self._earlier.items())
-        return [key.removeprefix("state:") for each in keys for key in each]
+        keys = (earlier.keys() - self._written[name].keys() for name, earlier in self._earlier.items())
+        return [key.removeprefix("state:") for group in keys for key in group]
 
     def take(self, agent: BaseAgent, callers: Sequence[str], session: Session) -> Input:
         """Return the input of the turn that starts now. `callers` are the custom agents above it, outermost first."""
@@ -126,8 +126,10 @@ class Inputs:
         given |= _without_event(session, self._initial.get(callers[0], {}), callers, self.replayed)
         given |= {"text": _input_digest(texts)} if texts else {}
         # Only ADK calls an instruction function, because a call can have effects.
-        instructions = (getattr(each, "instruction", None) for each in descendants([agent]))
-        given["instruction"] = _input_digest([each for each in instructions if isinstance(each, str)])
+        instructions = (getattr(descendant, "instruction", None) for descendant in descendants([agent]))
+        given["instruction"] = _input_digest(
+            [instruction for instruction in instructions if isinstance(instruction, str)]
+        )
         return Input(earlier | given, given)
 
 
@@ -141,9 +143,9 @@ def _without_event(
     session: Session, initial: Digests, callers: Sequence[str], replayed: Mapping[str, object]
 ) -> Digests:
     """Return the state changes that no event holds: direct assignments, and the `temp:` keys of `callers`."""
-    stored = {key: value for each in session.events for key, value in each.actions.state_delta.items()}
-    events = (each for each in session.events if each.author not in callers)
-    foreign = {key for each in events for key in (each.custom_metadata or {}).get(TEMPORARY, ())}
+    stored = {key: value for event in session.events for key, value in event.actions.state_delta.items()}
+    events = (event for event in session.events if event.author not in callers)
+    foreign = {key for event in events for key in (event.custom_metadata or {}).get(TEMPORARY, ())}
     foreign |= {key for key, value in replayed.items() if session.state.get(key) is value}
     # ADK itself assigns the credential from a user's answer, and only that run has it.
     foreign |= {key for key, value in session.state.items() if isinstance(value, AuthCredential)}
