@@ -39,13 +39,22 @@ if TYPE_CHECKING:
     from langgraph.store.base import BaseStore
     from langgraph.types import StateSnapshot
 
-TASK_KEY, CHECKPOINT_MAP_KEY = "langgraph_checkpoint_ns", "checkpoint_map"
-TRIGGER_PREFIX, JOIN_PREFIX, SENDS_CHANNEL = "branch:to:", "join:", "__pregel_tasks"
-INTERRUPT_CHANNEL, RESUME_CHANNEL, HANDLED_CHANNEL = "__interrupt__", "__resume__", "__error_source_node__"
-NO_WRITES_CHANNEL, DELTA_COUNTERS_KEY = "__no_writes__", "counters_since_delta_snapshot"
-SUBGRAPH_COUNTER, CALL_COUNTER = "subgraph_counter", "call_counter"
-RESUMING_KEY, CALLER_KEY = "__pregel_resuming", "amends_caller"
-CHECKPOINTER_KEY, DURABILITY_KEY = "__pregel_checkpointer", "__pregel_durability"
+TASK_KEY = "langgraph_checkpoint_ns"
+CHECKPOINT_MAP_KEY = "checkpoint_map"
+TRIGGER_PREFIX = "branch:to:"
+JOIN_PREFIX = "join:"
+SENDS_CHANNEL = "__pregel_tasks"
+INTERRUPT_CHANNEL = "__interrupt__"
+RESUME_CHANNEL = "__resume__"
+HANDLED_CHANNEL = "__error_source_node__"
+NO_WRITES_CHANNEL = "__no_writes__"
+DELTA_COUNTERS_KEY = "counters_since_delta_snapshot"
+SUBGRAPH_COUNTER = "subgraph_counter"
+CALL_COUNTER = "call_counter"
+RESUMING_KEY = "__pregel_resuming"
+CALLER_KEY = "amends_caller"
+CHECKPOINTER_KEY = "__pregel_checkpointer"
+DURABILITY_KEY = "__pregel_durability"
 COMMAND_TASK = str(UUID(int=0))
 """A checkpoint holds the writes of a `Command` input under this task id."""
 MANAGED_KEYS = ("remaining_steps", "is_last_step")
@@ -102,7 +111,8 @@ def hooks(
 
     def get_null_resume(_consume: bool = False) -> object:
         call = next(frame.f_locals for frame, _ in walk_stack(currentframe()) if frame.f_code is interrupt.__code__)
-        scratchpad, answer = call["scratchpad"], on_question(call["value"])
+        scratchpad = call["scratchpad"]
+        answer = on_question(call["value"])
         object.__setattr__(scratchpad, "resume", _UnstoredAnswers(scratchpad.resume))
         _current.length = answer.number if isinstance(answer, Unanswered) else call["idx"]
         return None if isinstance(answer, Unanswered) else answer
@@ -169,7 +179,8 @@ class _ResumesOwnCall(NamedTuple):
 
     def __bool__(self) -> bool:
         loop = cast("Any", currentframe()).f_back.f_locals["self"]
-        stored, parents = loop.checkpoint_metadata, loop.config["configurable"][CHECKPOINT_MAP_KEY]
+        stored = loop.checkpoint_metadata
+        parents = loop.config["configurable"][CHECKPOINT_MAP_KEY]
         # A checkpoint of `update_state` keeps the parents, and names no caller.
         return bool(stored.get("parents") == parents and stored.get(CALLER_KEY, self.caller) == self.caller)
 
@@ -224,7 +235,8 @@ def effective_input(state: object, runnable: object) -> object:
         state = {each.name: getattr(state, each.name) for each in fields(state)}
     elif not isinstance(state, dict):
         return state
-    keys, items = _input_keys(runnable), cast("dict[object, object]", state).items()
+    keys = _input_keys(runnable)
+    items = cast("dict[object, object]", state).items()
     return {key: value for key, value in items if key not in MANAGED_KEYS and (keys is None or key in keys)}
 
 
@@ -240,7 +252,8 @@ class _Counter:
     """Replaces a counter of a task. Its retries share it, and must read it without taking a number."""
 
     def __init__(self, first: int) -> None:
-        self.next, self._lock = first, threading.Lock()
+        self.next = first
+        self._lock = threading.Lock()
 
     def __call__(self) -> int:
         with self._lock:
@@ -384,7 +397,8 @@ def apply_update(graph: Any, state: StateSnapshot, checkpoint: CheckpointTuple, 
 
     A key gets None if its channel is of a kind that may keep its value outside this checkpoint.
     """
-    pairs, values = update_pairs(command), dict[str, Any]()
+    pairs = update_pairs(command)
+    values = dict[str, Any]()
     writes = [*((key, value) for _, key, value in checkpoint.pending_writes or ()), *pairs]
     for key in (key for key in dict(pairs) if type(graph.channels[key]) in (LastValue, BinaryOperatorAggregate)):
         empty: object = cast("Any", LastValue(object)).checkpoint()

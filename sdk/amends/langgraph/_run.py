@@ -39,7 +39,9 @@ from amends.v1.saga_pb2 import Intent
 
 log = logging.getLogger("amends.langgraph")
 
-REQUIRED_KEY, COMMIT_KEY, LOST_KEY = "amends_required_steps", "amends_commit", "amends_lost_steps"
+REQUIRED_KEY = "amends_required_steps"
+COMMIT_KEY = "amends_commit"
+LOST_KEY = "amends_lost_steps"
 
 
 # A checkpoint that holds a `GraphRun` names this module, so the class must stay here.

@@ -29,7 +29,9 @@ if TYPE_CHECKING:
     from amends._definition.methods import Call
     from amends.v1.saga_pb2 import Saga
 
-FAILURE_NOTE, LAST_STEP_NOTE, CONFIG_KEY = "amends_failure", "amends_last_step", "__amends_saga"
+FAILURE_NOTE = "amends_failure"
+LAST_STEP_NOTE = "amends_last_step"
+CONFIG_KEY = "__amends_saga"
 
 
 def valid_step_name(name: str) -> str:
@@ -51,7 +53,9 @@ class GraphSaga(AttachedSaga):
         parts = attached._session, attached._requests, attached._wait_timeout  # noqa: SLF001 - this replaces it
         super().__init__(*parts, create=attached._create)  # noqa: SLF001 - the same
         self.failures: dict[str, Exception] = {}
-        self.loop, self.tasks, self._thread = asyncio.get_running_loop(), Tasks(thread, self._running), thread
+        self.loop = asyncio.get_running_loop()
+        self.tasks = Tasks(thread, self._running)
+        self._thread = thread
 
     @property
     def found(self) -> Saga:
@@ -138,7 +142,8 @@ class GraphSaga(AttachedSaga):
         return await self._send(name, key, send)
 
     async def _act(self, step: str, key: str, send: Callable[[str], Awaitable[Any]]) -> Any:
-        name, guard = self.tasks.steps.name_step(step, key), self.tasks.watchdog.guard
+        name = self.tasks.steps.name_step(step, key)
+        guard = self.tasks.watchdog.guard
         attempt = await guard(self.tasks.steps.request(name))
         try:
             result = await self._send(name, key, send)

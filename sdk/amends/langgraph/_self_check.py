@@ -58,7 +58,8 @@ async def check_langgraph() -> None:
 
 async def _probe_tasks() -> bool:
     answers: dict[object, object] = {"first": "yes", "second": lg.Unanswered(7)}
-    calls, seen = list[object](), list[object]()
+    calls = list[object]()
+    seen = list[object]()
 
     async def called(_: int) -> None:
         metadata = get_config().get("metadata", {})
@@ -130,9 +131,11 @@ async def _probe_checkpoints() -> bool:
     state = cast("Any", TypedDict)("State", {"key": int, "delta": Annotated[list[int], DeltaChannel(max)]})
     builder: Any = StateGraph(state)
     builder.add_node(empty).add_node(fail, error_handler=ask).add_edge(START, "empty").add_edge(START, "fail")
-    graph, config = builder.compile(saver := InMemorySaver()), cast("Any", {"configurable": {"thread_id": "1"}})
+    graph = builder.compile(saver := InMemorySaver())
+    config = cast("Any", {"configurable": {"thread_id": "1"}})
     await graph.ainvoke({"key": 1}, config)
-    paused, head = await graph.aget_state(config), cast("CheckpointTuple", await saver.aget_tuple(config))
+    paused = await graph.aget_state(config)
+    head = cast("CheckpointTuple", await saver.aget_tuple(config))
     await graph.aupdate_state(config, {"key": 2}, as_node=START)
     edited = cast("CheckpointTuple", await saver.aget_tuple(head.config))
     await graph.ainvoke(Command(resume=True), config)
@@ -148,7 +151,8 @@ async def _probe_checkpoints() -> bool:
 
 
 async def _probe_retry() -> bool:
-    runs, retries = list[object](), list[object]()
+    runs = list[object]()
+    retries = list[object]()
 
     class Handler(BaseCallbackHandler):
         run_inline = True

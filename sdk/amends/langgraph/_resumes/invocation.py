@@ -58,10 +58,15 @@ if TYPE_CHECKING:
 
     from amends._client.client import SagaClient
 
-THREAD_LABEL, INPUT_LABEL = "langgraph.thread", "langgraph.input"
-ANSWER_NOTE, UPDATE_NOTE, INVALID_NOTE = "amends_answer", "amends_update", "amends_invalid_answer"
-RETURNED_NOTE, ADDRESSED_NOTE = "amends_returned", "amends_addressed"
-INPUT_KEY, REMEMBERED_NOTE = "amends_input", "amends_remembered"
+THREAD_LABEL = "langgraph.thread"
+INPUT_LABEL = "langgraph.input"
+ANSWER_NOTE = "amends_answer"
+UPDATE_NOTE = "amends_update"
+INVALID_NOTE = "amends_invalid_answer"
+RETURNED_NOTE = "amends_returned"
+ADDRESSED_NOTE = "amends_addressed"
+INPUT_KEY = "amends_input"
+REMEMBERED_NOTE = "amends_remembered"
 ROLLBACK_STATES = (Saga.STATE_COMPENSATING, Saga.STATE_COMPENSATED, Saga.STATE_COMPENSATION_FAILED)
 TIME_TRAVEL = "time travel is refused: the saga's steps would not match the fork; abort the saga and start a new one"
 
@@ -95,8 +100,12 @@ class Invocation:
         saga_id: str,
         options: dict[str, Any],
     ) -> None:
-        self._graph, self._config, self._saga_id, self._options = graph, config, saga_id, options
-        self._starts, self.stays_paused = not (given is None or isinstance(given, Command)), False
+        self._graph = graph
+        self._config = config
+        self._saga_id = saga_id
+        self._options = options
+        self._starts = not (given is None or isinstance(given, Command))
+        self.stays_paused = False
         self._input: Any = given
         self._shown: list[str] = []
         self._fresh: dict[str, object] = {}
@@ -109,8 +118,10 @@ class Invocation:
         with as_root_graph():
             self._merged = merge_configs(graph.config, config)
         self.thread = Thread(getattr(graph, "checkpointer", None), self._merged, saga_id)
-        self._turn, self._edits = Turn(self.thread), Edits(graph, self.thread, saga_id, options.get("interrupt_before"))
-        self.labels, self._metadata = {THREAD_LABEL: self.thread.id[:256]}, {SAGA_KEY: saga_id}
+        self._turn = Turn(self.thread)
+        self._edits = Edits(graph, self.thread, saga_id, options.get("interrupt_before"))
+        self.labels = {THREAD_LABEL: self.thread.id[:256]}
+        self._metadata = {SAGA_KEY: saga_id}
         if self._starts:
             self.labels[INPUT_LABEL] = self._metadata[INPUT_KEY] = self.thread.digest(self._input)
         self._addressed = checkpoint_of(config) and self.thread.digest([checkpoint_of(config), self._input])
@@ -133,7 +144,9 @@ class Invocation:
 
     async def inspect(self, client: SagaClient) -> None:
         """Refuse a call that does not fit the thread. This comes before the saga is created."""
-        thread, address, given = self.thread, self._merged.get("configurable", {}), self._input
+        thread = self.thread
+        address = self._merged.get("configurable", {})
+        given = self._input
         await check_langgraph()
         if isinstance(given, Command) and cast("Any", given).goto:
             raise GraphRunError(
@@ -298,7 +311,8 @@ class Invocation:
         state = await self._resumable_state()
         pause = await self._pause(state)
         returned = [_Pause(*each) for each in await self.thread.notes(RETURNED_NOTE)]
-        self._pending, self._is_returned = state.interrupts, pause in returned
+        self._pending = state.interrupts
+        self._is_returned = pause in returned
         has_failed = all(each.checkpoint_id != pause.checkpoint_id for each in returned)
         must_wait = has_failed and await self._may_be_at_breakpoint(state)
         if self._starts or await self._is_late_repeat(state.config) or (self._input is None and self._turn.overlapped):
@@ -348,7 +362,8 @@ class Invocation:
 
     async def _subgraph_heads(self, state: StateSnapshot) -> dict[str, CheckpointTuple]:
         """Return the last checkpoint that the saga wrote in each subgraph of the current superstep, by namespace."""
-        heads, current = await self.thread.heads(self._saga_id), checkpoint_of(state.config)
+        heads = await self.thread.heads(self._saga_id)
+        current = checkpoint_of(state.config)
         return {name: each for name, each in heads.items() if each.metadata.get("parents", {}).get("") == current}
 
     async def unknown_nodes(self) -> set[str]:
@@ -357,7 +372,8 @@ class Invocation:
     async def owns_thread(self) -> bool:
         """Whether the thread's latest checkpoint continues the saga's last one."""
         # In this order, the checkpoints that a duplicate run writes meanwhile do no harm.
-        own, origin = await self.thread.latest_of(self._saga_id), await self.thread.origin()
+        own = await self.thread.latest_of(self._saga_id)
+        origin = await self.thread.origin()
         if own is None or origin is None or recorded(origin, SAGA_KEY) != self._saga_id:
             return False
         return origin.checkpoint["id"] >= own.checkpoint["id"]
@@ -366,7 +382,8 @@ class Invocation:
         """Run the graph until it pauses or ends."""
         if self.stays_paused:
             return
-        self._turn.invoked, tasks.breakpoints = True, self._breakpoints
+        self._turn.invoked = True
+        tasks.breakpoints = self._breakpoints
         tasks.subgraph_nodes = {name for name, node in self._graph.nodes.items() if isinstance(node.bound, Pregel)}
         stored = await self._accepted(*self._fresh)
         answers = {key: self._fresh.get(each.slot, each.value) for key, each in stored.items()}  # keeps a tuple a tuple
@@ -404,7 +421,8 @@ class Invocation:
         """Refuse the call if its answer has failed a `response_schema`, and let the interrupt take another answer."""
         if not is_invalid_resume(error):
             return
-        answers, pending = await self._answers(), (await self.state()).interrupts
+        answers = await self._answers()
+        pending = (await self.state()).interrupts
         typed = [each.id for each in pending if each.response_schema is not None]
         if slots := [answers[key].slot for key in typed if key in answers]:
             for slot in slots:
@@ -477,7 +495,8 @@ class Invocation:
 
         LangGraph would run both of two answers, and would drop a spare answer or keep it for the next question.
         """
-        pending, resume = [each.id for each in state.interrupts], cast("object", command.resume)
+        pending = [each.id for each in state.interrupts]
+        resume = cast("object", command.resume)
         answers = _answers_by_id(resume, self._shown)
         digests = {key: self.thread.digest(answer) for key, answer in answers.items()}
         given = {key: each.digest for key, each in (await self._answers()).items()}
@@ -522,10 +541,8 @@ class Invocation:
 
     async def _answers(self) -> dict[str, _Answer]:
         """Return the stored answers by interrupt id, without those that have failed their `response_schema`."""
-        invalid, stored = (
-            await self.thread.notes(INVALID_NOTE),
-            map(_Answer._make, await self.thread.notes(ANSWER_NOTE)),
-        )
+        invalid = await self.thread.notes(INVALID_NOTE)
+        stored = map(_Answer._make, await self.thread.notes(ANSWER_NOTE))
         return {each.slot.rstrip("+"): each for each in stored if each.slot not in invalid}
 
     async def _accepted(self, *slots: str) -> dict[str, _Answer]:
@@ -537,7 +554,9 @@ class Invocation:
         self, state: StateSnapshot, command: Command[Any], interrupts: list[str], *, must_wait: bool = False
     ) -> bool:
         """Whether an earlier run has stored the command's `update`. LangGraph would apply both copies."""
-        thread, checkpoint_id, run = self.thread, checkpoint_of(state.config), uuid4().hex
+        thread = self.thread
+        checkpoint_id = checkpoint_of(state.config)
+        run = uuid4().hex
         # Without an answer, nothing ties the command to a checkpoint, and it may have moved the graph past one.
         key = f"{thread.digest(command.update)} {checkpoint_id if interrupts else ''} {interrupts}"
         if all(noted != key for noted, *_ in await thread.notes(UPDATE_NOTE)):

@@ -29,7 +29,9 @@ if TYPE_CHECKING:
 
 TURN_NOTE, RELEASE_NOTE = "amends_turn", "amends_release"
 """Each has a turn and its run. The first adds the time of a renewal, and the second whether the graph was invoked."""
-LEASE_S, RENEW_S, POLL_S = 10.0, 3.0, 0.05
+LEASE_S = 10.0
+RENEW_S = 3.0
+POLL_S = 0.05
 POLLS_PER_SAGA_READ = 10
 START = (0, "")
 
@@ -46,7 +48,8 @@ class Turn:
 
     def __init__(self, thread: Thread) -> None:
         self.invoked = self.is_start = self.waited = self.overlapped = False
-        self._thread, self._run = thread, uuid4().hex
+        self._thread = thread
+        self._run = uuid4().hex
         self._claims: dict[Thread | StartMark, tuple[int, str]] = {}
 
     @asynccontextmanager
@@ -63,7 +66,8 @@ class Turn:
             await asyncio.shield(self._release())
 
     async def _acquire(self, is_open: Callable[[], Awaitable[bool]], deadline: float) -> bool:
-        waited_for, polls = set[int](), count()
+        waited_for = set[int]()
+        polls = count()
         while True:
             inputs = await self._thread.inputs()
             place = self._thread if inputs else self._thread.start_mark

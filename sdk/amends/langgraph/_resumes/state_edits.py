@@ -56,12 +56,16 @@ class Edits:
 
     def __init__(self, graph: Pregel[Any, Any, Any, Any], thread: Thread, saga_id: str, before: Any) -> None:
         """`before` is the call's `interrupt_before`."""
-        self._graph, self._thread, self._saga_id, self._before = graph, thread, saga_id, before
+        self._graph = graph
+        self._thread = thread
+        self._saga_id = saga_id
+        self._before = before
         self.breakpoint = ""
 
     async def check_update(self, state: StateSnapshot, command: Command[Any], subgraphs: Iterable[str]) -> None:
         """Refuse an `update` that is invalid, or that a waiting task would ignore. LangGraph would store it first."""
-        graph, keys = self._graph, {key for key, _ in update_pairs(command)}
+        graph = self._graph
+        keys = {key for key, _ in update_pairs(command)}
         checkpoint = cast("CheckpointTuple", await self._thread.get("", checkpoint_of(state.config)))
         if unknown := keys - set(cast("Any", graph).channels):
             raise GraphRunError(f"the graph's state has no key {_names(unknown)}; put the value in the answer")
@@ -122,7 +126,8 @@ class Edits:
         named = {node for node in seen if not seen[node] and node not in seen_before}
         records = [Record(*each) for each in await self._thread.notes(CLAIM_NOTE)]
         ran = {each.task.rpartition(":")[2] for each in records if not each.failed}
-        waiting, replaced = Counter[str](), Counter[str]()
+        waiting = Counter[str]()
+        replaced = Counter[str]()
         for checkpoint, state in zip(lineage[1:], states[1:], strict=True):
             before = [task for task in state.tasks if task.id not in empty_tasks(checkpoint)]
             waiting |= Counter(task.name for task in before)
@@ -143,7 +148,9 @@ class Edits:
 
     def _check_updates(self, lineage: list[CheckpointTuple]) -> None:
         """Refuse an edit that has dropped the `update` of a `Command`, unless an edit has written it again."""
-        channels, later, lost = cast("Any", self._graph).channels, set[object](), set[str]()
+        channels = cast("Any", self._graph).channels
+        later = set[object]()
+        lost = set[str]()
         digest = self._thread.digest
         for checkpoint in lineage[1:]:
             writes = [

@@ -53,10 +53,14 @@ class Tasks(GraphCallbackHandler):
 
     def __init__(self, thread: Thread, check_running: Callable[[], object]) -> None:
         self.started = self.at_breakpoint = False
-        self.breakpoints, self.subgraph_nodes = set[str](), set[str]()
-        self.loop, self.watchdog, self._check_running = asyncio.get_running_loop(), Watchdog(), check_running
+        self.breakpoints = set[str]()
+        self.subgraph_nodes = set[str]()
+        self.loop = asyncio.get_running_loop()
+        self.watchdog = Watchdog()
+        self._check_running = check_running
         self.state = RunState(thread, self._store_from_thread)
-        self._subgraphs, self._retry_inputs = Subgraphs(self.state), RetryInputs(thread)
+        self._subgraphs = Subgraphs(self.state)
+        self._retry_inputs = RetryInputs(thread)
         self.steps = StepClaims(self.state, self._subgraphs)
         self._root: UUID | None = None
         self._callers: dict[str, Attempt] = {}
@@ -81,13 +85,12 @@ class Tasks(GraphCallbackHandler):
         self._root = self._root or run_id  # it has a task's metadata if a node of another graph calls `run_graph`
         if run_id in self.state.attempts or run_id == self._root:
             return
-        metadata, parent = cast("dict[str, Any]", details.get("metadata") or {}), self._parent(details)
-        task, attempt, call, digest = (
-            metadata.get(_internals.TASK_KEY),
-            self.state.attempts.get(parent),
-            _internals.starting_call(),
-            None,
-        )
+        metadata = cast("dict[str, Any]", details.get("metadata") or {})
+        parent = self._parent(details)
+        task = metadata.get(_internals.TASK_KEY)
+        attempt = self.state.attempts.get(parent)
+        call = _internals.starting_call()
+        digest = None
         if task is not None and (attempt is None or attempt.task != task):  # otherwise it is a runnable in the node
             attempt = Attempt(task, metadata["langgraph_step"], run_id, parent, self._callers.get(task, attempt))
             if attempt.parent is not None and not attempt.graph:  # a root graph has none of the `hooks`
@@ -151,7 +154,8 @@ class Tasks(GraphCallbackHandler):
     def on_call(self, task: str, arguments: object) -> None:
         """Note a `@task` call. LangGraph reports no start if it has the result from before a restart."""
         if (caller := self.state.attempts.get(_internals.current_run_id())) is not None:
-            self._callers[task], caller.sources[task] = caller, _internals.current_run_id()
+            self._callers[task] = caller
+            caller.sources[task] = _internals.current_run_id()
             caller.calls[task] = digest = self.state.digest(arguments)
             for failed in caller.retried_by(task):
                 self.state.tree.replace(failed.run_id)
@@ -211,7 +215,8 @@ class Tasks(GraphCallbackHandler):
 
     def expect_await(self, call: str) -> Callable[[], object]:
         """Count a new coroutine as unfinished work of the current task. Return the function to call when it starts."""
-        attempt, token = self.state.attempts.get(_internals.current_run_id()), uuid4().hex
+        attempt = self.state.attempts.get(_internals.current_run_id())
+        token = uuid4().hex
         unfinished = attempt.unfinished if attempt else {}
         unfinished[token] = reasons.NOT_AWAITED.format(call, node_of(attempt.task if attempt else ""))
         return lambda: unfinished.pop(token)
@@ -273,7 +278,8 @@ class Tasks(GraphCallbackHandler):
         if attempt.arguments is not None or not restarts:
             del self.state.attempts[run_id]
             if error is not None:
-                attempt.error, attempt.frames = error, len(_internals.user_frames(error))
+                attempt.error = error
+                attempt.frames = len(_internals.user_frames(error))
                 attempt.routes |= _routes(cast("Any", error).args) if isinstance(error, ParentCommand) else set()
                 if self.state.questions.held(*attempt.prefixes):
                     attempt.unfinished.setdefault(attempt.task, reasons.VANISHED.format(node_of(attempt.task)))

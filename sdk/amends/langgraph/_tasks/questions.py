@@ -18,7 +18,9 @@ if TYPE_CHECKING:
 
     from amends.langgraph._thread.checkpoints import Thread
 
-QUESTION_NOTE, ACCEPTED_NOTE, DELIVERED_NOTE = "amends_question", "amends_accepted", "amends_delivered"
+QUESTION_NOTE = "amends_question"
+ACCEPTED_NOTE = "amends_accepted"
+DELIVERED_NOTE = "amends_delivered"
 MAX_UNUSED_ANSWERS = 3
 """A task that has left this many answers unused changes its question at each restart, and would ask forever."""
 
@@ -34,11 +36,13 @@ class Questions:
     """The questions and answers of all runs of one saga. Sync nodes and tools use it from their threads."""
 
     def __init__(self, note: Callable[..., None]) -> None:
-        self._note, self._lock = note, Lock()
+        self._note = note
+        self._lock = Lock()
         self._numbers: dict[str, dict[str, int]] = {}
         self._answers: dict[str, object] = {}
         self._first: dict[str, FirstAsked] = {}
-        self._delivered, self._fresh = set[str](), list[str]()
+        self._delivered = set[str]()
+        self._fresh = list[str]()
         self._held: dict[str, Interrupt] = {}
 
     async def recall(
@@ -52,7 +56,8 @@ class Questions:
             fresh: The slots that this run fills.
             held: The pending questions that must stay pending unless they have an answer.
         """
-        self._fresh, pending = fresh, {each.id: each for each in held}
+        self._fresh = fresh
+        pending = {each.id: each for each in held}
         self._delivered = {key for (key,) in await thread.notes(DELIVERED_NOTE)}
         for asked, task, key, number, *first in await thread.notes(QUESTION_NOTE):
             self._first[key] = FirstAsked(*first)
@@ -95,8 +100,10 @@ class Questions:
 
     def _replaces(self, key: str, other: str) -> bool:
         """Whether the answer to a question also settles another version of it, or a repeat of it in a retry."""
-        (place, digest, _), (other_place, other_digest, _) = key.rsplit(" ", 2), other.rsplit(" ", 2)
-        first, other_first = self._first[key], self._first[other]
+        place, digest, _ = key.rsplit(" ", 2)
+        other_place, other_digest, _ = other.rsplit(" ", 2)
+        first = self._first[key]
+        other_first = self._first[other]
         is_version = (place, first.position) == (other_place, other_first.position)
         if is_version and first.order > other_first.order:
             return True

@@ -61,7 +61,8 @@ class Records:
     def __init__(self) -> None:
         self._records: dict[str, list[Record]] = {}
         # These indexes keep the checks of each step and superstep from reading every record.
-        self._steps, self._taken = set[str](), set[tuple[str, int]]()
+        self._steps = set[str]()
+        self._taken = set[tuple[str, int]]()
         self._may_be_unfinished: dict[str, None] = {}
 
     def add(self, record: Record) -> None:

@@ -55,7 +55,8 @@ class Runs:
         self.failed: dict[UUID | None, BaseException | None] = {}
         self._parents: dict[UUID | None, UUID | None] = {}
         self._children: dict[UUID | None, dict[UUID, Hashable]] = {}
-        self._fallbacks, self._replaced = set["UUID | None"](), set["UUID | None"]()
+        self._fallbacks = set["UUID | None"]()
+        self._replaced = set["UUID | None"]()
         self._retries = set["UUID | None"]()
 
     def add(self, run_id: UUID, parent: UUID | None) -> None:

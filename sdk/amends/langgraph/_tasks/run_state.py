@@ -18,10 +18,18 @@ from amends.langgraph._thread import GraphRunError
 from amends.langgraph._thread.background_writes import Writes
 from amends.langgraph._thread.checkpoints import Thread
 
-STEP_NOTE, CLAIM_NOTE, COMMIT_NOTE, PASSED_NOTE = "amends_step", "amends_claim", "amends_commit", "amends_passed"
-PLAIN_NOTE, READ_NOTE, REJECTED_NOTE = "amends_plain_answer", "amends_read", "amends_rejected"
-RETRIED_NOTE, TRIES_NOTE = "amends_retried", "amends_tries"
-INPUT_NOTE, USED_NOTE, STOPPED_NOTE = "amends_subgraph_input", "amends_used_input", "amends_stopped_input"
+STEP_NOTE = "amends_step"
+CLAIM_NOTE = "amends_claim"
+COMMIT_NOTE = "amends_commit"
+PASSED_NOTE = "amends_passed"
+PLAIN_NOTE = "amends_plain_answer"
+READ_NOTE = "amends_read"
+REJECTED_NOTE = "amends_rejected"
+RETRIED_NOTE = "amends_retried"
+TRIES_NOTE = "amends_tries"
+INPUT_NOTE = "amends_subgraph_input"
+USED_NOTE = "amends_used_input"
+STOPPED_NOTE = "amends_stopped_input"
 
 ASKED: ContextVar[Attempt | None] = ContextVar("amends_langgraph_asked", default=None)
 """Set when `interrupt()` raises. Later code of the same function sees it, and parallel code does not."""
@@ -36,9 +44,13 @@ class RunState:
     """
 
     def __init__(self, thread: Thread, on_note: Callable[[], None]) -> None:
-        self.thread, self._on_note, self._storing_notes = thread, on_note, asyncio.Lock()
-        self.questions, self.writes = Questions(self.note), Writes(thread)
-        self.tree, self.records = Runs(), Records()
+        self.thread = thread
+        self._on_note = on_note
+        self._storing_notes = asyncio.Lock()
+        self.questions = Questions(self.note)
+        self.writes = Writes(thread)
+        self.tree = Runs()
+        self.records = Records()
         self.attempts: dict[UUID | None, Attempt] = {}
         self.tool_calls: dict[UUID | None, ToolCall] = {}
         self.errors: dict[str, GraphRunError] = {}

@@ -27,9 +27,14 @@ class StepClaims:
     """
 
     def __init__(self, state: RunState, subgraphs: Subgraphs) -> None:
-        self._state, self._subgraphs, self._storing = state, subgraphs, asyncio.Lock()
-        self._thread, self._tree, self._records = state.thread, state.tree, state.records
-        self.lost, self._unsent = set[str](), set[str]()
+        self._state = state
+        self._subgraphs = subgraphs
+        self._storing = asyncio.Lock()
+        self._thread = state.thread
+        self._tree = state.tree
+        self._records = state.records
+        self.lost = set[str]()
+        self._unsent = set[str]()
         self.ended: list[Attempt] = []
         self._holders: dict[str, set[UUID | None]] = {}
         self._paths: dict[str, list[Position]] = {}
@@ -84,7 +89,8 @@ class StepClaims:
         attempt, path = self._locate(step)
         self._state.check_not_asked()
         self._subgraphs.use_inputs(attempt)
-        other, self._paths[step] = self._paths.get(step, path), path
+        other = self._paths.get(step, path)
+        self._paths[step] = path
         if are_parallel(path, other) and all(map(self._tree.counts, self._holders.get(step, ()))):
             raise GraphRunError(f"parallel tasks both call step {step!r}, which would run once; give each its own name")
         # A `@task` shares its caller's checkpoint, and the caller stands for it here.
@@ -103,7 +109,8 @@ class StepClaims:
         attempt.steps[step] = current_run_id()
         runs = {*(each.run_id for each in attempt.nesting), *self._tree.path(current_run_id())}
         # Only the retry of a runnable that has failed may repeat a step of this run.
-        earlier, self._holders[step] = self._holders.get(step), runs
+        earlier = self._holders.get(step)
+        self._holders[step] = runs
         if (earlier and earlier.isdisjoint(self._tree.failed.copy())) or await self._is_finished(step, attempt):
             raise self._state.refuse(attempt, REPEATED.format(step))
 
@@ -162,7 +169,8 @@ class StepClaims:
         return [each for each in attempt.resumed if self._tree.counts(attempt.sources.get(each[0]))]
 
     def _locate(self, step: str) -> tuple[Attempt, list[Position]]:
-        run_id, address = current_run_id(), current_config().get("configurable", {})
+        run_id = current_run_id()
+        address = current_config().get("configurable", {})
         if (attempt := self._state.attempts.get(run_id)) is None or str(address.get("thread_id")) != self._thread.id:
             raise GraphRunError(DETACHED.format(f"step {step!r}"))
         checkpoints: dict[str, str] = address[CHECKPOINT_MAP_KEY]

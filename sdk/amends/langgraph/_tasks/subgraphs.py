@@ -35,7 +35,9 @@ class Subgraphs:
     """The subgraph and `@task` calls of one run."""
 
     def __init__(self, state: RunState) -> None:
-        self._state, self._thread, self._records = state, state.thread, state.records
+        self._state = state
+        self._thread = state.thread
+        self._records = state.records
         self._callers: dict[str, Attempt] = {}
 
     def begin_node(self, caller: Attempt, attempt: Attempt) -> None:
@@ -53,7 +55,8 @@ class Subgraphs:
 
     def use_namespace(self, caller: Attempt, namespace: str) -> None:
         """Refuse a namespace that another task still needs. With `checkpointer=True`, it has no task ids."""
-        other, self._callers[namespace] = self._callers.get(namespace, caller), caller
+        other = self._callers.get(namespace, caller)
+        self._callers[namespace] = caller
         is_live = other.run_id in self._state.attempts or isinstance(other.error, GraphInterrupt)
         if other.task != caller.task and is_live and other.nesting[0].superstep == caller.nesting[0].superstep:
             raise self._state.refuse(caller, reasons.SHARED)

@@ -25,7 +25,8 @@ if TYPE_CHECKING:
 
     from langgraph.checkpoint.base import BaseCheckpointSaver, Checkpoint, CheckpointTuple
 
-POLL_S, TIMEOUT_S = 0.002, 60.0
+POLL_S = 0.002
+TIMEOUT_S = 60.0
 
 
 class Writes:

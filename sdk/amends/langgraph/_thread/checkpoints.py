@@ -40,7 +40,8 @@ if TYPE_CHECKING:
     from langchain_core.runnables import RunnableConfig
     from langgraph.checkpoint.base import CheckpointTuple
 
-SAGA_KEY, FINAL_NOTE = "amends_saga_id", "amends_final"
+SAGA_KEY = "amends_saga_id"
+FINAL_NOTE = "amends_final"
 UNDONE_KEY = "amends_undone_saga_id"
 """Names the saga whose checkpoints a fork has left behind."""
 TAKEN_OVER = "another run has taken over the thread"
@@ -58,7 +59,8 @@ class Thread:
         self._serde = serde.serde if isinstance(serde, EncryptedSerializer) else serde  # ciphertexts never repeat
         if (thread_id := config.get("configurable", {}).get("thread_id")) is None:
             raise GraphRunError('config needs {"configurable": {"thread_id": ...}}')
-        self.id, self._saga_id = str(thread_id), saga_id
+        self.id = str(thread_id)
+        self._saga_id = saga_id
         self._input: RunnableConfig | None = None
         self._parents: dict[tuple[str, str | None], str | None] = {}
         """The parent of each superstep's checkpoint that `unknown_nodes` has loaded, by namespace and id."""
@@ -155,7 +157,9 @@ class Thread:
     async def unknown_nodes(self, root_nodes: Iterable[str]) -> set[str]:
         """Return the targets of `goto` and `Send` that LangGraph ignores, because their graph has no such node."""
         thread: RunnableConfig = {"configurable": {"thread_id": self.id}}
-        routed, known, passed = set[tuple[str, str]](), {("", node) for node in root_nodes}, set[str | None]()
+        routed = set[tuple[str, str]]()
+        known = {("", node) for node in root_nodes}
+        passed = set[str | None]()
         async for each in self.saver.alist(thread, filter={SAGA_KEY: self._saga_id}):  # children come first
             namespace: str = each.config.get("configurable", {})["checkpoint_ns"]
             seen = (*routed_nodes(each.checkpoint["channel_versions"]), *each.checkpoint["versions_seen"])
@@ -188,9 +192,11 @@ class Thread:
 
     async def restarted_nodes(self, namespace: str, checkpoint_id: str) -> dict[str, set[str]]:
         """Map a checkpoint and each ancestor to its nodes that `update_state` has scheduled again."""
-        found, nodes = dict[str, set[str]](), set[str]()
+        found = dict[str, set[str]]()
+        nodes = set[str]()
         while parent := self._parents.get((namespace, checkpoint_id)):
-            found[checkpoint_id], checkpoint_id = nodes, parent
+            found[checkpoint_id] = nodes
+            checkpoint_id = parent
         async for each in self.lineage(namespace, checkpoint_id):
             found[each.checkpoint["id"]] = nodes
             is_edit = each.metadata.get("source") == "update"
@@ -237,7 +243,8 @@ class StartMark:
     """An empty checkpoint that keeps the notes of a saga's starts until its input has a checkpoint."""
 
     def __init__(self, thread: Thread, namespace: str) -> None:
-        self._thread, self._namespace = thread, namespace
+        self._thread = thread
+        self._namespace = namespace
         self._place: RunnableConfig | None = None
 
     async def note(self, kind: str, key: str, value: object) -> None:

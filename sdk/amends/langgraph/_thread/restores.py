@@ -43,7 +43,9 @@ async def restore(
         keys: The keys without a reducer. The caller's later writes to them stay.
         namespace: The graph's namespace.
     """
-    cutoffs, path, base = dict[str, str](), list[CheckpointTuple](), await thread.get(namespace)
+    cutoffs = dict[str, str]()
+    path = list[CheckpointTuple]()
+    base = await thread.get(namespace)
     while base is not None and UNDONE_KEY not in base.metadata and not (cutoffs and _is_plain_run(base)):
         if (saga_id := recorded(base, SAGA_KEY)) and saga_id not in cutoffs:
             if (cutoff := await cutoff_of(saga_id)) is None:
@@ -59,13 +61,17 @@ async def restore(
     while SAGA_KEY not in path[-1].metadata:
         path.pop()
     path.reverse()
-    head, end = path[-1].checkpoint, next((n for n, each in enumerate(path) if _is_plain_run(each)), len(path))
+    head = path[-1].checkpoint
+    end = next((n for n, each in enumerate(path) if _is_plain_run(each)), len(path))
     start, values = _before_undone_work(path[:end], min(cutoffs.values()), keys, is_root=not namespace)
     if path[end:]:  # `graph.ainvoke` has continued from the undone work
-        start, undone = path[-1], path[end - 1].checkpoint["channel_values"]
-        values, given = _revert(thread, head["channel_values"], undone, values), _caller_writes(path[end:], keys)
+        start = path[-1]
+        undone = path[end - 1].checkpoint["channel_values"]
+        values = _revert(thread, head["channel_values"], undone, values)
+        given = _caller_writes(path[end:], keys)
         values |= {key: head["channel_values"][key] for key in given.keys() & head["channel_values"]}
-    fork, stored = copy_checkpoint(start.checkpoint), start.checkpoint["channel_values"]
+    fork = copy_checkpoint(start.checkpoint)
+    stored = start.checkpoint["channel_values"]
     fork["channel_values"] = values = {k: v for k, v in values.items() if k not in (*triggers(start), SENDS_CHANNEL)}
     version = thread.saver.get_next_version(max(head["channel_versions"].values(), default=None), None)
     changed: dict[str, Any] = {k: version for k in stored | values if stored.get(k, ...) is not values.get(k, ...)}
@@ -98,7 +104,8 @@ def _caller_writes(path: Sequence[CheckpointTuple], keys: Container[str]) -> dic
     """Return what inputs, `update_state` and `Command` have written to `keys` since the first checkpoint."""
     edits = dict(command_writes(path[0]))
     for parent, each in pairwise(path):
-        before, after = parent.checkpoint["channel_versions"], each.checkpoint["channel_versions"]
+        before = parent.checkpoint["channel_versions"]
+        after = each.checkpoint["channel_versions"]
         values = each.checkpoint["channel_values"] if is_from_caller(each, parent) else {}
         edits |= {key: values[key] for key in values if after.get(key) != before.get(key)} | dict(command_writes(each))
     return {key: edits[key] for key in edits if key in keys}
@@ -108,7 +115,8 @@ def _revert(thread: Thread, latest: dict[Any, Any], undone: dict[Any, Any], earl
     """Return `latest` with the `earlier` value wherever it still has the `undone` one, also within dicts and lists."""
     values = latest.copy()
     for key in latest.keys() & undone.keys():
-        now, old = latest[key], undone[key]
+        now = latest[key]
+        old = undone[key]
         kinds = {type(cast("object", each)) for each in (now, old, earlier.get(key, old))}
         if thread.digest(now) == thread.digest(old):
             if key in earlier:
