@@ -157,7 +157,7 @@ def starting_call() -> Mapping[str, Any]:
     """Return the variables of the method that reports the start of a runnable. Call this in `on_chain_start`."""
     frames = (frame for frame, _ in walk_stack(currentframe()))
     callbacks = ("amends.langgraph.", "langchain_core.callbacks.")
-    return next(each.f_locals for each in frames if not each.f_globals.get("__name__", "").startswith(callbacks))
+    return next(frame.f_locals for frame in frames if not frame.f_globals.get("__name__", "").startswith(callbacks))
 
 
 def user_frames(error: BaseException | None) -> list[bool]:
@@ -232,7 +232,7 @@ def effective_input(state: object, runnable: object) -> object:
     if isinstance(state, BaseModel):
         state = dict(state)
     elif is_dataclass(state):
-        state = {each.name: getattr(state, each.name) for each in fields(state)}
+        state = {field.name: getattr(state, field.name) for field in fields(state)}
     elif not isinstance(state, dict):
         return state
     keys = _input_keys(runnable)
@@ -324,7 +324,7 @@ def is_from_caller(checkpoint: CheckpointTuple, parent: CheckpointTuple) -> bool
     """Whether an input or `update_state` made a checkpoint. An update as `END` applies the writes of finished tasks."""
     if checkpoint.metadata.get("source") != "update":
         return parent.metadata.get("source") == "input" and last_node(checkpoint) == START
-    seen = [{k: v for k, v in each.checkpoint["versions_seen"].items() if v} for each in (checkpoint, parent)]
+    seen = [{k: v for k, v in saved.checkpoint["versions_seen"].items() if v} for saved in (checkpoint, parent)]
     return has_edit_of_other_node(parent) or (seen[0] == seen[1] and not sends(parent))
 
 
@@ -357,7 +357,9 @@ def handler_questions(checkpoint: CheckpointTuple | None, tasks: Container[str])
         return []
     ended = {task_id for task_id, channel, _ in writes if channel not in (INTERRUPT_CHANNEL, RESUME_CHANNEL)}
     asked = ((task_id, value) for task_id, channel, value in writes if channel == INTERRUPT_CHANNEL)
-    return [each for task_id, value in asked if task_id not in tasks and task_id not in ended for each in value]
+    return [
+        interrupt for task_id, value in asked if task_id not in tasks and task_id not in ended for interrupt in value
+    ]
 
 
 def last_node(checkpoint: CheckpointTuple) -> str | None:
@@ -403,9 +405,9 @@ def apply_update(graph: Any, state: StateSnapshot, checkpoint: CheckpointTuple, 
     for key in (key for key in dict(pairs) if type(graph.channels[key]) in (LastValue, BinaryOperatorAggregate)):
         empty: object = cast("Any", LastValue(object)).checkpoint()
         channel = graph.channels[key].from_checkpoint(checkpoint.checkpoint["channel_values"].get(key, empty))
-        channel.update([value for each, value in writes if each == key])
+        channel.update([value for written_key, value in writes if written_key == key])
         values[key] = channel.get()
-    for node in (graph.nodes[each.name] for each in state.tasks if each.name not in sent_nodes(checkpoint)):
+    for node in (graph.nodes[task.name] for task in state.tasks if task.name not in sent_nodes(checkpoint)):
         if node.mapper:
             merged = dict.fromkeys(graph.builder.managed, 0) | state.values | values
             node.mapper({key: merged[key] for key in node.channels if key in merged})
@@ -418,8 +420,8 @@ def is_current_tool_call(node: object, send: Send, updated: Mapping[str, Any]) -
         case {"_wrap_tool_call": None, "_awrap_tool_call": None, "_injected_args": tools}, {"tool_call": call}:
             reads = call["name"] not in tools or tools[call["name"]].state or tools[call["name"]].runtime
             messages: list[Any] = updated.get("messages") or []
-            is_open = any(call in getattr(each, "tool_calls", ()) for each in messages) and all(
-                getattr(each, "tool_call_id", None) != call["id"] for each in messages
+            is_open = any(call in getattr(message, "tool_calls", ()) for message in messages) and all(
+                getattr(message, "tool_call_id", None) != call["id"] for message in messages
             )
             return not reads and (is_open or "messages" not in updated)
         case _:

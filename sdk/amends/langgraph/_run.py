@@ -245,7 +245,7 @@ async def _pause_or_commit(saga: GraphSaga, invocation: Invocation, ending: _End
         await saga.settle()
     if paused or saga.outcome is not None:
         return None
-    done = {each.step for each in found.intents if each.state in (Intent.STATE_SUCCEEDED, Intent.STATE_RESOLVED)}
+    done = {intent.step for intent in found.intents if intent.state in (Intent.STATE_SUCCEEDED, Intent.STATE_RESOLVED)}
     if missing := [step for step in ending.required_steps if saga.tasks.steps.name_step(step) not in done]:
         return GraphRunError(f"required steps did not succeed: {', '.join(missing)}")
     values = invocation.values(await invocation.choose_final(state))

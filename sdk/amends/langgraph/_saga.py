@@ -82,9 +82,9 @@ class GraphSaga(AttachedSaga):
     async def check_claims(self, checkpoint_id: str) -> GraphRunError | None:
         """Return an error that names each step with an effect that the final checkpoint does not descend from."""
         steps, in_flight = await self.tasks.steps.unclaimed(checkpoint_id)
-        actions = [each for each in (await self.read()).intents if each.direction == DIRECTION_ACTION]
-        rejected = {each.step for each in actions if each.state == Intent.STATE_REJECTED}
-        dropped = (in_flight | (steps & {each.step for each in actions})) - rejected
+        actions = [intent for intent in (await self.read()).intents if intent.direction == DIRECTION_ACTION]
+        rejected = {action.step for action in actions if action.state == Intent.STATE_REJECTED}
+        dropped = (in_flight | (steps & {action.step for action in actions})) - rejected
         return dropped_error(dropped) if dropped else None
 
     def call(self, name: str, *args: Any, **options: Any) -> Any:
@@ -124,7 +124,7 @@ class GraphSaga(AttachedSaga):
         """Whether another client has committed the saga without the steps that `finish` has tried to add."""
         for step in await self._thread.notes(LAST_STEP_NOTE):
             found = await self.read()
-            return not found.purged and all(each.step != step for each in found.intents)
+            return not found.purged and all(intent.step != step for intent in found.intents)
         return False
 
     async def settle(self) -> None:

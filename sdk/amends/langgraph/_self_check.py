@@ -47,7 +47,7 @@ async def check_langgraph() -> None:
     probes = _probe_tasks, _probe_resume, _probe_checkpoints, _probe_retry, _probe_agent
     try:
         # A new context has none of the caller's callbacks.
-        results = [await asyncio.create_task(each(), context=Context()) for each in probes]
+        results = [await asyncio.create_task(probe(), context=Context()) for probe in probes]
     except Exception as error:
         raise refusal from error
     if not all(results):
@@ -70,7 +70,7 @@ async def _probe_tasks() -> bool:
             await cast("Any", task)(cache_policy=CachePolicy())(called)(1)
 
     async def second(_: object) -> None:
-        seen.extend(lg.skip_calls(get_config(), each, 3) for each in (lg.SUBGRAPH_COUNTER, lg.CALL_COUNTER))
+        seen.extend(lg.skip_calls(get_config(), counter, 3) for counter in (lg.SUBGRAPH_COUNTER, lg.CALL_COUNTER))
         seen.append(interrupt("first"))
         interrupt("second")
 
@@ -139,10 +139,11 @@ async def _probe_checkpoints() -> bool:
     await graph.aupdate_state(config, {"key": 2}, as_node=START)
     edited = cast("CheckpointTuple", await saver.aget_tuple(head.config))
     await graph.ainvoke(Command(resume=True), config)
-    channels = {channel for each in saver.list(config) for _, channel, _ in each.pending_writes or ()}
+    channels = {channel for saved in saver.list(config) for _, channel, _ in saved.pending_writes or ()}
     return (
         {lg.NO_WRITES_CHANNEL, lg.RESUME_CHANNEL} <= channels
-        and [each.value for each in lg.handler_questions(head, {each.id for each in paused.tasks})] == ["handler"]
+        and [question.value for question in lg.handler_questions(head, {task.id for task in paused.tasks})]
+        == ["handler"]
         and lg.DELTA_COUNTERS_KEY in lg.fork_metadata(head)
         and (lg.last_node(head), lg.has_edit_of_other_node(edited)) == (START, True)
         and lg.apply_update(graph, paused, head, Command(update={"key": 2})) == {"key": 2}

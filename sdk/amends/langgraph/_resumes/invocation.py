@@ -133,7 +133,7 @@ class Invocation:
 
     async def remembered(self, key: str) -> set[str]:
         """Return the words that earlier runs have passed to `remember` under a key."""
-        noted = [value for each, value in await self.thread.notes(REMEMBERED_NOTE) if each == key]
+        noted = [value for noted_key, value in await self.thread.notes(REMEMBERED_NOTE) if noted_key == key]
         return set(" ".join([recorded(self._own, key), *noted]).split())
 
     async def remember(self, key: str, words: Iterable[str]) -> None:
@@ -205,7 +205,7 @@ class Invocation:
             if saga.state == Saga.STATE_COMPENSATED and THREAD_LABEL in saga.labels:
                 undone.clear()
             undone |= {one.step for one in saga.intents if one.direction == DIRECTION_COMPENSATION or one.resolution}
-        start = min((each.checkpoint["id"] for each in await thread.inputs()), default="")
+        start = min((saved.checkpoint["id"] for saved in await thread.inputs()), default="")
         return min((first.get(step, start) for step in undone), default=NOTHING_UNDONE)  # other clients store no note
 
     async def _is_late_repeat(self, latest: RunnableConfig) -> bool:
@@ -213,7 +213,7 @@ class Invocation:
         if (chosen := checkpoint_of(self._config)) in (None, checkpoint_of(latest)):
             return False
         if self._starts and any(
-            checkpoint_of(each.parent_config or {}) == chosen for each in await self.thread.inputs()
+            checkpoint_of(saved.parent_config or {}) == chosen for saved in await self.thread.inputs()
         ):
             return True
         if self._addressed not in await self.thread.notes(ADDRESSED_NOTE):
@@ -236,7 +236,7 @@ class Invocation:
                 if await saga_is_open():  # otherwise an invalid state may have ended it, and it has an outcome
                     raise
             else:
-                pending = [each.id for each in await self._unanswered(state) or state.interrupts]
+                pending = [interrupt.id for interrupt in await self._unanswered(state) or state.interrupts]
                 returned = {key for _, questions in await self.thread.notes(RETURNED_NOTE) for key in questions}
                 self._shown = pending if returned.intersection(pending) else []
         async with self._turn.take(saga_is_open, wait):
@@ -266,20 +266,20 @@ class Invocation:
     async def _unanswered(self, state: StateSnapshot) -> tuple[Interrupt, ...]:
         """LangGraph lists an answered question until its node ends, which a crash or a subgraph's breakpoint delays."""
         answered = await self._accepted() if state.interrupts else {}
-        return tuple(each for each in state.interrupts if each.id not in answered)
+        return tuple(interrupt for interrupt in state.interrupts if interrupt.id not in answered)
 
     async def _pause(self, state: StateSnapshot) -> _Pause:
         """Identify the pause at which the saga's last run has stopped, or to which `update_state` has led."""
         heads = (await self.thread.heads(self._saga_id)).values()
-        latest = max([self._edits.breakpoint, *(each.checkpoint["id"] for each in heads)])
-        return _Pause(latest, sorted(each.id for each in await self._unanswered(state)))
+        latest = max([self._edits.breakpoint, *(head.checkpoint["id"] for head in heads)])
+        return _Pause(latest, sorted(interrupt.id for interrupt in await self._unanswered(state)))
 
     async def check_saga(self, saga: Saga) -> None:
         """Refuse a saga that another thread or input began, or that `attach` created. A purged one has no labels."""
         if THREAD_LABEL in saga.labels:
             fits = all(saga.labels.get(label) == value for label, value in self.labels.items())
         elif not self.is_new:
-            inputs = {recorded(each, INPUT_KEY) for each in await self.thread.inputs()}
+            inputs = {recorded(saved, INPUT_KEY) for saved in await self.thread.inputs()}
             fits = not self._starts or self.labels[INPUT_LABEL] in inputs
         elif is_open(saga):
             raise GraphRunError(
@@ -310,10 +310,10 @@ class Invocation:
             return
         state = await self._resumable_state()
         pause = await self._pause(state)
-        returned = [_Pause(*each) for each in await self.thread.notes(RETURNED_NOTE)]
+        returned = [_Pause(*note) for note in await self.thread.notes(RETURNED_NOTE)]
         self._pending = state.interrupts
         self._is_returned = pause in returned
-        has_failed = all(each.checkpoint_id != pause.checkpoint_id for each in returned)
+        has_failed = all(other.checkpoint_id != pause.checkpoint_id for other in returned)
         must_wait = has_failed and await self._may_be_at_breakpoint(state)
         if self._starts or await self._is_late_repeat(state.config) or (self._input is None and self._turn.overlapped):
             await self._repeat(state)
@@ -355,7 +355,7 @@ class Invocation:
         later = await self.thread.get("", checkpoint_of(state.config))
         lost = lost_nodes(later, {task.id: task.name for task in state.tasks}) - set(self._graph.nodes)
         channels = cast("Any", self._graph).channels
-        lost |= {each.node for name, each in triggers(later).items() if each.is_join and name not in channels}
+        lost |= {trigger.node for name, trigger in triggers(later).items() if trigger.is_join and name not in channels}
         if lost:
             raise lost_node_error(lost)
         await self._edits.check("")
@@ -364,7 +364,7 @@ class Invocation:
         """Return the last checkpoint that the saga wrote in each subgraph of the current superstep, by namespace."""
         heads = await self.thread.heads(self._saga_id)
         current = checkpoint_of(state.config)
-        return {name: each for name, each in heads.items() if each.metadata.get("parents", {}).get("") == current}
+        return {name: head for name, head in heads.items() if head.metadata.get("parents", {}).get("") == current}
 
     async def unknown_nodes(self) -> set[str]:
         return await self.thread.unknown_nodes(self._graph.nodes)
@@ -386,9 +386,11 @@ class Invocation:
         tasks.breakpoints = self._breakpoints
         tasks.subgraph_nodes = {name for name, node in self._graph.nodes.items() if isinstance(node.bound, Pregel)}
         stored = await self._accepted(*self._fresh)
-        answers = {key: self._fresh.get(each.slot, each.value) for key, each in stored.items()}  # keeps a tuple a tuple
+        answers = {
+            key: self._fresh.get(answer.slot, answer.value) for key, answer in stored.items()
+        }  # keeps a tuple a tuple
         # Only a resume without an answer, from a caller who has seen the questions, lets a node withdraw its question.
-        withdraws = self._is_returned and all(each.id not in answers for each in self._pending)
+        withdraws = self._is_returned and all(interrupt.id not in answers for interrupt in self._pending)
         await tasks.state.questions.recall(self.thread, answers, list(self._fresh), () if withdraws else self._pending)
         ours: RunnableConfig = {"metadata": self._metadata, "callbacks": tasks.handlers}
         options = {**self._options, "durability": "async"}  # each task waits for its checkpoint in `Writes`
@@ -423,7 +425,7 @@ class Invocation:
             return
         answers = await self._answers()
         pending = (await self.state()).interrupts
-        typed = [each.id for each in pending if each.response_schema is not None]
+        typed = [interrupt.id for interrupt in pending if interrupt.response_schema is not None]
         if slots := [answers[key].slot for key in typed if key in answers]:
             for slot in slots:
                 await self.thread.note(INVALID_NOTE, slot, slot)
@@ -436,7 +438,9 @@ class Invocation:
         state = await self._graph.aget_state(self.thread.at())
         hidden = handler_questions(await self.thread.get("", checkpoint_of(state.config)), {t.id for t in state.tasks})
         # LangGraph lists a question of a nested `@task` once for each caller.
-        return state._replace(interrupts=tuple({each.id: each for each in (*state.interrupts, *hidden)}.values()))
+        return state._replace(
+            interrupts=tuple({interrupt.id: interrupt for interrupt in (*state.interrupts, *hidden)}.values())
+        )
 
     async def last_values(self) -> Any:
         """Return the state of a saga that has ended, even if an invalid state is what ended it."""
@@ -463,7 +467,7 @@ class Invocation:
         heads = await self.thread.heads(owner)
         # A namespace without a task id is that of the root graph or of a subgraph with `checkpointer=True`.
         kept = [await self.thread.get(namespace) for namespace in {"", *heads} if ":" not in namespace]
-        return sorted({each.node for head in kept for each in triggers(head).values() if not each.is_ready})
+        return sorted({trigger.node for head in kept for trigger in triggers(head).values() if not trigger.is_ready})
 
     async def _repeat(self, state: StateSnapshot) -> None:
         """A repeated call continues a crashed run, but is no approval: None would pass a breakpoint."""
@@ -495,11 +499,11 @@ class Invocation:
 
         LangGraph would run both of two answers, and would drop a spare answer or keep it for the next question.
         """
-        pending = [each.id for each in state.interrupts]
+        pending = [interrupt.id for interrupt in state.interrupts]
         resume = cast("object", command.resume)
         answers = _answers_by_id(resume, self._shown)
         digests = {key: self.thread.digest(answer) for key, answer in answers.items()}
-        given = {key: each.digest for key, each in (await self._answers()).items()}
+        given = {key: answer.digest for key, answer in (await self._answers()).items()}
         asked = {key for key, *_ in await self.thread.notes(QUESTION_NOTE)}.intersection(pending)
         if (state.metadata or {}).get("source") != "update":  # otherwise a plain answer may be for a dropped question
             given[""] = digests[""] if digests.get("") in given.values() else ""
@@ -514,7 +518,11 @@ class Invocation:
                 raise GraphRunError("this answer is a repeat, but its update is new; send the update without an answer")
             await self._repeat(state)
             return
-        typed = [each.id for each in state.interrupts if each.response_schema is not None and each.id in fresh]
+        typed = [
+            interrupt.id
+            for interrupt in state.interrupts
+            if interrupt.response_schema is not None and interrupt.id in fresh
+        ]
         if typed and command.update:
             raise GraphRunError(
                 "LangGraph would keep the update of an answer that fails its response_schema; "
@@ -528,7 +536,7 @@ class Invocation:
         invalid = await self.thread.notes(INVALID_NOTE)
         for key, answer in fresh.items():
             # A note cannot be replaced, so each invalid answer moves its interrupt to a new slot.
-            slot = key + "+" * len({each for each in invalid if each.startswith(key)})
+            slot = key + "+" * len({slot for slot in invalid if slot.startswith(key)})
             await self.thread.note(ANSWER_NOTE, slot, [slot, digests[key], answer])
             self._fresh[slot] = answer
         # LangGraph matches answers to questions by order, so `Tasks.on_question` delivers them instead.
@@ -536,19 +544,19 @@ class Invocation:
 
     async def _check_first(self, answers: dict[str, object]) -> None:
         given = await self._answers()
-        if any(key in given and given[key].digest != self.thread.digest(each) for key, each in answers.items()):
+        if any(key in given and given[key].digest != self.thread.digest(answer) for key, answer in answers.items()):
             raise GraphRunError("another run has given this interrupt a different answer; repeat that one, or abort")
 
     async def _answers(self) -> dict[str, _Answer]:
         """Return the stored answers by interrupt id, without those that have failed their `response_schema`."""
         invalid = await self.thread.notes(INVALID_NOTE)
         stored = map(_Answer._make, await self.thread.notes(ANSWER_NOTE))
-        return {each.slot.rstrip("+"): each for each in stored if each.slot not in invalid}
+        return {answer.slot.rstrip("+"): answer for answer in stored if answer.slot not in invalid}
 
     async def _accepted(self, *slots: str) -> dict[str, _Answer]:
         """Return the answers in `slots` and those whose call has started a node. Others may have lost their update."""
         accepted = {*slots, *(slot for (slot,) in await self.thread.notes(ACCEPTED_NOTE))}
-        return {key: each for key, each in (await self._answers()).items() if each.slot in accepted}
+        return {key: answer for key, answer in (await self._answers()).items() if answer.slot in accepted}
 
     async def _is_applied(
         self, state: StateSnapshot, command: Command[Any], interrupts: list[str], *, must_wait: bool = False

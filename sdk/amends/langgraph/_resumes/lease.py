@@ -79,7 +79,7 @@ class Turn:
                 self.overlapped = any(invoked and number in waited_for for number, _, invoked in releases)
                 self.is_start = not inputs
                 return True
-            if [turn, holder] in (each[:2] for each in releases) or abs(time.time() - renewed) > LEASE_S:
+            if [turn, holder] in (release[:2] for release in releases) or abs(time.time() - renewed) > LEASE_S:
                 self._claims[place] = (turn + 1, self._run)
                 try:
                     await place.note(TURN_NOTE, str(turn + 1), [*self._claims[place], time.time()])

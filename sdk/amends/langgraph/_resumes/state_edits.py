@@ -99,7 +99,7 @@ class Edits:
         graph: Any = dict(cast("Any", self._graph).get_subgraphs(recurse=True)).get(path, self._graph)
         if unknown := routed_nodes(key for _, key, _ in lineage[1].pending_writes or ()) - set(graph.nodes):
             raise GraphRunError(f"the graph has no node {_names(unknown)}; call update_state with another goto")
-        states = [await self._graph.aget_state(each.config) for each in lineage]
+        states = [await self._graph.aget_state(saved.config) for saved in lineage]
         if lost := await self._lost_tasks(graph, lineage, states):
             remedy = (
                 f"repeat the edit on checkpoint {lineage[-1].checkpoint['id']} with Command(update=..., goto=...) as "
@@ -122,10 +122,10 @@ class Edits:
         """Return the nodes that have lost a task or its result, unless an edit stands in for them or reroutes them."""
         # `as_node=name` stores a result for a task that has not run, unless it forks or writes nothing. It also gives
         # a node an empty first entry in `versions_seen`, which `as_node=END` does only for a `Send`.
-        seen, seen_before = (each.checkpoint["versions_seen"] for each in (lineage[0], lineage[-1]))
+        seen, seen_before = (saved.checkpoint["versions_seen"] for saved in (lineage[0], lineage[-1]))
         named = {node for node in seen if not seen[node] and node not in seen_before}
-        records = [Record(*each) for each in await self._thread.notes(CLAIM_NOTE)]
-        ran = {each.task.rpartition(":")[2] for each in records if not each.failed}
+        records = [Record(*note) for note in await self._thread.notes(CLAIM_NOTE)]
+        ran = {record.task.rpartition(":")[2] for record in records if not record.failed}
         waiting = Counter[str]()
         replaced = Counter[str]()
         for checkpoint, state in zip(lineage[1:], states[1:], strict=True):
@@ -140,7 +140,7 @@ class Edits:
             return lost
         # No question is pending. An edit as the last node runs its conditional edge again, but not its `goto`.
         if lineage[-1].parent_config and not named and all(map(has_edit_of_other_node, lineage[1:])):
-            gotos = {each.task.rpartition(":")[2] for each in records if each.has_goto}
+            gotos = {record.task.rpartition(":")[2] for record in records if record.has_goto}
             last = (await self._graph.aget_state(lineage[-1].parent_config)).tasks
             if last and all(task.name == default and task.id not in gotos for task in last):
                 return set() if hasattr(graph, "builder") and graph.builder.branches.get(default) else lost
@@ -180,7 +180,7 @@ class Edits:
 def _without_ids(write: object) -> object:
     """LangGraph gives a random id to each message in a write."""
     if isinstance(write, list):
-        return [_without_ids(each) for each in cast("list[object]", write)]
+        return [_without_ids(element) for element in cast("list[object]", write)]
     return {**cast("dict[str, object]", write), "id": None} if isinstance(write, dict) else write
 
 

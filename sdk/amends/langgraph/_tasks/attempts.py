@@ -110,12 +110,12 @@ class Attempt:
 
     def retried_by(self, task: str) -> list[Attempt]:
         """Return the earlier calls of a `@task` with the same arguments, whose errors the attempt has caught."""
-        same = (each for each in self.children.copy().values() if each.arguments == self.calls[task])
-        return [each for each in same if node_of(each.task) == node_of(task) and each.is_caught]
+        same = (child for child in self.children.copy().values() if child.arguments == self.calls[task])
+        return [other for other in same if node_of(other.task) == node_of(task) and other.is_caught]
 
     def nodes(self, run_id: UUID | None) -> list[Attempt]:
         """Return the tasks of the subgraph that has this run id."""
-        return [each for each in self.children.values() if each.parent_run_id == run_id and each.arguments is None]
+        return [child for child in self.children.values() if child.parent_run_id == run_id and child.arguments is None]
 
     @property
     def nesting(self) -> list[Attempt]:

@@ -160,7 +160,7 @@ class Tasks(GraphCallbackHandler):
             for failed in caller.retried_by(task):
                 self.state.tree.replace(failed.run_id)
                 caller.sources[failed.task] = failed.run_id
-            replayed = {each.arguments for each in self.state.records.last(task) if not each.failed}
+            replayed = {record.arguments for record in self.state.records.last(task) if not record.failed}
             if replayed - {digest} and self.state.has_note(USED_NOTE, caller.task, task):
                 self.state.refuse(caller, reasons.CHANGED_INPUT)
 
@@ -247,8 +247,8 @@ class Tasks(GraphCallbackHandler):
         if error := self.state.errors.get(attempt.task, self.state.errors.get("")):
             raise error
         self._check_running()
-        for each in attempt.nesting:
-            each.unfinished.pop(attempt.task, None)
+        for level in attempt.nesting:
+            level.unfinished.pop(attempt.task, None)
         if attempt.parent is not None:
             attempt.parent.children[attempt.task] = attempt
             if attempt.arguments is None:
@@ -260,8 +260,8 @@ class Tasks(GraphCallbackHandler):
         return parent if parent in self.state.attempts or parent == self._root else _internals.current_run_id()
 
     def _interrupted(self, attempt: Attempt) -> None:
-        for each in attempt.nesting:
-            each.unfinished[attempt.task] = reasons.UNANSWERED.format(node_of(attempt.task))
+        for level in attempt.nesting:
+            level.unfinished[attempt.task] = reasons.UNANSWERED.format(node_of(attempt.task))
 
     def _end(self, run_id: UUID, error: BaseException | None) -> None:
         if (attempt := self.state.attempts.get(run_id)) is None:
@@ -336,9 +336,11 @@ class _Store(BaseCallbackHandler):
 def _routes(result: object) -> set[str]:
     """Return the nodes that the `Command` and `Send` objects in a result name."""
     items = cast("list[object]", result if isinstance(result, list | tuple) else [result])
-    nodes = {each.node for each in items if isinstance(each, Send)}
-    for goto in (cast("Any", each).goto for each in items if isinstance(each, Command)):
+    nodes = {item.node for item in items if isinstance(item, Send)}
+    for goto in (cast("Any", item).goto for item in items if isinstance(item, Command)):
         is_many = isinstance(goto, Collection) and not isinstance(goto, str)  # an iterator is left to LangGraph
         targets = cast("list[object]", goto if is_many else [goto])
-        nodes |= {each.node if isinstance(each, Send) else each for each in targets if isinstance(each, Send | str)}
+        nodes |= {
+            target.node if isinstance(target, Send) else target for target in targets if isinstance(target, Send | str)
+        }
     return nodes

@@ -57,7 +57,7 @@ class Questions:
             held: The pending questions that must stay pending unless they have an answer.
         """
         self._fresh = fresh
-        pending = {each.id: each for each in held}
+        pending = {interrupt.id: interrupt for interrupt in held}
         self._delivered = {key for (key,) in await thread.notes(DELIVERED_NOTE)}
         for asked, task, key, number, *first in await thread.notes(QUESTION_NOTE):
             self._first[key] = FirstAsked(*first)
@@ -69,7 +69,9 @@ class Questions:
 
     def held(self, *prefixes: str) -> list[Interrupt]:
         """Return the questions that must stay pending, among the keys with a prefix."""
-        return [each for key, each in self._held.items() if key.startswith(prefixes) and key not in self._answers]
+        return [
+            interrupt for key, interrupt in self._held.items() if key.startswith(prefixes) and key not in self._answers
+        ]
 
     def accept(self) -> None:
         """Keep this run's answers for later runs."""
@@ -96,7 +98,7 @@ class Questions:
         """Return the answers that no question has got and no other answer replaces, among the keys with a prefix."""
         delivered = {key for key in self._answers.keys() & self._delivered.copy() if key.startswith(prefixes)}
         keys = (key for key in self._answers if key.startswith(prefixes) and key not in delivered)
-        return [self._answers[key] for key in keys if not any(self._replaces(each, key) for each in delivered)]
+        return [self._answers[key] for key in keys if not any(self._replaces(answered, key) for answered in delivered)]
 
     def _replaces(self, key: str, other: str) -> bool:
         """Whether the answer to a question also settles another version of it, or a repeat of it in a retry."""

@@ -75,18 +75,18 @@ class Records:
 
     def ran_after(self, namespace: str, superstep: int) -> dict[str, str]:
         """Return the names of a subgraph's nodes that have ended in this superstep or a later one, by task id."""
-        records = (each for records in self._records.copy().values() for each in records)
-        later = (each.task.rpartition("|") for each in records if each.supersteps[1] >= superstep)
+        records = (record for records in self._records.copy().values() for record in records)
+        later = (record.task.rpartition("|") for record in records if record.supersteps[1] >= superstep)
         return {task.partition(":")[2]: node_of(task) for graph, _, task in later if graph == namespace}
 
     def last(self, task: str) -> list[Record]:
         """Return the record of a task's last attempt. Concurrent runs may each have one."""
-        last = max((each.number for each in self._records.get(task, ())), default=0)
-        return [each for each in self._records.get(task, ()) if each.number == last]
+        last = max((record.number for record in self._records.get(task, ())), default=0)
+        return [record for record in self._records.get(task, ()) if record.number == last]
 
     def unfinished(self, before: float) -> Iterator[str]:
         """Yield the reasons in the records that no other has taken over, up to a superstep of the root graph."""
-        for record in (each for task in self._may_be_unfinished.copy() for each in self.last(task)):
+        for record in (inner for task in self._may_be_unfinished.copy() for inner in self.last(task)):
             is_taken = (record.task, record.number) in self._taken
             if record.arguments is None and record.supersteps[0] < before and not is_taken:
                 yield from self.reasons(record)
@@ -94,7 +94,7 @@ class Records:
     def reasons(self, record: Record) -> Iterator[str]:
         yield from record.unfinished
         yield from (FAILED.format(node_of(task)) for task in record.calls if not self.last(task))
-        for call in (each for task in record.calls for each in self.last(task)):
+        for call in (inner for task in record.calls for inner in self.last(task)):
             yield from self.reasons(call)
             if call.failed and call.task not in record.caught:
                 yield FAILED.format(node_of(call.task))
@@ -113,7 +113,7 @@ class Records:
         return set(record.steps).union(*(self.claimed_by(*call) for call in record.calls.items()))
 
     def claimed_by(self, task: str, arguments: str | None = None) -> set[str]:
-        claims = [self.claims(each) if each.arguments == arguments else set[str]() for each in self.last(task)]
+        claims = [self.claims(record) if record.arguments == arguments else set[str]() for record in self.last(task)]
         return claims[0].intersection(*claims) if claims else set()
 
 

@@ -89,8 +89,8 @@ class Runs:
                 raise error
         # A batch continues with an input that has failed only to retry it or to fall back.
         replaces_all = is_retry or current not in (parent, None)
-        failed = ((each, its) for each, its in siblings.copy().items() if each in self.failed)
-        self._replaced.update([each for each, its in failed if replaces_all or its == job])
+        failed = ((sibling, its) for sibling, its in siblings.copy().items() if sibling in self.failed)
+        self._replaced.update([sibling for sibling, its in failed if replaces_all or its == job])
         siblings[run_id] = job
 
     def retries(self, run_id: UUID | None) -> bool:

@@ -64,7 +64,7 @@ class StepClaims:
         """Return the name for a call. It gets a suffix if another call was rejected, so that the step runs again."""
         rejected = self._state.noted(REJECTED_NOTE)
         name = step
-        while (name, key) not in rejected and any(each == name for each, _ in rejected):
+        while (name, key) not in rejected and any(rejected_name == name for rejected_name, _ in rejected):
             name = f"{step[:47]}_{self._state.digest(name)}"
         return name
 
@@ -94,7 +94,7 @@ class StepClaims:
         if are_parallel(path, other) and all(map(self._tree.counts, self._holders.get(step, ()))):
             raise GraphRunError(f"parallel tasks both call step {step!r}, which would run once; give each its own name")
         # A `@task` shares its caller's checkpoint, and the caller stands for it here.
-        places = {each.checkpoint_id: each.task for each in reversed(path)}
+        places = {position.checkpoint_id: position.task for position in reversed(path)}
         self._requesters[step] = set(places.values())
         self.lost.discard(step)
         self._state.writes.check()
@@ -107,7 +107,7 @@ class StepClaims:
     async def claim(self, step: str, attempt: Attempt) -> None:
         """Give a step to the attempt that got its result, unless the graph has come back to the step's name."""
         attempt.steps[step] = current_run_id()
-        runs = {*(each.run_id for each in attempt.nesting), *self._tree.path(current_run_id())}
+        runs = {*(level.run_id for level in attempt.nesting), *self._tree.path(current_run_id())}
         # Only the retry of a runnable that has failed may repeat a step of this run.
         earlier = self._holders.get(step)
         self._holders[step] = runs
@@ -147,26 +147,26 @@ class StepClaims:
 
     async def _is_finished(self, step: str, attempt: Attempt) -> bool:
         """Whether a task that has succeeded, in any run, claims the step and leads to this attempt."""
-        own = {each.task for each in attempt.nesting}
-        if any(self._records.finished_calls(self._calls(each), step) - own for each in attempt.nesting):
+        own = {level.task for level in attempt.nesting}
+        if any(self._records.finished_calls(self._calls(level), step) - own for level in attempt.nesting):
             return True
         if not (holders := self._records.finished_with(step) - own):
             return False
         earlier = await self._requesters_of("", self._paths[step][0].checkpoint_id)
-        for caller, each in pairwise(attempt.nesting):
-            earlier |= {node.task for node in caller.nodes(each.parent_run_id) if node.superstep < each.superstep}
-        for namespace, checkpoint_id in [resumed for each in attempt.nesting for resumed in self._resumed(each)]:
+        for caller, level in pairwise(attempt.nesting):
+            earlier |= {node.task for node in caller.nodes(level.parent_run_id) if node.superstep < level.superstep}
+        for namespace, checkpoint_id in [resumed for level in attempt.nesting for resumed in self._resumed(level)]:
             earlier |= await self._requesters_of(namespace, checkpoint_id)
         return bool(holders & earlier)
 
     def _calls(self, attempt: Attempt) -> dict[str, str]:
         """Return the attempt's `@task` calls, without those that a retry or a fallback has replaced."""
         calls = attempt.calls.copy()
-        return {task: each for task, each in calls.items() if self._tree.counts(attempt.sources.get(task))}
+        return {task: call for task, call in calls.items() if self._tree.counts(attempt.sources.get(task))}
 
     def _resumed(self, attempt: Attempt) -> list[tuple[str, str]]:
         """Return the checkpoints that the attempt has resumed, without those of a runnable that was replaced."""
-        return [each for each in attempt.resumed if self._tree.counts(attempt.sources.get(each[0]))]
+        return [entry for entry in attempt.resumed if self._tree.counts(attempt.sources.get(entry[0]))]
 
     def _locate(self, step: str) -> tuple[Attempt, list[Position]]:
         run_id = current_run_id()
@@ -176,23 +176,26 @@ class StepClaims:
         checkpoints: dict[str, str] = address[CHECKPOINT_MAP_KEY]
         # A retried caller gives its `@task` calls new ids. Those are not parallel to the calls of its earlier attempt.
         path = [
-            Position(checkpoints[each.graph], each.superstep if each.arguments is None else each.parent, each.task)
-            for each in attempt.nesting
+            Position(checkpoints[level.graph], level.superstep if level.arguments is None else level.parent, level.task)
+            for level in attempt.nesting
         ]
         if run_id in self._state.tool_calls:  # the tool calls of one message share a task
             path.append(Position("", attempt.run_id, self._state.tool_calls[run_id].id))
         return attempt, path
 
     async def _store(self, attempt: Attempt) -> None:
-        children = {task: each.number for task, each in attempt.children.items() if task not in attempt.calls}
+        children = {task: child.number for task, child in attempt.children.items() if task not in attempt.calls}
         steps = {step for step, run_id in attempt.steps.items() if self._tree.counts(run_id)}
         kept = (task for task in children if self._tree.counts(attempt.children[task].run_id))
         steps = steps.union(*map(self._records.claimed_by, kept))
         for namespace, checkpoint_id in self._resumed(attempt):
             steps |= await self._claims_of(namespace, checkpoint_id)
-        attempt.number = 1 + max((each.number for each in self._records.last(attempt.task)), default=0)
+        attempt.number = 1 + max((record.number for record in self._records.last(attempt.task)), default=0)
         inherited = (
-            reason for task in children for each in self._records.last(task) for reason in self._records.reasons(each)
+            reason
+            for task in children
+            for record in self._records.last(task)
+            for reason in self._records.reasons(record)
         )
         refusals = [str(self._state.errors[task]) for task in (attempt.task, "") if task in self._state.errors]
         skipped = self._subgraphs.skipped(attempt)
@@ -206,7 +209,7 @@ class StepClaims:
             self._calls(attempt),
             [task for task in attempt.calls if task in attempt.children and attempt.children[task].is_caught],
             children,
-            [*refusals, *attempt.unfinished.values(), *inherited, *[each async for each in skipped]],
+            [*refusals, *attempt.unfinished.values(), *inherited, *[saved async for saved in skipped]],
             attempt.has_goto or attempt.error is not None,
         )
         self._records.add(record)

@@ -63,13 +63,13 @@ class Subgraphs:
 
     def use_inputs(self, attempt: Attempt) -> None:
         """Note that a question or a step depends on the input of each `@task` and subgraph around it."""
-        for each in attempt.nesting:
-            if error := self._state.errors.get(each.task):
+        for level in attempt.nesting:
+            if error := self._state.errors.get(level.task):
                 raise error
-            if each.parent is not None:
-                if each.graph in each.parent.changed:
-                    raise self._state.refuse(each.parent, reasons.CHANGED_INPUT)
-                self._state.note(USED_NOTE, each.parent.task, each.graph if each.arguments is None else each.task)
+            if level.parent is not None:
+                if level.graph in level.parent.changed:
+                    raise self._state.refuse(level.parent, reasons.CHANGED_INPUT)
+                self._state.note(USED_NOTE, level.parent.task, level.graph if level.arguments is None else level.task)
 
     def check_input(self, caller: Attempt, namespace: str, run_id: UUID | None) -> None:
         """Refuse a new input for a resumed subgraph once it has a question or a step. LangGraph would ignore it."""
@@ -84,24 +84,24 @@ class Subgraphs:
 
     def skip_failed_calls(self, task: str, call: Mapping[str, Any], counter: str) -> int:
         """Make a resumed task continue the subgraphs or `@task` calls of its last retry. Return the first number."""
-        earlier = max((each[-1] for each in self._state.noted(RETRIED_NOTE) if each[:2] == (task, counter)), default=0)
+        earlier = max((note[-1] for note in self._state.noted(RETRIED_NOTE) if note[:2] == (task, counter)), default=0)
         if first := skip_calls(call.get("config") or {}, counter, earlier):
             self._state.note(RETRIED_NOTE, task, counter, first)
         return first
 
     def end(self, attempt: Attempt, nodes: list[Attempt], error: BaseException | None) -> None:
         """A handoff or an error cancels the other tasks of its superstep, or drops their results and successors."""
-        superstep = max((each.superstep for each in nodes), default=0)
-        last = [each for each in nodes if each.superstep == superstep]
-        unknown = {node for each in nodes for node in each.routes} - {END, *(node_of(each.task) for each in nodes)}
+        superstep = max((node.superstep for node in nodes), default=0)
+        last = [node for node in nodes if node.superstep == superstep]
+        unknown = {node for ran in nodes for node in ran.routes} - {END, *(node_of(node.task) for node in nodes)}
         if unknown and error is None:  # the subgraph may have no checkpoints that show this
             attempt.unfinished.setdefault(attempt.task, reasons.UNKNOWN.format(", ".join(sorted(unknown))))
         if last and isinstance(error, GraphDrained | GraphRecursionError | None):
             self._state.note(PASSED_NOTE, last[0].graph, last[0].superstep + 1)
-        elif any(each.error is not None or each.run_id in self._state.attempts for each in last):
-            for each in last:
-                if each.error is not error and isinstance(each.error, ParentCommand | None):
-                    attempt.unfinished.setdefault(each.task, reasons.CUT_OFF.format(node_of(each.task)))
+        elif any(node_run.error is not None or node_run.run_id in self._state.attempts for node_run in last):
+            for node_run in last:
+                if node_run.error is not error and isinstance(node_run.error, ParentCommand | None):
+                    attempt.unfinished.setdefault(node_run.task, reasons.CUT_OFF.format(node_of(node_run.task)))
             attempt.left.add((last[0].graph, last[0].superstep))
 
     async def skipped(self, attempt: Attempt) -> AsyncIterator[str]:
@@ -138,12 +138,13 @@ class Subgraphs:
 
         A branch that is not taken leaves its join waiting. A renamed join disappears, or waits beside a later one.
         """
-        lineage = [each async for each in self._thread.lineage(namespace)]
+        lineage = [saved async for saved in self._thread.lineage(namespace)]
         joins = {
-            channel: (trigger.node, each.checkpoint["id"])
-            for each in lineage
-            for channel, trigger in triggers(each).items()
-            if trigger.is_join and trigger.node not in self._records.ran_after(namespace, next_superstep(each)).values()
+            channel: (trigger.node, saved.checkpoint["id"])
+            for saved in lineage
+            for channel, trigger in triggers(saved).items()
+            if trigger.is_join
+            and trigger.node not in self._records.ran_after(namespace, next_superstep(saved)).values()
         }
         waiting = len({since for _, since in joins.values()}) == 1 and joins.keys() <= triggers(lineage[0]).keys()
         return set() if waiting else {node for node, _ in joins.values()}

@@ -109,9 +109,9 @@ def copied(value: Any, shared: tuple[type, ...] = (BaseException,)) -> Any:
     """Return a deep copy. Instances of `shared`, and parts that cannot be copied, stay as they are."""
     kind: Any = type(cast("object", value))
     if kind is dict:
-        return {key: copied(each, shared) for key, each in value.items()}
+        return {key: copied(element, shared) for key, element in value.items()}
     if kind in (list, tuple):
-        return cast("object", kind(copied(each, shared) for each in value))
+        return cast("object", kind(copied(element, shared) for element in value))
     try:
         return value if issubclass(kind, shared) else deepcopy(value)
     except Exception:  # noqa: BLE001 - the checkpointer decides whether it can store the value

@@ -89,10 +89,12 @@ class Thread:
         if isinstance(value, BaseTool | Message) and not stored:
             attributes = value.name if isinstance(value, BaseTool) else value.SerializeToString(deterministic=True)
         elif isinstance(value, BaseModel):
-            kept = {key: each for key, each in value if key != "id" or not isinstance(value, BaseMessage)}
-            attributes = {key: self._field_digest(value, key, each) for key, each in kept.items()} if classes else kept
+            kept = {key: content for key, content in value if key != "id" or not isinstance(value, BaseMessage)}
+            attributes = (
+                {key: self._field_digest(value, key, content) for key, content in kept.items()} if classes else kept
+            )
         elif is_dataclass(value):
-            attributes = {each.name: getattr(value, each.name) for each in fields(value)}
+            attributes = {field.name: getattr(value, field.name) for field in fields(value)}
         elif classes and hasattr(value, "_asdict"):  # a named tuple
             attributes = item._asdict()
         elif isinstance(value, float | Decimal) and abs(float(value)) < MAX_EXACT_FLOAT and value == int(value):
@@ -130,7 +132,7 @@ class Thread:
 
     async def latest_of(self, saga_id: str) -> CheckpointTuple | None:
         """Return the latest checkpoint that a run of this saga wrote."""
-        found = [each async for each in self.saver.alist(self.at(), filter={SAGA_KEY: saga_id}, limit=1)]
+        found = [saved async for saved in self.saver.alist(self.at(), filter={SAGA_KEY: saga_id}, limit=1)]
         return found[0] if found else None
 
     async def check_write(self, parent: RunnableConfig) -> None:
@@ -140,8 +142,8 @@ class Thread:
         if head is not None and head.checkpoint["id"] != checkpoint_of(parent):
             if recorded(head, UNDONE_KEY) == self._saga_id:
                 raise GraphRunError(TAKEN_OVER)
-            inputs = [each async for each in self.saver.alist(self.at(), filter={"source": "input"}, limit=1)]
-            if any(recorded(each, SAGA_KEY) != self._saga_id for each in inputs) and await self.inputs():
+            inputs = [saved async for saved in self.saver.alist(self.at(), filter={"source": "input"}, limit=1)]
+            if any(recorded(saved, SAGA_KEY) != self._saga_id for saved in inputs) and await self.inputs():
                 raise GraphRunError(TAKEN_OVER)
             if namespace and await self.notes(FINAL_NOTE):  # the next saga would continue the subgraph from this one
                 raise GraphRunError(TAKEN_OVER)
@@ -150,8 +152,8 @@ class Thread:
         """Return the latest checkpoint of the graph and of each subgraph, by namespace. "" stands for any saga."""
         thread: RunnableConfig = {"configurable": {"thread_id": self.id}}
         heads: dict[str, CheckpointTuple] = {}
-        async for each in self.saver.alist(thread, filter={SAGA_KEY: saga_id} if saga_id else None):
-            heads.setdefault(each.config.get("configurable", {})["checkpoint_ns"], each)
+        async for saved in self.saver.alist(thread, filter={SAGA_KEY: saga_id} if saga_id else None):
+            heads.setdefault(saved.config.get("configurable", {})["checkpoint_ns"], saved)
         return heads
 
     async def unknown_nodes(self, root_nodes: Iterable[str]) -> set[str]:
@@ -160,18 +162,18 @@ class Thread:
         routed = set[tuple[str, str]]()
         known = {("", node) for node in root_nodes}
         passed = set[str | None]()
-        async for each in self.saver.alist(thread, filter={SAGA_KEY: self._saga_id}):  # children come first
-            namespace: str = each.config.get("configurable", {})["checkpoint_ns"]
-            seen = (*routed_nodes(each.checkpoint["channel_versions"]), *each.checkpoint["versions_seen"])
+        async for saved in self.saver.alist(thread, filter={SAGA_KEY: self._saga_id}):  # children come first
+            namespace: str = saved.config.get("configurable", {})["checkpoint_ns"]
+            seen = (*routed_nodes(saved.checkpoint["channel_versions"]), *saved.checkpoint["versions_seen"])
             known.update((namespace, node) for node in seen)
-            if each.checkpoint["id"] in passed or not namespace:
-                routed.update((namespace, node) for node in sent_nodes(each))
-            if each.checkpoint["id"] in passed:
-                writes = (channel for _, channel, _ in each.pending_writes or ())
+            if saved.checkpoint["id"] in passed or not namespace:
+                routed.update((namespace, node) for node in sent_nodes(saved))
+            if saved.checkpoint["id"] in passed:
+                writes = (channel for _, channel, _ in saved.pending_writes or ())
                 routed.update((namespace, node) for node in routed_nodes(writes))
-            if each.metadata.get("source") == "loop":
-                passed.add(parent := checkpoint_of(each.parent_config or {}))
-                self._parents[namespace, each.checkpoint["id"]] = parent
+            if saved.metadata.get("source") == "loop":
+                passed.add(parent := checkpoint_of(saved.parent_config or {}))
+                self._parents[namespace, saved.checkpoint["id"]] = parent
         return {node for _, node in routed - known}
 
     async def lineage(self, namespace: str = "", checkpoint_id: str | None = None) -> AsyncIterator[CheckpointTuple]:
@@ -184,9 +186,9 @@ class Thread:
     async def edits(self, namespace: str) -> list[CheckpointTuple]:
         """Return the latest checkpoints of `update_state`, newest first, and then the one that they have edited."""
         found: list[CheckpointTuple] = []
-        async for each in self.lineage(namespace):
-            found.append(each)
-            if SAGA_KEY in each.metadata:
+        async for saved in self.lineage(namespace):
+            found.append(saved)
+            if SAGA_KEY in saved.metadata:
                 break
         return found
 
@@ -197,30 +199,30 @@ class Thread:
         while parent := self._parents.get((namespace, checkpoint_id)):
             found[checkpoint_id] = nodes
             checkpoint_id = parent
-        async for each in self.lineage(namespace, checkpoint_id):
-            found[each.checkpoint["id"]] = nodes
-            is_edit = each.metadata.get("source") == "update"
-            nodes = nodes | {one.node for one in triggers(each).values() if one.is_ready} if is_edit else set[str]()
+        async for saved in self.lineage(namespace, checkpoint_id):
+            found[saved.checkpoint["id"]] = nodes
+            is_edit = saved.metadata.get("source") == "update"
+            nodes = nodes | {one.node for one in triggers(saved).values() if one.is_ready} if is_edit else set[str]()
         return found
 
     async def origin(self) -> CheckpointTuple | None:
         """Walk back from the latest checkpoint to one that names a saga. Those of `update_state` name none."""
-        return await anext((each async for each in self.lineage() if SAGA_KEY in each.metadata), None)
+        return await anext((saved async for saved in self.lineage() if SAGA_KEY in saved.metadata), None)
 
     async def inputs(self) -> list[CheckpointTuple]:
         """Return the checkpoints of the saga's input, oldest first. Starts that overlap each write one."""
         found = self.saver.alist(self.at(), filter={SAGA_KEY: self._saga_id, "source": "input"})
-        return [each async for each in found][::-1]
+        return [saved async for saved in found][::-1]
 
     async def note(self, kind: str, key: str, value: object) -> None:
         """Store a note, unless its key has one: a checkpointer keeps the first write of a task id."""
-        self._input = place = self._input or next((each.config for each in await self.inputs()), None)
+        self._input = place = self._input or next((saved.config for saved in await self.inputs()), None)
         if place is None:
             raise GraphRunError(f"thread {self.id!r} has no checkpoint of the saga's input")
         await self.saver.aput_writes(place, [(kind, value)], _task_id(kind, key))
 
     async def notes(self, kind: str) -> list[Any]:
-        writes = (write for each in await self.inputs() for write in each.pending_writes or ())
+        writes = (write for saved in await self.inputs() for write in saved.pending_writes or ())
         return [value for _, channel, value in writes if channel == kind]
 
     async def mark(self, namespace: str) -> RunnableConfig:
@@ -273,7 +275,7 @@ def lost_nodes(checkpoint: CheckpointTuple | None, tasks: Mapping[str, str]) -> 
     """Return the work that a checkpoint waits for and that `tasks`, a map from ids to node names, does not have."""
     if checkpoint is None:
         return set()
-    nodes = {each.node for each in triggers(checkpoint).values() if each.is_ready or not each.is_join}
+    nodes = {trigger.node for trigger in triggers(checkpoint).values() if trigger.is_ready or not trigger.is_join}
     waiting = waiting_tasks(checkpoint)
     return nodes - set(tasks.values()) or (set() if waiting & set(tasks) else waiting)
 

@@ -55,14 +55,14 @@ async def restore(
         base = await thread.saver.aget_tuple(base.parent_config) if base.parent_config else None
     if not cutoffs:
         return
-    for name in {name for each in cutoffs if not namespace for name in await thread.heads(each)}:
+    for name in {name for cutoff in cutoffs if not namespace for name in await thread.heads(cutoff)}:
         if name and ":" not in name:  # before the root graph, so that a repeat finds the subgraph after a crash
             await restore(thread, cutoff_of, (), name)
     while SAGA_KEY not in path[-1].metadata:
         path.pop()
     path.reverse()
     head = path[-1].checkpoint
-    end = next((n for n, each in enumerate(path) if _is_plain_run(each)), len(path))
+    end = next((n for n, saved in enumerate(path) if _is_plain_run(saved)), len(path))
     start, values = _before_undone_work(path[:end], min(cutoffs.values()), keys, is_root=not namespace)
     if path[end:]:  # `graph.ainvoke` has continued from the undone work
         start = path[-1]
@@ -92,8 +92,8 @@ def _before_undone_work(
     """Return the last checkpoint up to `cutoff` with no unanswered tool call, and its values with the later edits."""
     start = 1 if is_root and path[1:] and is_from_caller(path[1], path[0]) else 0  # a subgraph's input is a node's work
     calls = set[str | None]()
-    for number, (parent, each) in enumerate(pairwise(path), 1):
-        if not (calls := open_tool_calls(parent, calls)) and each.checkpoint["id"] <= cutoff:
+    for number, (parent, saved) in enumerate(pairwise(path), 1):
+        if not (calls := open_tool_calls(parent, calls)) and saved.checkpoint["id"] <= cutoff:
             start = number
     is_pruned = path[0].checkpoint["id"] > cutoff and path[0].metadata.get("source") != "input"
     values = {} if is_pruned else path[start].checkpoint["channel_values"]
@@ -117,7 +117,7 @@ def _revert(thread: Thread, latest: dict[Any, Any], undone: dict[Any, Any], earl
     for key in latest.keys() & undone.keys():
         now = latest[key]
         old = undone[key]
-        kinds = {type(cast("object", each)) for each in (now, old, earlier.get(key, old))}
+        kinds = {type(cast("object", value)) for value in (now, old, earlier.get(key, old))}
         if thread.digest(now) == thread.digest(old):
             if key in earlier:
                 values[key] = earlier[key]
