@@ -36,7 +36,9 @@ class Condition:
 
     def check(self, where: str, *, may_be_missing: bool = False, rejects: bool = False) -> None:
         """Raise `DefinitionError` if the condition can never hold, or if it `rejects` every response."""
-        path, values, negated = self.source.fields, self.values, self.negated
+        path = self.source.fields
+        values = self.values
+        negated = self.negated
         if problem := pointless_test(
             path, values=values, negated=negated, may_be_missing=may_be_missing, rejects=rejects
         ):

@@ -167,7 +167,8 @@ def _compensation(step: Step[Any, Any], inline_marks: bool) -> saga_definition_p
         return _call(step.compensation, inline_marks)
     if step.kind is not StepKind.COMPENSATABLE:
         return None
-    method, options = step.action.call.method, step.compensation_options
+    method = step.action.call.method
+    options = step.compensation_options
     message = method.default_compensation(step.name)
     if options == CallOptions():
         return message  # without one, the coordinator reads the annotation
@@ -175,7 +176,8 @@ def _compensation(step: Step[Any, Any], inline_marks: bool) -> saga_definition_p
         named = step_options(method.descriptor).compensation
         service = method.descriptor.containing_service.full_name
         message = saga_definition_pb2.Call(method=named if "/" in named else f"{service}/{named}")
-    timeout, retry = duration_message(options.timeout), _retry(options.retry)
+    timeout = duration_message(options.timeout)
+    retry = _retry(options.retry)
     message.MergeFrom(saga_definition_pb2.Call(timeout=timeout, retry=retry, by_key=options.by_key))
     return message
 

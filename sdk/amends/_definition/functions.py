@@ -159,9 +159,11 @@ class Service:
             check_barrier(f"{name}: barrier", barrier)
             if barrier_attribute is not None:
                 raise DefinitionError(f"{name}: pass either barrier or barrier_attribute, not both")
-        self.name, self.guarantee = name, guarantee
+        self.name = name
+        self.guarantee = guarantee
         self.ignore_database_writes = ignore_database_writes
-        self.barrier, self.barrier_attribute = barrier, barrier_attribute
+        self.barrier = barrier
+        self.barrier_attribute = barrier_attribute
         self.is_served = False
         self.aliases = _checked_aliases(name, aliases, _SERVICE_NAME, example="travel.Hotels")
         self.steps: tuple[FunctionStep[Any, Any], ...] = ()
@@ -313,7 +315,8 @@ class Service:
             is_same = old.name == step.name and type(old) is kind is FunctionStep
             is_same = is_same and old.is_transaction == is_transaction
             if is_same and _messages(old.request, old.response) == _messages(step.request, step.response):
-                step.compensation_function, step.lookup_function = old.compensation_function, old.lookup_function
+                step.compensation_function = old.compensation_function
+                step.lookup_function = old.lookup_function
         self.steps = (*(each for each in self.steps if each.name != step.name), step)
         return step
 
@@ -410,7 +413,9 @@ class FunctionStep(Generic[Req, Res]):
         is_transaction: bool = False,
     ) -> None:
         parameters, response, _ = _signature(function, 1)
-        self.service, self.function, self.name = service, function, function.__name__
+        self.service = service
+        self.function = function
+        self.name = function.__name__
         self.is_transaction = is_transaction
         # The database of a `barrier_attribute` is unknown until an instance is served, which checks this again.
         has_sessions = len(parameters) > 1 if service.barrier is None else callable(service.barrier)
@@ -429,7 +434,8 @@ class FunctionStep(Generic[Req, Res]):
         self.limits: tuple[Limit, ...] = ()
         # All three names derive from the action, so renaming the other two functions breaks no running saga.
         self.rpc = camel_case(self.name)
-        self.compensation_rpc, self.lookup_rpc = COMPENSATE + self.rpc, LOOKUP + self.rpc
+        self.compensation_rpc = COMPENSATE + self.rpc
+        self.lookup_rpc = LOOKUP + self.rpc
         self.aliases = _checked_aliases(self.name, aliases, _FUNCTION_NAME, example="book_room")
         self.rpcs = (self.rpc, *map(camel_case, self.aliases))
         self._reserve_rpcs = reserve
@@ -533,7 +539,8 @@ class FunctionStep(Generic[Req, Res]):
     def method(self) -> Method[..., Req, Res]:
         """The step's action as a protobuf method."""
         if self._method is None or self._method[0] != declarations.count:  # Clients cache their steps by method.
-            name, descriptor = f"{self.service.name}/{self.rpc}", cast("MethodDescriptor", _LazyDescriptor(self))
+            name = f"{self.service.name}/{self.rpc}"
+            descriptor = cast("MethodDescriptor", _LazyDescriptor(self))
             compensation = f"{self.service.name}/{self.compensation_rpc}" if self.compensation_function else ""
             self._method = declarations.count, Method(name, descriptor, self.request, self.response, compensation, True)
         return self._method[1]
@@ -671,7 +678,8 @@ def _is_interactive(function: Any) -> bool:
     inner = inspect.unwrap(function)
     has_file = "__file__" in getattr(inner, "__globals__", ("__file__",))
     if payload_class := built_class(inner):  # A builder is defined again with its class.
-        inner, has_file = payload_class, hasattr(sys.modules.get(payload_class.__module__), "__file__")
+        inner = payload_class
+        has_file = hasattr(sys.modules.get(payload_class.__module__), "__file__")
     return (hasattr(sys, "ps1") or not has_file) and "<locals>" not in inner.__qualname__
 
 
@@ -698,7 +706,8 @@ def _signature(function: Callable[..., object], count: int) -> _Signature:
         raise DefinitionError(f"expected a function or a bound method, got {function!r}")
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
         raise DefinitionError(f"{function.__name__} has a `yield`, so calling it would not run its body")
-    hints, parameters = type_hints(function), inspect.signature(function).parameters.values()
+    hints = type_hints(function)
+    parameters = inspect.signature(function).parameters.values()
     for each in parameters:
         if each.kind not in (each.POSITIONAL_ONLY, each.POSITIONAL_OR_KEYWORD):
             raise DefinitionError(f"parameter {each.name} of {function.__name__} must be a plain positional parameter")
@@ -729,7 +738,8 @@ def _messages(*payload_types: type) -> list[Descriptor]:
 def _add_methods(
     file: FileDescriptorProto, step: FunctionStep[Any, Any], rpc: str, options: annotations_pb2.StepOptions
 ) -> None:
-    service, options = file.service[0], copy(options)
+    service = file.service[0]
+    options = copy(options)
     if step.is_transaction:
         options.guarantee = Guarantee.BARRIER.value
     action = copy(options)
@@ -740,7 +750,8 @@ def _add_methods(
         both = file.message_type.add(name=f"{service.name}{COMPENSATE}{rpc}Request")
         for number, name, kind in ((1, "action_request", request), (2, "action_response", response)):
             field = both.field.add(name=name, number=number, type_name=kind)
-            field.label, field.type = field.LABEL_OPTIONAL, field.TYPE_MESSAGE
+            field.label = field.LABEL_OPTIONAL
+            field.type = field.TYPE_MESSAGE
         methods.append((COMPENSATE, f".{file.package}.{both.name}", empty, options))
     if step.lookup_function or step.is_transaction:
         action.lookup = LOOKUP + rpc  # It takes the action's request type, which registration binds by name.

@@ -81,7 +81,8 @@ class FrozenDefault(ComputedDefault):
         """
         field = self.codec.fields[self.name]
         try:
-            first, second = field.declared.default_value({}), field.declared.default_value({})
+            first = field.declared.default_value({})
+            second = field.declared.default_value({})
             value = first if self.instance is None else getattr(self.instance, self.name)
             if holds_references(value) or value != first:
                 return False
@@ -101,7 +102,8 @@ def computed_fields(value: Any) -> Iterator[ComputedDefault]:
     if isinstance(value, Unbuilt) or source_of(value) is not None:
         return
     if (codec := _codec(value)) is not None:
-        unset, generated = codec.kind.default_fields(value), _generated_fields(codec, value)
+        unset = codec.kind.default_fields(value)
+        generated = _generated_fields(codec, value)
         for name, field in codec.fields.items():
             if name in unset and name in codec.timestamps and not field.declared.validator:
                 continue  # The definition leaves it to the participant.

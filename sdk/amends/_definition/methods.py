@@ -126,7 +126,8 @@ Compensation: TypeAlias = MethodOrCall[Any, Any] | Callable[[Res], Call[Any, Any
 
 def method_of(given: object, where: str) -> Method[..., Any, Any]:
     """Return the method of a `Method` or a function step, or raise `DefinitionError`."""
-    found, kind = getattr(given, "method", None), type(given)
+    found = getattr(given, "method", None)
+    kind = type(given)
     if kind is Call or not isinstance(found, Method):
         raise DefinitionError(f"{where}: expected a method() or a function step, got {kind.__name__}")
     return cast("Method[..., Any, Any]", found)

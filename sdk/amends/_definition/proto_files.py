@@ -64,9 +64,11 @@ def register(file: FileDescriptorProto, what: str) -> FileDescriptor:
 
 def _moved(original: FileDescriptorProto) -> FileDescriptorProto:
     content = original.SerializeToString(deterministic=True)
-    file, edit = FileDescriptorProto.FromString(content), f"edit_{hashlib.sha256(content).hexdigest()[:10]}"
+    file = FileDescriptorProto.FromString(content)
+    edit = f"edit_{hashlib.sha256(content).hexdigest()[:10]}"
     folder, _, base = file.name.rpartition("/")
-    file.name, file.package = f"{folder}/{edit}/{base}", f"{file.package}.{edit}"
+    file.name = f"{folder}/{edit}/{base}"
+    file.package = f"{file.package}.{edit}"
     own = [each.name for each in file.message_type]
     own += [f"{each.name}.{entry.name}" for each in file.message_type for entry in each.nested_type]
     moved = {f".{original.package}.{name}": f".{file.package}.{name}" for name in own}
@@ -82,7 +84,8 @@ def register_service(file: FileDescriptorProto, what: str) -> tuple[ServiceDescr
 
     They differ for a service that has changed. Sagas call it by name, so it keeps its name in a pool of its own.
     """
-    name, registered = file.service[0].name, register(file, what)
+    name = file.service[0].name
+    registered = register(file, what)
     is_first = registered.name == file.name
     described = registered if is_first else _in_own_pool(file.SerializeToString(deterministic=True), registered)
     _latest_services[f"{file.package}.{name}"] = registered.services_by_name[name]

@@ -267,9 +267,11 @@ def shape_of_message(descriptor: Descriptor) -> Shape:
 
 def shape_of_field(field: FieldDescriptor) -> Shape:
     """The shape of a field's value."""
-    entry, (python, element) = field.message_type, _python_types(field)
+    entry = field.message_type
+    python, element = _python_types(field)
     if entry is not None and entry.GetOptions().map_entry:
-        key, value = entry.fields_by_name["key"], entry.fields_by_name["value"]
+        key = entry.fields_by_name["key"]
+        value = entry.fields_by_name["value"]
         return Shape(f"map from {_single(key).text} to {_single(value).text}", python=python)
     single = _single(field)
     return replace(replace(single, python=element).repeated() if is_repeated(field) else single, python=python)
@@ -299,7 +301,8 @@ def _python_types(field: FieldDescriptor) -> tuple[str, str]:
 
 
 def _hint_text(hint: Any) -> str:
-    origin, arguments = get_origin(hint), get_args(hint)
+    origin = get_origin(hint)
+    arguments = get_args(hint)
     if origin is Annotated:
         return _hint_text(arguments[0])
     if origin in (Union, UnionType):

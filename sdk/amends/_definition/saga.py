@@ -172,10 +172,13 @@ class Saga(Generic[In, Out]):
             check_duration(f"saga {name!r}: lock_timeout", lock_timeout)
         check_type(f"saga {name!r}: built_by", built_by, Service)
         # The classes as declared, then the protobuf classes that carry them.
-        self.name, self.input_class, self.output_class = name, input, output
+        self.name = name
+        self.input_class = input
+        self.output_class = output
         self.input_type = _message_class(f"saga {name!r}: input", input)
         self.output_type = None if output is None else _message_class(f"saga {name!r}: output", output)
-        self.timeout, self.compensation_failure_policy = timeout, compensation_failure_policy
+        self.timeout = timeout
+        self.compensation_failure_policy = compensation_failure_policy
         self.built_by = built_by
         self.lock_timeout = lock_timeout
         self._locks: list[saga_definition_pb2.Lock] = []
@@ -395,7 +398,8 @@ class Saga(Generic[In, Out]):
         """Add the point of no return, which follows every step that can be rejected. See `step` for the arguments."""
         call_options = CallOptions(timeout=timeout, retry=retry, codes=codes, idempotency_window=idempotency_window)
         options = StepOptions(participant=participant, guarantee=guarantee, at_most_once=at_most_once, when=when)
-        new, sides = NewStep(self.name, name, StepKind.PIVOT), SideCalls(lookup=lookup)
+        new = NewStep(self.name, name, StepKind.PIVOT)
+        sides = SideCalls(lookup=lookup)
         return self._add(new, StepCall(call, call_options), after, options, rejected_if, sides=sides)
 
     def retriable(  # noqa: PLR0913 - each option has a default and is given by name
@@ -424,7 +428,8 @@ class Saga(Generic[In, Out]):
         """
         call_options = CallOptions(timeout=timeout, retry=retry, codes=codes, idempotency_window=idempotency_window)
         options = StepOptions(participant=participant, guarantee=guarantee, when=when, best_effort=best_effort)
-        new, sides = NewStep(self.name, name, StepKind.RETRIABLE), SideCalls(lookup=lookup)
+        new = NewStep(self.name, name, StepKind.RETRIABLE)
+        sides = SideCalls(lookup=lookup)
         return self._add(new, StepCall(call, call_options), after, options, rejected_if, sides=sides)
 
     def on_compensated(  # noqa: PLR0913 - each option has a default and is given by name

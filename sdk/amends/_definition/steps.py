@@ -210,8 +210,13 @@ class Step(Generic[Req, Res]):
         options: StepOptions,
         begins_once_compensated: bool,
     ) -> None:
-        self._scope, self.name, self.kind, self._action, self.after = scope, name, kind, action, after
-        self.options, self.begins_once_compensated = options, begins_once_compensated
+        self._scope = scope
+        self.name = name
+        self.kind = kind
+        self._action = action
+        self.after = after
+        self.options = options
+        self.begins_once_compensated = begins_once_compensated
         self.compensation: StepCall | None = None
         self.compensation_options = CallOptions()  # They also apply to the compensation that the method declares.
         self.lookup: StepCall | None = None
@@ -351,7 +356,8 @@ class Step(Generic[Req, Res]):
         check_call(call, f"the lookup of step {self.name!r}")
         if call.method.child or child_of(self):
             raise DefinitionError(f"step {self.name!r}: a child saga needs no lookup, and cannot be one")
-        wanted, given = self.action.call.method.descriptor.output_type, call.method.descriptor.output_type
+        wanted = self.action.call.method.descriptor.output_type
+        given = call.method.descriptor.output_type
         if wanted.full_name != given.full_name:
             raise DefinitionError(
                 f"the lookup {call.method.full_name} must return {wanted.full_name} like step {self.name!r}, not"

@@ -74,7 +74,8 @@ class Template(Unbuilt):
     def check_reusable(self, scope: Scope, where: str) -> None:
         """Reject a literal that Python would compute anew for each saga, and warn of one that it might."""
         for each in () if scope.runs_once else self.computed:
-            owner, name = each.codec.kind.cls.__name__, each.name
+            owner = each.codec.kind.cls.__name__
+            name = each.name
             if isinstance(each, FrozenDefault) and each.is_at_risk():
                 warn_once(
                     f"{where}: {owner}.{name} is not bound, so every saga gets the value that its default_factory "
@@ -177,7 +178,8 @@ def make_template(
     )
     _check_oneofs(named, where)
     found = _References(where)
-    literals, defaults = message_type(), list[str]()
+    literals = message_type()
+    defaults = list[str]()
     for field, value in named:
         source = source_of(value)
         if source is not None:
@@ -195,7 +197,8 @@ def make_template(
 
 def template_of(payload_type: type, where: str, request: object) -> Template:
     """Build a template from a whole request: a reference, a message, or an object that may hold references."""
-    message_type, codec = message_class(payload_type), codec_of(payload_type)
+    message_type = message_class(payload_type)
+    codec = codec_of(payload_type)
     descriptor = descriptor_of(message_type)
     names = sorted(descriptor.fields_by_name)
     if isinstance(request, Template) and descriptor_of(request.message_type).full_name == descriptor.full_name:
@@ -242,7 +245,10 @@ def _class_template(codec: Codec, where: str, given: Mapping[str, object]) -> Te
     """Build the template of a value that the participant constructs, which is when its validators run."""
     descriptor = descriptor_of(codec.message)
     described = {name: find_field(descriptor, name) for name in (*given, *codec.fields)}
-    literals, marks, found, empty = codec.message(), PayloadMarks(), _References(where), list[str]()
+    literals = codec.message()
+    marks = PayloadMarks()
+    found = _References(where)
+    empty = list[str]()
     for name, field in codec.fields.items():
         if name not in given:
             if codec.kind.form == UNION or not _use_default(codec, field, found, marks):
@@ -261,7 +267,8 @@ def _class_template(codec: Codec, where: str, given: Mapping[str, object]) -> Te
             empty.append(name)
     if codec.kind.form != UNION:
         add_marks(literals, marks)
-    sources, required = tuple(found.sources), frozenset(found.required)
+    sources = tuple(found.sources)
+    required = frozenset(found.required)
     return Template(codec.message, sources, literals, tuple(empty), required, tuple(found.computed))
 
 
@@ -274,7 +281,8 @@ def _default_value(field: FieldCodec, where: str) -> object:
 
 def _use_default(codec: Codec, field: FieldCodec, found: _References, marks: PayloadMarks) -> bool:
     """Record that a field was not given. Return False if only the participant can fill it."""
-    declared, kind = field.declared, field.rule.default_kind
+    declared = field.declared
+    kind = field.rule.default_kind
     if not declared.has_default:
         raise DefinitionError(f"{found.where}: {declared.name} is missing and has no default")
     is_timestamp = declared.name in codec.timestamps
@@ -306,7 +314,9 @@ class _References:
 
     def extract(self, field: FieldDescriptor, value: Any, codec: FieldCodec | None = None) -> object:
         """Record the references inside a field's value, and return the literal that remains, if any."""
-        shape, kind, source = shape_of_field(field), value.__class__, source_of(value)
+        shape = shape_of_field(field)
+        kind = value.__class__
+        source = source_of(value)
         if codec and not holds_references(value):
             self.computed += computed_fields(value)
             return codec.encode(value)
@@ -322,7 +332,8 @@ class _References:
             return [self._single(target, field, item, codec) for target, item in zip(targets, value, strict=True)]
         if shape.item is not None or field.message_type is None or not issubclass(kind, Mapping):
             raise self._mismatch(field.name, shape, f"not this {kind.__name__}")
-        entries, entry = dict[object, object](), field.message_type.fields_by_name
+        entries = dict[object, object]()
+        entry = field.message_type.fields_by_name
         for given, item in value.items():
             key = codec.key.checked(given) if codec and codec.key else given
             if not isinstance(key, type(empty_scalar(entry["key"]))):
@@ -337,8 +348,10 @@ class _References:
         return entries
 
     def _single(self, target: str, field: FieldDescriptor, value: Any, codec: FieldCodec | None) -> object:
-        shape, where = shape_of_field(field).item or shape_of_field(field), f"{self.where}: {target}"
-        source, item = source_of(value), codec.item if codec else None
+        shape = shape_of_field(field).item or shape_of_field(field)
+        where = f"{self.where}: {target}"
+        source = source_of(value)
+        item = codec.item if codec else None
         if source is not None and item is not None and item.tag == JSON.tag:
             self.add(target, source, source.shape if _is_json_scalar(source) else shape)
             return JSON.encode(None)

@@ -162,7 +162,8 @@ def handler_step(
 
     It is the only step of a separate saga, whose input is the notice.
     """
-    scope, where = Scope(DEAD_LETTER_PREFIX + saga), f"on_dead_letter of saga {saga!r}"
+    scope = Scope(DEAD_LETTER_PREFIX + saga)
+    where = f"on_dead_letter of saga {saga!r}"
     if inspect.isfunction(handler) and (
         inspect.iscoroutinefunction(handler) or inspect.signature(handler).return_annotation in (None, "None")
     ):  # Any other function may describe a call, as a lambda does.
@@ -173,6 +174,7 @@ def handler_step(
     call = call_of(handler, lambda: message_reference(scope, "input", "", descriptor_of(DeadLetterNotice)), where)
     if call.method.child is not None:
         raise DefinitionError(f"{where} must be a method or a function step, not a saga")
-    new, action = NewStep(scope.saga, "on_dead_letter", StepKind.RETRIABLE), StepCall(call, options or CallOptions())
+    new = NewStep(scope.saga, "on_dead_letter", StepKind.RETRIABLE)
+    action = StepCall(call, options or CallOptions())
     own = StepOptions(participant=participant)
     return checked_step(scope, (), new, action, after=None, options=own, rejected_if=None, reads=())

@@ -159,10 +159,14 @@ def effects_of(hook: object, owner: type, fields: Mapping[str, Collection[type]]
     functions = list(_reachable(hook, (owner, *(each for kinds in fields.values() for each in kinds)), set()))
     if not functions:
         return Effects(everything, everything)
-    read, changed, varying, mutates = set[str](), set[str](), set[str](), False
+    read = set[str]()
+    changed = set[str]()
+    varying = set[str]()
+    mutates = False
     for function in functions:
         steps = list(_instructions(function.__code__))
-        names, is_own = _names(steps), function is functions[0] or function in _members(owner, {function.__name__})
+        names = _names(steps)
+        is_own = function is functions[0] or function in _members(owner, {function.__name__})
         read |= everything if names & {"getattr", "asdict", "model_dump", "__dict__", "vars"} else names | _texts(steps)
         changed |= everything if names & {"__dict__", "vars"} and _mutates(steps, is_own=True) else set()
         mutates = mutates or _mutates(steps, is_own=is_own)
@@ -259,7 +263,8 @@ def varies(function: object, owner: type = object) -> bool:
 def may_use(function: object, names: Mapping[str, Collection[str]]) -> bool:
     """Return whether a function, or the application's code that it refers to, uses one of each module's `names`."""
     targets = {id(vars(sys.modules[path]).get(name)) for path in names if path in sys.modules for name in names[path]}
-    package, seen = str(getattr(function, "__module__", "")).partition(".")[0], dict[int, object]()
+    package = str(getattr(function, "__module__", "")).partition(".")[0]
+    seen = dict[int, object]()
     pending = [(function, set[str]())]
     while pending:
         value, used = pending.pop()
@@ -300,7 +305,8 @@ def reads_last_argument(given: object) -> bool:
     if function is None or not function.__code__.co_argcount:
         return True
     code = function.__code__
-    steps, name = list(_instructions(code)), code.co_varnames[code.co_argcount - 1]
+    steps = list(_instructions(code))
+    name = code.co_varnames[code.co_argcount - 1]
     return any(name in _arguments(each) for each in steps) or not _names(steps).isdisjoint({"locals", "vars"})
 
 

@@ -90,7 +90,8 @@ class DatabaseWrites:
         # Each test comes with the refusal that was known when its work began. A thread's entry ends with its work.
         self._transactions: dict[_Test, BaseException | None] = {}
         self._threads: dict[ref[_Test], BaseException | None] = {}
-        self._counted, self._is_recording = 0, True
+        self._counted = 0
+        self._is_recording = True
         self._refusal: BaseException | None = None
         self._owners: set[asyncio.Task[Any]] = set()
         self._watched_count = 0
@@ -107,7 +108,8 @@ class DatabaseWrites:
         try:
             yield
         finally:
-            self._is_recording, self._owners = False, set()
+            self._is_recording = False
+            self._owners = set()
             _recorders.set(outer)  # A token would fail if the block ended in another task.
 
     def add_owner(self) -> None:
@@ -162,7 +164,8 @@ class DatabaseWrites:
     @property
     def may_commit(self) -> bool:
         """Whether a write before a refusal, or beside one, is in an open transaction."""
-        refusal, transactions = self._refusal, self._transactions.copy().items()
+        refusal = self._refusal
+        transactions = self._transactions.copy().items()
         return refusal is not None and any(seen is not refusal and is_open() for is_open, seen in transactions)
 
     @property
@@ -273,7 +276,8 @@ def _in_thread(
     recorders: tuple[DatabaseWrites, ...], refusal: BaseException | None, _kept_alive: _Test
 ) -> Generator[None]:
     outer = getattr(_handed_over, "refusal", None)
-    token, _handed_over.refusal = _recorders.set(recorders), refusal
+    token = _recorders.set(recorders)
+    _handed_over.refusal = refusal
     try:
         yield
     finally:
@@ -326,7 +330,8 @@ def _on_django_statement(run: Callable[..., T], sql: Any, params: Any, many: boo
         return run(sql, params, many, context)
     connection: BaseDatabaseWrapper = context["connection"]
     text = django_statement_text(sql, connection)
-    is_running, hook = True, None
+    is_running = True
+    hook = None
     try:
         _announce(text, lambda: is_running or hook in connection.run_on_commit)
         result = run(sql, params, many, context)
@@ -365,7 +370,8 @@ def _on_sqlalchemy_statement(connection: Connection, cursor: Any, sql: str, *_: 
     if not _recorders.get():
         return
     if savepoint := _SAVEPOINT.fullmatch(sql):
-        pending, name = _uncommitted.setdefault(connection, []), savepoint[2]
+        pending = _uncommitted.setdefault(connection, [])
+        name = savepoint[2]
         if not savepoint[1]:
             pending.append(name)
         elif name in pending:
@@ -378,7 +384,8 @@ def _on_sqlalchemy_statement(connection: Connection, cursor: Any, sql: str, *_: 
 
 def _on_sqlalchemy_error(context: ExceptionContext) -> None:
     """A cancelled statement may go on in the driver's thread or on the server."""
-    connection, sql = context.connection, context.statement
+    connection = context.connection
+    sql = context.statement
     is_cancelled = not isinstance(context.original_exception, Exception)
     if is_cancelled and connection is not None and sql and is_write(sql) and _has_committed(connection, sql):
         for each in _recorders.get():

@@ -60,7 +60,9 @@ class _Work:
     """The call statements and names that can run, given whether the response is None. Logging is not work."""
 
     def __init__(self, response: str, is_none: bool, opens_barrier: Callable[[set[str]], bool]) -> None:
-        self._response, self._is_none, self._opens_barrier = response, is_none, opens_barrier
+        self._response = response
+        self._is_none = is_none
+        self._opens_barrier = opens_barrier
         self.nodes: set[ast.AST] = set()
         self.may_branch = False  # A condition depends on the response and on something else.
 
@@ -121,7 +123,8 @@ class _Work:
             case ast.UnaryOp(ast.Not(), operand):
                 return None if (truth := self._test(operand)) is None else not truth
             case ast.BoolOp(operator, values):
-                decisive, is_known = isinstance(operator, ast.Or), True
+                decisive = isinstance(operator, ast.Or)
+                is_known = True
                 for each in values:
                     if (truth := self._test(each, is_value=is_value)) is decisive:
                         return decisive

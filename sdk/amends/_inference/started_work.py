@@ -91,7 +91,9 @@ def _following_start(
     @wraps(start)
     def following(thread: Thread) -> None:
         if is_followed() and thread.ident is None and not _is_starting_pool.get():
-            run, is_application, started = thread.run, _caller_test(inspect.currentframe()), ref(thread)
+            run = thread.run
+            is_application = _caller_test(inspect.currentframe())
+            started = ref(thread)
 
             def is_running() -> bool:
                 """A library's worker stays alive when it is idle, so only the application's own threads count."""
@@ -119,7 +121,8 @@ def _following_submit(
         if not is_followed() or _pickles_calls(pool) or not (args or "func" in kwargs):
             return submit(pool, *args, **kwargs)
         function = args[0] if args else kwargs.pop("func")
-        is_name_lookup, threads = function is socket.getaddrinfo, list[Thread]()
+        is_name_lookup = function is socket.getaddrinfo
+        threads = list[Thread]()
         pending: Callable[[], object] = object
 
         def is_running() -> bool:
@@ -139,7 +142,8 @@ def _following_submit(
 
         if isinstance(pool, ThreadPool):
             kwargs |= {name: partial(enclosed, kwargs[name]) for name in _CALLBACKS if kwargs.get(name)}
-        enclose, token = follow(is_running), _is_starting_pool.set(True)
+        enclose = follow(is_running)
+        token = _is_starting_pool.set(True)
         try:
             result = submit(pool, partial(enclosed, function), *args[1:], **kwargs)
         finally:

@@ -84,7 +84,8 @@ def to_repeatable(payload_type: type, value: object, what: str, *, sends_descrip
 
     The coordinator must know which fields have their defaults. Descriptors tell it, unless a default is private.
     """
-    message, codec = to_message(payload_type, value, what), codec_of(payload_type)
+    message = to_message(payload_type, value, what)
+    codec = codec_of(payload_type)
     if codec is None:
         return message
     if message is value:  # A call such as `pay(order)` has already encoded it, and may be used again.

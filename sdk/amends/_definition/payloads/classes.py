@@ -23,7 +23,8 @@ from amends.v1.annotations_pb2 import PayloadField, PayloadForm
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
 
-CHECKS, CHANGES = PayloadField.VALIDATOR_CHECKS, PayloadField.VALIDATOR_CHANGES
+CHECKS = PayloadField.VALIDATOR_CHECKS
+CHANGES = PayloadField.VALIDATOR_CHANGES
 Values = dict[str, Any]
 NO_KEY = object()
 """The default of a `TypedDict`'s key that is not required."""
@@ -92,7 +93,9 @@ class PayloadClass:
     validates_again = False
 
     def __init__(self, cls: type[object], fields: Sequence[Declared]) -> None:
-        self.cls, self.fields, self.version = cls, fields, _declared_version(cls)
+        self.cls = cls
+        self.fields = fields
+        self.version = _declared_version(cls)
         for name in (each.name for each in fields if each.name.startswith("__amends_")):
             raise DefinitionError(f"{cls.__name__}.{name} has become a field: remove its annotation")
 
@@ -112,7 +115,8 @@ class PayloadClass:
             return
         if not self.accepts(instance):
             raise TypeError(f"expected {name}, got {kind.__name__}")
-        ours, theirs = {each.name for each in self.fields}, _field_names(kind)
+        ours = {each.name for each in self.fields}
+        theirs = _field_names(kind)
         if ours != theirs and self.cls not in kind.__mro__:
             raise TypeError(f"{name} was defined again with other fields: run the code that uses it again")
         if dropped := ", ".join(sorted(theirs - ours)):
@@ -165,11 +169,13 @@ class PayloadClass:
         names = frozenset(each.name for each in self.fields)
         kinds = {each.name: mutable_classes(each.hint) for each in self.fields}
         effects = effects_of(hook, self.cls, kinds) | (Effects(names, names) if opaque else Effects())
-        self.has_hooks, self.hooks = True, (*self.hooks, hook)
+        self.has_hooks = True
+        self.hooks = (*self.hooks, hook)
         for each in self.fields:
             if each.name in effects.read:
                 each.add_validator(CHANGES if each.name in effects.changed else CHECKS)
-                each.validates_default, each.takes_dicts = True, each.takes_dicts or opaque
+                each.validates_default = True
+                each.takes_dicts = each.takes_dicts or opaque
                 each.varies = each.varies or each.name in effects.varying
 
 
@@ -187,7 +193,8 @@ class Dataclass(PayloadClass):
         self._setters = [each.name for each in self.fields if _has_setter(cls, each.name)]
         for each in self.fields:
             if each.name in self._setters:
-                self.has_hooks, each.validates_default = True, True
+                self.has_hooks = True
+                each.validates_default = True
                 each.add_validator(CHANGES)
 
     def attributes(self, instance: Any) -> Values:
@@ -283,7 +290,8 @@ class Choice(PayloadClass):
         self._accepted = {name: accepted for name, (_, accepted) in members.items()}
 
     def values(self, instance: Any) -> Values:
-        members, bases = self._accepted.items(), instance.__class__.__mro__
+        members = self._accepted.items()
+        bases = instance.__class__.__mro__
         nearest = (name for base in bases for name, accepted in members if base is accepted[0])
         loose = (name for name, accepted in members if any(is_instance(instance, each) for each in accepted))
         if (name := next(nearest, None) or next(loose, None)) is None:
@@ -375,7 +383,8 @@ def _declared_version(cls: type) -> int:
 
 
 def _dataclass_fields(cls: type) -> list[Declared]:
-    fields, hints = dataclasses.fields(cls), type_hints(cls)
+    fields = dataclasses.fields(cls)
+    hints = type_hints(cls)
     if odd := sorted({each.name for each in fields} ^ inspect.signature(cls).parameters.keys()):
         raise DefinitionError(f"{cls.__name__}.{odd[0]} must be both a field and an __init__ argument")
     return [

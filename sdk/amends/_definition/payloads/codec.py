@@ -213,7 +213,9 @@ class Codec:
     removed_fields: tuple[str, ...] = ()
 
     def __init__(self, kind: PayloadClass, fields: Mapping[str, FieldCodec], tag: str) -> None:
-        self.kind, self.fields, self.tag = kind, fields, tag
+        self.kind = kind
+        self.fields = fields
+        self.tag = tag
         self.is_named = kind.form in (DATACLASS, MODEL)
         self.is_class = self.is_named and not isinstance(kind, KeyedDict)
         self.accepted: tuple[type, ...] = (dict if isinstance(kind, KeyedDict) else kind.cls,)
@@ -278,7 +280,8 @@ class Codec:
         digest = hashlib.sha256(code)
         effects = dict.fromkeys(marks.checked_fields, CHECKS) | dict.fromkeys(marks.changed_fields, CHANGES)
         for name, each in self.fields.items():
-            rule, effect = each.rule, effects.get(self._numbers[name], 0)
+            rule = each.rule
+            effect = effects.get(self._numbers[name], 0)
             limits = (rule.value.constraints, rule.min_item_count, rule.max_item_count, rule.validator_type, effect)
             digest.update(repr((name, limits)).encode() if any(limits) and name not in added else b"")
         return int.from_bytes(digest.digest()[:4])
@@ -286,7 +289,8 @@ class Codec:
     @cached_property
     def _repackaged_digests(self) -> set[bytes]:
         """The code's digests in other installations. Only in a checkout do they cover helpers in other packages."""
-        installed, checkout = {package_of(self.kind.cls)}, installed_with(self.kind.cls)
+        installed = {package_of(self.kind.cls)}
+        checkout = installed_with(self.kind.cls)
         return {self._code_digest(installed), self._code_digest(checkout)} - {self._own_code_digest}
 
     def has_same_validators(self, message: Message, marks: PayloadMarks) -> bool:
@@ -382,7 +386,8 @@ class Codec:
 
     def encode_fields(self, values: Values) -> tuple[Message, PayloadMarks]:
         """Encode some fields, and return the marks apart. Raises `WrongMessageError`."""
-        message, marks = self.message(), PayloadMarks()
+        message = self.message()
+        marks = PayloadMarks()
         for name in sorted(values):
             try:
                 self.put(message, marks, name, self.fields[name].encode(values[name]))

@@ -142,7 +142,9 @@ class _Resolver:
     """Resolves the annotation of one field, and records on the field the validators that it holds."""
 
     def __init__(self, owner: PayloadClass, declared: Declared, parents: tuple[type, ...]) -> None:
-        self._owner, self._declared, self._parents = owner, declared, parents
+        self._owner = owner
+        self._declared = declared
+        self._parents = parents
         self._config = owner.config
         self._depth = 0
 
@@ -153,7 +155,8 @@ class _Resolver:
             self._config = None
             found = self._field(declared)
         rule = found.rule
-        rule.validator, rule.validator_type = declared.validator, declared.validator_type
+        rule.validator = declared.validator
+        rule.validator_type = declared.validator_type
         rule.validates_default = declared.validates_default
         is_first_format = not (found.container in SETS or (found.container and rule.nullable))
         has_new_key = found.key is not None and found.key.tag not in ("str", "int")
@@ -185,9 +188,11 @@ class _Resolver:
         metadata: tuple[object, ...] = ()
         nullable = False
         while not (_is_pydantic_type(hint) or hint is OffsetDatetime):
-            origin, arguments = get_origin(hint), get_args(hint)
+            origin = get_origin(hint)
+            arguments = get_args(hint)
             if origin is Annotated:
-                hint, metadata = arguments[0], (*arguments[1:], *metadata)
+                hint = arguments[0]
+                metadata = (*arguments[1:], *metadata)
             elif origin is Final or is_read_only(origin):
                 hint = arguments[0]
             elif origin in (Union, UnionType) and NoneType in arguments:
@@ -212,7 +217,8 @@ class _Resolver:
         return key
 
     def _single(self, hint: Any, metadata: tuple[object, ...]) -> ValueType | Codec:
-        constraints, origin = self._constraints(metadata), get_origin(hint)
+        constraints = self._constraints(metadata)
+        origin = get_origin(hint)
         found: ValueType | Codec | None
         if origin in (Union, UnionType):
             found = self._union(get_args(hint))
@@ -253,7 +259,8 @@ class _Resolver:
         members: dict[str, tuple[Any, tuple[type, ...]]] = {}
         for hint in self._flatten(hints):
             bare = self._unwrap(hint)[0]
-            container, element = _container(bare)[0], self._element(hint)
+            container = _container(bare)[0]
+            element = self._element(hint)
             accepted = element.accepted if container is None else (container,)
             class_name = declared_name(accepted[0]) or accepted[0].__name__
             name = re.sub(r"(?<=[a-z0-9])(?=[A-Z])|\W+", "_", class_name, flags=re.ASCII).strip("_").lower()
@@ -307,7 +314,8 @@ def _member(declared: Declared, item: ValueType | Codec) -> FieldCodec:
 
 def _container(hint: Any) -> tuple[type | None, tuple[Any, ...]]:
     """Return a collection's class and the types of its key and value. A bare collection holds JSON."""
-    origin, arguments = get_origin(hint) or hint, get_args(hint)
+    origin = get_origin(hint) or hint
+    arguments = get_args(hint)
     container = _CONTAINERS.get(origin) if isinstance(origin, type) else None
     if container is tuple:
         return (tuple, arguments[:1] or (Any,)) if arguments[1:] == (...,) or hint is tuple else (None, ())
@@ -319,7 +327,8 @@ def _is_pydantic_type(hint: Any) -> bool:
 
 
 def _describe_default(codec: Codec, field: FieldCodec, parents: tuple[type, ...]) -> None:
-    declared, rule = field.declared, field.rule
+    declared = field.declared
+    rule = field.rule
     if not declared.has_default:
         return
     factory = declared.factory if _needs_analysis(declared.factory) else None
@@ -341,7 +350,8 @@ def _describe_default(codec: Codec, field: FieldCodec, parents: tuple[type, ...]
     if marks.ListFields():
         rule.default_kind = PayloadField.DEFAULT_NULL if marks.null_fields else PayloadField.DEFAULT_EMPTY
     elif not (is_secret and default):
-        rule.default_kind, rule.default_value = rule.DEFAULT_VALUE, message.SerializeToString(deterministic=True)
+        rule.default_kind = rule.DEFAULT_VALUE
+        rule.default_value = message.SerializeToString(deterministic=True)
 
 
 def _needs_analysis(factory: Any) -> bool:
@@ -357,7 +367,8 @@ def _returns_setting(factory: Callable[[], object]) -> bool:
     An id that is made of the time or of a count can be equal in two calls, so each number must come from a variable.
     """
     try:
-        first, second = factory(), factory()
+        first = factory()
+        second = factory()
     except Exception:  # noqa: BLE001 - a factory may raise anything
         return False
     environment = " ".join(os.environ.values()).casefold()
@@ -377,7 +388,8 @@ def _is_constant(cls: type, parents: tuple[type, ...]) -> bool:
 
 def _full_name(cls: type) -> str:
     """Return "module.Class", with the same result whether the module is imported, run or loaded by path."""
-    module, package = sys.modules.get(cls.__module__), cls.__module__
+    module = sys.modules.get(cls.__module__)
+    package = cls.__module__
     if (path := getattr(module, "__file__", None)) is not None:
         spec = getattr(module, "__spec__", None)
         package = spec.name if spec and spec.parent else Path(path).stem
@@ -420,13 +432,15 @@ def _descriptor(codec: Codec, full_name: str) -> DescriptorProto:
             entry.options.map_entry = True
             _add_value(entry, "key", 1, field.key)
             _add_value(entry, "value", 2, field.item)
-            added.type, added.type_name = added.TYPE_MESSAGE, f".{full_name}.{entry.name}"
+            added.type = added.TYPE_MESSAGE
+            added.type_name = f".{full_name}.{entry.name}"
         if field.container:
             added.label = added.LABEL_REPEATED
         elif codec.kind.form == UNION:
             added.oneof_index = 0
         elif field.item.message is None:  # Explicit presence distinguishes 0 and "" from a missing field.
-            added.proto3_optional, added.oneof_index = True, len(message.oneof_decl)
+            added.proto3_optional = True
+            added.oneof_index = len(message.oneof_decl)
             message.oneof_decl.add(name=f"X{name}" if name.startswith("_") else f"_{name}")  # as protoc names it
     return message
 

@@ -267,7 +267,8 @@ def constraints_in(metadata: Iterable[object], field: Declared) -> dict[str, Any
 
 def value_constraints(value: ValueType, given: Mapping[str, Any], config: Mapping[str, Any], field: Declared) -> Values:
     """Return the constraints of one value that the coordinator can check, and record the others as a validator."""
-    tag, found = "" if value.rule.choices or value.message else value.tag, dict(given)
+    tag = "" if value.rule.choices or value.message else value.tag
+    found = dict(given)
     if tag == "str":
         found = {name: config[key] for name in (*LENGTHS, *TRANSFORMS) if config.get(key := f"str_{name}")} | found
     if tag in ("float", "decimal"):
@@ -336,7 +337,8 @@ def _aliases(name: str, info: FieldInfo, config: Mapping[str, Any]) -> tuple[str
 def _add_function(field: Declared, function: object, *, is_after: bool) -> None:
     changes = not (is_after and only_checks(function, mutable_classes(field.hint)))
     field.add_validator(CHANGES if changes else CHECKS)
-    field.functions, field.takes_dicts = (*field.functions, function), field.takes_dicts or not is_after
+    field.functions = (*field.functions, function)
+    field.takes_dicts = field.takes_dicts or not is_after
     field.varies = field.varies or (changes and field.validates_default and varies(function))
 
 
