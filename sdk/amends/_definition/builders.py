@@ -48,7 +48,9 @@ def codec_named(message_name: str) -> Codec | None:
 
     The caller chooses the name. It must not reach any other class, whose defaults may be secrets.
     """
-    return next((each for each in reversed(known_codecs()) if each.message.DESCRIPTOR.full_name == message_name), None)
+    return next(
+        (codec for codec in reversed(known_codecs()) if codec.message.DESCRIPTOR.full_name == message_name), None
+    )
 
 
 @cache

@@ -44,7 +44,9 @@ class _SagaDescriptor:
     GetOptions = MethodOptions
 
     def __init__(self, request: type, response: type) -> None:
-        self.input_type, self.output_type = (descriptor_of(message_class(each)) for each in (request, response))
+        self.input_type, self.output_type = (
+            descriptor_of(message_class(payload_type)) for payload_type in (request, response)
+        )
 
 
 class ChildCalls(Generic[In, Out]):

@@ -68,7 +68,11 @@ def build_definition(saga: SagaSpec) -> saga_definition_pb2.SagaDefinition:
     if saga.output_type is not None and saga.output_template is not None:
         definition.output_type = saga.output_type.DESCRIPTOR.full_name
         definition.output.CopyFrom(saga.output_template.to_proto())
-    payloads = [descriptor_of(each).file for each in (saga.input_type, saga.output_type) if each is not None]
+    payloads = [
+        descriptor_of(payload_type).file
+        for payload_type in (saga.input_type, saga.output_type)
+        if payload_type is not None
+    ]
     if saga.built_by is not None:
         definition.built_by = saga.built_by.name
         payloads.append(saga.built_by.descriptor.file)

@@ -317,19 +317,21 @@ class Service:
             if is_same and _messages(old.request, old.response) == _messages(step.request, step.response):
                 step.compensation_function = old.compensation_function
                 step.lookup_function = old.lookup_function
-        self.steps = (*(each for each in self.steps if each.name != step.name), step)
+        self.steps = (*(other for other in self.steps if other.name != step.name), step)
         return step
 
     def builds(self, *classes: type) -> None:
         """Build these input and signal classes in a process that does not import the saga."""
-        for each in classes:
-            build = builder_of(each)
+        for payload_class in classes:
+            build = builder_of(payload_class)
             served = next((built_class(step.function) for step in self.steps if step.name == build.__name__), None)
-            if served is each:
+            if served is payload_class:
                 continue
-            if served and served.__module__ != each.__module__:  # Otherwise a notebook may have run its cell again.
+            if (
+                served and served.__module__ != payload_class.__module__
+            ):  # Otherwise a notebook may have run its cell again.
                 raise DefinitionError(
-                    f"{self.name} cannot build two classes named {each.__name__}: rename one, or give it to another "
+                    f"{self.name} cannot build two classes named {payload_class.__name__}: rename one, or give it to another "
                     "service"
                 )
             self.step(build)
@@ -349,9 +351,9 @@ class Service:
             return self._derived[name]
         if not self.steps:
             raise DefinitionError(f"service {self.name} has no steps: decorate a function with its step()")
-        imports = [each.file for step in self.steps for each in _messages(step.request, step.response)]
+        imports = [message.file for step in self.steps for message in _messages(step.request, step.response)]
         if any(step.compensation_function for step in self.steps):
-            imports += [each.file for each in _messages(NoneType)]
+            imports += [message.file for message in _messages(NoneType)]
         if self.aliases or any(step.aliases for step in self.steps):
             imports.append(code_changes_pb2.DESCRIPTOR)
         file = new_file(name, [*imports, annotations_pb2.DESCRIPTOR])
@@ -368,7 +370,7 @@ class Service:
         module `shop` is the message `shop.Order`. In a JSON definition, make the compensation `by_key`, and bind its
         `action_request` and `action_response` to the step's whole request and response.
         """
-        return proto_sources(descriptor_set(each.file for each in self.descriptors).file)
+        return proto_sources(descriptor_set(descriptor.file for descriptor in self.descriptors).file)
 
     def _reserve(self, step: str, function: object, rpcs: list[str]) -> None:
         """Take the gRPC methods of one of a step's functions."""
@@ -685,7 +687,7 @@ def _is_interactive(function: Any) -> bool:
 
 def _checked_aliases(name: str, aliases: Collection[str], pattern: str, *, example: str) -> tuple[str, ...]:
     is_collection = type(aliases) in (list, tuple, set, frozenset)
-    if not (is_collection and all(type(each) is str and re.fullmatch(pattern, each, re.ASCII) for each in aliases)):
+    if not (is_collection and all(type(alias) is str and re.fullmatch(pattern, alias, re.ASCII) for alias in aliases)):
         raise DefinitionError(f'{name}: aliases must be a list of former names, such as ["{example}"], got {aliases!r}')
     if len({name, *aliases}) <= len(aliases):
         raise DefinitionError(f"{name}: each alias must differ from the name and from the other aliases")
@@ -708,10 +710,12 @@ def _signature(function: Callable[..., object], count: int) -> _Signature:
         raise DefinitionError(f"{function.__name__} has a `yield`, so calling it would not run its body")
     hints = type_hints(function)
     parameters = inspect.signature(function).parameters.values()
-    for each in parameters:
-        if each.kind not in (each.POSITIONAL_ONLY, each.POSITIONAL_OR_KEYWORD):
-            raise DefinitionError(f"parameter {each.name} of {function.__name__} must be a plain positional parameter")
-    names = [each.name for each in parameters]
+    for parameter in parameters:
+        if parameter.kind not in (parameter.POSITIONAL_ONLY, parameter.POSITIONAL_OR_KEYWORD):
+            raise DefinitionError(
+                f"parameter {parameter.name} of {function.__name__} must be a plain positional parameter"
+            )
+    names = [parameter.name for parameter in parameters]
     is_method = len(names) > count and names[0] == "self"
     return _Signature([hints.get(name) for name in names[is_method:]], hints.get("return"), is_method)
 
@@ -732,7 +736,7 @@ def _is_same_type(given: Any, wanted: Any) -> bool:
 
 
 def _messages(*payload_types: type) -> list[Descriptor]:
-    return [descriptor_of(message_class(each)) for each in payload_types]
+    return [descriptor_of(message_class(payload_type)) for payload_type in payload_types]
 
 
 def _add_methods(
@@ -743,7 +747,7 @@ def _add_methods(
     if step.is_transaction:
         options.guarantee = Guarantee.BARRIER.value
     action = copy(options)
-    request, response, empty = (f".{each.full_name}" for each in _messages(step.request, step.response, NoneType))
+    request, response, empty = (f".{message.full_name}" for message in _messages(step.request, step.response, NoneType))
     methods = [("", request, response, action)]
     if step.compensation_function:
         action.compensation = COMPENSATE + rpc

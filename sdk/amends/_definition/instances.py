@@ -64,7 +64,7 @@ class ComputedDefault:
             return False
         try:
             built = _rebuilt(self.codec, self.instance, {self.name, *_filled_fields(self.codec)}, SAMPLE_COUNT)
-            return _is_unlike(getattr(self.instance, self.name), [each[self.name] for each in built])
+            return _is_unlike(getattr(self.instance, self.name), [values[self.name] for values in built])
         except Exception:  # noqa: BLE001 - a validator may raise anything for a value that the user never wrote
             return False
 
@@ -168,7 +168,7 @@ def _is_unlike(value: object, samples: list[Any]) -> bool:
     versions = set(map(_uuid_version, samples))
     if len(versions) == 1 and None not in versions:
         return _uuid_version(value) not in versions
-    length, *others = {len(str(each)) for each in samples}
+    length, *others = {len(str(sample)) for sample in samples}
     return isinstance(value, str) and not others and abs(len(str(value)) - length) >= LENGTH_MARGIN
 
 

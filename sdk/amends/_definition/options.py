@@ -136,7 +136,7 @@ def check_identifier(what: str, name: object, punctuation: str = "_-") -> None:
 def check_codes(name: str, codes: Iterable[object]) -> None:
     """Reject status codes that gRPC can generate itself, because they prove nothing about the participant."""
     listed = dict(annotations_pb2.StatusCode.items())
-    known = [each.name for each in grpc.StatusCode if f"STATUS_CODE_{each.name}" in listed]
+    known = [code.name for code in grpc.StatusCode if f"STATUS_CODE_{code.name}" in listed]
     # An iterator would be used up by this check and reach the definition empty.
     if isinstance(codes, str) or not isinstance(codes, Collection):
         raise DefinitionError(f"{name} must be a list, tuple or set of grpc.StatusCode, got {codes!r}")

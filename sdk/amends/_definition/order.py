@@ -48,17 +48,19 @@ def followed_by(
         return tuple(step for step in ours if step.name not in followed)
     # A caller without a type checker may pass one step, or names.
     given: list[object] = list(after) if isinstance(after, Iterable) else [None]
-    if not all(isinstance(each, Step) for each in given):
+    if not all(isinstance(predecessor, Step) for predecessor in given):
         raise DefinitionError(
             f"step {new.name!r}: invalid after={after!r}: pass a sequence of steps, for example"
             f" after=({ours[0].name if ours else 'reserve'},), or () for none"
         )
-    for each in given:
-        if not any(each is known for known in steps):
-            raise DefinitionError(f"step {new.name!r}: after contains {each!r}, which belongs to another saga")
-        if not any(each is known for known in ours):
-            raise DefinitionError(f"step {new.name!r} can't wait for {each!r}: only one is an on_compensated step")
-    return tuple(step for step in ours if any(step is each for each in given))
+    for predecessor in given:
+        if not any(predecessor is known for known in steps):
+            raise DefinitionError(f"step {new.name!r}: after contains {predecessor!r}, which belongs to another saga")
+        if not any(predecessor is known for known in ours):
+            raise DefinitionError(
+                f"step {new.name!r} can't wait for {predecessor!r}: only one is an on_compensated step"
+            )
+    return tuple(step for step in ours if any(step is predecessor for predecessor in given))
 
 
 def check_order(new: NewStep, steps: Sequence[AnyStep], after: Iterable[AnyStep]) -> None:

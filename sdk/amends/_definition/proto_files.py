@@ -34,7 +34,7 @@ def new_file(full_name: str, imports: Iterable[FileDescriptor]) -> FileDescripto
     return FileDescriptorProto(
         name=f"{full_name.replace('.', '/')}.proto",
         package=full_name.rpartition(".")[0],
-        dependency=sorted({each.name for each in imports}),
+        dependency=sorted({imported.name for imported in imports}),
         syntax="proto3",
     )
 
@@ -69,12 +69,12 @@ def _moved(original: FileDescriptorProto) -> FileDescriptorProto:
     folder, _, base = file.name.rpartition("/")
     file.name = f"{folder}/{edit}/{base}"
     file.package = f"{file.package}.{edit}"
-    own = [each.name for each in file.message_type]
-    own += [f"{each.name}.{entry.name}" for each in file.message_type for entry in each.nested_type]
+    own = [message.name for message in file.message_type]
+    own += [f"{message.name}.{entry.name}" for message in file.message_type for entry in message.nested_type]
     moved = {f".{original.package}.{name}": f".{file.package}.{name}" for name in own}
-    for field in (each for message in file.message_type for each in message.field if each.type_name in moved):
+    for field in (field for message in file.message_type for field in message.field if field.type_name in moved):
         field.type_name = moved[field.type_name]
-    for method in (each for service in file.service for each in service.method if each.input_type in moved):
+    for method in (method for service in file.service for method in service.method if method.input_type in moved):
         method.input_type = moved[method.input_type]
     return file
 
@@ -95,8 +95,8 @@ def register_service(file: FileDescriptorProto, what: str) -> tuple[ServiceDescr
 @cache
 def _in_own_pool(content: bytes, moved: FileDescriptor) -> FileDescriptor:
     pool = descriptor_pool.DescriptorPool()
-    for each in descriptor_set(moved.dependencies).file:
-        pool.AddSerializedFile(each.SerializeToString())
+    for dependency in descriptor_set(moved.dependencies).file:
+        pool.AddSerializedFile(dependency.SerializeToString())
     return pool.AddSerializedFile(content)
 
 
@@ -135,9 +135,9 @@ def _file_lines(file: FileDescriptorProto) -> Iterator[str]:
             options = text_format.MessageToString(method.options.Extensions[annotations_pb2.step], as_one_line=True)
             lines = [f"(.amends.v1.step) = {{ {options} }}"] if options else []
             lines += (
-                f'(.amends.v1.aliases) = "{each}"' for each in method.options.Extensions[code_changes_pb2.aliases]
+                f'(.amends.v1.aliases) = "{alias}"' for alias in method.options.Extensions[code_changes_pb2.aliases]
             )
-            body = " {\n" + "".join(f"    option {each};\n" for each in lines) + "  }" if lines else ";"
+            body = " {\n" + "".join(f"    option {line};\n" for line in lines) + "  }" if lines else ";"
             yield f"  rpc {method.name}({method.input_type}) returns ({method.output_type}){body}"
         yield "}"
     for message in file.message_type:
@@ -147,11 +147,12 @@ def _file_lines(file: FileDescriptorProto) -> Iterator[str]:
         if version := message.options.Extensions[code_changes_pb2.validator_version]:
             yield f"  option (.amends.v1.validator_version) = {version};"
         fields = [
-            f"{_type_text(each, message)} {each.name} = {each.number}{_options_text(each)};" for each in message.field
+            f"{_type_text(field, message)} {field.name} = {field.number}{_options_text(field)};"
+            for field in message.field
         ]
         if form == annotations_pb2.PAYLOAD_FORM_UNION:
-            fields = [f"oneof {message.oneof_decl[0].name} {{", *(f"  {each}" for each in fields), "}"]
-        yield from (f"  {each}" for each in fields)
+            fields = [f"oneof {message.oneof_decl[0].name} {{", *(f"  {field}" for field in fields), "}"]
+        yield from (f"  {field}" for field in fields)
         yield "}"
 
 
@@ -166,6 +167,6 @@ def _options_text(field: FieldDescriptorProto) -> str:
 def _type_text(field: FieldDescriptorProto, message: DescriptorProto) -> str:
     for entry in message.nested_type:
         if field.type_name.endswith(f".{message.name}.{entry.name}"):
-            return f"map<{', '.join(_type_text(each, entry) for each in entry.field)}>"
+            return f"map<{', '.join(_type_text(part, entry) for part in entry.field)}>"
     label = "optional " if field.proto3_optional else "repeated " if field.label == field.LABEL_REPEATED else ""
     return label + (field.type_name or FieldDescriptorProto.Type.Name(field.type).removeprefix("TYPE_").lower())

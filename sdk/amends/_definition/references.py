@@ -37,7 +37,7 @@ class Scope:
 
     def total_changes(self) -> int:
         """Count the changes to this builder and its descendants, whose definitions are part of its own."""
-        return sum(each.changes for each in self.family()) if self.children else self.changes
+        return sum(member.changes for member in self.family()) if self.children else self.changes
 
     def family(self) -> dict[Scope, tuple[str, ...]]:
         """Return this builder and each descendant once, with the names of the sagas that lead down to it."""
@@ -75,7 +75,9 @@ class Source:
 
     def excludes(self, other: Source) -> bool:
         """Whether the two are different members of one oneof, so that at most one is set."""
-        here, there = ((each.root, each.step, each.path[:-1], each.oneof) for each in (self, other))
+        here, there = (
+            (reference.root, reference.step, reference.path[:-1], reference.oneof) for reference in (self, other)
+        )
         return bool(self.oneof) and here == there and self.path != other.path
 
     def __str__(self) -> str:
@@ -294,8 +296,8 @@ def _python_types(field: FieldDescriptor) -> tuple[str, str]:
         if codec.message.DESCRIPTOR is field.containing_type:
             hint = inner = codec.fields[field.name].declared.hint
             while get_origin(inner) in (Annotated, Union, UnionType):
-                inner = next(each for each in get_args(inner) if each is not NoneType)
-            elements = [each for each in get_args(inner) if each is not ...]
+                inner = next(argument for argument in get_args(inner) if argument is not NoneType)
+            elements = [argument for argument in get_args(inner) if argument is not ...]
             return _hint_text(hint), _hint_text(elements[-1]) if elements else ""
     return "", ""
 

@@ -80,7 +80,7 @@ class CallOptions:
             check_type(f"{where}: {name}", getattr(self, name), expected)
 
     def by_name(self) -> dict[str, object]:
-        return {each.name: getattr(self, each.name) for each in fields(self)}
+        return {field.name: getattr(self, field.name) for field in fields(self)}
 
 
 @dataclass(frozen=True, slots=True)
@@ -427,7 +427,11 @@ class ForEach(Step[Req, Res], Generic[Item, Req, Res]):
 
 def calls_of(step: Step[Any, Any]) -> Iterator[Call[Any, Any]]:
     """Yield a step's action, compensation and lookup, without those that a method declares."""
-    return (each.call for each in (step.action if step.has_action else None, step.compensation, step.lookup) if each)
+    return (
+        declared.call
+        for declared in (step.action if step.has_action else None, step.compensation, step.lookup)
+        if declared
+    )
 
 
 def child_of(step: Step[Any, Any], *, compensation: bool = False) -> Child | None:

@@ -119,7 +119,9 @@ class Template(Unbuilt):
             mark_removed(literals)
         else:
             _clear_timestamps(literals)
-            implied = all(marks_of(each) in (None, implied_marks(each)) for _, each in python_messages(literals))
+            implied = all(
+                marks_of(message) in (None, implied_marks(message)) for _, message in python_messages(literals)
+            )
             table = detach(literals)
             if not implied:
                 template.literal_marks.CopyFrom(table)
@@ -169,7 +171,7 @@ def make_template(
             f"{where} takes its fields by name: write field=value. A method takes a whole message in with_request()"
         )
     if codec := codec_of(payload_type):
-        aliases = {each.declared.alias: name for name, each in codec.fields.items()}
+        aliases = {field.declared.alias: name for name, field in codec.fields.items()}
         return _class_template(codec, where, {aliases.get(name, name): value for name, value in fields.items()})
     message_type = message_class(payload_type)
     descriptor = descriptor_of(message_type)
@@ -220,11 +222,11 @@ def template_of(payload_type: type, where: str, request: object) -> Template:
 
 def _must_forward(codec: Codec, source: Source) -> bool:
     """Whether copying an object field by field could differ from passing it on."""
-    may_be_none = any(rule.nullable for each in source.fields if (rule := field_rule(each)))
+    may_be_none = any(rule.nullable for field in source.fields if (rule := field_rule(field)))
     return (
         may_be_none
         or codec.validates
-        or any(each.rule.default_kind in _PYTHON_ONLY_DEFAULTS for each in codec.fields.values())
+        or any(field.rule.default_kind in _PYTHON_ONLY_DEFAULTS for field in codec.fields.values())
     )
 
 
@@ -394,7 +396,8 @@ def _check_enums(source: Source, target: FieldCodec | None, where: str) -> None:
     rule = field_rule(source.fields[-1]) if source.fields else None
     if rule is not None and target is not None:
         ours, theirs = (
-            dict(zip(each.choices, each.choice_values, strict=False)) for each in (rule.value, target.rule.value)
+            dict(zip(value_rule.choices, value_rule.choice_values, strict=False))
+            for value_rule in (rule.value, target.rule.value)
         )
         if any(theirs.get(name, value) != value for name, value in ours.items()):
             raise DefinitionError(f"{where} and {source} are enums whose members have different values")

@@ -28,4 +28,4 @@ def note_described(call: object, step: str) -> None:
 
 def note_used(call: object) -> None:
     if found := _unused.get():
-        found[:] = [each for each in found if each[0] is not call]
+        found[:] = [entry for entry in found if entry[0] is not call]

@@ -102,7 +102,7 @@ def check_timers(steps: Sequence[Step[Any, Any]], input_type: Descriptor, timeou
     for step in steps:
         options = step.options
         when = None if options.when is None else condition_of(options.when, "when").to_proto()
-        outlines.append(pb.Step(name=step.name, after=[each.name for each in step.after], when=when))
+        outlines.append(pb.Step(name=step.name, after=[predecessor.name for predecessor in step.after], when=when))
         outlines[-1].MergeFrom(options.form)
         if options.signal_class is not None:
             messages[step.name] = descriptor_of(message_class(options.signal_class))

@@ -73,14 +73,14 @@ def is_constant(factory: object, is_constant_class: Callable[[type], bool], seen
         bound = cast("Any", factory)
         arguments = (*bound.args, *bound.keywords.values())
         return is_constant(bound.func, is_constant_class, seen) and all(
-            _is_constant_value(each, is_constant_class, seen) for each in arguments
+            _is_constant_value(argument, is_constant_class, seen) for argument in arguments
         )
     if isinstance(factory, MethodType) or hasattr(factory, "cache_info"):  # a class method, or `functools.cache`
         inner = getattr(factory, "__func__", None) or getattr(factory, "__wrapped__", None)
         return isinstance(getattr(factory, "__self__", type), type) and is_constant(inner, is_constant_class, seen)
     if isinstance(factory, type):
         kind = cast("type[object]", factory)
-        constructors = (varies(each, kind) for each in _members(kind, {"__new__", "__init__"}))
+        constructors = (varies(member, kind) for member in _members(kind, {"__new__", "__init__"}))
         return is_constant_class(kind) or kind in _PURE_CALLABLES or (issubclass(kind, _DATA) and not any(constructors))
     if isinstance(factory, BuiltinMethodType) and factory.__name__ == "copy":
         return True
@@ -93,14 +93,14 @@ def _is_constant_function(
     factory: FunctionType, is_constant_class: Callable[[type], bool], seen: tuple[object, ...]
 ) -> bool:
     steps = list(_instructions(factory.__code__))
-    members = (each for loaded in _loaded(factory, steps) for each in _members(loaded, _names(steps)))
-    has_state = any(each.opname in ("STORE_GLOBAL", "STORE_DEREF", "STORE_ATTR", "IMPORT_NAME") for each in steps)
-    if has_state or not all(is_constant(each, is_constant_class, (*seen, factory)) for each in members):
+    members = (member for loaded in _loaded(factory, steps) for member in _members(loaded, _names(steps)))
+    has_state = any(step.opname in ("STORE_GLOBAL", "STORE_DEREF", "STORE_ATTR", "IMPORT_NAME") for step in steps)
+    if has_state or not all(is_constant(member, is_constant_class, (*seen, factory)) for member in members):
         return False
-    if not any(each.opname.startswith("CALL") for each in steps):
+    if not any(step.opname.startswith("CALL") for step in steps):
         return not _reads_property(factory, steps)
     return (_CLOCKS | _MUTATORS).isdisjoint(_names(steps)) and all(
-        _is_constant_value(each, is_constant_class, (*seen, factory)) for each in _loaded(factory, steps)
+        _is_constant_value(value, is_constant_class, (*seen, factory)) for value in _loaded(factory, steps)
     )
 
 
@@ -142,11 +142,11 @@ def reads_configuration(factory: object, returns_setting: Callable[[Callable[[],
     names = _names(steps)
     if names & {"environ", "getenv"}:
         return names <= _ENVIRONMENT_NAMES or returns_setting(factory)
-    if any(each.opname.startswith("CALL") for each in steps):
+    if any(step.opname.startswith("CALL") for step in steps):
         return False
-    are_settings = all(each.argval.isupper() for each in steps if _is_attribute(each))
-    kinds = [type(each) for each in _loaded(factory, steps) if each is not None]
-    has_holder = any(issubclass(each, dict) or not issubclass(each, (*_DATA, type)) for each in kinds)
+    are_settings = all(step.argval.isupper() for step in steps if _is_attribute(step))
+    kinds = [type(value) for value in _loaded(factory, steps) if value is not None]
+    has_holder = any(issubclass(kind, dict) or not issubclass(kind, (*_DATA, type)) for kind in kinds)
     return has_holder and (are_settings or not _reads_property(factory, steps))
 
 
@@ -156,7 +156,7 @@ def effects_of(hook: object, owner: type, fields: Mapping[str, Collection[type]]
     `fields` has the mutable classes in each field's annotation.
     """
     everything = frozenset(fields)
-    functions = list(_reachable(hook, (owner, *(each for kinds in fields.values() for each in kinds)), set()))
+    functions = list(_reachable(hook, (owner, *(kind for kinds in fields.values() for kind in kinds)), set()))
     if not functions:
         return Effects(everything, everything)
     read = set[str]()
@@ -208,17 +208,17 @@ def digest_of(function: object, owner: type, packages: Collection[str] = ()) -> 
     A reader with another digest runs its validators again, so the digest must not depend on the Python version.
     """
     parts: set[str] = set()
-    for each in _reachable(function, (owner,), set(), packages):
-        steps = list(_instructions(each.__code__))
-        names = {step.argval for step in steps if step.opcode in dis.hasname} | set(each.__code__.co_freevars)
+    for callee in _reachable(function, (owner,), set(), packages):
+        steps = list(_instructions(callee.__code__))
+        names = {step.argval for step in steps if step.opcode in dis.hasname} | set(callee.__code__.co_freevars)
         rebound = {step.argval for step in steps if step.opname == "STORE_GLOBAL"}
         constants: list[tuple[str, str]] = []
         for name in sorted(names - rebound):
-            value = _lookup(each, name) or inspect.getattr_static(owner, name, None)
+            value = _lookup(callee, name) or inspect.getattr_static(owner, name, None)
             is_log = issubclass(value.__class__, (list, dict, set)) and not name.isupper()
             if not is_log and (text := _stable_text(value)):
                 constants.append((name, text))
-        parts.add(repr((outline_of(each) or _bytecode_outline(steps), constants)))
+        parts.add(repr((outline_of(callee) or _bytecode_outline(steps), constants)))
     return hashlib.sha256(repr(sorted(parts)).encode()).digest()
 
 
@@ -248,15 +248,15 @@ def only_checks(validator: object, kinds: Collection[type] = ()) -> bool:
         if step.opname.startswith("RETURN") and (step.is_jump_target or not loads_value or step.arg is not None):
             return False
     reached = _reachable(function, (object, *kinds), set())
-    return is_self or not any(_mutates(list(_instructions(each.__code__)), is_own=False) for each in reached)
+    return is_self or not any(_mutates(list(_instructions(callee.__code__)), is_own=False) for callee in reached)
 
 
 def varies(function: object, owner: type = object) -> bool:
     """Return whether a function seems to make a new id or read the clock."""
     return any(
-        _loads_varying(each, step)
-        for each in _reachable(function, (owner,), set())
-        for step in _instructions(each.__code__)
+        _loads_varying(callee, step)
+        for callee in _reachable(function, (owner,), set())
+        for step in _instructions(callee.__code__)
     )
 
 
@@ -273,16 +273,16 @@ def may_use(function: object, names: Mapping[str, Collection[str]]) -> bool:
         if id(value) in targets or id(type(value)) in targets:
             return True
         if type(value) is not FunctionType:
-            pending += [(each, used) for each in _members(value, {*used, *_IMPLICIT_METHODS})]
+            pending += [(member, used) for member in _members(value, {*used, *_IMPLICIT_METHODS})]
         if id(value) in seen:
             continue
         seen[id(value)] = value
-        pending += [(each, used) for each in _wrapped_by(value)]
+        pending += [(wrapped, used) for wrapped in _wrapped_by(value)]
         if type(value) is FunctionType and _is_in_application(value, package):
             used = _names(list(_instructions(value.__code__)))
             if any(_will_import(used, path) and not used.isdisjoint(names[path]) for path in names):
                 return True
-            pending += [(each, used) for each in _referred(value, used)]
+            pending += [(referred, used) for referred in _referred(value, used)]
     return False
 
 
@@ -290,7 +290,9 @@ def may_use_through(given: Any, names: Mapping[str, Collection[str]], used: set[
     """Like `may_use`, for the part of a function's code that has the names `used`."""
     function = _unbound(inspect.unwrap(given))
     return function is None or any(
-        may_use(each, names) for value in _referred(function, used) for each in (value, *_members(value, used))
+        may_use(candidate, names)
+        for value in _referred(function, used)
+        for candidate in (value, *_members(value, used))
     )
 
 
@@ -307,7 +309,7 @@ def reads_last_argument(given: object) -> bool:
     code = function.__code__
     steps = list(_instructions(code))
     name = code.co_varnames[code.co_argcount - 1]
-    return any(name in _arguments(each) for each in steps) or not _names(steps).isdisjoint({"locals", "vars"})
+    return any(name in _arguments(step) for step in steps) or not _names(steps).isdisjoint({"locals", "vars"})
 
 
 def _is_in_application(function: FunctionType, package: str) -> bool:
@@ -339,10 +341,10 @@ def _referred(function: FunctionType, names: set[str]) -> list[object]:
     found = [*(_lookup(function, name) for name in names), *(sys.modules.get(name) for name in names)]
     found += [owner] if issubclass(type(owner), type) else []
     modules: set[int] = set()
-    for each in found:  # It grows as submodules are found.
-        if type(each) is ModuleType and id(each) not in modules:
-            modules.add(id(each))
-            found.extend(vars(each).get(name) for name in names)
+    for value in found:  # It grows as submodules are found.
+        if type(value) is ModuleType and id(value) not in modules:
+            modules.add(id(value))
+            found.extend(vars(value).get(name) for name in names)
     return found
 
 
@@ -358,20 +360,23 @@ def _stores(
             continue
         names = _names(statement)
         called = (
-            each
-            for each in _callees(function, names, (owner,))
-            if each is not function and not _is_library(each, owner)
+            callee
+            for callee in _callees(function, names, (owner,))
+            if callee is not function and not _is_library(callee, owner)
         )
         # A condition that reads the clock does not make the assignments under it vary.
-        begin = max((index for index, each in enumerate(statement) if each.opname.startswith("POP_JUMP")), default=0)
+        begin = max(
+            (index for index, instruction in enumerate(statement) if instruction.opname.startswith("POP_JUMP")),
+            default=0,
+        )
         is_varying = (
-            any(_loads_varying(function, each) or varying_locals & _arguments(each) for each in statement[begin:-1])
-            or any(varies(each, owner) for each in called)
+            any(_loads_varying(function, instruction) or varying_locals & _arguments(instruction) for instruction in statement[begin:-1])
+            or any(varies(callee, owner) for callee in called)
         )  # fmt: skip
         if step.opname == "STORE_ATTR":
             yield {step.argval}, is_varying
         elif names & _SETTERS:
-            setter = next(index for index, each in enumerate(statement) if _names([each]) & _SETTERS)
+            setter = next(index for index, instruction in enumerate(statement) if _names([instruction]) & _SETTERS)
             yield _texts(statement[setter : setter + 3]) or set(fields), is_varying
         elif is_varying:
             varying_locals |= _arguments(step)
@@ -402,7 +407,7 @@ def _mutates(steps: list[dis.Instruction], *, is_own: bool) -> bool:
             end = index - 1 if step.opname in _MUTATING_OPCODES else index  # A simple key takes one instruction.
             if end < index and not steps[end].opname.startswith(("LOAD_CONST", "LOAD_FAST", "LOAD_SMALL_INT")):
                 return True
-            root = next(each for each in reversed(steps[:end]) if not _is_attribute(each))
+            root = next(step for step in reversed(steps[:end]) if not _is_attribute(step))
             if root.opname != "LOAD_GLOBAL" and not built & _arguments(root):
                 return True
     return False
@@ -410,7 +415,7 @@ def _mutates(steps: list[dis.Instruction], *, is_own: bool) -> bool:
 
 def _builds_collection(steps: list[dis.Instruction]) -> bool:
     """Return whether the last instructions are a display, such as `[]`, or a call such as `set()`."""
-    last = next((each for each in reversed(steps) if each.opname not in ("CALL", "PRECALL")), steps[-1])
+    last = next((step for step in reversed(steps) if step.opname not in ("CALL", "PRECALL")), steps[-1])
     return steps[-1].opname.startswith("BUILD_") or (
         last.opname == "LOAD_GLOBAL" and last.argval in ("set", "list", "dict")
     )
@@ -445,9 +450,9 @@ def _reachable(
         return
     seen.add(function.__code__)
     yield function
-    for each in _callees(function, _names(list(_instructions(function.__code__))), owners):
-        if _package(each) in (_package(function), *packages) or not (packages or _is_library(each, owners[0])):
-            yield from _reachable(each, owners, seen, packages)
+    for callee in _callees(function, _names(list(_instructions(function.__code__))), owners):
+        if _package(callee) in (_package(function), *packages) or not (packages or _is_library(callee, owners[0])):
+            yield from _reachable(callee, owners, seen, packages)
 
 
 def _is_library(function: FunctionType, owner: type) -> bool:
@@ -467,17 +472,17 @@ def _package(function: FunctionType) -> str:
 def _callees(function: FunctionType, names: set[str], owners: tuple[type, ...]) -> Iterator[FunctionType]:
     """Yield what the names may refer to: a global, or a member of a global or of one of the `owners`."""
     loaded = [_lookup(function, name) for name in sorted(names)]
-    loaded += [vars(each).get(name) for each in loaded if isinstance(each, ModuleType) for name in sorted(names)]
+    loaded += [vars(module).get(name) for module in loaded if isinstance(module, ModuleType) for name in sorted(names)]
     yield from filter(None, map(_unbound, loaded))
-    for each in (*owners, *loaded):
-        yield from _members(each, names)
+    for holder in (*owners, *loaded):
+        yield from _members(holder, names)
 
 
 def _members(holder: object, names: set[str]) -> Iterator[FunctionType]:
     """Yield the methods and properties with these names that a class, or an object's class, has."""
     kind = cast("type[object]", holder) if isinstance(holder, type) else type(holder)
     found = (_unbound(vars(base).get(name)) for base in kind.__mro__ for name in sorted(names))
-    return (each for each in found if each is not None and not _is_builtin(each))
+    return (value for value in found if value is not None and not _is_builtin(value))
 
 
 def _unbound(given: Any) -> FunctionType | None:
@@ -489,7 +494,7 @@ def _unbound(given: Any) -> FunctionType | None:
 def _stable_text(value: Any, depth: int = 0) -> str:
     kind = type(cast("object", value))
     if issubclass(kind, (tuple, list, set, frozenset, dict)) and depth < 5:
-        return repr(sorted(_stable_text(each, depth + 1) for each in (value.items() if kind is dict else value)))
+        return repr(sorted(_stable_text(element, depth + 1) for element in (value.items() if kind is dict else value)))
     return repr(value) if issubclass(kind, (str, bytes, int, float, Decimal, date, timedelta, re.Pattern)) else ""
 
 
@@ -506,7 +511,7 @@ def _lookup(function: FunctionType, name: str) -> object:
 
 def _loaded(function: FunctionType, steps: list[dis.Instruction]) -> Iterator[object]:
     """Yield the values that a function takes from outside. A name that is not defined yet gives an unknown object."""
-    for name in {each.argval for each in steps if each.opname == "LOAD_GLOBAL"} | set(function.__code__.co_freevars):
+    for name in {step.argval for step in steps if step.opname == "LOAD_GLOBAL"} | set(function.__code__.co_freevars):
         found = _lookup(function, name)
         yield object() if found is None and name not in function.__globals__ else found
     yield from function.__defaults__ or ()
@@ -514,7 +519,7 @@ def _loaded(function: FunctionType, steps: list[dis.Instruction]) -> Iterator[ob
 
 @lru_cache(maxsize=256)
 def _instructions(code: CodeType) -> tuple[dis.Instruction, ...]:
-    nested = (step for each in code.co_consts if isinstance(each, CodeType) for step in _instructions(each))
+    nested = (step for constant in code.co_consts if isinstance(constant, CodeType) for step in _instructions(constant))
     return (*dis.get_instructions(code), *nested)
 
 
@@ -523,12 +528,12 @@ def _is_attribute(step: dis.Instruction) -> bool:
 
 
 def _names(steps: list[dis.Instruction]) -> set[str]:
-    return {each.argval for each in steps if each.opcode in dis.hasname or each.opname == "LOAD_DEREF"}
+    return {step.argval for step in steps if step.opcode in dis.hasname or step.opname == "LOAD_DEREF"}
 
 
 def _texts(steps: list[dis.Instruction]) -> set[str]:
-    constants = (part for each in steps if each.opname == "LOAD_CONST" for part in _parts(each.argval))
-    return {each for each in constants if isinstance(each, str) and each.isidentifier()}
+    constants = (part for step in steps if step.opname == "LOAD_CONST" for part in _parts(step.argval))
+    return {constant for constant in constants if isinstance(constant, str) and constant.isidentifier()}
 
 
 def _arguments(step: dis.Instruction) -> set[str]:

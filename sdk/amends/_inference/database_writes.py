@@ -122,7 +122,7 @@ class DatabaseWrites:
         """Return the latest refusal, if the calling code has seen it."""
         seen = (_refusal_of_task.get(), sys.exception(), getattr(_handed_over, "refusal", None))
         refusal = self._refusal
-        return refusal if refusal is not None and any(_holds(each, refusal) for each in seen) else None
+        return refusal if refusal is not None and any(_holds(error, refusal) for error in seen) else None
 
     def begin(self, may_commit: _Test) -> None:
         """Announce a write, with a test of whether its statement or transaction is still open."""
@@ -188,7 +188,7 @@ class DatabaseWrites:
         """Whether it is certain that no attempt so far has committed a write."""
         is_running = any(True for _ in self._running_threads()) or self.has_running_work
         is_complete = self._in_earlier_attempt is False and not self.may_have_missed
-        return is_complete and not is_running and not any(each.committed for each in self._writes)
+        return is_complete and not is_running and not any(write.committed for write in self._writes)
 
     @property
     def executed(self) -> bool:
@@ -198,14 +198,16 @@ class DatabaseWrites:
     @property
     def committed(self) -> bool:
         """Whether a write that counts has been committed."""
-        return self.executed and any(each.committed for each in self._writes[: self._counted])
+        return self.executed and any(write.committed for write in self._writes[: self._counted])
 
 
 def _holds(error: BaseException | None, refusal: BaseException) -> bool:
     """Return whether an exception is the refusal, was raised from it, or is a group that has it."""
     if isinstance(error, BaseExceptionGroup):
-        return any(_holds(each, refusal) for each in cast("BaseExceptionGroup[BaseException]", error).exceptions)
-    return error is not None and any(each is refusal for each in (error, error.__cause__, error.__context__))
+        return any(
+            _holds(exception, refusal) for exception in cast("BaseExceptionGroup[BaseException]", error).exceptions
+        )
+    return error is not None and any(linked is refusal for linked in (error, error.__cause__, error.__context__))
 
 
 class EarlierAttempts:
@@ -247,10 +249,10 @@ _uncommitted: WeakKeyDictionary[Connection, list[_Write | str]] = WeakKeyDiction
 
 def watch_django_connections(connections: Iterable[BaseDatabaseWrapper]) -> None:
     """Watch connections that may have been opened before the first recording."""
-    for each in connections:
-        if _on_django_statement not in each.execute_wrappers:
+    for connection in connections:
+        if _on_django_statement not in connection.execute_wrappers:
             # `execute_wrapper()` removes the last entry, and one of the application's may be installed now.
-            each.execute_wrappers.insert(0, _on_django_statement)
+            connection.execute_wrappers.insert(0, _on_django_statement)
 
 
 def _watch_loaded_orms() -> None:
@@ -266,8 +268,8 @@ def _watch_loaded_orms() -> None:
 
 def _follow_thread(is_running: _Test) -> Callable[[], AbstractContextManager[None]]:
     recorders = _recorders.get()
-    for each in recorders:
-        each.add_thread(is_running)
+    for recorder in recorders:
+        recorder.add_thread(is_running)
     return partial(_in_thread, recorders, recorders[-1].seen_refusal(), is_running)
 
 
@@ -288,10 +290,10 @@ def _in_thread(
 def _announce(text: str, may_commit: _Test) -> None:
     """Call this before the statement runs, because an insert that fails may have met an earlier attempt's row."""
     writes = is_write(text)
-    for each in _recorders.get():
-        each.has_queried = each.has_queried or writes or bool(_READ.search(text) and not OF_BARRIER.match(text))
+    for recorder in _recorders.get():
+        recorder.has_queried = recorder.has_queried or writes or bool(_READ.search(text) and not OF_BARRIER.match(text))
         if writes:
-            each.begin(may_commit)
+            recorder.begin(may_commit)
 
 
 def _record(text: str, cursor: Any) -> _Write | None:
@@ -302,8 +304,8 @@ def _record(text: str, cursor: Any) -> _Write | None:
     if has_row_count and cursor.rowcount == 0 and cursor.description is None:
         return None  # With RETURNING, SQLite counts the rows only as they are fetched.
     write = _Write()
-    for each in _recorders.get():
-        each.add(write)
+    for recorder in _recorders.get():
+        recorder.add(write)
     return write
 
 
@@ -315,8 +317,8 @@ def _watch_django() -> None:
 
     connection_created.connect(_on_django_connection)
     # Django lists only this thread's connections. Those of views and of the async ORM may be open already.
-    found = (each for each in gc.get_objects() if issubclass(type(each), BaseDatabaseWrapper))
-    watch_django_connections(each for each in found if hasattr(each, "execute_wrappers"))
+    found = (candidate for candidate in gc.get_objects() if issubclass(type(candidate), BaseDatabaseWrapper))
+    watch_django_connections(connection for connection in found if hasattr(connection, "execute_wrappers"))
     if settings.configured:  # `gc.freeze`, as before a fork, hides objects from that search.
         watch_django_connections(connections.all(initialized_only=True))
 
@@ -388,8 +390,8 @@ def _on_sqlalchemy_error(context: ExceptionContext) -> None:
     sql = context.statement
     is_cancelled = not isinstance(context.original_exception, Exception)
     if is_cancelled and connection is not None and sql and is_write(sql) and _has_committed(connection, sql):
-        for each in _recorders.get():
-            each.add(_Write(committed=True))
+        for recorder in _recorders.get():
+            recorder.add(_Write(committed=True))
 
 
 def _has_committed(connection: Connection, sql: str) -> bool:

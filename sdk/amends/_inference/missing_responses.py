@@ -35,7 +35,9 @@ def may_skip_on_none(function: Callable[..., object], opens_barrier: Callable[[s
     given.follow(tree.body)
     instead = without.nodes - given.nodes
     # Beside a barrier, other work than an undo by key is more likely bookkeeping before an early return.
-    has_other_way = any(isinstance(each, ast.Expr) for each in instead) or not variables.isdisjoint(_names(instead))
+    has_other_way = any(isinstance(statement, ast.Expr) for statement in instead) or not variables.isdisjoint(
+        _names(instead)
+    )
     if has_other_way and not (opens_barrier(_names(ast.walk(tree))) and _KEYS.isdisjoint(_names(without.nodes))):
         return False
     return without.may_branch or bool(given.nodes - without.nodes) or response in _names(without.nodes)
@@ -47,13 +49,13 @@ def _parse(function: Any) -> ast.FunctionDef | ast.AsyncFunctionDef | None:
         tree = syntax.parse(f"if True:\n{source}" if source[0].isspace() else source)
     except (OSError, TypeError, SyntaxError):
         return None
-    found = next((each for each in ast.walk(tree) if isinstance(each, ast.FunctionDef | ast.AsyncFunctionDef)), None)
+    found = next((node for node in ast.walk(tree) if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)), None)
     return found if found is not None and found.name == function.__code__.co_name else None
 
 
 def _names(nodes: Iterable[ast.AST]) -> set[str]:
-    named = [each for each in nodes if isinstance(each, ast.Name | ast.Attribute)]
-    return {each.id if isinstance(each, ast.Name) else each.attr for each in named}
+    named = [node for node in nodes if isinstance(node, ast.Name | ast.Attribute)]
+    return {node.id if isinstance(node, ast.Name) else node.attr for node in named}
 
 
 class _Work:
@@ -68,7 +70,7 @@ class _Work:
 
     def follow(self, statements: list[ast.stmt]) -> bool:
         """Collect the work of a block. Return whether it always leaves the function."""
-        return any(self._add(each) for each in statements)
+        return any(self._add(statement) for statement in statements)
 
     def _add(self, node: ast.AST) -> bool:
         match node:
@@ -80,12 +82,12 @@ class _Work:
             case ast.BoolOp():
                 self._test(node, is_value=True)
             case ast.With(items, body) | ast.AsyncWith(items, body):
-                if not self._opens_barrier(_names(each for item in items for each in ast.walk(item))):
+                if not self._opens_barrier(_names(inner for item in items for inner in ast.walk(item))):
                     self._add_all(items)
                     return self.follow(body)
                 self.nodes.add(node)  # It was not entered, so its body cannot have skipped anything.
             case ast.Try(body, handlers, orelse, finalbody):
-                leaves = [self.follow(body + orelse), *(self.follow(each.body) for each in handlers)]
+                leaves = [self.follow(body + orelse), *(self.follow(handler.body) for handler in handlers)]
                 return self.follow(finalbody) or all(leaves)
             case ast.Raise():
                 return True
@@ -104,8 +106,8 @@ class _Work:
         return self.follow(body) & self.follow(orelse)
 
     def _add_all(self, nodes: Iterable[ast.AST]) -> None:
-        for each in nodes:
-            self._add(each)
+        for node in nodes:
+            self._add(node)
 
     def _test(self, node: ast.expr, *, is_value: bool = False) -> bool | None:
         """Return a condition's value if the response decides it. Only a condition that calls something is work."""
@@ -125,8 +127,8 @@ class _Work:
             case ast.BoolOp(operator, values):
                 decisive = isinstance(operator, ast.Or)
                 is_known = True
-                for each in values:
-                    if (truth := self._test(each, is_value=is_value)) is decisive:
+                for value in values:
+                    if (truth := self._test(value, is_value=is_value)) is decisive:
                         return decisive
                     is_known &= truth is not None
                 self.may_branch |= not is_known and self._response in _names(ast.walk(node))
@@ -138,4 +140,4 @@ class _Work:
 
 
 def _has_call(node: ast.AST) -> bool:
-    return any(isinstance(each, ast.Call) for each in ast.walk(node))
+    return any(isinstance(inner, ast.Call) for inner in ast.walk(node))

@@ -24,8 +24,8 @@ def outline_of(function: FunctionType) -> str | None:
     if code not in compiled:
         return None
     # Lambdas on one line cannot be told apart, so each stands for all of them.
-    found = [each for each in definitions if _position(each) == (code.co_name, code.co_firstlineno)]
-    return repr([_Outline(each).of(each.body) for each in found]) if found else None
+    found = [definition for definition in definitions if _position(definition) == (code.co_name, code.co_firstlineno)]
+    return repr([_Outline(definition).of(definition.body) for definition in found]) if found else None
 
 
 @lru_cache(maxsize=16)
@@ -37,14 +37,14 @@ def _parse(source: str) -> tuple[list[_Definition], list[CodeType]]:
     except (SyntaxError, ValueError):
         return [], []
     for code in compiled:  # It grows as nested code is found.
-        compiled.extend(each for each in code.co_consts if isinstance(each, CodeType))
-    return [each for each in ast.walk(tree) if isinstance(each, _Definition)], compiled
+        compiled.extend(constant for constant in code.co_consts if isinstance(constant, CodeType))
+    return [node for node in ast.walk(tree) if isinstance(node, _Definition)], compiled
 
 
 def _position(node: _Definition) -> tuple[str, int]:
     if isinstance(node, ast.Lambda):
         return "<lambda>", node.lineno
-    return node.name, min(each.lineno for each in (node, *node.decorator_list))
+    return node.name, min(part.lineno for part in (node, *node.decorator_list))
 
 
 class _Outline:
@@ -52,14 +52,14 @@ class _Outline:
 
     def __init__(self, function: _Definition) -> None:
         nodes = list(ast.walk(function))
-        self._locals = {each.arg for each in nodes if isinstance(each, ast.arg)}
-        self._locals |= {each.id for each in nodes if isinstance(each, ast.Name) and isinstance(each.ctx, ast.Store)}
+        self._locals = {node.arg for node in nodes if isinstance(node, ast.arg)}
+        self._locals |= {node.id for node in nodes if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)}
         self._numbers: dict[str, int] = {}
 
     def of(self, node: object) -> object:
         match node:
             case list():
-                return [self.of(each) for each in cast("list[object]", node) if not _has_no_effect(each)]
+                return [self.of(element) for element in cast("list[object]", node) if not _has_no_effect(element)]
             case ast.Name(id=name) | ast.arg(arg=name) if name in self._locals:
                 return self._numbers.setdefault(name, len(self._numbers))
             case ast.Raise(exc=ast.Call(func=kind)):
@@ -68,7 +68,7 @@ class _Outline:
                 return "text" if isinstance(value, str) and " " in value else repr(value)
             case ast.AST():
                 # Newer Pythons add fields, which are empty in code that older ones can run.
-                fields = [each for each in ast.iter_fields(node) if each[0] not in _IGNORED_FIELDS]
+                fields = [field for field in ast.iter_fields(node) if field[0] not in _IGNORED_FIELDS]
                 return [type(node).__name__, *([name, self.of(value)] for name, value in fields if value)]
             case _:
                 return node

@@ -70,7 +70,7 @@ def note_application() -> None:
 
 def task_contexts(owners: set[asyncio.Task[Any]]) -> Iterator[Context]:
     """Yield the contexts of the other tasks on the owners' loops and on this thread's, apart from those of amends."""
-    tasks = {task for loop in {each.get_loop() for each in owners} for task in asyncio.all_tasks(loop)}
+    tasks = {task for loop in {owner.get_loop() for owner in owners} for task in asyncio.all_tasks(loop)}
     with suppress(RuntimeError):  # no loop
         tasks = (tasks | asyncio.all_tasks()) - {asyncio.current_task()}
     for task in tasks - owners:
@@ -82,7 +82,7 @@ def task_contexts(owners: set[asyncio.Task[Any]]) -> Iterator[Context]:
 def _context_of(task: asyncio.Task[Any]) -> Context:
     if sys.version_info >= (3, 12):
         return task.get_context()
-    return next((each for each in gc.get_referents(task) if isinstance(each, Context)), Context())
+    return next((referent for referent in gc.get_referents(task) if isinstance(referent, Context)), Context())
 
 
 def _following_start(
@@ -179,7 +179,7 @@ def _caller_test(frame: FrameType | None) -> Callable[[], bool]:
         callers.append((_package(frame), frame.f_code.co_filename))
         if callers[-1][0] in _OWN_PACKAGES or not frame.f_code.co_name.endswith("start"):
             break
-    return lambda: any(_is_application(*each) for each in callers)
+    return lambda: any(_is_application(*caller) for caller in callers)
 
 
 def _is_application(package: str, path: str) -> bool:

@@ -17,7 +17,7 @@ def without_values(error: BaseException) -> str:
     if (
         frames
         and str(error)
-        and any(each == str(error) for each in frames[-1].f_code.co_consts if isinstance(each, str))
+        and any(constant == str(error) for constant in frames[-1].f_code.co_consts if isinstance(constant, str))
     ):
         return str(error)
     source = f" in {frames[-1].f_code.co_name}" if frames else ""

@@ -96,7 +96,7 @@ class PayloadClass:
         self.cls = cls
         self.fields = fields
         self.version = _declared_version(cls)
-        for name in (each.name for each in fields if each.name.startswith("__amends_")):
+        for name in (field.name for field in fields if field.name.startswith("__amends_")):
             raise DefinitionError(f"{cls.__name__}.{name} has become a field: remove its annotation")
 
     def accepts(self, value: object) -> bool:
@@ -106,7 +106,7 @@ class PayloadClass:
     def values(self, instance: Any) -> Values:
         """Return the fields that this class declares, or raise `TypeError` or `ValueError`."""
         self._check_class(instance)
-        return {each.name: getattr(instance, each.name) for each in self.fields}
+        return {field.name: getattr(instance, field.name) for field in self.fields}
 
     def _check_class(self, instance: object) -> None:
         kind: type = type(instance)
@@ -115,7 +115,7 @@ class PayloadClass:
             return
         if not self.accepts(instance):
             raise TypeError(f"expected {name}, got {kind.__name__}")
-        ours = {each.name for each in self.fields}
+        ours = {field.name for field in self.fields}
         theirs = _field_names(kind)
         if ours != theirs and self.cls not in kind.__mro__:
             raise TypeError(f"{name} was defined again with other fields: run the code that uses it again")
@@ -133,7 +133,7 @@ class PayloadClass:
 
     def arguments(self, values: Values) -> Values:
         """Return values by the names that the constructor uses."""
-        return {each.alias or each.name: values[each.name] for each in self.fields if each.name in values}
+        return {field.alias or field.name: values[field.name] for field in self.fields if field.name in values}
 
     def validate(self, values: Values) -> object:
         """Build an object as the user's code would. Fields that `values` lacks get their defaults."""
@@ -158,7 +158,7 @@ class PayloadClass:
 
     def _validates_any(self, names: Collection[str]) -> bool:
         """Whether the user's code may read one of these fields while it builds an object."""
-        return any(each.validator for each in self.fields if each.name in names) or self._hooks_read_any(names)
+        return any(field.validator for field in self.fields if field.name in names) or self._hooks_read_any(names)
 
     def _hooks_read_any(self, names: Collection[str]) -> bool:
         """Whether a validator of the whole object may read one of these fields."""
@@ -166,17 +166,17 @@ class PayloadClass:
 
     def add_hook(self, hook: object, *, opaque: bool = False) -> None:
         """Record what a validator of the whole object does with each field."""
-        names = frozenset(each.name for each in self.fields)
-        kinds = {each.name: mutable_classes(each.hint) for each in self.fields}
+        names = frozenset(field.name for field in self.fields)
+        kinds = {field.name: mutable_classes(field.hint) for field in self.fields}
         effects = effects_of(hook, self.cls, kinds) | (Effects(names, names) if opaque else Effects())
         self.has_hooks = True
         self.hooks = (*self.hooks, hook)
-        for each in self.fields:
-            if each.name in effects.read:
-                each.add_validator(CHANGES if each.name in effects.changed else CHECKS)
-                each.validates_default = True
-                each.takes_dicts = each.takes_dicts or opaque
-                each.varies = each.varies or each.name in effects.varying
+        for field in self.fields:
+            if field.name in effects.read:
+                field.add_validator(CHANGES if field.name in effects.changed else CHECKS)
+                field.validates_default = True
+                field.takes_dicts = field.takes_dicts or opaque
+                field.varies = field.varies or field.name in effects.varying
 
 
 class Dataclass(PayloadClass):
@@ -190,18 +190,21 @@ class Dataclass(PayloadClass):
         hooks += (getattr(cls, name) for name in ("__init__", "__setattr__") if _is_handwritten(cls, name))
         for hook in filter(None, hooks):
             self.add_hook(hook)
-        self._setters = [each.name for each in self.fields if _has_setter(cls, each.name)]
-        for each in self.fields:
-            if each.name in self._setters:
+        self._setters = [field.name for field in self.fields if _has_setter(cls, field.name)]
+        for field in self.fields:
+            if field.name in self._setters:
                 self.has_hooks = True
-                each.validates_default = True
-                each.add_validator(CHANGES)
+                field.validates_default = True
+                field.add_validator(CHANGES)
 
     def attributes(self, instance: Any) -> Values:
         if not self.has_hooks:
             return {}
         slots = (
-            name for base in self.cls.__mro__ for name, each in vars(base).items() if type(each) is MemberDescriptorType
+            name
+            for base in self.cls.__mro__
+            for name, attribute in vars(base).items()
+            if type(attribute) is MemberDescriptorType
         )
         kind: type = instance.__class__  # The fields and cached properties of a subclass stay behind.
         found = {*getattr(instance, "__dict__", ()), *slots} - _field_names(kind)
@@ -228,9 +231,9 @@ class KeyedDict(PayloadClass):
     def __init__(self, cls: Any) -> None:
         qualified = type_hints(cls, include_extras=True)
         super().__init__(cls, [Declared(name=name, hint=hint) for name, hint in type_hints(cls).items()])
-        for each in self.fields:
-            if not _is_required(qualified[each.name], by_default=each.name in cls.__required_keys__):
-                each.default = NO_KEY
+        for field in self.fields:
+            if not _is_required(qualified[field.name], by_default=field.name in cls.__required_keys__):
+                field.default = NO_KEY
 
     def accepts(self, value: object) -> bool:
         return isinstance(value, Mapping)
@@ -238,9 +241,9 @@ class KeyedDict(PayloadClass):
     def values(self, instance: Any) -> Values:
         if not self.accepts(instance):
             raise TypeError(f"expected a dict with the keys of {self.cls.__name__}, got {type(instance).__name__}")
-        if instance.keys() - {each.name for each in self.fields}:
+        if instance.keys() - {field.name for field in self.fields}:
             raise ValueError(f"the dict has a key that {self.cls.__name__} does not declare, so it would be lost")
-        for name in (each.name for each in self.fields if not (each.has_default or each.name in instance)):
+        for name in (field.name for field in self.fields if not (field.has_default or field.name in instance)):
             raise ValueError(f"the dict lacks the key {name!r}")
         return dict(instance)
 
@@ -274,10 +277,10 @@ class FixedTuple(PayloadClass):
     def values(self, instance: Any) -> Values:
         if not issubclass(instance.__class__, tuple | list) or len(instance) != len(self.fields):
             raise TypeError(f"expected a tuple of {len(self.fields)} items")
-        return {each.name: item for each, item in zip(self.fields, instance, strict=True)}
+        return {field.name: item for field, item in zip(self.fields, instance, strict=True)}
 
     def validate(self, values: Values) -> object:
-        return tuple(values[each.name] for each in self.fields)
+        return tuple(values[field.name] for field in self.fields)
 
 
 class Choice(PayloadClass):
@@ -293,7 +296,7 @@ class Choice(PayloadClass):
         members = self._accepted.items()
         bases = instance.__class__.__mro__
         nearest = (name for base in bases for name, accepted in members if base is accepted[0])
-        loose = (name for name, accepted in members if any(is_instance(instance, each) for each in accepted))
+        loose = (name for name, accepted in members if any(is_instance(instance, kind) for kind in accepted))
         if (name := next(nearest, None) or next(loose, None)) is None:
             expected = " or ".join(accepted[0].__name__ for accepted in self._accepted.values())
             raise TypeError(f"expected {expected}, got {type(instance).__name__}")
@@ -316,7 +319,7 @@ def type_hints(owner: Any, *, include_extras: bool = False) -> dict[str, Any]:
 
 def without_none(hint: Any) -> Any:
     """Return T for `T | None`, and any other type unchanged."""
-    others = [each for each in get_args(hint) if each is not NoneType]
+    others = [argument for argument in get_args(hint) if argument is not NoneType]
     return others[0] if get_origin(hint) in (Union, UnionType) and len(others) == 1 else hint
 
 
@@ -356,7 +359,7 @@ def is_read_only(origin: object) -> bool:
 
 def _field_names(cls: Any) -> set[str]:
     if dataclasses.is_dataclass(cls):
-        return {each.name for each in dataclasses.fields(cls)}
+        return {field.name for field in dataclasses.fields(cls)}
     return set(getattr(cls, "__pydantic_fields__", ()))
 
 
@@ -385,17 +388,17 @@ def _declared_version(cls: type) -> int:
 def _dataclass_fields(cls: type) -> list[Declared]:
     fields = dataclasses.fields(cls)
     hints = type_hints(cls)
-    if odd := sorted({each.name for each in fields} ^ inspect.signature(cls).parameters.keys()):
+    if odd := sorted({field.name for field in fields} ^ inspect.signature(cls).parameters.keys()):
         raise DefinitionError(f"{cls.__name__}.{odd[0]} must be both a field and an __init__ argument")
     return [
         Declared(
-            name=each.name,
-            hint=hints[each.name],
-            default=each.default,
-            factory=None if each.default_factory is MISSING else each.default_factory,
-            redacted=not each.repr,
+            name=field.name,
+            hint=hints[field.name],
+            default=field.default,
+            factory=None if field.default_factory is MISSING else field.default_factory,
+            redacted=not field.repr,
         )
-        for each in fields
+        for field in fields
     ]
 
 
@@ -414,6 +417,6 @@ def mutable_classes(hint: Any) -> list[type]:
         or hasattr(kind, "__pydantic_fields__")
         or is_typed_dict(kind)
     )
-    inner: list[Any] = [each for each in get_args(hint) if isinstance(each, type) or get_origin(each)]
+    inner: list[Any] = [argument for argument in get_args(hint) if isinstance(argument, type) or get_origin(argument)]
     own: list[Any] = [kind] if is_mutable else []
-    return [*own, *(found for each in inner for found in mutable_classes(each))]
+    return [*own, *(found for element in inner for found in mutable_classes(element))]

@@ -219,34 +219,34 @@ class Codec:
         self.is_named = kind.form in (DATACLASS, MODEL)
         self.is_class = self.is_named and not isinstance(kind, KeyedDict)
         self.accepted: tuple[type, ...] = (dict if isinstance(kind, KeyedDict) else kind.cls,)
-        self.needs_marks = kind.form != DATACLASS or any(each.rule.needs_marks for each in fields.values())
-        self._numbers = {name: each.number for name, each in fields.items()}
-        self.changed_fields = [name for name, each in fields.items() if each.declared.validator == CHANGES]
+        self.needs_marks = kind.form != DATACLASS or any(field.rule.needs_marks for field in fields.values())
+        self._numbers = {name: field.number for name, field in fields.items()}
+        self.changed_fields = [name for name, field in fields.items() if field.declared.validator == CHANGES]
 
     @cached_property
     def validates(self) -> bool:
         """Whether building a value, or a value inside it, may run a validator or change a field."""
-        inner = (each.item for each in self.fields.values() if isinstance(each.item, Codec))
-        return self.kind.has_hooks or self.kind.config is not None or any(each.validates for each in inner)
+        inner = (field.item for field in self.fields.values() if isinstance(field.item, Codec))
+        return self.kind.has_hooks or self.kind.config is not None or any(codec.validates for codec in inner)
 
     @cached_property
     def timestamps(self) -> frozenset[str]:
         """The fields whose computed default is no id, so that the participant may compute it."""
-        if any(each.factory_reads_fields for each in self.kind.fields):  # It may make an id from the time.
+        if any(field.factory_reads_fields for field in self.kind.fields):  # It may make an id from the time.
             return frozenset()
-        return frozenset(each.name for each in descriptor_of(self.message).fields if is_timestamp_default(each))
+        return frozenset(field.name for field in descriptor_of(self.message).fields if is_timestamp_default(field))
 
     @cached_property
     def completes(self) -> bool:
         """Whether building a value may add to its message, by a validator or by a timestamp."""
-        inner = (each.item for each in self.fields.values() if isinstance(each.item, Codec))
-        return self.validates or bool(self.timestamps) or any(each.completes for each in inner)
+        inner = (field.item for field in self.fields.values() if isinstance(field.item, Codec))
+        return self.validates or bool(self.timestamps) or any(codec.completes for codec in inner)
 
     @cached_property
     def varies(self) -> bool:
         """Whether a validator, at any depth, may make an id or read the clock."""
         fields = self.fields.values()
-        return any(each.declared.varies or (isinstance(each.item, Codec) and each.item.varies) for each in fields)
+        return any(field.declared.varies or (isinstance(field.item, Codec) and field.item.varies) for field in fields)
 
     @cached_property
     def _validated_marks(self) -> PayloadMarks:
@@ -254,9 +254,9 @@ class Codec:
         if not (self.is_class and (self.kind.has_hooks or self.kind.config is not None)):
             return PayloadMarks()
         marks = PayloadMarks(validated=True, validator_version=self.kind.version)
-        for each in self.fields.values():
-            if each.rule.validator:
-                (marks.changed_fields if each.rule.validator == CHANGES else marks.checked_fields).append(each.number)
+        for field in self.fields.values():
+            if field.rule.validator:
+                (marks.changed_fields if field.rule.validator == CHANGES else marks.checked_fields).append(field.number)
         marks.validator_digest = self._digest(self._own_code_digest, marks)
         return marks
 
@@ -272,15 +272,15 @@ class Codec:
         return self._code_digest()
 
     def _code_digest(self, packages: Collection[str] = ()) -> bytes:
-        functions = (*self.kind.hooks, *(each for declared in self.kind.fields for each in declared.functions))
-        return b"".join(sorted({digest_of(each, self.kind.cls, packages) for each in functions}))
+        functions = (*self.kind.hooks, *(function for declared in self.kind.fields for function in declared.functions))
+        return b"".join(sorted({digest_of(function, self.kind.cls, packages) for function in functions}))
 
     def _digest(self, code: bytes, marks: PayloadMarks, added: Collection[str] = ()) -> int:
         """Digest the validators' code, the constraints, and what `marks` say that the validators do to each field."""
         digest = hashlib.sha256(code)
         effects = dict.fromkeys(marks.checked_fields, CHECKS) | dict.fromkeys(marks.changed_fields, CHANGES)
-        for name, each in self.fields.items():
-            rule = each.rule
+        for name, field in self.fields.items():
+            rule = field.rule
             effect = effects.get(self._numbers[name], 0)
             limits = (rule.value.constraints, rule.min_item_count, rule.max_item_count, rule.validator_type, effect)
             digest.update(repr((name, limits)).encode() if any(limits) and name not in added else b"")
@@ -323,11 +323,11 @@ class Codec:
     def private_defaults(self) -> dict[tuple[type[Message], str], FieldCodec]:
         """The fields, at any depth, whose defaults the descriptors do not hold."""
         found: dict[tuple[type[Message], str], FieldCodec] = {}
-        for name, each in self.fields.items():
-            if each.rule.default_kind == PayloadField.DEFAULT_PRIVATE:
-                found[self.message, name] = each
-            if isinstance(each.item, Codec):
-                found |= each.item.private_defaults
+        for name, field in self.fields.items():
+            if field.rule.default_kind == PayloadField.DEFAULT_PRIVATE:
+                found[self.message, name] = field
+            if isinstance(field.item, Codec):
+                found |= field.item.private_defaults
         return found
 
     def has_private_default(self, message: Message, name: str) -> bool:
@@ -341,22 +341,24 @@ class Codec:
     @cached_property
     def holds_rows(self) -> bool:
         """Whether this class, or one inside it, is mapped by SQLAlchemy or may be the base of a SQLModel table."""
-        inner = (each.item for each in self.fields.values() if isinstance(each.item, Codec))
+        inner = (field.item for field in self.fields.values() if isinstance(field.item, Codec))
         is_row = hasattr(self.kind.cls, "__mapper__") or hasattr(self.kind.cls, "__sqlmodel_relationships__")
-        return is_row or any(each.holds_rows for each in inner)
+        return is_row or any(codec.holds_rows for codec in inner)
 
     @cached_property
     def holds_secrets(self) -> bool:
         return any(
-            each.declared.redacted or each.item.secret or (isinstance(each.item, Codec) and each.item.holds_secrets)
-            for each in self.fields.values()
+            field.declared.redacted or field.item.secret or (isinstance(field.item, Codec) and field.item.holds_secrets)
+            for field in self.fields.values()
         )
 
     @cached_property
     def _sensitive_fields(self) -> frozenset[str]:
         """The fields that are marked, or hold a class or a protobuf message that has a marked field."""
         return frozenset(
-            each.name for each in descriptor_of(self.message).fields if each.name in self.fields and holds_marked(each)
+            field.name
+            for field in descriptor_of(self.message).fields
+            if field.name in self.fields and holds_marked(field)
         )
 
     def checked(self, instance: object) -> Message:
@@ -467,7 +469,9 @@ class Codec:
         """
         copies = self._decode_fields(message, marks, Reading.ACTION)
         checked = self._validate({name: copies[name] for name in values})
-        is_rebuilt = {name: isinstance(each.item, Codec) and each.item.validates for name, each in self.fields.items()}
+        is_rebuilt = {
+            name: isinstance(field.item, Codec) and field.item.validates for name, field in self.fields.items()
+        }
         differing = [
             name
             for name in self.fields
@@ -490,7 +494,7 @@ class Codec:
         """
         changed = [name for name, number in self._numbers.items() if number in marks.changed_fields]
         seen = {*marks.changed_fields, *marks.checked_fields}
-        unchecked = [name for name, each in self.fields.items() if each.rule.validator and each.number not in seen]
+        unchecked = [name for name, field in self.fields.items() if field.rule.validator and field.number not in seen]
         result = dict(values)
         try:
             attributes = self._apply_own_rules(message, marks, result)
@@ -519,32 +523,32 @@ class Codec:
         """Pydantic validates a dict once, but would run the validators of an object a second time."""
         if holder is not Holder.UNION:
             return self.kind.arguments(values)
-        tags = [each.declared for each in self.fields.values() if len(each.rule.value.choices) == 1]
+        tags = [field.declared for field in self.fields.values() if len(field.rule.value.choices) == 1]
         if not tags:
             raise ValueError(
                 f"a model validator of {self.kind.cls.__name__} would run twice: give each member of the union a "
                 "Literal field, or send the object from Python"
             )
-        return self.kind.arguments({each.name: each.default_value({}) for each in tags if each.has_default} | values)
+        return self.kind.arguments({tag.name: tag.default_value({}) for tag in tags if tag.has_default} | values)
 
     def _decode_fields(
         self, message: Any, marks: PayloadMarks | None, reading: Reading, holder: Holder = Holder.PLAIN
     ) -> Values:
-        stored = {each.name: value for each, value in message.ListFields()}
+        stored = {field.name: value for field, value in message.ListFields()}
         values: Values = {}
         lacking: list[str] = []
-        for name, each in self.fields.items():
-            why = None if name in stored else absence(message.DESCRIPTOR.fields_by_name[name], each.rule, marks)
+        for name, field in self.fields.items():
+            why = None if name in stored else absence(message.DESCRIPTOR.fields_by_name[name], field.rule, marks)
             if why is Absence.OMITTED or (why is not None and marks is None):
                 lacking.append(name)
             try:
-                if why is Absence.NULL and not each.rule.nullable:
+                if why is Absence.NULL and not field.rule.nullable:
                     raise ValueError("the value is None, which the field's type does not allow")
                 if why is not Absence.OMITTED:
                     values[name] = (
                         None
                         if why is Absence.NULL
-                        else each.decode(stored.get(name, ()), reading, self._holder_of(each, holder))
+                        else field.decode(stored.get(name, ()), reading, self._holder_of(field, holder))
                     )
             except VALUE_ERRORS as error:
                 raise UnreadablePayloadError(f"{self._prefix(name)}{error}") from error
@@ -589,8 +593,8 @@ class Codec:
 
     def _restore(self, values: Values, given: Collection[str], attributes: Values | None = None) -> object:
         whole: Values = {}
-        for each in self.kind.fields:
-            whole[each.name] = values[each.name] if each.name in values else each.default_value(whole)
+        for field in self.kind.fields:
+            whole[field.name] = values[field.name] if field.name in values else field.default_value(whole)
         instance = self.kind.restore(whole, given)
         for name, value in attributes.items() if attributes and self.kind.form == DATACLASS else ():
             with suppress(AttributeError):  # This class has no slot for it.

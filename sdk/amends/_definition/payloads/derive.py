@@ -55,7 +55,7 @@ WRAPPERS = "amends.types"
 MAX_NESTING = 20
 _KEY_TYPES = (FieldDescriptorProto.TYPE_STRING, FieldDescriptorProto.TYPE_INT64, FieldDescriptorProto.TYPE_BOOL)
 _CONTAINERS: Mapping[object, type] = {
-    **{each: each for each in (list, tuple, set, frozenset, dict)},
+    **{container: container for container in (list, tuple, set, frozenset, dict)},
     collections.abc.Mapping: dict,
     collections.abc.MutableMapping: dict,
     collections.abc.Sequence: list,
@@ -95,18 +95,18 @@ def _class_codec(cls: type, parents: tuple[type, ...]) -> Codec:
     else:
         kind = KeyedDict(cls) if is_typed_dict(cls) else Dataclass(cls)
     declared = sorted(kind.fields, key=lambda each: each.name)
-    for name in (each.name for each in declared if hasattr(Message, each.name)):
+    for name in (field.name for field in declared if hasattr(Message, field.name)):
         raise DefinitionError(f"{cls.__name__}.{name} has the name of a protobuf message's own attribute: rename it")
-    for name in (each.name for each in declared if not (each.name.isascii() and each.name.isidentifier())):
+    for name in (field.name for field in declared if not (field.name.isascii() and field.name.isidentifier())):
         raise DefinitionError(f"{cls.__name__} has the field {name!r}: use an ASCII identifier, or a plain dict")
-    codec = Codec(kind, {each.name: _Resolver(kind, each, parents).resolve() for each in declared}, "dataclass")
+    codec = Codec(kind, {field.name: _Resolver(kind, field, parents).resolve() for field in declared}, "dataclass")
     what = f"{'dataclass' if kind.form == DATACLASS else 'model'} {cls.__name__}"
     codec.removed_fields = _removed_fields(cls, codec)
-    if defaulted := [each for each in codec.fields.values() if each.declared.has_default]:
+    if defaulted := [field for field in codec.fields.values() if field.declared.has_default]:
         # The descriptor holds the encoded defaults, so a copy without them must come first.
         codec.message = _wrapper_class(codec, "Defaults", what)
-        for each in defaulted:
-            _describe_default(codec, each, parents)
+        for field in defaulted:
+            _describe_default(codec, field, parents)
     codec.message = _message_class(codec, _full_name(cls), what)
     if codec.removed_fields:
         _removals[codec.message] = PayloadMarks(removed_fields=codec.removed_fields)
@@ -125,7 +125,7 @@ def _removed_fields(cls: type, codec: Codec) -> tuple[str, ...]:
     removed: set[str] = set()
     for base in cls.__mro__:
         names: Any = vars(base).get("__amends_removed__", ())
-        if type(names) not in (tuple, list, *SETS) or not all(type(each) is str for each in names):
+        if type(names) not in (tuple, list, *SETS) or not all(type(name) is str for name in names):
             raise DefinitionError(
                 f'{base.__name__}.__amends_removed__ must be a tuple of field names, such as ("currency",)'
             )
@@ -196,7 +196,7 @@ class _Resolver:
             elif origin is Final or is_read_only(origin):
                 hint = arguments[0]
             elif origin in (Union, UnionType) and NoneType in arguments:
-                hint, nullable = Union[tuple(each for each in arguments if each is not NoneType)], True  # noqa: UP007 - built at run time
+                hint, nullable = Union[tuple(argument for argument in arguments if argument is not NoneType)], True  # noqa: UP007 - built at run time
             elif origin is None and (hasattr(hint, "__supertype__") or hasattr(hint, "__value__")):  # NewType or `type`
                 hint = getattr(hint, "__supertype__", None) or hint.__value__
             else:
@@ -285,11 +285,11 @@ class _Resolver:
         if self._depth > MAX_NESTING:
             raise self._unsupported("the type contains itself")
         if kind.form == UNION:
-            fields = {each.name: _member(each, self._element(each.hint)) for each in kind.fields}
+            fields = {field.name: _member(field, self._element(field.hint)) for field in kind.fields}
         else:
-            fields = {each.name: self._field(each) for each in kind.fields}
+            fields = {field.name: self._field(field) for field in kind.fields}
         self._depth -= 1
-        tag = "union" if kind.form == UNION else f"{name}({', '.join(each.signature for each in fields.values())})"
+        tag = "union" if kind.form == UNION else f"{name}({', '.join(field.signature for field in fields.values())})"
         codec = Codec(kind, fields, tag)
         codec.message = _wrapper_class(codec, name, name)
         return codec
@@ -383,7 +383,7 @@ def _is_constant(cls: type, parents: tuple[type, ...]) -> bool:
         codec = codec_of(cls, parents)
     except DefinitionError:
         return False
-    return codec is not None and not any(each.declared.varies or each.is_computed for each in codec.fields.values())
+    return codec is not None and not any(field.declared.varies or field.is_computed for field in codec.fields.values())
 
 
 def _full_name(cls: type) -> str:
@@ -404,7 +404,7 @@ def _wrapper_class(codec: Codec, name: str, what: str) -> type[Message]:
 
 
 def _message_class(codec: Codec, full_name: str, what: str) -> type[Message]:
-    imports = [descriptor_of(each.item.message).file for each in codec.fields.values() if each.item.message]
+    imports = [descriptor_of(field.item.message).file for field in codec.fields.values() if field.item.message]
     file = new_file(full_name, [*imports, annotations_pb2.DESCRIPTOR])
     file.message_type.append(_descriptor(codec, full_name))
     if codec.kind.version and not full_name.startswith(f"{WRAPPERS}."):
@@ -422,7 +422,7 @@ def _descriptor(codec: Codec, full_name: str) -> DescriptorProto:
         added = _add_value(message, name, field.number, field.item)
         if field.declared.alias and field.declared.alias not in _taken_names(codec, name):
             added.json_name = field.declared.alias
-        field.rule.aliases[:] = [each for each in field.declared.aliases if each not in (name, added.json_name)]
+        field.rule.aliases[:] = [alias for alias in field.declared.aliases if alias not in (name, added.json_name)]
         if field.declared.redacted or field.item.secret:
             added.options.debug_redact = True
         if field.rule.ListFields():

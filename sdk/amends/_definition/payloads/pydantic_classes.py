@@ -97,46 +97,48 @@ class _Pydantic(PayloadClass):
         if not isinstance(error, pydantic.ValidationError):
             # It may come from the validator of a nested class, which Pydantic runs too.
             return f"invalid {self.cls.__name__}: {without_values(error)}" if sensitive else super().describe(error)
-        fields = {name: each for each in self.fields for name in (each.name, *each.aliases)}
+        fields = {name: field for field in self.fields for name in (field.name, *field.aliases)}
         problems: list[str] = []
-        for each in error.errors():
-            field = fields.get(str(each["loc"][0])) if each["loc"] else None
+        for detail in error.errors():
+            field = fields.get(str(detail["loc"][0])) if detail["loc"] else None
             if field is None:
                 is_hidden = self._validates_any(sensitive)
-                place = "" if is_hidden else "".join(f".{part}" for part in each["loc"][:1])
+                place = "" if is_hidden else "".join(f".{part}" for part in detail["loc"][:1])
             else:
                 is_hidden = field.name in sensitive or (bool(sensitive) and any(map(reads_others, field.functions)))
                 # A model validator may build another model, whose errors can name a field of this one.
                 is_hidden = is_hidden or self._hooks_read_any(sensitive)
                 place = f".{field.name}"
-            problems.append(f"invalid {self.cls.__name__}{place}: {without_input(each) if is_hidden else each['msg']}")
+            problems.append(
+                f"invalid {self.cls.__name__}{place}: {without_input(detail) if is_hidden else detail['msg']}"
+            )
         return "; ".join(problems)
 
     def breaks_declared_rule(
         self, error: BaseException | None, unchecked: Collection[str], changed: Collection[str]
     ) -> bool:
-        names = {name: each.name for each in self.fields for name in (each.name, *each.aliases)}
-        for each in error.errors() if isinstance(error, pydantic.ValidationError) else ():
-            name = names.get(str(each["loc"][0])) if each["loc"] else None
-            is_constraint = not _DECLARED_CONTEXT.isdisjoint(each.get("ctx", ()))
+        names = {name: field.name for field in self.fields for name in (field.name, *field.aliases)}
+        for detail in error.errors() if isinstance(error, pydantic.ValidationError) else ():
+            name = names.get(str(detail["loc"][0])) if detail["loc"] else None
+            is_constraint = not _DECLARED_CONTEXT.isdisjoint(detail.get("ctx", ()))
             if name is not None and (name in unchecked or (is_constraint and name not in changed)):
                 return True
         return False
 
     def _add_validators(self) -> None:
         decorators = getattr(self.cls, "__pydantic_decorators__")  # noqa: B009 - `type` does not declare it
-        for each in (*decorators.field_validators.values(), *decorators.validators.values()):
+        for validator in (*decorators.field_validators.values(), *decorators.validators.values()):
             self.has_hooks = True
             for field in self.fields:
-                if {field.name, "*"} & set(each.info.fields):
-                    field.validates_default |= getattr(each.info, "always", False)
-                    _add_function(field, each.func, is_after=each.info.mode == "after")
+                if {field.name, "*"} & set(validator.info.fields):
+                    field.validates_default |= getattr(validator.info, "always", False)
+                    _add_function(field, validator.func, is_after=validator.info.mode == "after")
         self.validates_again = (self.config or {}).get("revalidate_instances") == "always"
-        for each in decorators.model_validators.values():
-            self.validates_again |= each.info.mode != "before"
-            self.add_hook(each.func, opaque=each.info.mode != "after" or not only_checks(each.func))
-        for each in decorators.root_validators.values():
-            self.add_hook(each.func, opaque=True)
+        for validator in decorators.model_validators.values():
+            self.validates_again |= validator.info.mode != "before"
+            self.add_hook(validator.func, opaque=validator.info.mode != "after" or not only_checks(validator.func))
+        for validator in decorators.root_validators.values():
+            self.add_hook(validator.func, opaque=True)
 
 
 class Model(_Pydantic):
@@ -166,18 +168,18 @@ class Model(_Pydantic):
         for name in getattr(instance, "model_extra", None) or ():
             raise ValueError(f"{name!r} is not a declared field, so it would be lost")
         is_row = hasattr(instance.__class__, "__mapper__")  # The declared class may be the base of a table.
-        for each in self.fields:
-            if each.name not in vars(instance) and is_row:
-                _load_column(instance, each.name)
-            if each.name not in vars(instance):
-                raise ValueError(f"{each.name} has no value")
+        for field in self.fields:
+            if field.name not in vars(instance) and is_row:
+                _load_column(instance, field.name)
+            if field.name not in vars(instance):
+                raise ValueError(f"{field.name} has no value")
         for related in instance.__mapper__.relationships if is_row else ():
             if related.key in vars(instance) and vars(instance)[related.key]:
                 warn_once(f"{self.cls.__name__} is sent without its relationship {related.key}: send those rows apart")
-        return {each.name: vars(instance)[each.name] for each in self.fields}
+        return {field.name: vars(instance)[field.name] for field in self.fields}
 
     def default_fields(self, instance: Any) -> Collection[str]:
-        return [each.name for each in self.fields if each.name not in instance.model_fields_set]
+        return [field.name for field in self.fields if field.name not in instance.model_fields_set]
 
     def restore(self, values: Values, given: Collection[str]) -> object:
         """Restore the object as pickle does. `model_construct` would run `model_post_init`."""
@@ -197,8 +199,8 @@ class ValidatedDataclass(_Pydantic, Dataclass):
 
     def __init__(self, cls: Any) -> None:
         pydantic.dataclasses.rebuild_dataclass(cls, raise_errors=False)
-        for name, each in cls.__pydantic_fields__.items():
-            if each.init is False or each.init_var:
+        for name, field in cls.__pydantic_fields__.items():
+            if field.init is False or field.init_var:
                 raise DefinitionError(f"{cls.__name__}.{name} must be both a field and an __init__ argument")
         self.config = config = cls.__pydantic_config__
         super().__init__(cls, list(_fields(cls, cls.__pydantic_fields__, config)))
@@ -240,28 +242,32 @@ def pydantic_type(hint: Any, field: Declared) -> ValueType | None:
 def constrains_dataclass(cls: type, config: Mapping[str, Any]) -> bool:
     """Return whether a model applies rules to a plain dataclass inside it, which its descriptor cannot carry."""
     hints = get_type_hints(cls, include_extras=True).values()
-    return any(name.startswith("str_") for name in config) or any("Annotated[" in repr(each) for each in hints)
+    return any(name.startswith("str_") for name in config) or any("Annotated[" in repr(hint) for hint in hints)
 
 
 def constraints_in(metadata: Iterable[object], field: Declared) -> dict[str, Any]:
     """Return the constraints in an annotation, and record its validators."""
     found: dict[str, Any] = {}
-    for each in metadata:
-        if isinstance(each, FieldInfo):
-            found |= constraints_in(each.metadata, field)
-        elif isinstance(each, pydantic.types.UuidVersion):
-            found["version"] = each.uuid_version
-        elif isinstance(each, annotated_types.BaseMetadata | pydantic.AllowInfNan):
-            names = (item.name for item in dataclasses.fields(each)) if dataclasses.is_dataclass(each) else vars(each)
-            found |= {name: value for name in names if (value := getattr(each, name)) is not None}
-        elif isinstance(each, annotated_types.GroupedMetadata):
-            found |= constraints_in(each, field)
-        elif isinstance(each, annotated_types.Predicate | annotated_types.Not):
+    for annotation in metadata:
+        if isinstance(annotation, FieldInfo):
+            found |= constraints_in(annotation.metadata, field)
+        elif isinstance(annotation, pydantic.types.UuidVersion):
+            found["version"] = annotation.uuid_version
+        elif isinstance(annotation, annotated_types.BaseMetadata | pydantic.AllowInfNan):
+            names = (
+                (item.name for item in dataclasses.fields(annotation))
+                if dataclasses.is_dataclass(annotation)
+                else vars(annotation)
+            )
+            found |= {name: value for name in names if (value := getattr(annotation, name)) is not None}
+        elif isinstance(annotation, annotated_types.GroupedMetadata):
+            found |= constraints_in(annotation, field)
+        elif isinstance(annotation, annotated_types.Predicate | annotated_types.Not):
             field.add_validator(CHECKS)
-        elif isinstance(each, pydantic.AfterValidator):
-            _add_function(field, each.func, is_after=True)
-        elif hasattr(each, "__get_pydantic_core_schema__") and not isinstance(each, _HARMLESS_METADATA):
-            _add_function(field, getattr(each, "func", None), is_after=False)
+        elif isinstance(annotation, pydantic.AfterValidator):
+            _add_function(field, annotation.func, is_after=True)
+        elif hasattr(annotation, "__get_pydantic_core_schema__") and not isinstance(annotation, _HARMLESS_METADATA):
+            _add_function(field, getattr(annotation, "func", None), is_after=False)
     return {name: value for name, value in found.items() if name not in _HARMLESS_OPTIONS}
 
 
@@ -328,7 +334,7 @@ def _aliases(name: str, info: FieldInfo, config: Mapping[str, Any]) -> tuple[str
     if alias is None or config.get("validate_by_alias") is False:
         return ()
     choices = alias.choices if isinstance(alias, pydantic.AliasChoices) else [alias]
-    found = tuple(each for each in choices if isinstance(each, str))
+    found = tuple(choice for choice in choices if isinstance(choice, str))
     if not (found or config.get("populate_by_name") or config.get("validate_by_name")):
         raise DefinitionError(f"{name} has only an AliasPath: set populate_by_name=True in the model's configuration")
     return found

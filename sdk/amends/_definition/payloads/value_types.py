@@ -172,8 +172,8 @@ def _formatted(kind: type, encode: Callable[[Any], str], form: PayloadValue.Form
 
 
 BUILTIN = {
-    each.accepted[0]: each
-    for each in (
+    value_type.accepted[0]: value_type
+    for value_type in (
         ValueType("str", (str,), Field.TYPE_STRING, _text),
         ValueType("int", (int,), Field.TYPE_INT64, _integer),
         ValueType("float", (float, int), Field.TYPE_DOUBLE, _double),
@@ -216,12 +216,12 @@ ATTRIBUTES_LIMIT_BYTES = 512
 _ATTRIBUTE_TYPES: dict[str, tuple[type, Callable[[str], object]]] = {
     "NoneType": (NoneType, {"None": None}.get),
     "bool": (bool, "True".__eq__),
-    **{each.__name__: (each, each) for each in (str, int, float, Decimal, UUID)},
-    **{each.__name__: (each, each.fromisoformat) for each in (date, datetime)},
+    **{kind.__name__: (kind, kind) for kind in (str, int, float, Decimal, UUID)},
+    **{kind.__name__: (kind, kind.fromisoformat) for kind in (date, datetime)},
 }
 
 SUPPORTED = (
-    f"{', '.join(each.__name__ for each in BUILTIN)}, Any for JSON, an Enum, a Literal, a dataclass, a TypedDict, "
+    f"{', '.join(kind.__name__ for kind in BUILTIN)}, Any for JSON, an Enum, a Literal, a dataclass, a TypedDict, "
     "a Pydantic model or a protobuf message, either alone or in a union, list, tuple, set or dict"
 )
 
@@ -248,7 +248,10 @@ def value_type(hint: Any, *, enum_values: bool = False) -> ValueType | None:
 
 def attributes_text(attributes: Mapping[str, object]) -> str:
     """Store the attributes that are not fields, or return "" unless all of them are small and plain."""
-    if not all(_ATTRIBUTE_TYPES.get(type(each).__name__, (None,))[0] is type(each) for each in attributes.values()):
+    if not all(
+        _ATTRIBUTE_TYPES.get(type(attribute).__name__, (None,))[0] is type(attribute)
+        for attribute in attributes.values()
+    ):
         return ""
     text = json.dumps({name: (type(value).__name__, str(value)) for name, value in attributes.items()})
     return text if len(text) <= ATTRIBUTES_LIMIT_BYTES else ""
@@ -267,7 +270,7 @@ def stored_text(member: object) -> str:
 
 
 def _literal(members: tuple[object, ...], *, enum_values: bool) -> ValueType | None:
-    kind, *others = {type(each) for each in members}
+    kind, *others = {type(member) for member in members}
     if others or not (kind in (str, int, bool) or issubclass(kind, Enum)):
         return None
     holds_values = enum_values and issubclass(kind, Enum)
@@ -288,14 +291,14 @@ def _literal(members: tuple[object, ...], *, enum_values: bool) -> ValueType | N
 def _choice(accepted: tuple[type, ...], choices: Iterable[Any], *, enum_values: bool = False) -> ValueType | None:
     """Store members as text, so that reordering them changes no meaning."""
     listed = list(choices)
-    members = {stored_text(each): each.value if enum_values else each for each in listed}
+    members = {stored_text(choice): choice.value if enum_values else choice for choice in listed}
     if len(members) < len(listed):
         return None
     rule = PayloadValue(choices=sorted(members), false_choices=sorted(text for text in members if not members[text]))
-    if not all(isinstance(each, str) for each in members.values()):
+    if not all(isinstance(member, str) for member in members.values()):
         rule.format = PayloadValue.FORMAT_ENUM
         values = [getattr(members[text], "value", members[text]) for text in rule.choices]
-        if all(type(each) in (int, float, str) for each in values):
+        if all(type(value) in (int, float, str) for value in values):
             rule.choice_values.extend(map(json.dumps, values))
 
     def encode(value: object) -> str:
