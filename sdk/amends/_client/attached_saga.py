@@ -37,7 +37,8 @@ class AttachedSaga(DrivenSaga):
         self, session: Session, requests: StepRequests, wait_timeout: timedelta | None, *, create: bool
     ) -> None:
         super().__init__(session, requests, wait_timeout)
-        self._create, self._found = create, OpenSagaResponse()
+        self._create = create
+        self._found = OpenSagaResponse()
 
     def __repr__(self) -> str:
         return f"<attached saga {self.saga_id!r}>"

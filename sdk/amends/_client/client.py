@@ -136,7 +136,8 @@ class SagaClient:
         if not isinstance(credentials, Credentials | None):
             _check_type("credentials", credentials, grpc.ChannelCredentials)
         self.target = target
-        self._credentials, self._options = credentials, dict(options).items()
+        self._credentials = credentials
+        self._options = dict(options).items()
         self._timeouts = Timeouts(
             call_s=min(call_timeout, MAX_CALL_TIMEOUT).total_seconds(),
             unavailable_s=unavailable_timeout.total_seconds() if unavailable_timeout else 10.0,
@@ -160,7 +161,8 @@ class SagaClient:
 
     async def close(self) -> None:
         """Close the connection. Started sagas keep running. Closing twice is harmless."""
-        transport, self._transport = self._transport, None
+        transport = self._transport
+        self._transport = None
         if transport is not None:
             await transport.close()
 
@@ -237,7 +239,8 @@ class SagaClient:
         """
         check_duration("wait_timeout", wait_timeout)
         timeout = either(wait_timeout=wait_timeout, timeout=timeout)
-        deadline_s, transport = deadline_after(timeout), self._connection()
+        deadline_s = deadline_after(timeout)
+        transport = self._connection()
         request = start_request(saga, input, self._new_saga_id() if saga_id is None else saga_id, labels, metadata)
         handle = self.handle(saga, request.saga_id, output=output)
         if len(request.input.value) > LARGE_INPUT_BYTES:  # The coordinator would hold the request while it waits.
@@ -565,7 +568,9 @@ class SagaClient:
     async def _start(
         self, saga: Saga[In, Out] | StoredStart | str, request: StartSagaRequest, deadline_s: float
     ) -> saga_pb2.Saga:
-        transport, trace, waits = self._connection(), trace_headers(), request.HasField("wait_timeout")
+        transport = self._connection()
+        trace = trace_headers()
+        waits = request.HasField("wait_timeout")
         if isinstance(saga, str):
             return (await transport.start(request, trace, waits=waits, deadline_s=deadline_s)).saga
         # Read the cache without the lock, so that a slow registration does not delay other definitions.
@@ -578,12 +583,14 @@ class SagaClient:
             return (await transport.start(request, trace, waits=waits, deadline_s=deadline_s)).saga
 
     async def _register(self, saga: Saga[In, Out] | StoredStart, deadline_s: float) -> str:
-        transport, fingerprint = self._connection(), saga.fingerprint()
+        transport = self._connection()
+        fingerprint = saga.fingerprint()
         # Time spent waiting for the lock counts. Otherwise concurrent starts would time out one after another.
         deadline_s = min(deadline_s, asyncio.get_running_loop().time() + self._timeouts.unavailable_s)
         async with self._registering:
             if fingerprint not in self._versions:
-                rpc, doing = transport.sagas.RegisterSagaDefinition, f"registering saga {saga.name!r}"
+                rpc = transport.sagas.RegisterSagaDefinition
+                doing = f"registering saga {saga.name!r}"
                 request = RegisterSagaDefinitionRequest(definition=saga.definition())
                 response = await transport.call(rpc, request, doing=doing, deadline_s=deadline_s)
                 self._versions[fingerprint] = response.definition.version

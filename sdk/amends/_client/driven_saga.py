@@ -62,10 +62,13 @@ class DrivenSaga(SagaReferences, ABC):
         super().__init__(requests.scope)
         self.saga_id = session.saga_id
         self.outcome: Committed[None] | Compensated | CompensationFailed | None = None
-        self._session, self._requests, self._wait_timeout = session, requests, wait_timeout
+        self._session = session
+        self._requests = requests
+        self._wait_timeout = wait_timeout
         self._entered = self._exited = False
         self._decided = False  # the saga is committing, rolling back or detached
-        self._claims, self._rerun = Claims(), False
+        self._claims = Claims()
+        self._rerun = False
         self._finish: Callable[[], Awaitable[object]] = self.commit
         """How an `open` block ends. If it has caught the failure of its `commit` or `abort`, that request repeats."""
 
@@ -205,7 +208,8 @@ class DrivenSaga(SagaReferences, ABC):
             StepsOpenError: A step has no outcome yet.
             WaitTimeoutError: `wait_timeout` expired. The saga continues.
         """
-        session, request = self._running(), self._requests.commit(pivot, then)
+        session = self._running()
+        request = self._requests.commit(pivot, then)
         self._finish = partial(self._commit, request)
         await self._commit(request)
         if pivot is None:
@@ -221,7 +225,8 @@ class DrivenSaga(SagaReferences, ABC):
             PastPointOfNoReturnError: The saga can no longer roll back.
             WaitTimeoutError: `wait_timeout` expired. The rollback continues.
         """
-        finish, self._finish = self._finish, partial(self.abort, reason)
+        finish = self._finish
+        self._finish = partial(self.abort, reason)
         try:
             saga = await self._request_abort(reason)
         except PastPointOfNoReturnError:
@@ -267,7 +272,8 @@ class DrivenSaga(SagaReferences, ABC):
         if not self._claims.unclaimed():
             return []
         saga = await self._session.read()
-        unclaimed, recorded = self._claims.unclaimed(saga), {intent.step for intent in saga.intents}
+        unclaimed = self._claims.unclaimed(saga)
+        recorded = {intent.step for intent in saga.intents}
         if unclaimed and self._rerun and not saga.point_of_no_return_passed:
             reason = f"this run never requested or awaited these steps: {', '.join(unclaimed)}"
             raise rollback_error(await self.abort(reason))
@@ -287,7 +293,8 @@ class DrivenSaga(SagaReferences, ABC):
     async def _wait(self, saga: Saga) -> Committed[None] | Compensated | CompensationFailed:
         self._decided = True
         self._session.stop_heartbeat()
-        transport, timeout = self._session.transport, self._wait_timeout
+        transport = self._session.transport
+        timeout = self._wait_timeout
         if saga.state not in (Saga.STATE_COMMITTED, Saga.STATE_COMPENSATED):
             with saga_wait(), transport.notices.waiting_for(self.saga_id):
                 saga = await wait_for_outcome(transport, self.saga_id, deadline_after(timeout), timeout)

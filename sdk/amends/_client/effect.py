@@ -64,12 +64,16 @@ class SagaEffect(Generic[U]):
     def __init__(
         self, session: Session, intent: Intent, undo_type: type[U], deadline_s: float, report: ReportStepRequest
     ) -> None:
-        self.key, self.key_uuid = intent.idempotency_key, intent.idempotency_key_uuid
+        self.key = intent.idempotency_key
+        self.key_uuid = intent.idempotency_key_uuid
         self.recorded: U | None = None
         self._watch = Watch()
         if intent.state != Intent.STATE_PENDING:
             self.recorded = unpack(intent.response, undo_type, f"the report of step {intent.step!r}")
-        self._now, self._undo_type, self._deadline_s, self._report = session.now, undo_type, deadline_s, report
+        self._now = session.now
+        self._undo_type = undo_type
+        self._deadline_s = deadline_s
+        self._report = report
 
     @property
     def remaining(self) -> timedelta:
@@ -162,7 +166,8 @@ class Effects:
     @asynccontextmanager
     async def _turn(self, request: AnnounceStepRequest) -> AsyncGenerator[None]:
         """Wait for another task's block with the same name, as a repeated call waits for the call in flight."""
-        lock, timeout_s = self._turns[request.step], request.effect_timeout.ToTimedelta().total_seconds()
+        lock = self._turns[request.step]
+        timeout_s = request.effect_timeout.ToTimedelta().total_seconds()
         try:
             async with asyncio.timeout((timeout_s or self._session.idle_s) + CLEANUP_TIMEOUT_S):
                 await lock.acquire()
@@ -180,7 +185,8 @@ class Effects:
 
     async def _begin(self, prepared: Prepared[AnnounceStepRequest]) -> tuple[Intent, float]:
         """Announce an effect. If its block will not run, withdraw the announcement, so that it needs no operator."""
-        session, request = self._session, prepared.message
+        session = self._session
+        request = prepared.message
         announcing = session.spawn(_announce(session, prepared))
         try:
             await asyncio.wait([announcing])
@@ -195,7 +201,8 @@ class Effects:
     async def _withdraw(self, request: AnnounceStepRequest, announcing: asyncio.Task[Any]) -> None:
         await asyncio.wait([announcing])  # the withdrawal must not overtake it
         report = ReportStepRequest(step=request.step, request_id=request.request_id, outcome_unknown=True)
-        report.not_started, report.error_message = True, "the client was interrupted before it began the effect"
+        report.not_started = True
+        report.error_message = "the client was interrupted before it began the effect"
         await self._send(report)
 
     async def _report_after(self, error: BaseException, report: ReportStepRequest, *, is_only_attempt: bool) -> None:

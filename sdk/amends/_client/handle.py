@@ -82,7 +82,8 @@ class SagaHandle(Generic[Out]):
 
     def __init__(self, connection: Callable[[], Transport], saga: Saga[Any, Out] | SagaName, saga_id: str) -> None:
         self.saga_id = saga_id
-        self._connection, self._saga = connection, saga
+        self._connection = connection
+        self._saga = saga
 
     def __repr__(self) -> str:
         return f"<handle of saga {self.saga_id!r} ({self._saga.name})>"
@@ -102,7 +103,8 @@ class SagaHandle(Generic[Out]):
             OutputPurgedError: The saga committed, but retention has removed its output.
             UnreadableAnswerError: The output does not have this saga's output type.
         """
-        deadline_s, transport = deadline_after(timeout), self._connection()
+        deadline_s = deadline_after(timeout)
+        transport = self._connection()
         with saga_wait(actions_of(self._saga)), transport.notices.waiting_for(self.saga_id):
             return self.end(await wait_for_outcome(transport, self.saga_id, deadline_s, timeout))
 
@@ -152,7 +154,8 @@ class SagaHandle(Generic[Out]):
         if not name:
             raise errors.DefinitionError("step_response needs a step or its name")
         declared: type[object] = response or self._response_class(step)
-        deadline_s, transport = deadline_after(timeout), self._connection()
+        deadline_s = deadline_after(timeout)
+        transport = self._connection()
         with saga_wait(actions_of(self._saga)), transport.notices.waiting_for(self.saga_id):
             request = build_request(WaitSagaRequest, saga_id=self.saga_id, step=name)
             found = await _wait(transport, request, deadline_s, timeout)
@@ -200,7 +203,8 @@ class SagaHandle(Generic[Out]):
         name = (step.name if isinstance(step, Step) else str(step)) + ("" if item is None else f".{item}")
         definition = self._child_definition(step, name, compensation=compensation)
         wanted = (name, saga_pb2.DIRECTION_COMPENSATION if compensation else saga_pb2.DIRECTION_ACTION)
-        deadline_s, what = deadline_after(timeout), f"the child of step {name!r}"
+        deadline_s = deadline_after(timeout)
+        what = f"the child of step {name!r}"
         try:
             async with asyncio.timeout_at(deadline_s if timeout else None), aclosing(self.watch()) as changes:
                 async for saga in changes:
@@ -277,7 +281,8 @@ class SagaHandle(Generic[Out]):
         if saga.purged and not saga.HasField("output"):
             raise errors.OutputPurgedError(commit_of(saga, None))
         subject = f"the output of saga {saga.saga_id!r} ({saga.definition_name})"
-        advice, is_own = "; check that the id belongs to this definition", saga.definition_name == self._saga.name
+        advice = "; check that the id belongs to this definition"
+        is_own = saga.definition_name == self._saga.name
         return unpack(saga.output, declared, subject, advice=advice, may_be_renamed=is_own)
 
 
@@ -302,7 +307,8 @@ def unpack(
 
 
 def _response_of(found: WaitSagaResponse, declared: type[Res]) -> Res:
-    saga, action = found.saga, found.step
+    saga = found.saga
+    action = found.step
     has_happened = action.state == saga_pb2.Intent.STATE_SUCCEEDED or action.resolution == saga_pb2.RESOLUTION_HAPPENED
     if has_happened and (action.HasField("response") or declared is NoneType):
         return unpack(action.response, declared, f"the response of step {action.step!r}")
@@ -350,7 +356,8 @@ def rollback_error(end: Compensated | CompensationFailed) -> errors.AmendsError:
 
 def _unwrapped(payload: any_pb2.Any) -> tuple[str, bytes]:
     """Return a payload's type and bytes. `GetSaga` and `WatchSaga` wrap one without a JSON form in `BytesValue`."""
-    raw, names = BytesValue(), payload.type_url.split("/")[1:]
+    raw = BytesValue()
+    names = payload.type_url.split("/")[1:]
     return (names[-2], raw.value) if len(names) > 1 and payload.Unpack(raw) else (payload.TypeName(), payload.value)
 
 
@@ -393,14 +400,17 @@ async def _wait(
     transport: Transport, request: WaitSagaRequest, deadline_s: float, timeout: timedelta | None
 ) -> WaitSagaResponse:
     saga_id = request.saga_id
-    now, doing, outage = asyncio.get_running_loop().time, f"waiting for saga {saga_id!r}", None
+    now = asyncio.get_running_loop().time
+    doing = f"waiting for saga {saga_id!r}"
+    outage = None
     while True:
         sent_s = now()
         wait_s = max(0.001, min(deadline_s - sent_s, PROBE_WAIT_S if outage else transport.timeouts.long_poll_s))
         request.wait_timeout.FromTimedelta(timedelta(seconds=wait_s))
         try:
             call = transport.call_once(transport.sagas.WaitSaga, request, doing=doing, timeout_s=wait_s + POLL_MARGIN_S)
-            response, outage = await call, None
+            response = await call
+            outage = None
         except errors.CoordinatorUnavailableError as error:
             outage = outage or Outage(transport.notices, transport.spare_count)
             if await outage.back_off(error, deadline_s=deadline_s):
@@ -431,13 +441,17 @@ async def watch_saga(transport: Transport, saga_id: str) -> AsyncGenerator[saga_
     """
     request = WatchSagaRequest(saga_id=saga_id, allow_outline=transport.takes_outlines)
     doing = f"watching saga {saga_id!r}"
-    outage, write_count, limit_s = None, None, transport.timeouts.unavailable_s
+    outage = None
+    write_count = None
+    limit_s = transport.timeouts.unavailable_s
     while True:
         accepted = False
         try:
             async with aclosing(transport.stream(transport.sagas.WatchSaga, request, doing=doing)) as responses:
                 async for response in responses:
-                    outage, limit_s, accepted = None, transport.timeouts.watch_unavailable_s, True
+                    outage = None
+                    limit_s = transport.timeouts.watch_unavailable_s
+                    accepted = True
                     if response.saga.write_count != write_count:
                         saga = await transport.whole(response.saga, doing=doing)
                         write_count = saga.write_count

@@ -26,7 +26,8 @@ from amends.errors import ClientClosedError, UnsupportedRuntimeError
 
 T = TypeVar("T")
 
-RELEASE_ATTEMPTS, RELEASE_DELAY_S = 10, 0.005
+RELEASE_ATTEMPTS = 10
+RELEASE_DELAY_S = 0.005
 PAUSE_TIMEOUT_S = 10.0
 CHANNELS: WeakSet[FailoverChannel] = WeakSet()
 """The channels to disconnect before a fork. Use this set only on the loop."""
@@ -38,7 +39,8 @@ class Runner:
     """Lets other threads run work on an event loop, and blocks them until it is done."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        self._pid, self._loop = os.getpid(), loop
+        self._pid = os.getpid()
+        self._loop = loop
 
     @property
     def inherited(self) -> bool:
@@ -96,7 +98,8 @@ class LoopThread(Runner):
     def pause(self) -> None:
         """Release every gRPC object, then block the loop until `resume`."""
         if threading.current_thread() is not self._thread:
-            paused, self._resumed = threading.Event(), threading.Event()
+            paused = threading.Event()
+            self._resumed = threading.Event()
             asyncio.run_coroutine_threadsafe(self._pause(paused, self._resumed), self._loop)
             paused.wait(PAUSE_TIMEOUT_S)
 

@@ -45,10 +45,12 @@ class Notices:
         self.max_tick_s = FIRST_CHECK_S
         self._get_saga = get_saga
         self._seen_letters = OrderedDict[str, None]()
-        self._letter_counts, self._window_end_s = Counter[tuple[str, str, int]](), 0.0
+        self._letter_counts = Counter[tuple[str, str, int]]()
+        self._window_end_s = 0.0
         self._in_outage = False
         self._waits: dict[_Wait, None] = {}
-        self._next_check_s, self._interval_s = 0.0, FIRST_CHECK_S
+        self._next_check_s = 0.0
+        self._interval_s = FIRST_CHECK_S
         self._last_warning = ""
         self._timer: asyncio.TimerHandle | None = None
         self._check_task: asyncio.Task[None] | None = None
@@ -96,7 +98,8 @@ class Notices:
 
     async def timeout_advice(self, saga: Saga) -> str:
         """Say what to do about a saga that has outlasted a wait."""
-        letters, wait_again = _open_letters(saga), f"wait again with client.handle(saga, {saga.saga_id!r})"
+        letters = _open_letters(saga)
+        wait_again = f"wait again with client.handle(saga, {saga.saga_id!r})"
         if not letters:
             with suppress(AmendsError, TimeoutError):  # The response of a wait has no intents.
                 async with asyncio.timeout(ADVICE_TIMEOUT_S):
@@ -115,7 +118,8 @@ class Notices:
                 pending.cancel()
 
     def _describe(self, letter: DeadLetter) -> str:
-        letter_id, reason = cut(letter.dead_letter_id, 256), _reason(letter)
+        letter_id = cut(letter.dead_letter_id, 256)
+        reason = _reason(letter)
         cause = f"{reason}: {cut(letter.last_error, 1_000)}" if letter.last_error else reason
         advice = repair_advice(letter_id, reason, self.cli_address)
         return f"needs an operator for dead letter {letter_id} ({cause}); {advice}"
@@ -126,9 +130,11 @@ class Notices:
 
     def _tick(self) -> None:
         if not self._waits:
-            self._timer, self._interval_s = None, FIRST_CHECK_S
+            self._timer = None
+            self._interval_s = FIRST_CHECK_S
             return
-        loop, wait = asyncio.get_running_loop(), next(iter(self._waits))
+        loop = asyncio.get_running_loop()
+        wait = next(iter(self._waits))
         tick_s = min(max(FIRST_CHECK_S, (loop.time() - wait.started_s) / 10), self.max_tick_s)
         self._timer = loop.call_later(tick_s, self._tick)
         if self._in_outage or loop.time() < max(self._next_check_s, wait.started_s + FIRST_CHECK_S):
@@ -170,7 +176,9 @@ class _Wait:
     __slots__ = ("_waits", "saga_id", "started_s")
 
     def __init__(self, waits: dict[_Wait, None], saga_id: str, started_s: float) -> None:
-        self._waits, self.saga_id, self.started_s = waits, saga_id, started_s
+        self._waits = waits
+        self.saga_id = saga_id
+        self.started_s = started_s
 
     def __enter__(self) -> None:
         self._waits[self] = None

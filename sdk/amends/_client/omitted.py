@@ -50,13 +50,15 @@ async def with_omitted_payloads(saga: Saga, fetch: _Fetch) -> Saga:
 
 def _batches(omitted: Sequence[_Omitted]) -> Iterator[list[_Omitted]]:
     """The coordinator reads all payloads of a step together, so they share a batch."""
-    batch, size_bytes = list[_Omitted](), 0
+    batch = list[_Omitted]()
+    size_bytes = 0
     for step, group in groupby(sorted(omitted, key=lambda each: each.step), key=lambda each: each.step):
         members = list(group)
         step_bytes = sum(each.placeholder.size_bytes for each in members) if step else BATCH_BYTES
         if batch and (size_bytes + step_bytes > BATCH_BYTES or len(batch) >= BATCH_COUNT):
             yield batch
-            batch, size_bytes = [], 0
+            batch = []
+            size_bytes = 0
         batch += members
         size_bytes += step_bytes
     yield batch
@@ -64,7 +66,8 @@ def _batches(omitted: Sequence[_Omitted]) -> Iterator[list[_Omitted]]:
 
 async def _fill(saga_id: str, batch: Sequence[_Omitted], fetch: _Fetch) -> int:
     """Fetch the first payload and any that come with it. Return how many of the batch are done."""
-    first, names = batch[0], [each.placeholder.name for each in batch]
+    first = batch[0]
+    names = [each.placeholder.name for each in batch]
     request = GetSagaPayloadRequest(saga_id=saga_id, name=names[0], further_names=names[1:])
     with suppress(InvalidRequestError):
         response = await fetch(request)
@@ -76,5 +79,6 @@ async def _fill(saga_id: str, batch: Sequence[_Omitted], fetch: _Fetch) -> int:
         while response.next_offset:
             response = await fetch(GetSagaPayloadRequest(saga_id=saga_id, name=names[0], offset=response.next_offset))
             chunks.append(response.chunk)
-        first.payload.type_url, first.payload.value = first.placeholder.type_url, b"".join(chunks)
+        first.payload.type_url = first.placeholder.type_url
+        first.payload.value = b"".join(chunks)
     return 1

@@ -42,7 +42,8 @@ class OpenSaga(DrivenSaga):
         self, session: Session, requests: StepRequests, wait_timeout: timedelta | None, *, rerun: bool = False
     ) -> None:
         super().__init__(session, requests, wait_timeout)
-        self._effects, self._rerun = Effects(session), rerun
+        self._effects = Effects(session)
+        self._rerun = rerun
 
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         try:

@@ -21,7 +21,8 @@ import grpc
 from amends._shared.tracing import untraced
 from amends.errors import AmendsError
 
-WINDOW_SIZE, MAX_GROWTH = 32, 16
+WINDOW_SIZE = 32
+MAX_GROWTH = 16
 FAST_PROBE_S = 0.1
 """The window grows after a probe that is this fast, and halves after any other. A burst begins at `WINDOW_SIZE`."""
 
@@ -30,7 +31,9 @@ class SendWindow:
     """Admits one client's requests. `probe` makes one round trip to the coordinator, or raises in an outage."""
 
     def __init__(self, probe: Callable[[], Awaitable[object]], size: float = WINDOW_SIZE) -> None:
-        self._probe, self._least_size, self._size = probe, size, size
+        self._probe = probe
+        self._least_size = size
+        self._size = size
         self._unconfirmed: set[asyncio.Future[None]] = set()
         self._starts: deque[asyncio.Future[None]] = deque()
         self._others: deque[asyncio.Future[None]] = deque()
@@ -68,7 +71,8 @@ class SendWindow:
         try:
             with suppress(AmendsError, grpc.aio.UsageError):
                 while self._others or self._starts:
-                    sent, sent_s = set(self._unconfirmed), now()
+                    sent = set(self._unconfirmed)
+                    sent_s = now()
                     await asyncio.sleep(0)  # the admitted requests go first
                     await self._probe()
                     size = self._size * (1.25 if now() - sent_s < FAST_PROBE_S else 0.5)

@@ -43,8 +43,11 @@ class Session:
     """
 
     def __init__(self, transport: Transport, request: OpenSagaRequest) -> None:
-        self.transport, self.rpcs, self.saga_id = transport, transport.sagas, request.saga_id
-        self._open_request, self._driver = request, 0
+        self.transport = transport
+        self.rpcs = transport.sagas
+        self.saga_id = request.saga_id
+        self._open_request = request
+        self._driver = 0
         self._outage_limit_s = transport.timeouts.unavailable_s
         self._heartbeat: asyncio.TimerHandle | asyncio.Task[None] | None = None
         self._detached: set[asyncio.Task[Any]] = set()
@@ -119,13 +122,17 @@ class Session:
         descriptors: DescriptorSet | None = None,
     ) -> tuple[Response, float]:
         """Like `send`, but also return when the successful attempt began."""
-        transport, doing, outage = self.transport, f"{doing} saga {self.saga_id!r}", None
+        transport = self.transport
+        doing = f"{doing} saga {self.saga_id!r}"
+        outage = None
         request.saga_id = self.saga_id
         if hasattr(request, "driver"):
             request.driver = self._driver
-        limit_s, is_long_poll = self._outage_limit_s, rpc is cast("object", self.rpcs.ExecuteStep)
+        limit_s = self._outage_limit_s
+        is_long_poll = rpc is cast("object", self.rpcs.ExecuteStep)
         while True:
-            attempt, timeout_s = DrivenAttempt(descriptors, outage is not None, self.now()), transport.timeouts.call_s
+            attempt = DrivenAttempt(descriptors, outage is not None, self.now())
+            timeout_s = transport.timeouts.call_s
             if is_long_poll:
                 wait_s = PROBE_WAIT_S if outage else LONG_POLL_S
                 request.wait_timeout.seconds, request.wait_timeout.nanos = divmod(round(wait_s * 1e9), 1_000_000_000)
@@ -172,7 +179,8 @@ class Session:
             self._heartbeat = asyncio.create_task(beat, name=f"keep saga {self.saga_id} alive")
 
     async def _beat(self, interval_s: float) -> None:
-        transport, request = self.transport, KeepSagaAliveRequest(saga_id=self.saga_id, driver=self._driver)
+        transport = self.transport
+        request = KeepSagaAliveRequest(saga_id=self.saga_id, driver=self._driver)
         # A short deadline leaves time to reach another node if this one is frozen.
         timeout_s = min(max(interval_s, MIN_HEARTBEAT_DEADLINE_S), transport.timeouts.call_s)
         urgent = interval_s < transport.timeouts.call_s  # a frozen node keeps the send window shut for that long

@@ -23,7 +23,8 @@ def start_request(
     if isinstance(saga, str):
         name, input_class = saga, type(message)  # the coordinator checks the type
     elif isinstance(saga, Saga):
-        name, input_class = saga.name, saga.input_class
+        name = saga.name
+        input_class = saga.input_class
     else:
         raise DefinitionError(f"saga must be a Saga, got {type(saga).__name__}")
     payload = to_repeatable(
@@ -49,8 +50,10 @@ class StoredStart:
 
     def __init__(self, payload: bytes) -> None:
         end = 4 + int.from_bytes(payload[:4])
-        self.request, self._definition = StartSagaRequest.FromString(payload[4:end]), payload[end:]
-        self.name, self.has_definition = self.request.definition_name, bool(self._definition)
+        self.request = StartSagaRequest.FromString(payload[4:end])
+        self._definition = payload[end:]
+        self.name = self.request.definition_name
+        self.has_definition = bool(self._definition)
 
     @staticmethod
     def encode(saga: Saga[Any, Any] | str, request: StartSagaRequest) -> bytes:

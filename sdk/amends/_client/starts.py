@@ -84,7 +84,8 @@ class StartBatcher:
     """
 
     def __init__(self, channel: grpc.aio.Channel, *, enabled: bool, identity: Callable[[], object]) -> None:
-        self._channel, self._identity = channel, identity
+        self._channel = channel
+        self._identity = identity
         self._enabled = enabled
         self._stream: StartStream | None = None
         self._next: StartStream | None = None
@@ -154,14 +155,16 @@ class StartBatcher:
         trace: Mapping[str, str],
     ) -> pb.End | None:
         """Send a request, and once more if the node lacks its descriptors. Return None if no stream takes it."""
-        sent, end = self._sent_digests, None
+        sent = self._sent_digests
+        end = None
         for _ in range(2):
             fields: dict[str, Any] = dict(trace)
             if descriptors is not None and descriptors.digest in sent:
                 fields["descriptors_digest"] = descriptors.digest
             elif descriptors is not None:
                 fields["descriptors"] = descriptors.data
-            size_bytes, stream = _size_bytes(data, fields), self.open()
+            size_bytes = _size_bytes(data, fields)
+            stream = self.open()
             if not (stream and stream.client_driven and len(data) <= LARGEST_STEP_BYTES and stream.accepts(size_bytes)):
                 return None
             fields["method"] = method
@@ -182,8 +185,10 @@ class StartBatcher:
         if self._next is not None and self._next.is_open:
             if self._stream is not None:
                 self._stream.drain()
-            self._stream, self._next = self._next, None
-        identity, now = self._identity(), asyncio.get_running_loop().time
+            self._stream = self._next
+            self._next = None
+        identity = self._identity()
+        now = asyncio.get_running_loop().time
         if self._stream is not None and self._stream.identity != identity:
             self._stream.drain()
             self._stream, self._reopen_at_s = None, now() + REOPEN_DELAY_S  # a token may change with every call
@@ -227,8 +232,10 @@ class StartStream(ClientStream[_Start, pb.End, pb.OpenStartsResponse]):
 
     def __init__(self, stub: StartServiceStub, identity: object, *, ended: Callable[[StartStream], None]) -> None:
         super().__init__(stub.OpenStarts(), name="start stream")
-        self.identity, self.client_driven = identity, False
-        self._on_end, self._closed = ended, False
+        self.identity = identity
+        self.client_driven = False
+        self._on_end = ended
+        self._closed = False
         self._asked_s = 0.0  # when the first request after the last received frame was sent
         self._driven_ids: set[int] = set()
         self._silent_pings = 0

@@ -174,7 +174,8 @@ class StepRequests:
         options: Mapping[str, Any],
     ) -> Prepared[Step]:
         """Build the `options` of an `ExecuteStepRequest`."""
-        fragment, given = Fragment(self.scope), dict(options)
+        fragment = Fragment(self.scope)
+        given = dict(options)
         add = fragment.read_only if given.pop("read_only", False) else fragment.step
         sides = _pop_side_calls(given, compensation, lookup)
         step = add(name, as_call(action, f"step {name!r}"), **given)
@@ -192,7 +193,8 @@ class StepRequests:
     ) -> Prepared[AnnounceStepRequest]:
         if compensation is None:
             raise DefinitionError(f"step {name!r} can't be undone: pass compensation=")
-        fragment, given = Fragment(self.scope), dict[str, Any](options)
+        fragment = Fragment(self.scope)
+        given = dict[str, Any](options)
         timeout = given.pop("timeout", None)
         check_duration(f"step {name!r}: timeout", timeout)
         if not isinstance(ignore := given.pop("ignore_database_writes", False), bool):

@@ -380,7 +380,8 @@ class SyncSagaHandle(Generic[Out]):
     """Follows one saga, and blocks while it waits. `SyncSagaClient.start` and `handle` return it."""
 
     def __init__(self, handle: SagaHandle[Out]) -> None:
-        self.saga_id, self._async = handle.saga_id, handle
+        self.saga_id = handle.saga_id
+        self._async = handle
 
     def __repr__(self) -> str:
         return repr(self._async)

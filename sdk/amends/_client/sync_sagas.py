@@ -36,7 +36,9 @@ class SyncDrivenSaga(SagaReferences, Generic[Driven]):
 
     def __init__(self, loop: Runner, saga: Driven) -> None:
         super().__init__(saga._scope)  # noqa: SLF001 - both classes share the references
-        self.saga_id, self._loop, self._async = saga.saga_id, loop, saga
+        self.saga_id = saga.saga_id
+        self._loop = loop
+        self._async = saga
 
     def __repr__(self) -> str:
         return repr(self._async)

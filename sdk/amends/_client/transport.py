@@ -82,7 +82,9 @@ class Outage:
 
     def __init__(self, notices: Notices, spare_count: int = 0) -> None:
         self._spare_count = spare_count
-        self._notices, self._backoff, self._failures = notices, Backoff(), 0
+        self._notices = notices
+        self._backoff = Backoff()
+        self._failures = 0
         self._loop = asyncio.get_running_loop()
         self._started_s = self._loop.time()
 
@@ -123,7 +125,8 @@ class Transport:
     ) -> None:
         """Open a channel to `target`, or take ownership of `channel`, which needs `batching` to use a stream."""
         overrides = dict(options)
-        self.target, self.timeouts = target, timeouts
+        self.target = target
+        self.timeouts = timeouts
         self._secure = uses_tls(target, credentials)
         self.failover = FailoverChannel(
             target, lambda address, extra: open_channel(address, credentials, [*extra, *overrides.items()])
@@ -183,7 +186,8 @@ class Transport:
         return await self._queued_attempt(send, doing, is_start=isinstance(request, OpenSagaRequest))
 
     async def _probe(self) -> None:
-        generation, sent_s = self.failover.generation, time.monotonic()
+        generation = self.failover.generation
+        sent_s = time.monotonic()
         try:
             await self.failover.probe(_HEALTH_CHECK, self.timeouts.call_s)
             self._probed_s = time.monotonic()
@@ -242,7 +246,8 @@ class Transport:
 
     async def get(self, saga_id: str, *, deadline_s: float = math.inf) -> Saga:
         """Fetch a saga with its intents and dead letters."""
-        request, doing = GetSagaRequest(saga_id=saga_id, allow_outline=self.takes_outlines), f"getting saga {saga_id!r}"
+        request = GetSagaRequest(saga_id=saga_id, allow_outline=self.takes_outlines)
+        doing = f"getting saga {saga_id!r}"
         response = await self.call(self.sagas.GetSaga, request, doing=doing, deadline_s=deadline_s)
         return await self.whole(response.saga, doing=doing, deadline_s=deadline_s)
 
@@ -267,7 +272,8 @@ class Transport:
             waits: The caller will wait for the outcome. Once the saga may have started, only the deadline ends retries.
             deadline_s: When to stop retrying, on the loop's clock.
         """
-        wait, doing = request.wait_timeout, f"starting saga {request.saga_id!r}"
+        wait = request.wait_timeout
+        doing = f"starting saga {request.saga_id!r}"
         timeout_s = self.timeouts.call_s + wait.seconds + wait.nanos / 1e9
 
         def send() -> Awaitable[StartSagaResponse]:
@@ -277,7 +283,8 @@ class Transport:
             return self._send_large(send) if len(request.input.value) > LARGE_INPUT_BYTES else send()
 
         batched = partial(self.batcher.start, request, timeout_s=timeout_s, trace=trace, unary=unary)
-        outage, maybe_started = None, False
+        outage = None
+        maybe_started = False
         while True:
             try:
                 attempt = partial(self._queued_attempt, unary if outage else batched, doing, is_start=True)
@@ -347,7 +354,9 @@ class Transport:
     async def _attempt(self, send: Callable[[], Awaitable[Response]], doing: str) -> Response:
         task = asyncio.current_task()
         assert task is not None
-        cancellations, generation, sent_s = task.cancelling(), self.failover.generation, time.monotonic()
+        cancellations = task.cancelling()
+        generation = self.failover.generation
+        sent_s = time.monotonic()
         try:
             response = require_response(await send())
         except grpc.aio.AioRpcError as error:

@@ -152,7 +152,9 @@ class CredentialChannel:
         *,
         local: bool,
     ) -> None:
-        self._credentials, self._connect, self._local = credentials, connect, local
+        self._credentials = credentials
+        self._connect = connect
+        self._local = local
         self._calls: dict[grpc.aio.Channel, WeakSet[grpc.aio.Call]] = {}
         self._closing: set[asyncio.Task[None]] = set()
         self._closed = False
@@ -164,7 +166,8 @@ class CredentialChannel:
 
         def multicallable(*method: Any, **serializers: Any) -> Callable[..., Any]:
             def invoke(*request: Any, metadata: Any = None, **options: Any) -> Any:
-                channel, headers = self._current(), (*(metadata or ()), *self._credentials.metadata())
+                channel = self._current()
+                headers = (*(metadata or ()), *self._credentials.metadata())
                 call = getattr(channel, name)(*method, **serializers)(*request, metadata=headers, **options)
                 self._calls[channel].add(call)
                 return call

@@ -124,7 +124,8 @@ def embedded_sync(
     """
     _refuse_running_loop()
     node = _new_node(url, services, name, settings, threads, interceptors)
-    loop, client = process_loop(), _Client(node)
+    loop = process_loop()
+    client = _Client(node)
     blocking = _SyncClient(node, client)
     _ExitWatcher(blocking).start()
     try:
@@ -202,7 +203,9 @@ class _SyncClient(SyncSagaClient):
     """Stops the node when it is closed."""
 
     def __init__(self, node: Node, client: SagaClient) -> None:
-        self.target, self._node, self._async = node.address, node, client
+        self.target = node.address
+        self._node = node
+        self._async = client
         self.closed = threading.Event()
 
     def close(self) -> None:

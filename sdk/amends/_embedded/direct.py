@@ -34,7 +34,8 @@ class DirectCalls:
     """The direct calls to one server. Create it on the server's loop, in the context that handlers should inherit."""
 
     def __init__(self, select: Continuation) -> None:
-        self._select, self._variables = select, contextvars.copy_context()
+        self._select = select
+        self._variables = contextvars.copy_context()
         self._loop = asyncio.get_running_loop()
         self._running: dict[asyncio.Task[None], _DirectContext] = {}
         self._is_open = True

@@ -87,10 +87,12 @@ class Node:
     def __init__(self, options: Options) -> None:
         if any(node.inherited for node in _running()):
             raise forked_error()
-        self._name, self._services = options.name, arguments.items(options.services)
+        self._name = options.name
+        self._services = arguments.items(options.services)
         stop_dry_import(each for service in self._services for each in read_servicer(service))
         self._settings, self._identity = identify(options.url, options.settings)
-        self._sockets, self._pid = NodeSockets(self._identity), os.getpid()
+        self._sockets = NodeSockets(self._identity)
+        self._pid = os.getpid()
         self.address = address_of(self._sockets.api)
         self.cli_address = address_of(self._sockets.link)  # Unlike `address`, it is the same after a restart.
         self._server = LocalServer(
@@ -103,7 +105,9 @@ class Node:
         self._server.socket_address = address_of(self._sockets.participant)
         for service in self._services:
             self._server.add(service)
-        self._started, self._stop_requested, self._stopping = asyncio.Event(), asyncio.Event(), asyncio.Event()
+        self._started = asyncio.Event()
+        self._stop_requested = asyncio.Event()
+        self._stopping = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
         self._failure: BaseException | None = None
         self.api: DirectCalls | None = None  # set while the coordinator serves
@@ -231,7 +235,8 @@ class Node:
 
     async def _close_api(self) -> None:
         """Also drop the reference to gRPC's server, which must be freed before the interpreter exits."""
-        api, self.api = self.api, None
+        api = self.api
+        self.api = None
         if api is not None:
             await api.close(API_GRACE_S)
 

@@ -47,7 +47,8 @@ class NodeSockets:
     """The paths of one node's sockets."""
 
     def __init__(self, ledger_identity: str) -> None:
-        self.link, node = link_path(ledger_identity), secrets.token_hex(8)
+        self.link = link_path(ledger_identity)
+        node = secrets.token_hex(8)
         self.api, self.participant = (self.link.with_name(f"{kind}-{node}") for kind in ("api", "steps"))
 
     def take_link(self) -> None:

@@ -114,10 +114,12 @@ class Deadlines:
 
     def _schedule(self, due_s: float) -> None:
         self.stop()
-        self._due_s, self._timer = due_s, self._loop.call_at(due_s, self._fire)
+        self._due_s = due_s
+        self._timer = self._loop.call_at(due_s, self._fire)
 
     def _fire(self) -> None:
-        self._timer, now_s = None, max(self._due_s, self._loop.time())
+        self._timer = None
+        now_s = max(self._due_s, self._loop.time())
         for request_id in [key for key, deadline_s in self._deadlines_s.items() if deadline_s <= now_s]:
             del self._deadlines_s[request_id]
             self._expire(request_id)
@@ -148,7 +150,9 @@ class ClientStream(abc.ABC, Generic[ItemT, ResultT, FrameT]):
     """
 
     def __init__(self, call: grpc.aio.StreamStreamCall[Any, FrameT], *, name: str) -> None:
-        self.is_open, self.supported, self.finished = False, True, False
+        self.is_open = False
+        self.supported = True
+        self.finished = False
         self.error: grpc.aio.AioRpcError | None = None
         self._loop = asyncio.get_running_loop()
         self._call = call
@@ -296,8 +300,10 @@ class ClientStream(abc.ABC, Generic[ItemT, ResultT, FrameT]):
             raise
 
     def _frame(self) -> object:
-        cancelled, self._cancelled = self._cancelled, []
-        self._has_written, self._ping_due = True, False
+        cancelled = self._cancelled
+        self._cancelled = []
+        self._has_written = True
+        self._ping_due = False
         requests = [request for request in self._outgoing.take(FRAME_BYTES) if request[0] in self._waiting]
         if requests:
             self._written_id = requests[-1][0]

@@ -29,7 +29,8 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 Connection: TypeAlias = Any  # Django's PostgreSQL `DatabaseWrapper`, whose pool comes from an optional package
 
-FIRST_CHECK_S, MAX_CHECK_INTERVAL_S = 0.02, 0.5
+FIRST_CHECK_S = 0.02
+MAX_CHECK_INTERVAL_S = 0.5
 STARVED_S = 2.0
 """A handler that has waited this long for a connection is starved. The default timeout of its call is 5 s."""
 
@@ -116,7 +117,8 @@ class _Held:
     """A waiting caller's connection. `requests` is the queue of its thread, if that thread is blocked."""
 
     def __init__(self, connection: Connection, requests: SimpleQueue[_Held | None] | None = None) -> None:
-        self.connection, self.requests = connection, requests
+        self.connection = connection
+        self.requests = requests
         self.is_pinned: bool = not connection.autocommit
 
     def release(self) -> None:
@@ -134,7 +136,8 @@ class _Held:
 
     def is_needed(self, doing: str) -> bool:
         """Return whether to release the connection. Raises `UnsupportedRuntimeError` in a deadlock."""
-        alias, pool = self.connection.alias, self.connection.pool
+        alias = self.connection.alias
+        pool = self.connection.pool
         if self.connection.connection is None or not _handlers or not pool.get_stats()["requests_waiting"]:
             return False
         with _lock:
@@ -174,7 +177,8 @@ async def _watch(limit: asyncio.Timeout, doing: str) -> UnsupportedRuntimeError 
     """Release the caller's connections when they are needed. In a deadlock, expire `limit` and return the error."""
     from asgiref.sync import sync_to_async
 
-    own, delay_s = [_Held(*each) for each in _blocked.get({}).copy().items()], FIRST_CHECK_S
+    own = [_Held(*each) for each in _blocked.get({}).copy().items()]
+    delay_s = FIRST_CHECK_S
     if not own:
         await asyncio.sleep(delay_s)
         with suppress(RuntimeError):  # the thread has ended, or is itself the caller

@@ -30,7 +30,8 @@ def is_existing_file(text: str) -> bool:
 
 def module_name(file: Path) -> str:
     """Put the folder that holds a file's top package on the import path, and return the file's module name."""
-    root, names = file.parent, [file.stem]
+    root = file.parent
+    names = [file.stem]
     while (root / "__init__.py").is_file():
         names.insert(0, root.name)
         root = root.parent

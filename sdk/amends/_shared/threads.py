@@ -22,7 +22,8 @@ class _Worker(threading.Thread):
     """A daemon thread that does not pass that flag on, so the exit still waits for a thread that a handler starts."""
 
     def __init__(self, **options: Any) -> None:
-        self._passed_on, self._is_running = threading.current_thread().daemon, False
+        self._passed_on = threading.current_thread().daemon
+        self._is_running = False
         super().__init__(**options)
 
     def run(self) -> None:
@@ -50,9 +51,12 @@ class ThreadPool(ThreadPoolExecutor):
     _thread_class: type[threading.Thread] = _Worker
 
     def __init__(self, max_workers: int, thread_name_prefix: str, unfinished: set[Future[Any]] | None = None) -> None:
-        self._limit, self._prefix, self._unfinished = max_workers, thread_name_prefix, unfinished
+        self._limit = max_workers
+        self._prefix = thread_name_prefix
+        self._unfinished = unfinished
         self._jobs: _Jobs = SimpleQueue()
-        self._idle, self._lock = threading.Semaphore(0), threading.Lock()
+        self._idle = threading.Semaphore(0)
+        self._lock = threading.Lock()
         self._closed = False
         self._workers: list[threading.Thread] = []
 

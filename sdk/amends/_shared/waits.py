@@ -97,7 +97,8 @@ class Branches:
 
     def outcomes(self, step: str, reader: str) -> frozenset[str]:
         """Return how a step may have ended when `reader` runs. The reader "" is the saga's output."""
-        source, own = self._steps[step], self._facts.get(reader, frozenset())
+        source = self._steps[step]
+        own = self._facts.get(reader, frozenset())
         found = set(self._responses(step))
         if source.signal.continue_on_timeout:
             found.add(TIMED_OUT)
@@ -157,7 +158,8 @@ class Branches:
         return frozenset([RESPONDED] if message is None else [each.name for each in answer_fields(message)])
 
     def _implied(self, condition: pb.Condition) -> Iterator[Fact]:
-        step, negated = condition.timed_out or condition.step_response.step, condition.negated
+        step = condition.timed_out or condition.step_response.step
+        negated = condition.negated
         path = condition.step_response.path or condition.input
         if step and not negated:  # Both a response and a timeout show that the step ran.
             yield from self._facts[step]
@@ -186,7 +188,8 @@ class Branches:
             yield Fact((step, f"member of {oneof}"), frozenset({field.name}), negated)
 
     def _fields(self, step: str, path: str) -> list[FieldDescriptor]:
-        message, found = self._message_of(step), list["FieldDescriptor"]()
+        message = self._message_of(step)
+        found = list["FieldDescriptor"]()
         for name in path.split("."):
             if message is None or name not in message.fields_by_name:
                 return []

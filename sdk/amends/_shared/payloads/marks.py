@@ -37,7 +37,8 @@ TABLE_LIMIT_BYTES = 16 << 20
 ACCEPTED_LIMIT_BYTES = 256 << 10
 """A larger request does not go back with the response, which it could push past the payload limit."""
 
-_MARKS, _ACCEPTED = MarkedPayload.MARKS_FIELD_NUMBER, MarkedPayload.ACCEPTED_REQUEST_FIELD_NUMBER
+_MARKS = MarkedPayload.MARKS_FIELD_NUMBER
+_ACCEPTED = MarkedPayload.ACCEPTED_REQUEST_FIELD_NUMBER
 _MARKS_TAG = MarkedPayload(marks=[b""]).SerializeToString()[:-1]
 _ACCEPTED_TAG = MarkedPayload(accepted_request=b"").SerializeToString()[:-1]
 _LENGTH_DELIMITED = 2
@@ -50,7 +51,8 @@ def marks_of(message: Message) -> PayloadMarks | None:
 
 def implied_marks(message: Any) -> PayloadMarks:
     """Return the marks of a literal that has none: an unset field has its default, or else is None or empty."""
-    marks, given = PayloadMarks(), {field.name for field, _ in message.ListFields()}
+    marks = PayloadMarks()
+    given = {field.name for field, _ in message.ListFields()}
     for field in sorted(message.DESCRIPTOR.fields, key=lambda each: each.name):
         rule = field_rule(field)
         if rule is not None and field.name not in given and not is_ambiguous(field, rule):

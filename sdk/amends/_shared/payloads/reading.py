@@ -66,7 +66,8 @@ def read_path(message: Any, path: Sequence[FieldDescriptor], *, needs_validation
 def holds(message: Any, path: Sequence[FieldDescriptor], *, values: Collection[object], present: bool) -> bool:
     """Test a field whose path begins in a Python class: for one of `values`, for being `present`, or else for truth."""
     depth = sum(map(is_python_field, path))
-    value, leaf = read_path(message, path[:depth]), path[-1]
+    value = read_path(message, path[:depth])
+    leaf = path[-1]
     if value is None:
         return False
     if depth < len(path):  # The rest of the path is in a protobuf message, whose unset fields have default values.

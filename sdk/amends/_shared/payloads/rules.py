@@ -25,8 +25,10 @@ if TYPE_CHECKING:
 FIELD_NUMBERS = range(20_000, 2**29)
 """The numbers of derived fields: all valid ones above protobuf's reserved range."""
 
-DATACLASS, MODEL = annotations_pb2.PAYLOAD_FORM_DATACLASS, annotations_pb2.PAYLOAD_FORM_MODEL
-BOX, TUPLE = annotations_pb2.PAYLOAD_FORM_BOX, annotations_pb2.PAYLOAD_FORM_TUPLE
+DATACLASS = annotations_pb2.PAYLOAD_FORM_DATACLASS
+MODEL = annotations_pb2.PAYLOAD_FORM_MODEL
+BOX = annotations_pb2.PAYLOAD_FORM_BOX
+TUPLE = annotations_pb2.PAYLOAD_FORM_TUPLE
 UNION = annotations_pb2.PAYLOAD_FORM_UNION
 BOX_KEY = "$value"
 """The JSON name of a box's field, which no dict that a box holds is likely to have as its only key."""
@@ -121,7 +123,8 @@ def is_repeated(field: FieldDescriptor) -> bool:
 
 def holds_marked(field: FieldDescriptor) -> bool:
     """Return whether a field is marked `debug_redact`, or holds a marked field at any depth."""
-    pending, seen = [field], set[str]()
+    pending = [field]
+    seen = set[str]()
     while pending:
         current = pending.pop()
         if current.GetOptions().debug_redact:
@@ -223,11 +226,13 @@ def pointless_test(
     rules = [found for each in path if (found := field_rule(each)) is not None]
     if not path or len(rules) < len(path):
         return ""
-    name, rule = field_name(path[-1]), rules[-1].value
+    name = field_name(path[-1])
+    rule = rules[-1].value
     accepted = accepted_values(values, rule)
     if values and not accepted:
         expected = f"one of {', '.join(rule.choices)}" if rule.choices else FORMATS[format_of(rule)][1]
-        result, why = False, f"{name} is always {expected}"
+        result = False
+        why = f"{name} is always {expected}"
     elif (
         may_be_missing
         or any(each.nullable for each in rules)
@@ -235,9 +240,11 @@ def pointless_test(
     ):
         return ""
     elif values and rule.choices and accepted == set(rule.choices):
-        result, why = True, f"{name} has no other value"
+        result = True
+        why = f"{name} has no other value"
     elif not values and _is_always_true(path[-1], rule):
-        result, why = True, f"{name} is always set, because it is not declared `| None`"
+        result = True
+        why = f"{name} is always set, because it is not declared `| None`"
     else:
         return ""
     if result == negated:

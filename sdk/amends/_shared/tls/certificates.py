@@ -21,13 +21,17 @@ from pathlib import Path
 from amends._shared.inputs import as_pem
 
 _PEM = re.compile(rb"-----BEGIN (?:X509 |TRUSTED )?CERTIFICATE-----([^-]*)-----END [A-Z0-9 ]+-----")
-_VERSION_TAG, _EXTENSIONS_TAG, _UTC_TIME_TAG = 0xA0, 0xA3, 0x17
+_VERSION_TAG = 0xA0
+_EXTENSIONS_TAG = 0xA3
+_UTC_TIME_TAG = 0x17
 
 # Object identifiers, as the hexadecimal form of their DER content.
 _EC_KEY = "2a8648ce3d0201"
 _USABLE_KEYS = {"2a864886f70d010101": "RSA", "2a8648ce3d030107": "P-256", "2b81040022": "P-384"}
 _OTHER_KEYS = {"2b6570": "Ed25519", "2b6571": "Ed448", "2b81040023": "P-521", "2a864886f70d01010a": "RSA-PSS"}
-_EXTENDED_KEY_USAGE, _SERVER_AUTH, _CLIENT_AUTH = "551d25", "2b06010505070301", "2b06010505070302"
+_EXTENDED_KEY_USAGE = "551d25"
+_SERVER_AUTH = "2b06010505070301"
+_CLIENT_AUTH = "2b06010505070302"
 
 
 @dataclass(frozen=True, slots=True)
@@ -183,7 +187,8 @@ def _elements(der: bytes) -> list[tuple[int, bytes]]:
     """Split consecutive DER elements into their tags and contents."""
     found: list[tuple[int, bytes]] = []
     while der:
-        start, length = 2, der[1]
+        start = 2
+        length = der[1]
         if length & 0x80:
             start += length & 0x7F
             length = int.from_bytes(der[2:start])

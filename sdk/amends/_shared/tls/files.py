@@ -48,7 +48,9 @@ class WatchedFiles(Generic[T]):
     def __init__(
         self, paths: Sequence[str], parse: Callable[..., T], check_renewal: Callable[[T, T], None] | None = None
     ) -> None:
-        self._paths, self._parse, self._check_renewal = paths, parse, check_renewal
+        self._paths = paths
+        self._parse = parse
+        self._check_renewal = check_renewal
         self._lock = threading.Lock()
         self._contents = self._read()
         self._value = parse(*self._contents)
@@ -76,7 +78,8 @@ class WatchedFiles(Generic[T]):
             if self._check_renewal is not None:
                 self._check_renewal(self._value, value)
             if self._read() == contents:  # OpenSSL validates by path, so it may have seen newer files
-                self._contents, self._value = contents, value
+                self._contents = contents
+                self._value = value
 
     def _read(self) -> list[bytes]:
         try:
@@ -124,7 +127,8 @@ def server_credentials(files: WatchedFiles[TlsMaterial]) -> grpc.ServerCredentia
 
     def fetch() -> Any:  # Any: the stubs omit None, which keeps gRPC from rebuilding its TLS context per handshake
         nonlocal served
-        previous, served = served, files.get()
+        previous = served
+        served = files.get()
         return None if served is previous else served.for_server()
 
     return grpc.dynamic_ssl_server_credentials(initial.for_server(), fetch, bool(initial.ca))
