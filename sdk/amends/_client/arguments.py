@@ -120,7 +120,7 @@ def saga_states(states: Any) -> list[int]:
     """Convert one or several states, given as enum values or names."""
     try:
         many: Any = [states] if isinstance(states, (str, int)) else states or ()
-        return [each if isinstance(each, int) else parse_enum(Saga.State.DESCRIPTOR, str(each)) for each in many]
+        return [state if isinstance(state, int) else parse_enum(Saga.State.DESCRIPTOR, str(state)) for state in many]
     except (TypeError, ValueError) as error:
         raise invalid_argument("states", f"is invalid: {error}") from error
 

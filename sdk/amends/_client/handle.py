@@ -208,7 +208,7 @@ class SagaHandle(Generic[Out]):
         try:
             async with asyncio.timeout_at(deadline_s if timeout else None), aclosing(self.watch()) as changes:
                 async for saga in changes:
-                    call = next((each for each in saga.intents if (each.step, each.direction) == wanted), None)
+                    call = next((intent for intent in saga.intents if (intent.step, intent.direction) == wanted), None)
                     if call and call.child_saga_id and call.state not in _BEFORE_CHILD:
                         named = SagaName(call.method.removeprefix(CHILD_PREFIX), None)
                         return SagaHandle(self._connection, definition or named, call.child_saga_id)
@@ -251,7 +251,7 @@ class SagaHandle(Generic[Out]):
         steps: dict[str, Step[Any, Any]] = {}
         if not isinstance(self._saga, SagaName):
             later = self._saga.steps_once_compensated if once_compensated else ()
-            steps = {each.name: each for each in (*self._saga.steps, *later)}
+            steps = {declared.name: declared for declared in (*self._saga.steps, *later)}
         if (known := steps.get(str(step).partition(".")[0])) is None:
             advice = f"its steps are {', '.join(steps)}" if steps else "pass the class of its response"
             raise errors.DefinitionError(f"the handle of saga {self._saga.name!r} has no step {step!r}; {advice}")
@@ -330,7 +330,7 @@ def actions_of(saga: Saga[Any, Any] | SagaName | str) -> Iterator[str]:
 
 def action_intent(saga: saga_pb2.Saga, step: str) -> saga_pb2.Intent:
     """Return the intent of a step's action. It is empty if the step has not begun."""
-    found = (each for each in saga.intents if (each.step, each.direction) == (step, saga_pb2.DIRECTION_ACTION))
+    found = (intent for intent in saga.intents if (intent.step, intent.direction) == (step, saga_pb2.DIRECTION_ACTION))
     return next(found, saga_pb2.Intent())
 
 
@@ -346,7 +346,7 @@ def rollback_of(saga: saga_pb2.Saga) -> Compensated | CompensationFailed:
     failure = failure_of(saga.failure)
     if saga.state == saga_pb2.Saga.STATE_COMPENSATED:
         return Compensated(saga.saga_id, failure.reason, failure, unproven=saga.unproven, purged=saga.purged)
-    letters = tuple(_dead_letter(each) for each in saga.dead_letters if not each.HasField("close_time"))
+    letters = tuple(_dead_letter(letter) for letter in saga.dead_letters if not letter.HasField("close_time"))
     return CompensationFailed(saga.saga_id, failure.reason, failure, letters)
 
 

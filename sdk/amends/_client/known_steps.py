@@ -79,9 +79,9 @@ class Claims:
 def steps_with_effects(opened: OpenSagaResponse) -> list[str]:
     """Return the steps that are neither read-only nor rejected."""
     harmless = {*opened.read_only_steps, *_rejected(opened.saga)}
-    return [each.step for each in opened.saga.intents if each.step not in harmless]
+    return [intent.step for intent in opened.saga.intents if intent.step not in harmless]
 
 
 def _rejected(saga: Saga) -> set[str]:
-    actions = (each for each in saga.intents if each.direction == DIRECTION_ACTION)
-    return {each.step for each in actions if each.state == Intent.STATE_REJECTED}
+    actions = (intent for intent in saga.intents if intent.direction == DIRECTION_ACTION)
+    return {action.step for action in actions if action.state == Intent.STATE_REJECTED}

@@ -189,7 +189,7 @@ class _Wait:
 
 def _open_letters(saga: Saga) -> list[DeadLetter]:
     """Return those that block the saga first."""
-    letters = (each for each in saga.dead_letters if not each.HasField("close_time"))
+    letters = (letter for letter in saga.dead_letters if not letter.HasField("close_time"))
     return sorted(letters, key=lambda each: _reason(each) in INFORMATIONAL)
 
 
@@ -199,8 +199,10 @@ def _reason(letter: DeadLetter) -> str:
 
 def blocked_child(saga: Saga) -> str:
     """Describe a step that waits for a child which needs an operator. Return "" if there is none."""
-    waiting = (each for each in saga.intents if each.child_saga_id and each.state == Intent.STATE_WAITING)
-    return next((f"step {each.step!r} waits: {cut(each.last_error, 1_000)}" for each in waiting if each.last_error), "")
+    waiting = (intent for intent in saga.intents if intent.child_saga_id and intent.state == Intent.STATE_WAITING)
+    return next(
+        (f"step {intent.step!r} waits: {cut(intent.last_error, 1_000)}" for intent in waiting if intent.last_error), ""
+    )
 
 
 def blocked_message(saga: Saga) -> str:

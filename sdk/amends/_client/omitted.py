@@ -34,8 +34,8 @@ class _Omitted(NamedTuple):
 async def with_omitted_payloads(saga: Saga, fetch: _Fetch) -> Saga:
     """Replace each `OmittedPayload` in place. One stays if retention has removed its payload meanwhile."""
     calls = (payload for intent in saga.intents for payload in (intent.request, intent.response))
-    found = (each for each in (saga.input, saga.output, *calls) if each.Is(OmittedPayload.DESCRIPTOR))
-    if not (omitted := [_Omitted(each, OmittedPayload.FromString(each.value)) for each in found]):
+    found = (payload for payload in (saga.input, saga.output, *calls) if payload.Is(OmittedPayload.DESCRIPTOR))
+    if not (omitted := [_Omitted(payload, OmittedPayload.FromString(payload.value)) for payload in found]):
         return saga
     batches = list(_batches(omitted))
 
@@ -54,7 +54,7 @@ def _batches(omitted: Sequence[_Omitted]) -> Iterator[list[_Omitted]]:
     size_bytes = 0
     for step, group in groupby(sorted(omitted, key=lambda each: each.step), key=lambda each: each.step):
         members = list(group)
-        step_bytes = sum(each.placeholder.size_bytes for each in members) if step else BATCH_BYTES
+        step_bytes = sum(member.placeholder.size_bytes for member in members) if step else BATCH_BYTES
         if batch and (size_bytes + step_bytes > BATCH_BYTES or len(batch) >= BATCH_COUNT):
             yield batch
             batch = []
@@ -67,13 +67,13 @@ def _batches(omitted: Sequence[_Omitted]) -> Iterator[list[_Omitted]]:
 async def _fill(saga_id: str, batch: Sequence[_Omitted], fetch: _Fetch) -> int:
     """Fetch the first payload and any that come with it. Return how many of the batch are done."""
     first = batch[0]
-    names = [each.placeholder.name for each in batch]
+    names = [omitted.placeholder.name for omitted in batch]
     request = GetSagaPayloadRequest(saga_id=saga_id, name=names[0], further_names=names[1:])
     with suppress(InvalidRequestError):
         response = await fetch(request)
         if response.HasField("payload"):
-            for each, payload in zip(batch, (response.payload, *response.further_payloads), strict=False):
-                each.payload.CopyFrom(payload)
+            for omitted, payload in zip(batch, (response.payload, *response.further_payloads), strict=False):
+                omitted.payload.CopyFrom(payload)
             return 1 + len(response.further_payloads)
         chunks = [response.chunk]
         while response.next_offset:

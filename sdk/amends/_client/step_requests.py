@@ -370,7 +370,7 @@ def _pop_side_calls(
     options: dict[str, Any], compensation: Compensation[Any] | None, lookup: MethodOrCall[Any, Any] | None
 ) -> SideCalls:
     timeout, retry = (
-        either(**{each: options.pop(each, None) for each in (f"compensation_{name}", f"undo_{name}")})
+        either(**{option: options.pop(option, None) for option in (f"compensation_{name}", f"undo_{name}")})
         for name in ("timeout", "retry")
     )
     return SideCalls(compensation, timeout, retry, options.pop("by_key", None) or False, lookup)

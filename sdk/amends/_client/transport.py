@@ -448,12 +448,12 @@ def _translate(error: grpc.aio.AioRpcError, target: str, prefix: str, *, secure:
     reason = next((info.reason for info in _details(error, ErrorInfo) if info.domain == "amends"), "")
     if not reason:
         reason, message = _classify(error.code(), text, target, secure=secure)
-    violations = [each for detail in _details(error, BadRequest) for each in detail.field_violations]
+    violations = [violation for detail in _details(error, BadRequest) for violation in detail.field_violations]
     return _ERROR_TYPES.get(reason, CoordinatorError)(
         prefix + message,
         reason=reason,
         status_code=error.code(),
-        fields=[errors.FieldFault(each.field, each.description) for each in violations],
+        fields=[errors.FieldFault(violation.field, violation.description) for violation in violations],
         what_to_do=f"gRPC says: {text}" if reason == "NO_COORDINATOR" else _ADVICE.get(reason, ""),
         retry_delay=next((info.retry_delay.ToTimedelta() for info in _details(error, RetryInfo)), None),
     )

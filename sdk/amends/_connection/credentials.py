@@ -189,7 +189,7 @@ class CredentialChannel:
     def _current(self) -> grpc.aio.Channel:
         material = self._credentials.tls_material(local=self._local)
         if material is not self._material and not self._closed:
-            for channel in [each for each, calls in self._calls.items() if all(call.done() for call in calls)]:
+            for channel in [channel for channel, calls in self._calls.items() if all(call.done() for call in calls)]:
                 del self._calls[channel]
                 task = asyncio.create_task(channel.close(), name="close a channel with old certificates")
                 self._closing.add(task)

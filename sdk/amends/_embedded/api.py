@@ -224,8 +224,10 @@ class _ExitWatcher(threading.Thread):
 
     def run(self) -> None:
         while not self._client.closed.wait(EXIT_CHECK_S):
-            others = (each for each in threading.enumerate() if not each.daemon and not isinstance(each, _ExitWatcher))
-            if not any(each.is_alive() for each in others):
+            others = (
+                thread for thread in threading.enumerate() if not thread.daemon and not isinstance(thread, _ExitWatcher)
+            )
+            if not any(thread.is_alive() for thread in others):
                 self._client.close()
 
 

@@ -76,7 +76,7 @@ class DirectCalls:
         """Refuse new calls, and cancel those that have no result after `grace_s`. Safe to repeat."""
         self._is_open = False
         try:
-            if pending := [each.result for each in self._running.values() if not each.result.done()]:
+            if pending := [call.result for call in self._running.values() if not call.result.done()]:
                 await asyncio.wait(pending, timeout=grace_s)
         finally:
             for context in self._running.values():

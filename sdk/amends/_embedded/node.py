@@ -89,7 +89,7 @@ class Node:
             raise forked_error()
         self._name = options.name
         self._services = arguments.items(options.services)
-        stop_dry_import(each for service in self._services for each in read_servicer(service))
+        stop_dry_import(served for service in self._services for served in read_servicer(service))
         self._settings, self._identity = identify(options.url, options.settings)
         self._sockets = NodeSockets(self._identity)
         self._pid = os.getpid()

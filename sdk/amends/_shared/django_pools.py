@@ -141,10 +141,10 @@ class _Held:
         if self.connection.connection is None or not _handlers or not pool.get_stats()["requests_waiting"]:
             return False
         with _lock:
-            held = [each for each in _held if each.connection.alias == alias and each.connection.connection]
+            held = [hold for hold in _held if hold.connection.alias == alias and hold.connection.connection]
         if not self.is_pinned:
-            return len({each.connection for each in held}) >= pool.max_size or _is_handler_starved(alias)
-        pinned = {each.connection for each in held if each.is_pinned}
+            return len({hold.connection for hold in held}) >= pool.max_size or _is_handler_starved(alias)
+        pinned = {hold.connection for hold in held if hold.is_pinned}
         if len(pinned) >= pool.max_size and held[-1] is self and _is_handler_starved(alias):
             raise UnsupportedRuntimeError(
                 f"{doing}: a step needs a connection to the database {alias!r}, but all {pool.max_size} in Django's "
@@ -177,7 +177,7 @@ async def _watch(limit: asyncio.Timeout, doing: str) -> UnsupportedRuntimeError 
     """Release the caller's connections when they are needed. In a deadlock, expire `limit` and return the error."""
     from asgiref.sync import sync_to_async
 
-    own = [_Held(*each) for each in _blocked.get({}).copy().items()]
+    own = [_Held(*item) for item in _blocked.get({}).copy().items()]
     delay_s = FIRST_CHECK_S
     if not own:
         await asyncio.sleep(delay_s)
@@ -185,34 +185,40 @@ async def _watch(limit: asyncio.Timeout, doing: str) -> UnsupportedRuntimeError 
             if _blocked.get(None) is not None:
                 # asgiref ignores the context of another thread until a call has carried it over.
                 await sync_to_async(lambda: None, thread_sensitive=False)()
-            own = [_Held(each) for each in await sync_to_async(_open_connections)()]
+            own = [_Held(connection) for connection in await sync_to_async(_open_connections)()]
     with _lock:
         _held.extend(own)
     try:
-        while any(each.connection.connection for each in own):
-            for each in [each for each in own if each.is_needed(doing)]:
-                if each.requests is None:
-                    await sync_to_async(each.release)()
+        while any(hold.connection.connection for hold in own):
+            for hold in [candidate for candidate in own if candidate.is_needed(doing)]:
+                if hold.requests is None:
+                    await sync_to_async(hold.release)()
                 else:
-                    each.requests.put(each)
+                    hold.requests.put(hold)
             await asyncio.sleep(delay_s := min(2 * delay_s, MAX_CHECK_INTERVAL_S))
     except UnsupportedRuntimeError as refusal:
         limit.reschedule(0)
         return refusal
     finally:
         with _lock:
-            _held[:] = [each for each in _held if each not in own]
+            _held[:] = [hold for hold in _held if hold not in own]
     return None
 
 
 def _is_handler_starved(alias: str) -> bool:
-    connections = (each for find in _handlers.copy().values() for each in find())
-    asked_s = (each.close_at for each in connections if each.alias == alias and each.connection is None)
-    return any(each is not None and each < time.monotonic() - STARVED_S for each in asked_s)
+    connections = (connection for find in _handlers.copy().values() for connection in find())
+    asked_s = (
+        connection.close_at for connection in connections if connection.alias == alias and connection.connection is None
+    )
+    return any(time_s is not None and time_s < time.monotonic() - STARVED_S for time_s in asked_s)
 
 
 def _open_connections() -> list[Connection]:
-    return [each for each in own_connections() if each.connection is not None and each.vendor == "postgresql"]
+    return [
+        connection
+        for connection in own_connections()
+        if connection.connection is not None and connection.vendor == "postgresql"
+    ]
 
 
 def _pooled_aliases() -> list[str]:
@@ -221,4 +227,4 @@ def _pooled_aliases() -> list[str]:
     from django.conf import settings
 
     databases: dict[str, Any] = settings.DATABASES if settings.configured else {}
-    return [alias for alias, each in databases.items() if each.get("OPTIONS", {}).get("pool")]
+    return [alias for alias, database in databases.items() if database.get("OPTIONS", {}).get("pool")]

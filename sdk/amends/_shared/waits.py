@@ -37,17 +37,17 @@ _MAX_PATHS = 32
 def answer_fields(message: Descriptor) -> list[FieldDescriptor]:
     """Return the fields of which a signal for `wait_for_first` sets exactly one, or raise `ValueError`."""
     if class_rules(message) is not None:
-        rules = {each: field_rule(each) or PayloadField() for each in message.fields}
-        answers = [each for each, rule in rules.items() if rule.nullable]
-        for each in answers:
-            if rules[each].default_kind and rules[each].default_kind != PayloadField.DEFAULT_NULL:
-                raise ValueError(f"the default of {field_name(each)} would count as an answer; make it None")
+        rules = {field: field_rule(field) or PayloadField() for field in message.fields}
+        answers = [field for field, rule in rules.items() if rule.nullable]
+        for answer in answers:
+            if rules[answer].default_kind and rules[answer].default_kind != PayloadField.DEFAULT_NULL:
+                raise ValueError(f"the default of {field_name(answer)} would count as an answer; make it None")
     else:
         # protoc puts each `optional` field in a oneof of its own, named after the field.
-        oneofs = [each for each in message.oneofs if len(each.fields) > 1 or not each.name.startswith(("_", "X_"))]
+        oneofs = [oneof for oneof in message.oneofs if len(oneof.fields) > 1 or not oneof.name.startswith(("_", "X_"))]
         if len(oneofs) > 1:
             raise ValueError(f"{message.name} has several oneofs; put the answers in one")
-        answers = list(oneofs[0].fields) if oneofs else [each for each in message.fields if each.has_presence]
+        answers = list(oneofs[0].fields) if oneofs else [field for field in message.fields if field.has_presence]
     if not answers:
         raise ValueError(f"{message.name} has no answers; declare each as `name: Type | None = None`, or in a oneof")
     return answers
@@ -132,7 +132,7 @@ class Branches:
         paths: dict[str, dict[Facts, _Path]] = {}
         for name, step in self._steps.items():
             found: list[tuple[Facts, _Path]] = [(frozenset(), _Path(0, ()))]
-            found += (each for before in step.after for each in paths[before].items())
+            found += (item for before in step.after for item in paths[before].items())
             if (own := needs.pop(name, None)) is not None:
                 longer = [
                     (facts | own, _Path(path.duration_us + timers[name], (*path.steps, name)))
@@ -147,7 +147,9 @@ class Branches:
     def _describe(self, path: _Path, timeout_us: int) -> str:
         nouns = {Form.SLEEP: "sleep", Form.SIGNAL: "timeout of"}
         parts = (f"the {nouns.get(form_of(self._steps[name]), 'sleep in the child of')} {name}" for name in path.steps)
-        taken, timeout = (plain_timedelta(timedelta(microseconds=each)) for each in (path.duration_us, timeout_us))
+        taken, timeout = (
+            plain_timedelta(timedelta(microseconds=span_us)) for span_us in (path.duration_us, timeout_us)
+        )
         return (
             f"{' and '.join(parts)} {'take' if len(path.steps) > 1 else 'takes'} {taken}, so the saga's timeout of"
             f" {timeout} would expire first; raise the saga's timeout (at most 366 days)"
@@ -155,7 +157,7 @@ class Branches:
 
     def _responses(self, step: str) -> frozenset[str]:
         message = self._message_of(step) if self._steps[step].signal.single_answer else None
-        return frozenset([RESPONDED] if message is None else [each.name for each in answer_fields(message)])
+        return frozenset([RESPONDED] if message is None else [field.name for field in answer_fields(message)])
 
     def _implied(self, condition: pb.Condition) -> Iterator[Fact]:
         step = condition.timed_out or condition.step_response.step
@@ -175,7 +177,7 @@ class Branches:
             yield from self._choice(step, fields, negated=True)
         elif not negated and fields and not _matches_default(fields[-1], condition.values):
             for depth in range(1, len(fields) + 1):
-                yield Fact((step, f"present of {'.'.join(each.name for each in fields[:depth])}"), _TRUE)
+                yield Fact((step, f"present of {'.'.join(field.name for field in fields[:depth])}"), _TRUE)
                 yield from self._choice(step, fields[:depth], negated=False)
 
     def _choice(self, step: str, fields: Sequence[FieldDescriptor], *, negated: bool) -> Iterator[Fact]:
@@ -184,7 +186,7 @@ class Branches:
         if step and not parents and field.name in self._responses(step):
             yield Fact((step, ""), frozenset({field.name}), negated)
         elif field.containing_oneof is not None:
-            oneof = ".".join([*(each.name for each in parents), field.containing_oneof.name])
+            oneof = ".".join([*(parent.name for parent in parents), field.containing_oneof.name])
             yield Fact((step, f"member of {oneof}"), frozenset({field.name}), negated)
 
     def _fields(self, step: str, path: str) -> list[FieldDescriptor]:
@@ -214,7 +216,7 @@ def _matches_default(field: FieldDescriptor, values: Sequence[str]) -> bool:
     if not values:
         return field.type == field.TYPE_BOOL and field.default_value is True
     enum = field.enum_type
-    return field.default_value in (values if enum is None else [enum.values_by_name[each].number for each in values])
+    return field.default_value in (values if enum is None else [enum.values_by_name[value].number for value in values])
 
 
 def _can_hold(facts: Facts) -> bool:

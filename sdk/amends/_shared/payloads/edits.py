@@ -32,16 +32,16 @@ def is_same_class(message: Any, type_name: str, *, may_be_renamed: bool) -> bool
     if not (sent := sent_fields(message)):
         return marks_of(message) is not None
     shares_fields = not kind.fields or not sent.isdisjoint(kind.fields_by_number)
-    return shares_fields and all(each in FIELD_NUMBERS for each in sent)
+    return shares_fields and all(number in FIELD_NUMBERS for number in sent)
 
 
 def mark_non_default(message: Message, has_private_default: Callable[[Message, str], bool] | None = None) -> None:
     """Record which fields differ from their defaults, for a reader whose class lacks some. Earlier records stay."""
     for _, inner in python_messages(message):
         if (marks := marks_of(inner)) is not None and not marks.HasField("non_default"):
-            fields = (each for each in inner.DESCRIPTOR.fields if not has_default(inner, each, marks))
+            fields = (field for field in inner.DESCRIPTOR.fields if not has_default(inner, field, marks))
             numbers = [
-                each.number for each in fields if not (has_private_default and has_private_default(inner, each.name))
+                field.number for field in fields if not (has_private_default and has_private_default(inner, field.name))
             ]
             add_marks(inner, PayloadMarks(non_default=FieldNumbers(numbers=numbers)))
 
@@ -68,6 +68,6 @@ def _value(message: Message, field: FieldDescriptor) -> object:
         return values_of(message, field)
     alone = type(message)()
     FieldMask(paths=[field.name]).MergeMessage(message, alone)
-    nulls = [set(marks.null_fields) for _, each in python_messages(alone) if (marks := marks_of(each)) is not None]
+    nulls = [set(marks.null_fields) for _, inner in python_messages(alone) if (marks := marks_of(inner)) is not None]
     detach(alone)
     return alone, nulls

@@ -32,12 +32,12 @@ def escaped(value: Any, *, tags_allowed: bool = False, depth: int = 0) -> Any:
     if issubclass(kind, float):
         return value if math.isfinite(value) and not value.is_integer() else {FLOAT: repr(float(value))}
     if issubclass(kind, list):
-        return [escaped(each, tags_allowed=tags_allowed, depth=depth + 1) for each in value]
+        return [escaped(element, tags_allowed=tags_allowed, depth=depth + 1) for element in value]
     if not issubclass(kind, dict):
         raise TypeError(f"expected JSON (None, bool, int, float, str, list or dict), got {kind.__name__}")
     if not all(isinstance(key, str) for key in value):
         raise TypeError("the keys of a JSON object must be strings")
-    content = {key: escaped(each, tags_allowed=tags_allowed, depth=depth + 1) for key, each in value.items()}
+    content = {key: escaped(element, tags_allowed=tags_allowed, depth=depth + 1) for key, element in value.items()}
     return {DICT: content} if len(content) == 1 and next(iter(content)) in TAGS and not tags_allowed else content
 
 
@@ -55,7 +55,7 @@ def read_json(source: Any) -> Any:
             raise ValueError(f'a number beyond 2^53 may have been rounded: write it as {{"{INT}": "digits"}}')
         return int(number) if number.is_integer() else number
     if kind == "list_value":
-        return [read_json(each) for each in source.list_value.values]
+        return [read_json(value) for value in source.list_value.values]
     if kind != "struct_value":
         return None if kind in (None, "null_value") else getattr(source, kind)
     fields = source.struct_value.fields
@@ -81,12 +81,12 @@ def _write(target: Any, value: Any) -> None:
         target.null_value = NULL_VALUE
     elif issubclass(kind, list):
         target.list_value.SetInParent()
-        for each in value:
-            _write(target.list_value.values.add(), each)
+        for element in value:
+            _write(target.list_value.values.add(), element)
     elif issubclass(kind, dict):
         target.struct_value.SetInParent()
-        for key, each in value.items():
-            _write(target.struct_value.fields[key], each)
+        for key, element in value.items():
+            _write(target.struct_value.fields[key], element)
     else:
         name = "bool_value" if kind is bool else "string_value" if issubclass(kind, str) else "number_value"
         setattr(target, name, value)

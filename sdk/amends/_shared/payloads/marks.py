@@ -77,17 +77,17 @@ def set_marks(message: Message, marks: PayloadMarks | None) -> None:
 
 def has_undeclared_field(message: Message, marks: PayloadMarks | None, ignored: Collection[int] = ()) -> bool:
     """Return whether the sender's class has a field that the reader's lacks, other than the `ignored` numbers."""
-    if any(each.field_number not in (_MARKS, _ACCEPTED, *ignored) for each in _unknown_fields(message)):
+    if any(field.field_number not in (_MARKS, _ACCEPTED, *ignored) for field in _unknown_fields(message)):
         return True
     declared = message.DESCRIPTOR.fields_by_number
     listed = () if marks is None else chain(marks.null_fields, marks.empty_fields)
-    return any(each not in declared and each not in ignored for each in listed)
+    return any(number not in declared and number not in ignored for number in listed)
 
 
 def sent_fields(message: Message) -> set[int]:
     """Return the numbers of the fields that the sender gave, whether or not the reader's class declares them."""
     marks = marks_of(message) or PayloadMarks()
-    undeclared = {each.field_number for each in _unknown_fields(message)} - {_MARKS, _ACCEPTED}
+    undeclared = {field.field_number for field in _unknown_fields(message)} - {_MARKS, _ACCEPTED}
     return {*(field.number for field, _ in message.ListFields()), *undeclared, *marks.null_fields, *marks.empty_fields}
 
 
@@ -127,7 +127,7 @@ def detach(message: Message, *, removes: bool = True) -> MarksTable:
             set_marks(inner, None)
     table = MarksTable()
     for path, found in by_path.items():
-        if any(each is not None for each in found):
+        if any(part is not None for part in found):
             for marks, run in groupby(found):
                 table.runs.add(path=path, message_count=len(list(run)), marks=marks)
     return table
@@ -196,7 +196,7 @@ def split_accepted_request(response: bytes, kind: Descriptor) -> tuple[bytes, by
 @lru_cache(maxsize=2048)
 def _python_fields(message: Descriptor) -> tuple[FieldDescriptor, ...]:
     """A compensation's request holds derived messages, but no other protobuf message is searched deeper than that."""
-    inner = ((each, value_field(each).message_type) for each in message.fields)
+    inner = ((field, value_field(field).message_type) for field in message.fields)
     return tuple(field for field, kind in inner if kind is not None and class_rules(kind) is not None)
 
 
@@ -207,9 +207,9 @@ def _unknown_fields(message: Message) -> list[Any]:
 
 def _read(message: Message, kind: type[M]) -> M | None:
     chunks = [
-        each.data
-        for each in _unknown_fields(message)
-        if each.field_number == _MARKS and each.wire_type == _LENGTH_DELIMITED
+        field.data
+        for field in _unknown_fields(message)
+        if field.field_number == _MARKS and field.wire_type == _LENGTH_DELIMITED
     ]
     try:
         return kind.FromString(b"".join(chunks)) if chunks else None

@@ -80,15 +80,15 @@ class ClassRules:
 def class_rules(message: Descriptor) -> ClassRules | None:
     """Return the rules of a message that was derived from a Python class, or None for any other message."""
     form = message.GetOptions().Extensions[annotations_pb2.payload_form]
-    if not (form or is_derived(message.full_name, message.file.name, [each.number for each in message.fields])):
+    if not (form or is_derived(message.full_name, message.file.name, [field.number for field in message.fields])):
         return None
-    options = {each.name: each.GetOptions().Extensions[annotations_pb2.payload_field] for each in message.fields}
+    options = {field.name: field.GetOptions().Extensions[annotations_pb2.payload_field] for field in message.fields}
     return ClassRules(form, options)
 
 
 def is_derived(full_name: str, file_name: str, numbers: Collection[int]) -> bool:
     """Recognise a message of any SDK release by its file name and its hashed field numbers."""
-    return file_name == f"{full_name.replace('.', '/')}.proto" and all(each in FIELD_NUMBERS for each in numbers)
+    return file_name == f"{full_name.replace('.', '/')}.proto" and all(number in FIELD_NUMBERS for number in numbers)
 
 
 def payload_form(message: Descriptor | None) -> int:
@@ -178,8 +178,8 @@ def is_timestamp_default(field: FieldDescriptor) -> bool:
     if rule.default_kind != PayloadField.DEFAULT_COMPUTED or is_repeated(field):
         return False
     assert field.containing_type is not None
-    others = (field_rule(each) for each in field.containing_type.fields if each.number != field.number)
-    if rule.validator and any(each and each.validator == each.VALIDATOR_CHANGES for each in others):
+    others = (field_rule(sibling) for sibling in field.containing_type.fields if sibling.number != field.number)
+    if rule.validator and any(other and other.validator == other.VALIDATOR_CHANGES for other in others):
         return False
     if field.message_type is not None:
         return field.message_type.full_name == "google.protobuf.Timestamp"
@@ -223,7 +223,7 @@ def pointless_test(
         may_be_missing: The step that the condition reads may have no response.
         rejects: The condition is a `rejected_if`.
     """
-    rules = [found for each in path if (found := field_rule(each)) is not None]
+    rules = [found for field in path if (found := field_rule(field)) is not None]
     if not path or len(rules) < len(path):
         return ""
     name = field_name(path[-1])
@@ -235,8 +235,8 @@ def pointless_test(
         why = f"{name} is always {expected}"
     elif (
         may_be_missing
-        or any(each.nullable for each in rules)
-        or any(payload_form(each.message_type) == UNION for each in path[:-1])
+        or any(rule.nullable for rule in rules)
+        or any(payload_form(field.message_type) == UNION for field in path[:-1])
     ):
         return ""
     elif values and rule.choices and accepted == set(rule.choices):

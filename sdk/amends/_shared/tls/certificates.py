@@ -63,7 +63,7 @@ def ca_problem(content: bytes) -> str:
         return "contains no PEM CA certificates, or a damaged one"
     if _is_truncated(content):
         return "is incomplete: a PEM block has no END line"
-    problems = [each.date_problem() for each in read_certificates(content)]
+    problems = [certificate.date_problem() for certificate in read_certificates(content)]
     return f"has no CA certificate that is valid now: the first {problems[0]}" if problems and all(problems) else ""
 
 
@@ -171,15 +171,21 @@ def _certificate(der: bytes) -> Certificate:
     _, _, issuer, validity, subject, public_key = (content for _, content in fields[:6])
     not_before_s, not_after_s = (_time_s(*element) for element in _elements(validity))
     algorithm = [content.hex() for _, content in _elements(_first(public_key))]
-    extensions = [each for tag, content in fields if tag == _EXTENSIONS_TAG for _, each in _elements(_first(content))]
-    usages = [_first(_elements(each)[-1][1]) for each in extensions if _first(each).hex() == _EXTENDED_KEY_USAGE]
+    extensions = [
+        extension for tag, content in fields if tag == _EXTENSIONS_TAG for _, extension in _elements(_first(content))
+    ]
+    usages = [
+        _first(_elements(extension)[-1][1])
+        for extension in extensions
+        if _first(extension).hex() == _EXTENDED_KEY_USAGE
+    ]
     return Certificate(
         not_before_s,
         not_after_s,
         key_type=algorithm[1] if algorithm[0] == _EC_KEY else algorithm[0],
         self_issued=issuer == subject,
-        allows_server=all(_SERVER_AUTH in (name.hex() for _, name in _elements(each)) for each in usages),
-        allows_client=all(_CLIENT_AUTH in (name.hex() for _, name in _elements(each)) for each in usages),
+        allows_server=all(_SERVER_AUTH in (name.hex() for _, name in _elements(usage)) for usage in usages),
+        allows_client=all(_CLIENT_AUTH in (name.hex() for _, name in _elements(usage)) for usage in usages),
     )
 
 
