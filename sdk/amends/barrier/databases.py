@@ -209,7 +209,8 @@ class AsyncSessionStore:
     """An `AsyncStore` on an async session."""
 
     def __init__(self, session: AsyncSession) -> None:
-        self.session, self._store = session, SessionStore(session.sync_session, cancellable=True)
+        self.session = session
+        self._store = SessionStore(session.sync_session, cancellable=True)
 
     async def run(self, work: Callable[[Store], T]) -> T:
         return await self.session.run_sync(lambda _: work(self._store))

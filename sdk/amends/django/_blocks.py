@@ -128,7 +128,8 @@ class EffectBlock(_Reusable):
         )
 
     async def __aenter__(self) -> Effect:
-        block, problem = AsyncDjangoBlock(self._using), "amends.django.effect needs a plain `with` in a sync handler"
+        block = AsyncDjangoBlock(self._using)
+        problem = "amends.django.effect needs a plain `with` in a sync handler"
         return (await block.open_here("amends.django.effect", GuardedEffect, if_sync=problem)).describe()
 
 
@@ -202,13 +203,15 @@ def lookup(response: type[T], *, using: str | None = None) -> T:
         BarrierUseError: The barrier cannot be used here.
         TryLater: The database is unreachable.
     """
-    name, problem = "amends.django.lookup", "an `async def` lookup must `return await amends.django.alookup(...)`"
+    name = "amends.django.lookup"
+    problem = "an `async def` lookup must `return await amends.django.alookup(...)`"
     return cast("T", SyncDjangoBlock(using).open_here(name, guarded_lookup(name, response), if_async=problem))
 
 
 async def alookup(response: type[T], *, using: str | None = None) -> T:
     """The async form of `lookup`."""
-    name, problem = "amends.django.alookup", "a sync lookup must `return amends.django.lookup(...)`"
+    name = "amends.django.alookup"
+    problem = "a sync lookup must `return amends.django.lookup(...)`"
     return cast("T", await AsyncDjangoBlock(using).open_here(name, guarded_lookup(name, response), if_sync=problem))
 
 

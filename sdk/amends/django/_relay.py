@@ -101,7 +101,8 @@ class _Database:
 
     def _transact(self, work: Callable[[RelayStore], T]) -> T:
         """Keep the connection between polls whatever `CONN_MAX_AGE` says, unless it failed or belongs to a pool."""
-        connection, keep = connections[self._alias], False
+        connection = connections[self._alias]
+        keep = False
         try:
             if not connection.get_autocommit():
                 connection.set_autocommit(True)

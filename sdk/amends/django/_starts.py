@@ -60,7 +60,8 @@ def start_saga(
         InvalidRequestError: The id, labels or metadata are invalid, or the `Saga` locks a value that is unset or empty.
         OutboxUseError: There is no transaction, the tables are missing, or the input and definition exceed 1 MB.
     """
-    row, block = start_row(saga, input, saga_id, labels, metadata), current_block()
+    row = start_row(saga, input, saga_id, labels, metadata)
+    block = current_block()
     guard = block if isinstance(block, SyncDjangoBlock | AsyncDjangoBlock) else None
     alias = outbox_alias(guard.store.alias if guard is not None and using is None else using)
     if _in_transaction(alias):
@@ -102,7 +103,8 @@ def _warn_if_only_a_test_is_atomic(alias: str) -> None:
 
 def _insert(alias: str, row: Row) -> None:
     """Starts of one id need no order, so this takes none of the key locks that events need."""
-    connection, values = connections[alias], {**row, "headers": json.dumps(row["headers"]), "attempt_count": 0}
+    connection = connections[alias]
+    values = {**row, "headers": json.dumps(row["headers"]), "attempt_count": 0}
     try:
         execute(connection, insert_sql("amends_outbox", *values), values)
     except Error as problem:

@@ -50,7 +50,8 @@ class DjangoStore(Store):
     lookup_usage = "`return amends.django.lookup(ResponseType)`"
 
     def __init__(self, alias: str, unguarded: Collection[str] = ()) -> None:
-        self.alias, self._unguarded = alias, unguarded
+        self.alias = alias
+        self._unguarded = unguarded
         self._transaction: Transaction | None = None
         self._watched: list[BaseDatabaseWrapper] = []
 
@@ -97,12 +98,14 @@ class DjangoStore(Store):
         return self.on_postgresql and (sqlstate is None or sqlstate.startswith(_CONNECTION_LOST))
 
     def commit(self) -> None:
-        ending, self._transaction = self._begin(), None
+        ending = self._begin()
+        self._transaction = None
         self._stop_watching()
         ending.commit()
 
     def close(self) -> None:
-        ending, self._transaction = self._transaction, None
+        ending = self._transaction
+        self._transaction = None
         self._stop_watching()
         if ending is not None:
             ending.rollback()
@@ -121,7 +124,8 @@ class DjangoStore(Store):
             self._watched.pop().execute_wrappers.remove(self._check_statement)
 
     def _check_statement(self, run: Callable[..., T], sql: Any, params: Any, many: bool, context: Any) -> T:
-        alias, text = context["connection"].alias, django_statement_text(sql, context["connection"])
+        alias = context["connection"].alias
+        text = django_statement_text(sql, context["connection"])
         if alias == self.alias and _END.match(text):
             raise BarrierUseError("the barrier commits with the response: leave out COMMIT and ROLLBACK statements")
         if alias != self.alias and WRITE.match(text):

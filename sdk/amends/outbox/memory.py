@@ -39,7 +39,8 @@ class MemoryPublisher:
         if event.event_id not in self._known:
             self._known.add(event.event_id)
             self.events.append(event)
-        waiting, self._waiting = self._waiting, []
+        waiting = self._waiting
+        self._waiting = []
         for each in waiting:
             each.get_loop().call_soon_threadsafe(_wake, each)
 

@@ -98,7 +98,8 @@ class NatsPublisher:
 
     async def close(self) -> None:
         """Close the connection."""
-        client, self._client = self._client, None
+        client = self._client
+        self._client = None
         if client is not None and not client.is_closed:
             await client.close()
 
@@ -159,7 +160,8 @@ def _check_size(event: Event, headers: Mapping[str, str], limit: int) -> None:
     The server counts headers and nats-py does not. An oversized message makes the server drop the connection, which
     would look like an outage and pause every key.
     """
-    framing, framing_each = len("NATS/1.0\r\n\r\n"), len(": \r\n")
+    framing = len("NATS/1.0\r\n\r\n")
+    framing_each = len(": \r\n")
     size = len(event.payload) + framing
     size += sum(len(name.encode()) + len(text.encode()) + framing_each for name, text in headers.items())
     if size > limit:

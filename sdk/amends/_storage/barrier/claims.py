@@ -222,7 +222,8 @@ def _claim_unrecorded(store: Store, call: GuardedCall, state: RowState) -> Claim
     """Undo an action that ran without this barrier, or refuse. `undone` tells that from a skipped compensation."""
     if not terms.may_undo_unrecorded(call.step):
         return Claim(Rule.UNRECORDED, None)
-    ledger, undone = call.step.ledger, {"state": RowState.UNDONE.value}
+    ledger = call.step.ledger
+    undone = {"state": RowState.UNDONE.value}
     store.transition(ledger, call.action_key, was=state, values=undone)
     return Claim(Rule.RUN, store.read(ledger, call.action_key))
 
@@ -305,7 +306,8 @@ def _key_reused(row: Row, call: GuardedCall) -> Rejected:
 
 def prepare_reply(store: Store, claimed: Claim, call: GuardedCall) -> tuple[Verdict | None, bool]:
     """Return the claim's verdict, and whether to commit before it is sent. Touches a row that the verdict rests on."""
-    verdict, row = verdict_of(claimed, call), claimed.row
+    verdict = verdict_of(claimed, call)
+    row = claimed.row
     if row is not None and (claimed.rule in _REST_ON_ROW or is_lookup_of_undone(row, call)):
         store.touch(call.step.ledger, row.key)
         return verdict, True

@@ -80,7 +80,8 @@ class GuardedEffect(GuardedWork):
         )
 
     def _claim(self, store: Store) -> tuple[Verdict | None, bool]:
-        step, claim = self.call.step, claims.claim(store, self.call)
+        step = self.call.step
+        claim = claims.claim(store, self.call)
         if claim.rule not in {Rule.RUN, Rule.RESUME} or claims.is_lookup_of_undone(claim.row, self.call):
             return claims.prepare_reply(store, claim, self.call)
         self._started_before = claim.row is not None and claim.row.key == self._key
@@ -111,7 +112,8 @@ class GuardedEffect(GuardedWork):
 
     def record(self, store: Store, refusal: Rejected) -> Verdict:
         # If the block ran more than once, only a sealed rejection also covers the other attempts.
-        call, values = self.call, self._rejection_values(refusal) if self._entered else None
+        call = self.call
+        values = self._rejection_values(refusal) if self._entered else None
         if values is None or (self._started_before and not refusal.sealed):
             return call.reject(refusal, sealed=False)
         if store.transition(

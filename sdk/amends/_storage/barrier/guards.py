@@ -66,7 +66,8 @@ class GuardedWork(ABC):
         if must_commit:
             store.commit()
         # Only after the commit: the dispatcher sends a verdict even if an exception follows.
-        self.verdict, self._entered = verdict, verdict is None
+        self.verdict = verdict
+        self._entered = verdict is None
 
     def _refuse_earlier_write(self, store: Store) -> Verdict | None:
         """Fail an action that wrote before it claimed its key, because a crash in between would leave no row.
@@ -87,7 +88,8 @@ class GuardedWork(ABC):
 
     def caught_refusal(self) -> Rejected | TryLater | None:
         """Return the refusal that left the block, unless a remote write of the handler contradicts it."""
-        error, writes = self.block_error, self.call.step.state.writes
+        error = self.block_error
+        writes = self.call.step.state.writes
         if isinstance(error, Rejected | TryLater) and (writes is None or writes.review(error) is error):
             return error
         return None
@@ -260,18 +262,21 @@ class _ReadAction:
     def __init__(self) -> None:
         step = current_step()
         assert step.state.served is not None
-        self.call, self.never_ran = GuardedCall(step, step.state.served), False
+        self.call = GuardedCall(step, step.state.served)
+        self.never_ran = False
 
     def __call__(self, store: Store) -> None:
         with store.translate_errors():
             limit_lock_wait(store, self.call)
             stored, never_ran = read_action(store, self.call)
             store.commit()
-        self.call.step.state.stored_action, self.never_ran = stored, never_ran
+        self.call.step.state.stored_action = stored
+        self.never_ran = never_ran
 
 
 async def _read_action_on_loop(stores: Callable[[], AsyncStore]) -> bool:
-    store, work = stores(), _ReadAction()
+    store = stores()
+    work = _ReadAction()
     try:
         await _claim_in_time(store, work, work.call)
     finally:
@@ -345,7 +350,8 @@ def _attach(guard: AsyncBlock[Any] | SyncBlock[Any], name: str) -> GuardedCall:
             f"{name} was given a sessionmaker in an `async def` handler, which would block every other call: use an "
             "async_sessionmaker, or make the handler sync"
         )
-    declared, opened = step.state.action_reader, guard.reader
+    declared = step.state.action_reader
+    opened = guard.reader
     if declared is None or not declared.declared_by:
         step.state.action_reader = opened
     elif declared.source != opened.source and declared.database() != opened.database():

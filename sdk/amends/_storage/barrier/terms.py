@@ -67,14 +67,16 @@ def _test(condition: str | None, action: Row) -> bool | None:
 def matches(condition: dict[str, Any], response: Message) -> bool:  # Any: parsed JSON
     """Evaluate a condition. An unset message on the way to the field has default values."""
     value: Any = response
-    is_set, path = True, list[Any]()
+    is_set = True
+    path = list[Any]()
     for number in condition["field"]:
         field = value.DESCRIPTOR.fields_by_number.get(number)
         if field is None:
             raise UnknownFieldError(
                 f"the saga tests field {number} of {value.DESCRIPTOR.full_name}: update this participant's proto"
             )
-        parent, value = value, getattr(value, field.name)
+        parent = value
+        value = getattr(value, field.name)
         is_set = parent.HasField(field.name) if field.has_presence else bool(value)
         path.append(field)
     if condition.get("python"):

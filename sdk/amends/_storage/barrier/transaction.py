@@ -74,7 +74,8 @@ class GuardedTransaction(GuardedWork):
 
     def record(self, store: Store, refusal: Rejected) -> Verdict:
         """Record the rejection. If another call claimed the key since the rollback, its row decides the reply."""
-        call, final = self.call, claims.storable(refusal)
+        call = self.call
+        final = claims.storable(refusal)
         if not call.records(refusal):
             return call.reject(refusal, sealed=False)
         try:

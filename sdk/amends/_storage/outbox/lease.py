@@ -77,9 +77,13 @@ class RelayLease:
         signal: asyncio.Event,
         delivered: set[int],
     ) -> None:
-        self._holder, self._lease_end = holder, lease_end
-        self._database, self._publisher, self._options = database, publisher, options
-        self._signal, self._delivered = signal, delivered
+        self._holder = holder
+        self._lease_end = lease_end
+        self._database = database
+        self._publisher = publisher
+        self._options = options
+        self._signal = signal
+        self._delivered = delivered
         self._now = asyncio.get_running_loop().time
         self._lease_s = options.lease.total_seconds()
         self._batches: dict[str, KeyBatch] = {}
@@ -138,7 +142,8 @@ class RelayLease:
             batch = KeyBatch(events)
             if free <= 0 or (batch.retrying and retrying <= 0):
                 continue
-            free, retrying = free - 1, retrying - batch.retrying
+            free = free - 1
+            retrying = retrying - batch.retrying
             self._batches[key] = batch
             batch.task = asyncio.create_task(self._deliver(batch), name=f"amends-outbox {key}")
             batch.task.add_done_callback(lambda _: self._signal.set())

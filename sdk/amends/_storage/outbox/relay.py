@@ -44,7 +44,8 @@ class BaseRelay:
         if publisher is None and client is None:
             raise OutboxUseError("A Relay needs a publisher, a client or both.")
         self._database = database
-        self._publisher, self._options = Router(publisher, client, options.publish_timeout), options
+        self._publisher = Router(publisher, client, options.publish_timeout)
+        self._options = options
         self._holder = str(uuid.uuid4())
         self._loop: asyncio.AbstractEventLoop | None = None
         self._signal = asyncio.Event()
@@ -132,7 +133,8 @@ class BaseRelay:
         """Take the lease and deliver, if events are waiting and the lease is free."""
         if not await self._database.run(lambda store: store.can_deliver(self._holder)):
             return
-        requested_at, lease_s = asyncio.get_running_loop().time(), self._options.lease.total_seconds()
+        requested_at = asyncio.get_running_loop().time()
+        lease_s = self._options.lease.total_seconds()
         if not await self._database.run(lambda store: store.acquire_lease(self._holder, lease_s)):
             return
         self._lease = lease = RelayLease(

@@ -59,10 +59,12 @@ def _validated_row(topic: object, key: object, message: object, content_type: st
                 "without control characters"
             )
     if isinstance(message, Message):
-        payload, type_name = message.SerializeToString(deterministic=True), str(message.DESCRIPTOR.full_name)
+        payload = message.SerializeToString(deterministic=True)
+        type_name = str(message.DESCRIPTOR.full_name)
         content_type = PROTOBUF
     elif isinstance(message, bytes | bytearray | memoryview):
-        payload, type_name = bytes(cast("bytes", message)), ""
+        payload = bytes(cast("bytes", message))
+        type_name = ""
     else:
         raise OutboxUseError(f"The event must be a protobuf message or bytes, got {type(message).__name__}")
     if not content_type or not content_type.isprintable():

@@ -80,7 +80,8 @@ class Router:
     def __init__(
         self, broker: Publisher | None, client: SagaClient | SyncSagaClient | None, timeout: timedelta
     ) -> None:
-        self._broker, self._client = broker, client
+        self._broker = broker
+        self._client = client
         self._timeout = timeout * 0.8  # The client's error says more than the relay's timeout would.
 
     async def publish(self, event: Event) -> None:

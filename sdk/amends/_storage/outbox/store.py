@@ -47,7 +47,8 @@ class RelayStore:
     """
 
     def __init__(self, execute: Callable[[str, Mapping[str, object]], Result], *, on_postgresql: bool) -> None:
-        self._execute, self._on_postgresql = execute, on_postgresql
+        self._execute = execute
+        self._on_postgresql = on_postgresql
         self._now_s = _POSTGRESQL_NOW_S if on_postgresql else _SQLITE_NOW_S
 
     def can_deliver(self, holder: str) -> bool:
