@@ -23,7 +23,7 @@ class Result(NamedTuple):
 
 def convert_rows(rows: Iterable[Iterable[Any]]) -> list[tuple[Any, ...]]:
     """Return a driver's rows as tuples. psycopg2 returns a `memoryview` where other drivers return bytes."""
-    return [tuple(each.tobytes() if isinstance(each, memoryview) else each for each in row) for row in rows]
+    return [tuple(value.tobytes() if isinstance(value, memoryview) else value for value in row) for row in rows]
 
 
 def columns_sql(names: Iterable[str]) -> str:
@@ -63,8 +63,8 @@ def parse_time(value: Any) -> datetime:
 def sqlite_parameters(values: Mapping[str, object]) -> dict[str, object]:
     """Convert times to text. SQLite compares that text, so it has exactly the format of SQLAlchemy's `DateTime`."""
     return {
-        name: each.astimezone(UTC).replace(tzinfo=None).isoformat(" ", "microseconds")
-        if isinstance(each, datetime)
-        else each
-        for name, each in values.items()
+        name: value.astimezone(UTC).replace(tzinfo=None).isoformat(" ", "microseconds")
+        if isinstance(value, datetime)
+        else value
+        for name, value in values.items()
     }

@@ -100,7 +100,7 @@ class Atomic(_Reusable):
         self._unguarded = unguarded
 
     def __enter__(self) -> None:
-        block = SyncDjangoBlock(self._using, [_alias(each) for each in self._unguarded])
+        block = SyncDjangoBlock(self._using, [_alias(database) for database in self._unguarded])
         block.open_here("amends.django.atomic", GuardedTransaction, if_async=_SYNC_ONLY)
 
     async def __aenter__(self) -> NoReturn:

@@ -112,11 +112,13 @@ class DjangoStore(Store):
 
     def lend(self) -> BaseDatabaseWrapper:
         self._watched = [
-            each for each in connections.all() if each.alias == self.alias or each.alias not in self._unguarded
+            connection
+            for connection in connections.all()
+            if connection.alias == self.alias or connection.alias not in self._unguarded
         ]
-        for each in self._watched:
+        for connection in self._watched:
             # `execute_wrapper()` removes the last entry, and the handler's own may end while this one is installed.
-            each.execute_wrappers.insert(0, self._check_statement)
+            connection.execute_wrappers.insert(0, self._check_statement)
         return self._begin().connection
 
     def _stop_watching(self) -> None:

@@ -39,8 +39,8 @@ def alias_for(model: str, using: object, error: type[Exception]) -> str:
 def execute(connection: BaseDatabaseWrapper, sql: str, values: Mapping[str, object] | None = None) -> Result:
     """Run a statement as `amends._storage.sql` describes."""
     given: dict[str, Any] = dict(values or {})
-    for name in [name for name, each in given.items() if isinstance(each, list)]:
-        items = {f"{name}{number}": each for number, each in enumerate(given.pop(name))}
+    for name in [name for name, value in given.items() if isinstance(value, list)]:
+        items = {f"{name}{number}": element for number, element in enumerate(given.pop(name))}
         sql = sql.replace(f"%({name})s", f"({parameters_sql(items)})")
         given |= items
     if connection.vendor == "sqlite":

@@ -41,8 +41,8 @@ class MemoryPublisher:
             self.events.append(event)
         waiting = self._waiting
         self._waiting = []
-        for each in waiting:
-            each.get_loop().call_soon_threadsafe(_wake, each)
+        for waiter in waiting:
+            waiter.get_loop().call_soon_threadsafe(_wake, waiter)
 
     async def received(self, count: int, *, timeout_s: float = 10.0) -> list[Event]:
         """Wait for `count` events and return all events so far.

@@ -136,8 +136,8 @@ class RelayLease:
         retrying = max(1, self._options.keys_at_once // 2) - sum(batch.retrying for batch in self._batches.values())
         waiting = await self._database.run(lambda store: store.next_events(without, limit, refused=retrying > 0))
         by_key: defaultdict[str, list[WaitingEvent]] = defaultdict(list)
-        for each in waiting:
-            by_key[each.event.key].append(each)
+        for entry in waiting:
+            by_key[entry.event.key].append(entry)
         for key, events in by_key.items():
             batch = KeyBatch(events)
             if free <= 0 or (batch.retrying and retrying <= 0):
@@ -151,13 +151,13 @@ class RelayLease:
 
     async def _deliver(self, batch: KeyBatch) -> None:
         """Publish a key's events in order until one fails."""
-        for each in batch.events:
+        for event in batch.events:
             left_s = self._lease_end - self._now()
             if left_s <= 0 or self.stopping:
                 return
             try:
                 async with asyncio.timeout(min(self._options.publish_timeout.total_seconds(), left_s)):
-                    await self._publisher.publish(each.event)
+                    await self._publisher.publish(event.event)
             except PublisherUnavailableError as problem:
                 batch.unreachable = problem
                 return
@@ -166,13 +166,13 @@ class RelayLease:
                 if task is None or task.cancelling():
                     raise
                 # The cancellation came from inside the publisher, for example from a closed client.
-                batch.refused = (each, PublishError("The publisher cancelled the call"))
+                batch.refused = (event, PublishError("The publisher cancelled the call"))
                 return
             except Exception as problem:  # noqa: BLE001 - any publisher error is logged and retried
-                batch.refused = (each, problem)
+                batch.refused = (event, problem)
                 return
             self._unreachable_count = 0
-            batch.delivered.append(each.number)
+            batch.delivered.append(event.number)
 
     async def _record_results(self) -> None:
         """Store delivery results and release the keys of finished batches."""

@@ -30,12 +30,12 @@ class RelayOptions:
     """How many keys may wait for a retry. At this limit, the relay starts no new deliveries."""
 
     def __post_init__(self) -> None:
-        for each in fields(self):
-            value = getattr(self, each.name)
-            if not isinstance(value, timedelta if isinstance(each.default, timedelta) else (int, float)):
-                raise OutboxUseError(f"RelayOptions.{each.name} must be {type(each.default).__name__}, got {value!r}")
+        for field in fields(self):
+            value = getattr(self, field.name)
+            if not isinstance(value, timedelta if isinstance(field.default, timedelta) else (int, float)):
+                raise OutboxUseError(f"RelayOptions.{field.name} must be {type(field.default).__name__}, got {value!r}")
             if (value.total_seconds() if isinstance(value, timedelta) else value) <= 0:
-                raise OutboxUseError(f"RelayOptions.{each.name} must be positive, got {value}")
+                raise OutboxUseError(f"RelayOptions.{field.name} must be positive, got {value}")
         if self.lease <= self.publish_timeout:
             raise OutboxUseError(
                 f"RelayOptions.lease {self.lease} must be longer than publish_timeout {self.publish_timeout}"
