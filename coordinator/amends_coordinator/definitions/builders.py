@@ -27,7 +27,8 @@ def builder_methods(definition: pb.SagaDefinition) -> dict[str, str]:
 
 def builders_of(definition: pb.SagaDefinition, schema: Schema) -> dict[str, str]:
     """Return the method of each payload that has a Python class."""
-    types, methods = _payload_types(definition), builder_methods(definition)
+    types = _payload_types(definition)
+    methods = builder_methods(definition)
     return {step: methods[step] for step, name in types.items() if payload_form(schema.message(name))}
 
 

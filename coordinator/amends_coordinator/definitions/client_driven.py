@@ -167,7 +167,8 @@ def _resolve_effect(definition: pb.SagaDefinition, announced: AnnouncedTypes) ->
     )
     file.service.add(name="Effect").method.add(name="Perform", input_type=empty, output_type=empty)
     step = definition.steps[0]
-    step.action.method, step.action.guarantee = EFFECT_METHOD, annotations_pb2.GUARANTEE_NONE
+    step.action.method = EFFECT_METHOD
+    step.action.guarantee = annotations_pb2.GUARANTEE_NONE
     return resolve(definition, announced=announced, templates_used=step.compensation.by_key)
 
 
@@ -221,11 +222,13 @@ class ClientDefinition(CompiledDefinition):
         assert isinstance(plan, ClientPlan)
         view = object.__new__(ClientDefinition)  # every decision makes a view, and `copy.copy` takes five times as long
         view.__dict__ = self.__dict__.copy()
-        view.plan, view._added = plan, plan.added
+        view.plan = plan
+        view._added = plan.added
         return view
 
     def bind(self, saga: Saga, step: StepName, direction: Direction, *, is_large: bool = False) -> bytes:
-        added, action = self._added[step], saga.intent(step, ACTION)
+        added = self._added[step]
+        action = saga.intent(step, ACTION)
         if action is not None and (report := action.effect_report) is not None:
             return report
         template, name = self._template(step)

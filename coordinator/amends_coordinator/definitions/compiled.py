@@ -236,7 +236,8 @@ class CompiledDefinition:
     def check_sleeps(self, value: bytes, now: Instant) -> None:
         """Raise `PayloadError` if a sleep that will run finds no time in an input, or one that is too far ahead."""
         for name, field in self._input_sleeps.items():
-            step, path = self.plan.by_name[name], f"input.{field}".rstrip(".")
+            step = self.plan.by_name[name]
+            path = f"input.{field}".rstrip(".")
             payloads = Payloads(value, _no_intent)
             assert isinstance(step.form, SleepPlan)
             assert step.form.read_us is not None

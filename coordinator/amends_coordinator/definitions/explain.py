@@ -110,7 +110,9 @@ def explain(resolved: pb.SagaDefinition, explained: set[str] | None = None) -> E
     explained.add(resolved.version)
     schema = Schema(resolved.descriptors)
     plan = plan_of(resolved, schema)
-    warnings, children, on_dead_letter = list(_warnings(resolved, plan, schema)), list[Explanation](), None
+    warnings = list(_warnings(resolved, plan, schema))
+    children = list[Explanation]()
+    on_dead_letter = None
     for path, call in child_calls(resolved):
         if call.saga.version not in explained:
             children.append(child := explain(call.saga, explained))
@@ -227,13 +229,15 @@ def condition_text(condition: pb.Condition) -> str:
 
 
 def _call(call: pb.Call, schema: Schema) -> CallExplanation:
-    target, method = schema.signature(call).input_type, call.method or f"{CHILD_PREFIX}{call.saga.name}"
+    target = schema.signature(call).input_type
+    method = call.method or f"{CHILD_PREFIX}{call.saga.name}"
     return CallExplanation(method=method, fields=tuple(origins(call.request, target, schema.pool)))
 
 
 def _key(step: pb.Step, planned: StepPlan) -> str:
     """Describe what the participant does with a repeated idempotency key."""
-    window_us, guarantee = planned.action.idempotency_window_us, planned.guarantee
+    window_us = planned.action.idempotency_window_us
+    guarantee = planned.guarantee
     text = "a retry may apply the effect twice" if guarantee is Guarantee.NONE else "once per key"
     if window_us:
         text += f", remembered for {readable(window_us)}"
@@ -289,7 +293,8 @@ def _participant(step: pb.Step) -> str:
 
 def when_unknown(step: StepPlan, plan: Plan) -> Iterator[str]:
     """Describe, in order, how the core handles an action whose outcome is unknown."""
-    retry, window_us = step.action.retry, step.action.idempotency_window_us
+    retry = step.action.retry
+    window_us = step.action.idempotency_window_us
     window = f", at most {readable(window_us)} after the first call" if window_us else ""
     attempts = f" or until attempt {retry.maximum_attempts}" if retry.maximum_attempts else ""
     retried = f"retried with the same key for {readable(retry.total_timeout_us)}{attempts}{window}"

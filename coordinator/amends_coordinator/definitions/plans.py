@@ -126,11 +126,14 @@ def _with_flow(plan: StepPlan, step: pb.Step, flow: FlowReaders, schema: Schema)
         case Form.CALL:
             pass
         case Form.POLL:
-            response, interval_us = schema.method(step.action.method).output_type, step.poll.interval.ToMicroseconds()
-            is_done, until = response_test(step.poll.until, response), condition_header(step.poll.until, response)
+            response = schema.method(step.action.method).output_type
+            interval_us = step.poll.interval.ToMicroseconds()
+            is_done = response_test(step.poll.until, response)
+            until = condition_header(step.poll.until, response)
             plan = replace(plan, form=PollPlan(interval_us=interval_us, is_done=is_done, until=until))
         case Form.SIGNAL:
-            signal, message = step.signal, schema.message(step.signal.message_type)
+            signal = step.signal
+            message = schema.message(step.signal.message_type)
             form = SignalPlan(
                 timeout_us=signal.timeout.ToMicroseconds(),
                 rejects=response_test(signal.rejected_if, message) if signal.HasField("rejected_if") else None,
@@ -141,7 +144,8 @@ def _with_flow(plan: StepPlan, step: pb.Step, flow: FlowReaders, schema: Schema)
             plan = replace(plan, form=form)
         case Form.SLEEP:
             read_us = None if step.HasField("sleep") else flow.time_us(time_source(step))
-            duration_us, is_until = step.sleep.ToMicroseconds(), step.HasField("sleep_until")
+            duration_us = step.sleep.ToMicroseconds()
+            is_until = step.HasField("sleep_until")
             plan = replace(plan, form=SleepPlan(duration_us=duration_us, read_us=read_us, is_until=is_until))
         case Form.UNDO_ONLY:
             plan = replace(plan, form=UNDO_ONLY)
@@ -211,8 +215,10 @@ def _call_plan(
             needs_response=needs_response,
             child=child,
         )
-    already_done, method = _names(call.already_done_codes), schema.method(call.method)
-    annotation, declines = annotation_of(method), call.HasField("rejected_if")
+    already_done = _names(call.already_done_codes)
+    method = schema.method(call.method)
+    annotation = annotation_of(method)
+    declines = call.HasField("rejected_if")
     return CallPlan(
         method=call.method,
         timeout_us=call.timeout.ToMicroseconds(),

@@ -286,13 +286,15 @@ def _source_type(kind: str, step: StepName, scope: BindingScope) -> Descriptor:
 
 
 def _root(kind: str, step: StepName, place: BindingTarget, scope: BindingScope) -> Root:
-    message, is_own = _source_type(kind, step, scope), step == place.step
+    message = _source_type(kind, step, scope)
+    is_own = step == place.step
     is_shared = not is_own and place.step in scope.flow.fan_outs  # every item reads it
     plain = message_class(message).FromString
     parse = with_cache(plain, message) if is_shared else plain
     if kind == "input":
         return lambda saga, _: parse(saga.input)
-    part, types = kind.removeprefix("step_"), scope.steps[step]
+    part = kind.removeprefix("step_")
+    types = scope.steps[step]
     optional = step in (place.may_lack_request if part == "request" else place.may_lack_response)
     reuses_response = is_shared and part == "response"
     parse_response = with_cache(without_request(plain, message), message, is_response=True)
@@ -323,7 +325,8 @@ def _fan_out_puts(template: pb.MessageTemplate, place: BindingTarget, scope: Bin
 
 def _item_put(template: pb.MessageTemplate, binding: pb.Binding, place: BindingTarget, flow: FlowReaders) -> Put:
     step = str(place.step)
-    item_at, item_type = flow.item(step), flow.item_type(step)
+    item_at = flow.item(step)
+    item_type = flow.item_type(step)
     if item_type is None:
         write = _writer(Target(place.target, binding.target))
         return lambda saga, own, built: write(built, item_at(saga, int(own.partition(".")[2])))
@@ -343,7 +346,8 @@ def _item_put(template: pb.MessageTemplate, binding: pb.Binding, place: BindingT
 
 def _list_put(binding: pb.Binding, source: tuple[str, str, str], place: BindingTarget, flow: FlowReaders) -> Put:
     kind, step, path = source
-    values, write = flow.values(step, path, kind.removeprefix("step_")), _writer(Target(place.target, binding.target))
+    values = flow.values(step, path, kind.removeprefix("step_"))
+    write = _writer(Target(place.target, binding.target))
 
     def put(saga: Saga, _: StepName, built: Message) -> None:
         try:

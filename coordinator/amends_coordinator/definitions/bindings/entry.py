@@ -73,7 +73,9 @@ class EntryChecks:
     """The checks of a definition's input or, with a `step`, of that step's signal."""
 
     def __init__(self, definition: pb.SagaDefinition, schema: Schema, root: Descriptor, step: str = "") -> None:
-        self._schema, self._root, self._step = schema, root, step
+        self._schema = schema
+        self._root = root
+        self._step = step
         self._reads = list(self._find_reads(definition)) if class_rules(root) else []
         self._risky = [each for each in self._reads if each.certain and _may_not_fit(each)]
         self._ancestors: dict[str, set[str]] = {"": {each.name for each in definition.steps}}
@@ -129,7 +131,8 @@ class EntryChecks:
         return sorted(found)
 
     def _problem(self, gap: Gap, read: _Read) -> str:
-        field, reads_field = gap.path[-1], read.path[: len(gap.path)] == gap.path
+        field = gap.path[-1]
+        reads_field = read.path[: len(gap.path)] == gap.path
         reads_whole = gap.path[: len(read.path)] == read.path and not read.is_test
         if gap.need is Need.TELL_ABSENCE and (reads_field or reads_whole):
             return _ambiguity(gap)
@@ -237,7 +240,8 @@ def _may_not_fit(read: _Read) -> bool:
         return any(rule.nullable for each in read.path if (rule := field_rule(each)))
     if not is_python_target(target) or takes_json(target):
         return False
-    source, wanted = field_rule(read.path[-1]) or PayloadField(), field_rule(target.fields[-1]) or PayloadField()
+    source = field_rule(read.path[-1]) or PayloadField()
+    wanted = field_rule(target.fields[-1]) or PayloadField()
     is_stricter = bool(wanted.value.ListFields()) and wanted.value != source.value
     counts = wanted.min_item_count or wanted.HasField("max_item_count")
     return is_stricter or bool(counts) or (may_be_none(read.path, target) and not takes_none(target))
@@ -245,7 +249,8 @@ def _may_not_fit(read: _Read) -> bool:
 
 def _check_fit(message: Any, read: _Read, start: int = 0) -> None:
     """Check the value of one binding against its target. For a fan-out, check that of each item."""
-    path, target = read.path, read.target
+    path = read.path
+    target = read.target
     lists = [index for index in range(start, len(path) - 1) if is_repeated(path[index])]
     if lists:
         for item in read_path(message, path[start : lists[0] + 1]) or ():
@@ -266,7 +271,8 @@ def _check_fit(message: Any, read: _Read, start: int = 0) -> None:
 
 
 def _check_value(value: Any, path: Sequence[FieldDescriptor], target: Target) -> None:
-    field, rule = target.fields[-1], field_rule(target.fields[-1]) or PayloadField()
+    field = target.fields[-1]
+    rule = field_rule(target.fields[-1]) or PayloadField()
     values = [value] if not is_repeated(path[-1]) else value if value_field(path[-1]) is path[-1] else value.values()
     try:
         if target.shape.form != "single" and not rule.unique:

@@ -40,7 +40,8 @@ if TYPE_CHECKING:
 
 def response_test(condition: pb.Condition, response: Descriptor) -> Callable[[bytes], bool]:
     """Compile a condition on one serialized response or signal."""
-    parse, test = _parser(response), _field_test(condition, response, condition.response)
+    parse = _parser(response)
+    test = _field_test(condition, response, condition.response)
     return lambda payload: test(parse(payload)) != condition.negated
 
 
@@ -76,10 +77,12 @@ class FlowReaders:
         if condition.timed_out:
             return lambda saga: _timed_out(saga, StepName(condition.timed_out)) != condition.negated
         step, path = _location(condition)
-        payloads, message = self._payloads(step), self._type(step)
+        payloads = self._payloads(step)
+        message = self._type(step)
         if step in self.fan_outs:  # a list, which can only be tested for presence
             return lambda saga: bool(payloads(saga)) != condition.negated
-        parse, test = _parser(message), _field_test(condition, message, path)
+        parse = _parser(message)
+        test = _field_test(condition, message, path)
         return lambda saga: any(test(parse(each)) for each in payloads(saga)) != condition.negated
 
     def items(self, name: str) -> Callable[[Payloads], Sequence[Value]]:
@@ -116,14 +119,17 @@ class FlowReaders:
     def values(self, step: str, path: str, part: str = "response") -> Callable[[Payloads], list[Value]]:
         """Return a reader of one field in each request or response of a step. The step "" is the input."""
         kind = self._type(step, part)
-        payloads, parse = self._payloads(step, part), _parser(kind)
+        payloads = self._payloads(step, part)
+        parse = _parser(kind)
         read = _getter(find_path(kind, path), needs_validation=part == "request")
         return lambda saga: [read(parse(each)) for each in payloads(saga)]
 
     def time_us(self, source: pb.TimeSource) -> Callable[[Payloads], int]:
         """Return a reader of a sleep's length, or of its end since the epoch. A negative value reads as 0."""
         step, path = _location(source)
-        payloads, parse, fields = self._payloads(step), _parser(self._type(step)), find_path(self._type(step), path)
+        payloads = self._payloads(step)
+        parse = _parser(self._type(step))
+        fields = find_path(self._type(step), path)
         name = ".".join(filter(None, [f"{step}.response" if step else "input", path]))
 
         def read(saga: Payloads) -> int:
@@ -162,7 +168,8 @@ class FlowReaders:
     def _payloads(self, step: str, part: str = "response") -> Callable[[Payloads], list[bytes]]:
         if not step:
             return lambda saga: [saga.input]
-        request, response = self._type(step, "request"), self._type(step)
+        request = self._type(step, "request")
+        response = self._type(step)
 
         def read(saga: Payloads) -> list[bytes]:
             own = saga.intent(StepName(step), ACTION)
@@ -242,7 +249,8 @@ def _getter(path: Sequence[FieldDescriptor], *, needs_validation: bool = False) 
 
 def _field_test(condition: pb.Condition, message: Descriptor, path: str) -> Callable[[Message], bool]:
     fields = find_path(message, path)
-    wanted, get = wanted_values(condition, fields), _getter(fields)
+    wanted = wanted_values(condition, fields)
+    get = _getter(fields)
     if fields and field_rule(fields[0]) is not None:
         return partial(_python_test, fields, wanted, condition.present and tests_presence(fields[-1]))
     if condition.values:

@@ -33,7 +33,8 @@ def move(source: Sequence[FieldDescriptor], target: Sequence[FieldDescriptor]) -
     """Return a function that copies `source` to `target`. An empty source path means the whole message."""
     if len(source) == 1 and len(target) == 1 and _is_plain(source[0]) and not target[0].message_type:
         return _plain_move(source[0].name, target[0].name)
-    read, write = reader(source), writer(target)
+    read = reader(source)
+    write = writer(target)
     default = _declared_default(source, target)
     read_target = attrgetter(".".join(field.name for field in target))
     required = is_required(target[-1])

@@ -87,7 +87,8 @@ def added_fields_move(source: Sequence[FieldDescriptor]) -> Move:
         value = read_path(origin, source)
         if value is None or (marks := marks_of(value)) is None or not has_undeclared_field(value, marks):
             return
-        added, declared = type(built).FromString(value.SerializePartialToString()), built.DESCRIPTOR.fields_by_number
+        added = type(built).FromString(value.SerializePartialToString())
+        declared = built.DESCRIPTOR.fields_by_number
         for field in built.DESCRIPTOR.fields:
             added.ClearField(field.name)
         null, empty, default = (
@@ -142,7 +143,8 @@ def mark_default(target: Target, built: Message) -> None:
 
 def python_writer(target: Target) -> Write:
     """Return a function that overwrites a Python target with any value but None."""
-    write, field = target.writer(), target.fields[-1]
+    write = target.writer()
+    field = target.fields[-1]
     if takes_json(target):
         new = message_class(value_field(field).message_type)  # type: ignore[arg-type]  # a JSON value is a message
 
@@ -166,7 +168,8 @@ def python_writer(target: Target) -> Write:
 
 def python_move(source: Sequence[FieldDescriptor], target: Target, *, needs_validation: bool) -> Move:
     """Return a function that copies `source` to a Python target, or raises `UnreadableFieldError`."""
-    write, is_json = python_writer(target), takes_json(target)
+    write = python_writer(target)
+    is_json = takes_json(target)
     is_refused = may_be_none(source, target) and not takes_none(target)
     declares_default = bool(source) and source[-1].has_default_value
 

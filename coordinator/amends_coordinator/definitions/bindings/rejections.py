@@ -36,12 +36,11 @@ CONDITION_LIMIT_BYTES = 2_048
 
 def rejection_reader(condition: pb.Condition, response: Descriptor) -> Callable[[bytes], Rejection | None]:
     """Compile an action's `rejected_if`."""
-    path, fields = condition.response, find_path(response, condition.response)
-    matches, parse, shape = (
-        response_test(condition, response),
-        message_class(response).FromString,
-        field_shape(fields[-1]),
-    )
+    path = condition.response
+    fields = find_path(response, condition.response)
+    matches = response_test(condition, response)
+    parse = message_class(response).FromString
+    shape = field_shape(fields[-1])
     hidden = shape.form != "single" or any(field.GetOptions().debug_redact for field in fields)
 
     def read(payload: bytes) -> Rejection | None:

@@ -31,7 +31,8 @@ if TYPE_CHECKING:
     from amends_coordinator.definitions.bindings.builders import BindingScope
     from amends_coordinator.definitions.bindings.moves import Value
 
-_INPUT, _ITEM = "input", "item"
+_INPUT = "input"
+_ITEM = "item"
 _ELEMENT_BYTES = 2
 """The smallest tag and length of an element in a list or a map."""
 
@@ -84,7 +85,10 @@ class _Source:
     """The fields that a template copies from the input, from an item, or from a step's requests or responses."""
 
     def __init__(self, kind: str, step: StepName, paths: Counter[str], scope: BindingScope) -> None:
-        self.step, self._kind, self._paths, self._scope = step, kind, paths, scope
+        self.step = step
+        self._kind = kind
+        self._paths = paths
+        self._scope = scope
         self.identity = object()  # A cache that held the source would keep its definition in memory.
         # Distinct fields of a payload add up to at most the payload.
         self.copy_count = max(sum(paths[each] for each in _with_parents(path)) for path in paths)
@@ -108,7 +112,8 @@ class _Source:
             if len(steps) == 1 and listed in self._scope.flow.fan_outs:  # one item must not visit every response
                 source = saga.intent(responding_item(saga, listed, int(steps[0].partition(".")[2])), ACTION)
                 return 0 if source is None else len(source.response or b"")
-            kind, steps = "step_response" if listed else _INPUT, _calls_of(saga, listed, self._scope)
+            kind = "step_response" if listed else _INPUT
+            steps = _calls_of(saga, listed, self._scope)
         if kind == _INPUT:
             return len(saga.input)
         return sum(len(getattr(action, kind.removeprefix("step_")) or b"") for action in _actions(saga, steps))
@@ -125,7 +130,8 @@ class _Source:
 
     @cached(_measured, key=_action_key, lock=Lock())
     def _action_bytes(self, _: Saga, action: Intent, /) -> int:
-        part, types = self._kind.removeprefix("step_"), self._scope.steps[self.step]
+        part = self._kind.removeprefix("step_")
+        types = self._scope.steps[self.step]
         payload = stored_part(action, part, types.request, types.response)
         return self._bound_bytes(message_class(getattr(types, part)).FromString(payload)) if payload else 0
 

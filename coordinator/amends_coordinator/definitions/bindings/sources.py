@@ -69,7 +69,8 @@ class SourceField(NamedTuple):
 
     def excludes(self, other: SourceField) -> bool:
         """Return whether the two fields are different members of the same oneof."""
-        here, there = self.path.rpartition(".")[0], other.path.rpartition(".")[0]
+        here = self.path.rpartition(".")[0]
+        there = other.path.rpartition(".")[0]
         same_message = (self.kind, self.step, here) == (other.kind, other.step, there)
         return bool(self.oneof) and self.oneof == other.oneof and same_message and self.path != other.path
 
@@ -122,12 +123,11 @@ def _copied(
     source: SourceField, scope: Scope, path: str, violations: ViolationList
 ) -> tuple[Shape | None, SourceField | None]:
     if source.kind == "input":
-        message, place = scope.input, f"{path}.input"
+        message = scope.input
+        place = f"{path}.input"
     else:
-        message, place = (
-            _step_message(source, scope, f"{path}.{source.kind}.step", violations),
-            f"{path}.{source.kind}.path",
-        )
+        message = _step_message(source, scope, f"{path}.{source.kind}.step", violations)
+        place = f"{path}.{source.kind}.path"
     if message is None:
         return None, None
     shape, field = _field(source, message, place, violations)

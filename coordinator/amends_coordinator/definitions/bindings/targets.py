@@ -76,7 +76,8 @@ class Target:
         """Return a function that overwrites the target."""
         if not self.has_subscript:
             return writer(self.fields)
-        last, write_field = self.segments[-1], writer(self.fields[-1:])
+        last = self.segments[-1]
+        write_field = writer(self.fields[-1:])
 
         def write(built: Message, value: Value) -> None:
             holder = self.holder(built)
@@ -97,7 +98,8 @@ class Target:
         if self.segments[-1].key is None:
             depth = 1 + max(index for index, each in enumerate(self.segments) if each.key is not None)
             return _inside(self.segments[:depth], move(source, self.fields[depth:]))
-        read, write = reader(source), self.writer()
+        read = reader(source)
+        write = self.writer()
 
         def copy(origin: Message, built: Message) -> None:
             if (value := read(origin)) is not ABSENT:
@@ -118,11 +120,13 @@ def _inside(element: Sequence[Segment], copy: Move) -> Move:
 
 
 def _parse(message: Descriptor, path: str) -> list[Segment]:
-    segments, rest = list[Segment](), path
+    segments = list[Segment]()
+    rest = path
     while (found := _SUBSCRIPT.match(rest)) and len(segments) <= LONGEST_PATH:
         *parents, last = find_path(message, found[1])
         segments += (*map(Segment, parents), Segment(last, _key(last, found[2])))
-        rest, inner = rest[found.end() :], segments[-1].value_field.message_type
+        rest = rest[found.end() :]
+        inner = segments[-1].value_field.message_type
         if rest and inner is None:
             raise PathError(f"{quote(path)}: the elements of {last.full_name} have no fields")
         message = inner or message

@@ -111,7 +111,8 @@ def template_gaps(literals: Any, bound: Collection[str], path: Path = ()) -> Ite
     marks = marks_of(literals) or PayloadMarks()
     validated = _validated_fields(literals, marks)
     for field in literals.DESCRIPTOR.fields:
-        rule, inner = field_rule(field) or PayloadField(), (*path, field)
+        rule = field_rule(field) or PayloadField()
+        inner = (*path, field)
         place = ".".join(each.name for each in inner)
         is_default = field.number in marks.default_fields
         if rule.validator and field.number not in validated and (rule.validates_default or not is_default):
@@ -130,7 +131,8 @@ def template_gaps(literals: Any, bound: Collection[str], path: Path = ()) -> Ite
 def check_field(message: Any, path: Path, rule: PayloadField, place: str, *, constrained: bool = True) -> None:
     """Check and normalise the values of a path's last field, without entering messages. Raises `PayloadError`."""
     field = path[-1]
-    one, stored = value_field(field), getattr(message, field.name)
+    one = value_field(field)
+    stored = getattr(message, field.name)
     at = place
     try:
         if one is not field:
@@ -152,18 +154,23 @@ def check_field(message: Any, path: Path, rule: PayloadField, place: str, *, con
 
 class _Completion:
     def __init__(self, sender: Sender, *, constrained: bool) -> None:
-        self._sender, self._constrained = sender, constrained
+        self._sender = sender
+        self._constrained = constrained
         self.gaps: list[Gap] = []
 
     def visit(self, message: Any, path: Path, place: str, unknown: Collection[str] = ()) -> None:
-        rules, sent = class_rules(message.DESCRIPTOR), marks_of(message)
+        rules = class_rules(message.DESCRIPTOR)
+        sent = marks_of(message)
         assert rules is not None
         if rules.form == UNION and len(message.ListFields()) != 1:
             raise PayloadError(f"{_name(path)}: expected one of {', '.join(rules.fields)}", path=place)
-        marks, validated = _kept_marks(message, sent), _validated_fields(message, sent)
+        marks = _kept_marks(message, sent)
+        validated = _validated_fields(message, sent)
         fields = message.DESCRIPTOR.fields
         for field in [each for each in fields if each.name not in unknown] if unknown else fields:
-            rule, inner, at = rules.fields[field.name], (*path, field), f"{place}.{field.name}"
+            rule = rules.fields[field.name]
+            inner = (*path, field)
+            at = f"{place}.{field.name}"
             is_default = sent is not None and field.number in sent.default_fields
             if has_value(message, field):
                 self._check(message, field, rule, inner, at, is_default=is_default)
@@ -195,7 +202,8 @@ class _Completion:
 
     def _fill(self, message: Any, sent: PayloadMarks | None, marks: PayloadMarks, path: Path, place: str) -> bool:
         """Record why a field has no value, and return whether it takes its default."""
-        field, name = path[-1], _name(path)
+        field = path[-1]
+        name = _name(path)
         rules = class_rules(message.DESCRIPTOR)
         assert rules is not None
         rule = rules.fields[field.name]
@@ -237,7 +245,8 @@ def _name(path: Path) -> str:
 
 def _kept_marks(message: Any, sent: PayloadMarks | None) -> PayloadMarks:
     """Keep what the sender says of its validators, and of a newer class's fields, which a reader may know."""
-    marks, declared = PayloadMarks(), message.DESCRIPTOR.fields_by_number
+    marks = PayloadMarks()
+    declared = message.DESCRIPTOR.fields_by_number
     marks.MergeFrom(sent or PayloadMarks())
     marks.ClearField("error")
     if marks.HasField("non_default") and not has_undeclared_field(message, sent):

@@ -42,7 +42,8 @@ def without_added_defaults(kind: Descriptor, value: bytes) -> bytes:
     if (message := _parse_marked(kind, value)) is None:
         return value
     for _, inner in python_messages(message):
-        marks, declared = marks_of(inner), inner.DESCRIPTOR.fields_by_number
+        marks = marks_of(inner)
+        declared = inner.DESCRIPTOR.fields_by_number
         added = sent_fields(inner).difference(declared)
         if marks is None or not added or not marks.HasField("non_default"):
             continue
@@ -70,7 +71,8 @@ def with_removed_fields(kind: Descriptor, stored: bytes, sent: bytes) -> bytes:
             continue
         removed = {each.number for each in old.DESCRIPTOR.fields if each.name in names} - sent_fields(new)
         FieldMask(paths=[each.name for each, _ in old.ListFields() if each.number in removed]).MergeMessage(old, new)
-        marks, copied = marks_of(old) or PayloadMarks(), PayloadMarks()
+        marks = marks_of(old) or PayloadMarks()
+        copied = PayloadMarks()
         for name in ("null_fields", "empty_fields", "default_fields"):
             getattr(copied, name).extend(removed.intersection(getattr(marks, name)))
         add_marks(new, copied)
@@ -101,7 +103,8 @@ def is_repeat(kind: Descriptor, stored: bytes, sent: bytes) -> bool:
     """Return whether two payloads are equal, apart from removed fields and defaults that one of them lacks."""
     if stored == sent:
         return True
-    first, second = _parse_marked(kind, stored), _parse_marked(kind, with_removed_fields(kind, stored, sent))
+    first = _parse_marked(kind, stored)
+    second = _parse_marked(kind, with_removed_fields(kind, stored, sent))
     if (digest := _sent_digest(first)) and digest in (
         _digest(kind, sent),
         _digest(kind, without_added_defaults(kind, sent)),

@@ -67,7 +67,8 @@ def _write_message(buffer: io.BytesIO, message: Any, *, without_marks: bool) -> 
 
 
 def _write_field(buffer: io.BytesIO, message: Any, field: FieldDescriptor, *, without_marks: bool) -> None:
-    value, kind = getattr(message, field.name), value_field(field).message_type
+    value = getattr(message, field.name)
+    kind = value_field(field).message_type
     values: Any = value if is_repeated(field) else [value]
     without_marks = without_marks and kind is not None and class_rules(kind) is not None
     if value_field(field) is not field:
@@ -90,7 +91,9 @@ def _write_field(buffer: io.BytesIO, message: Any, field: FieldDescriptor, *, wi
 
 def _write_map(buffer: io.BytesIO, message: Any, field: FieldDescriptor, *, without_marks: bool) -> None:
     """The encoder has its own order of keys, so it first sorts a copy of the map without values."""
-    new, entries, holds_messages = message.__class__, getattr(message, field.name), value_field(field).message_type
+    new = message.__class__
+    entries = getattr(message, field.name)
+    holds_messages = value_field(field).message_type
     keys = new()
     for key in entries:
         getattr(keys, field.name)[key]  # creates the entry

@@ -77,7 +77,8 @@ def _is_python_class(message: Message) -> bool:
 
 class _Comparison:
     def __init__(self, ours: Symbols, theirs: Symbols) -> None:
-        self._ours, self._theirs = ours, theirs
+        self._ours = ours
+        self._theirs = theirs
         self._pairs = [(name, name) for name in sorted(ours.keys() & theirs.keys())]
         self._seen = set(self._pairs)
 

@@ -147,7 +147,8 @@ class ParticipantTypes:
 
     def add_method(self, method: str) -> None:
         """Take "package.Service/Method" from a participant that serves it."""
-        service, name = method.partition("/")[0], method.replace("/", ".")
+        service = method.partition("/")[0]
+        name = method.replace("/", ".")
         # If the server lacks the method, `Schema` needs its files to suggest another.
         if source := self._server(method) or self._server(service):
             self._called.setdefault(source.name, source)

@@ -163,7 +163,8 @@ class TypeIndex:
         pool = self._pool if only_new else DescriptorPool()
         for name in closure(changed, merged, skip=self.files) if only_new else closure(merged, merged):
             add_file(pool, merged[name])
-        self.files, self._pool = merged, pool
+        self.files = merged
+        self._pool = pool
         self._owners |= owners
         for name, file in changed.items():
             self.extensions |= {(f.extendee.lstrip("."), f.number): name for f in fields_of(file) if f.extendee}
@@ -186,7 +187,8 @@ def _references(file: FileDescriptorProto) -> set[str]:
 
 
 def _visible_files(file: FileDescriptorProto, files: dict[str, FileDescriptorProto]) -> set[str]:
-    visible, pending = {file.name}, list(file.dependency)
+    visible = {file.name}
+    pending = list(file.dependency)
     while pending:
         imported = files[pending.pop()]
         if imported.name not in visible:

@@ -25,7 +25,8 @@ if TYPE_CHECKING:
 def unbuilt_inputs(resolved: pb.SagaDefinition) -> Iterator[Violation]:
     """Yield a fault for each such call, at any depth. A whole message may come from Python, so it has none."""
     for path, call in child_calls(resolved):
-        child, schema = call.saga, Schema(call.saga.descriptors)
+        child = call.saga
+        schema = Schema(call.saga.descriptors)
         yield from (Violation(f"{path}.saga.{each.path}", each.description) for each in unbuilt_inputs(child))
         if (
             child.built_by

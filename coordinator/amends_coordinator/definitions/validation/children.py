@@ -27,7 +27,8 @@ def resolve_children(
 ) -> None:
     """Replace each child by its resolved definition, or raise `InvalidDefinitionError`."""
     _require_depth(definition)
-    violations, size_bytes = ViolationList(), 0
+    violations = ViolationList()
+    size_bytes = 0
     for path, call in child_calls(definition):
         child = call.saga
         if not is_reference(child):
@@ -117,4 +118,5 @@ def fill_handler(step: pb.Step, path: str, violations: ViolationList) -> None:
         violations.add(f"{path}.action", "on_dead_letter cannot be a saga; name a method")
     if step.kind not in (pb.STEP_KIND_UNSPECIFIED, pb.STEP_KIND_RETRIABLE):
         violations.add(f"{path}.kind", "on_dead_letter is always retriable; leave the kind out")
-    step.name, step.kind = step.name or "on_dead_letter", pb.STEP_KIND_RETRIABLE
+    step.name = step.name or "on_dead_letter"
+    step.kind = pb.STEP_KIND_RETRIABLE

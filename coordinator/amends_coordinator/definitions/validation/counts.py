@@ -28,7 +28,8 @@ def has_too_many_entries(message: Message) -> bool:
     """Count the entries of a definition or descriptor set. Each list is counted before it is read."""
     if message.ByteSize() <= MAX_ENTRIES:
         return False
-    count, pending = 0, [message]
+    count = 0
+    pending = [message]
     while pending:
         for field, value in pending.pop().ListFields():
             if is_repeated(field) and (count := count + len(value)) > MAX_ENTRIES:

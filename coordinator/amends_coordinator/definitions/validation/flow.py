@@ -136,7 +136,8 @@ def check_response_condition(
 
 
 def _check_time_source(step: pb.Step, scope: Scope, path: str, violations: ViolationList) -> None:
-    source, is_until = time_source(step), step.HasField("sleep_until")
+    source = time_source(step)
+    is_until = step.HasField("sleep_until")
     if not (is_until or step.HasField("sleep_for")):
         return
     path += ".sleep_until" if is_until else ".sleep_for"
@@ -187,7 +188,9 @@ def _check_outcome(
     *,
     may_be_missing: bool,
 ) -> None:
-    values, negated, rejects = condition.values, condition.negated, path.endswith("rejected_if")
+    values = condition.values
+    negated = condition.negated
+    rejects = path.endswith("rejected_if")
     if problem := pointless_test(
         fields, values=values, negated=negated, may_be_missing=may_be_missing, rejects=rejects
     ):
@@ -221,9 +224,11 @@ def _fill_timeout(
         return
     limit_us = definition.timeout.ToMicroseconds()
     if isinstance(holder, pb.Signal):
-        timeout, given = holder.timeout, holder.HasField("timeout")
+        timeout = holder.timeout
+        given = holder.HasField("timeout")
     else:
-        timeout, given = holder.total_timeout, holder.HasField("total_timeout")
+        timeout = holder.total_timeout
+        given = holder.HasField("total_timeout")
     if timeout.seconds > definition.timeout.seconds:
         violations.add(path, f"the wait is longer than the saga's timeout ({readable(limit_us)}); raise that timeout")
     else:

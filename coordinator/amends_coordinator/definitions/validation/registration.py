@@ -255,7 +255,8 @@ class _Resolution:
     def __init__(
         self, definition: pb.SagaDefinition, schema: Schema, violations: ViolationList, *, is_declared: bool
     ) -> None:
-        self._definition, self._is_declared = definition, is_declared
+        self._definition = definition
+        self._is_declared = is_declared
         self._schema = schema
         self._violations = violations
         self._calls = CallResolver(schema, violations)
@@ -306,7 +307,8 @@ class _Resolution:
             step.kind = pb.STEP_KIND_WAIT
 
     def _check_header(self) -> None:
-        definition, violations = self._definition, self._violations
+        definition = self._definition
+        violations = self._violations
         if not DEFINITION_NAME.fullmatch(definition.name):
             violations.add(
                 "name",
@@ -327,11 +329,9 @@ class _Resolution:
         notice = self._message(NOTICE_TYPE, path)
         if self._violations.at(f"{path}.action"):
             return
-        types, request, place = (
-            self._calls.fill_on_compensated(step, path),
-            step.action.request,
-            f"{path}.action.request",
-        )
+        types = self._calls.fill_on_compensated(step, path)
+        request = step.action.request
+        place = f"{path}.action.request"
         self._fill_budgets(step, LONG_BUDGET, path)
         scope = replace(self._scope(frozenset(), own=step.name), input=notice, steps={step.name: types})
         check_flow_sources(step, scope, path, self._violations)
@@ -392,7 +392,8 @@ class _Resolution:
             self._resolve(step.lookup, scope, (request,), f"{path}.lookup")
 
     def _resolve_action(self, call: pb.Call, scope: Scope, path: str, *, is_whole: bool = False) -> None:
-        target, known = self._calls.request_type(call), len(self._violations)
+        target = self._calls.request_type(call)
+        known = len(self._violations)
         self._check(call, scope, path)
         if target is not None and len(self._violations) == known:
             check_required(call.request, target, path, self._violations)
@@ -407,7 +408,8 @@ class _Resolution:
         sources: Sequence[tuple[str, str, Descriptor | None]],
         path: str,
     ) -> None:
-        target, known = self._calls.request_type(call), len(self._violations)
+        target = self._calls.request_type(call)
+        known = len(self._violations)
         place = f"{path}.request"
         self._check(call, scope, place)
         if target is not None and len(self._violations) == known:
@@ -450,7 +452,8 @@ class _Resolution:
         if not definition.HasField("output"):
             self._violations.add("output", f"required with output_type; bind the fields of {definition.output_type}")
         elif target is not None:
-            scope, known = self._scope(frozenset(step.name for step in definition.steps)), len(self._violations)
+            scope = self._scope(frozenset(step.name for step in definition.steps))
+            known = len(self._violations)
             check_template(definition.output, target, scope, "output", self._violations)
             if len(self._violations) == known:
                 check_required(definition.output, target, "output", self._violations)

@@ -202,7 +202,8 @@ def _check_rejectable(graph: StepGraph, index: int, points: Sequence[int], viola
     parallel = [point for point in points if index not in graph.ancestors[point]]
     if passed or not parallel:
         return
-    point, name = parallel[0], quote(step.name)
+    point = parallel[0]
+    name = quote(step.name)
     of_point = quote(graph.steps[point].name)
     if index < point:
         violations.add(

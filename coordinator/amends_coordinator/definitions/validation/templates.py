@@ -113,12 +113,11 @@ def check_python_fields(template: pb.MessageTemplate, target: Descriptor, path: 
     """Report each literal that a Python class would refuse, and each field that it needs and nothing fills."""
     if not payload_form(target):
         return
-    literals, (filled, _) = (
-        message_class(target).FromString(template.literals.value),
-        mentioned_fields(template, target),
-    )
+    literals = message_class(target).FromString(template.literals.value)
+    filled, _ = mentioned_fields(template, target)
     attach(literals, template.literal_marks)
-    marks, bound = marks_of(literals), {each.target.partition("[")[0] for each in template.bindings}
+    marks = marks_of(literals)
+    bound = {each.target.partition("[")[0] for each in template.bindings}
     for each in target.fields:
         rule = field_rule(each) or PayloadField()
         if each.name not in filled and not (rule.nullable or is_repeated(each) or rule.default_kind):
@@ -157,7 +156,8 @@ def _check_literals(template: pb.MessageTemplate, target: Descriptor, path: str,
     except (DecodeError, EncodeError):
         violations.add(path, f"the bytes don't parse as {target.full_name}; send a message of that type")
         return
-    literals.type_url, literals.value = f"{TYPE_URL_PREFIX}{target.full_name}", value
+    literals.type_url = f"{TYPE_URL_PREFIX}{target.full_name}"
+    literals.value = value
     if not value:
         template.ClearField("literals")
 

@@ -61,7 +61,8 @@ def check_branches(definition: pb.SagaDefinition, schema: Schema, violations: Vi
     waits = {step.name for step in definition.steps if is_wait_kind(step)}
     if not waits and not any(map(awaited_child, definition.steps)):
         return
-    branches, message_of = _branches(definition, schema, {}), FlowReaders(definition, schema).response_type
+    branches = _branches(definition, schema, {})
+    message_of = FlowReaders(definition, schema).response_type
     if (overrun := branches.overrun(definition.timeout.ToMicroseconds())) is not None:
         violations.add("timeout", overrun[1])
     after_rollback = {step.name: step for step in definition.on_compensated}
@@ -106,7 +107,8 @@ def _templates(
 
 def _invented_value(binding: pb.Binding, message: Descriptor, target: Target, outcomes: frozenset[str]) -> str:
     """Describe a binding whose target would show its default as if it were an answer, or return ""."""
-    source, fields = binding.step_response, find_path(message, binding.step_response.path)
+    source = binding.step_response
+    fields = find_path(message, binding.step_response.path)
     answers = outcomes - {TIMED_OUT, NO_RESPONSE, RESPONDED}
     is_answer = bool(answers and fields) and fields[0] in answer_fields(message)
     others = answers - {fields[0].name} if is_answer else frozenset[str]()

@@ -85,7 +85,8 @@ class Difference(NamedTuple):
         return field_name((declared or self.path)[-1])
 
     def __str__(self) -> str:
-        owner, choices = self.field.partition(".")[0], listing(sorted(self.choices))
+        owner = self.field.partition(".")[0]
+        choices = listing(sorted(self.choices))
         return self.kind.value.format(field=self.field, owner=owner, name=self.path[-1].name, choices=choices)
 
     def holders(self, payload: bytes) -> list[Any]:
@@ -136,7 +137,8 @@ def class_pairs(written: Descriptor, read: Descriptor) -> Iterator[ClassPair]:
             yield pair
         for field in pair.written.fields:
             own = pair.read.fields_by_number.get(field.number)
-            theirs, ours = value_field(field).message_type, own and value_field(own).message_type
+            theirs = value_field(field).message_type
+            ours = own and value_field(own).message_type
             if own and theirs and ours and class_rules(ours) is not None and len(pairs) < MAX_CLASSES:
                 pairs.append(ClassPair(theirs, ours, (*pair.written_path, field), (*pair.read_path, own)))
 
@@ -165,7 +167,8 @@ def changed_defaults(written: Descriptor, read: Descriptor) -> Iterator[str]:
         for own in pair.read.fields:
             if (field := pair.written.fields_by_number.get(own.number)) is None:
                 continue
-            theirs, ours = rule_of(field), rule_of(own)
+            theirs = rule_of(field)
+            ours = rule_of(own)
             # The bytes of an object also change when its class gains a field.
             is_object = (inner := value_field(own).message_type) is not None and class_rules(inner) is not None
             has_other_value = not is_object and theirs.default_value != ours.default_value
@@ -201,7 +204,8 @@ def _pair_differences(pair: ClassPair, removed: Container[str], *, is_action: bo
         yield from _field_differences((*pair.written_path, field), pair.read, removed)
     for field in pair.read.fields if payload_form(pair.read) != UNION else ():
         if field.number not in pair.written.fields_by_number:
-            default, path = rule_of(field).default_kind, (*pair.read_path, field)
+            default = rule_of(field).default_kind
+            path = (*pair.read_path, field)
             if default == PayloadField.DEFAULT_UNSPECIFIED:
                 yield Difference(Kind.REQUIRED, path)
             elif is_action and may_generate_id(field):
@@ -211,7 +215,8 @@ def _pair_differences(pair: ClassPair, removed: Container[str], *, is_action: bo
 def _field_differences(path: Path, read: Descriptor, removed: Container[str]) -> Iterator[Difference]:
     field = path[-1]
     if (own := read.fields_by_number.get(field.number)) is not None:
-        theirs, ours = rule_of(field), rule_of(own)
+        theirs = rule_of(field)
+        ours = rule_of(own)
         if theirs.nullable and not ours.nullable:
             yield Difference(Kind.NOT_NULLABLE, path)
         for kind, sent, accepted in ((Kind.VALUES, theirs.value, ours.value), (Kind.KEYS, theirs.key, ours.key)):

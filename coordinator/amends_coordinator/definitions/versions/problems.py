@@ -59,7 +59,9 @@ def call_problems(
     `earlier` has the participant's versions, first the one that ran when the sagas started. It is empty if that version
     is unknown.
     """
-    call, direction, method = remaining.call, remaining.direction, remaining.call.method
+    call = remaining.call
+    direction = remaining.direction
+    method = remaining.call.method
     if method not in code.methods:
         yield Problem("", MISSING_METHOD.format(method=method))
         return
@@ -115,7 +117,8 @@ def _validator_problems(pair: ClassPair, first: Code | None, code: Code) -> Iter
     before, after = ({each.number: rule_of(each) for each in kind.fields} for kind in (pair.written, pair.read))
     kept = [each for each in pair.read.fields if each.number in before]
     for field in kept:
-        own, theirs = after[field.number], before[field.number]
+        own = after[field.number]
+        theirs = before[field.number]
         has_new_validator = (own.validator and not theirs.validator) or own.validator_type not in (
             "",
             theirs.validator_type,
