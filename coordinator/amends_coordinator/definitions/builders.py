@@ -53,19 +53,23 @@ def function_services(definition: pb.SagaDefinition, schema: Schema) -> dict[tup
     A participant that the input selects is left out, because a validator may change the selection.
     """
     steps = (*definition.steps, *definition.on_compensated, definition.on_dead_letter)
-    methods = [(each, "") for each in builders_of(definition, schema).values()]
-    for step in (each for each in steps if not each.participant_input):
+    methods = [(builder, "") for builder in builders_of(definition, schema).values()]
+    for step in (step for step in steps if not step.participant_input):
         methods += ((call.method, step.participant) for call in (step.action, step.compensation, step.lookup))
     services = [(schema.service(method.partition("/")[0]), name) for method, name in methods if method]
     return {
-        (each.full_name, name): each.file for each, name in services if is_derived(each.full_name, each.file.name, ())
+        (service.full_name, name): service.file
+        for service, name in services
+        if is_derived(service.full_name, service.file.name, ())
     }
 
 
 def uses_class(file: FileDescriptor, kind: Descriptor) -> bool:
     """Whether the methods of a service take or return a class, at any depth. Its process then has that class."""
-    names = (message.full_name for each in file.dependencies for message in each.message_types_by_name.values())
-    return kind.full_name in names or any(uses_class(each, kind) for each in file.dependencies)
+    names = (
+        message.full_name for dependency in file.dependencies for message in dependency.message_types_by_name.values()
+    )
+    return kind.full_name in names or any(uses_class(dependency, kind) for dependency in file.dependencies)
 
 
 def _payload_types(definition: pb.SagaDefinition) -> dict[str, str]:

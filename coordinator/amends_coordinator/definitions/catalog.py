@@ -74,9 +74,9 @@ class Catalog:
         """Return a definition, then each one that its sagas may start, at any depth. Raises `DescriptorError`."""
         found: dict[tuple[str, DefinitionVersion], StoredDefinition] = {}
         pending = [stored]
-        for each in pending:  # the list grows
-            if (each.name, each.version) not in found:
-                plan = self.plan(found.setdefault((each.name, each.version), each))
+        for member in pending:  # the list grows
+            if (member.name, member.version) not in found:
+                plan = self.plan(found.setdefault((member.name, member.version), member))
                 steps = [step.declared for step in plan.by_name.values()] if plan.child_call_count else []
                 calls = (call for step in steps for call in (step.action, step.compensation))
                 pending += (call.child.definition for call in calls if call and call.child)

@@ -107,7 +107,7 @@ class RequestedSteps:
             else:
                 resolved = resolve(definition, announced=announced, steps_required=False)
         except InvalidDefinitionError as error:
-            faults = (Violation(_request_path(self._role, each.path), each.description) for each in error.faults)
+            faults = (Violation(_request_path(self._role, fault.path), fault.description) for fault in error.faults)
             raise InvalidDefinitionError(tuple(dict.fromkeys(faults))) from None
         for call in _all_calls(resolved):
             call.request.ClearField("literals")

@@ -158,7 +158,7 @@ class CompiledDefinition:
         """Return the steps, or the item itself, whose requests a call reads, if those have Python classes."""
         own = declared_name(step)
         bindings = self._requests[own, direction][0].bindings if (own, direction) in self._requests else ()
-        names = {StepName(each.step_request.step) for each in bindings if each.HasField("step_request")}
+        names = {StepName(binding.step_request.step) for binding in bindings if binding.HasField("step_request")}
         return {step if name == own else name for name in names if payload_form(self._types[name, ACTION].request)}
 
     def request_parser(self, step: StepName, direction: Direction) -> tuple[Descriptor, Callable[[bytes], Message]]:

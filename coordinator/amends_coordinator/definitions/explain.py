@@ -116,11 +116,13 @@ def explain(resolved: pb.SagaDefinition, explained: set[str] | None = None) -> E
     for path, call in child_calls(resolved):
         if call.saga.version not in explained:
             children.append(child := explain(call.saga, explained))
-            warnings += (replace(each, path=f"{path}.saga.{each.path}") for each in child.warnings)
+            warnings += (replace(warning, path=f"{path}.saga.{warning.path}") for warning in child.warnings)
     if resolved.HasField("on_dead_letter"):
         handler = explain(dead_letter_saga(resolved))
         on_dead_letter = replace(handler.steps[0], path="on_dead_letter")
-        warnings += (replace(each, path=each.path.replace("steps[0]", "on_dead_letter")) for each in handler.warnings)
+        warnings += (
+            replace(warning, path=warning.path.replace("steps[0]", "on_dead_letter")) for warning in handler.warnings
+        )
     return Explanation(
         name=resolved.name,
         version=resolved.version,
@@ -402,7 +404,7 @@ def _warnings(resolved: pb.SagaDefinition, plan: Plan, schema: Schema) -> Iterat
                 f" {DECLARE}",
             )
     polls = [step for step in resolved.steps if form_of(step) is Form.POLL]
-    polled = {each.step_response.step for step in polls for each in step.action.request.bindings}
+    polled = {binding.step_response.step for step in polls for binding in step.action.request.bindings}
     polled |= {name for step in polls for name in (step.name, step.for_each.step_response.step)}
     for path, steps in (("steps", resolved.steps), ("on_compensated", resolved.on_compensated)):
         for index, step in enumerate(steps):
@@ -464,7 +466,9 @@ def _short_windows(step: pb.Step, planned: StepPlan, plan: Plan) -> Iterator[tup
     """Find the calls whose participant may forget an idempotency key while the saga still needs it."""
     keys = (pb.SAGA_FIELD_ACTION_KEY, pb.SAGA_FIELD_ACTION_KEY_UUID)
     undo = planned.compensation
-    by_key = undo is not None and (undo.by_key or any(each.saga in keys for each in step.compensation.request.bindings))
+    by_key = undo is not None and (
+        undo.by_key or any(binding.saga in keys for binding in step.compensation.request.bindings)
+    )
     for field, call in (("action", planned.action), ("compensation", undo)):
         if call is None or not call.idempotency_window_us or planned.kind is StepKind.READ_ONLY:
             continue
@@ -480,7 +484,11 @@ def _short_windows(step: pb.Step, planned: StepPlan, plan: Plan) -> Iterator[tup
 
 def _copied_keys(step: pb.Step) -> Iterator[str]:
     """Find the action's idempotency key in the compensation: copied from the request, or echoed by the response."""
-    keys = {each.target: _KEY_FIELDS[each.saga] for each in step.action.request.bindings if each.saga in _KEY_FIELDS}
+    keys = {
+        binding.target: _KEY_FIELDS[binding.saga]
+        for binding in step.action.request.bindings
+        if binding.saga in _KEY_FIELDS
+    }
     for binding in step.compensation.request.bindings:
         _, source_step, path = source_of(binding) or ("", "", "")
         for field, key in keys.items():

@@ -91,10 +91,10 @@ def as_stored(resolved: pb.SagaDefinition, created_time: Instant | None = None) 
 def _steps_whose_response_is_read(definition: pb.SagaDefinition) -> Iterator[str]:
     templates = [definition.output]
     for step in (*definition.steps, *definition.on_compensated):
-        yield from (each.step_response.step for each in (step.when, step.for_each, time_source(step)))
+        yield from (binding.step_response.step for binding in (step.when, step.for_each, time_source(step)))
         templates += step.action.request, step.compensation.request, step.lookup.request
     for template in templates:
-        yield from (each.step_response.step for each in template.bindings if each.HasField("step_response"))
+        yield from (binding.step_response.step for binding in template.bindings if binding.HasField("step_response"))
 
 
 def _step_plan(step: pb.Step, read: frozenset[str], schema: Schema) -> StepPlan:
@@ -176,7 +176,9 @@ def _named(guarantee: annotations_pb2.Guarantee.ValueType) -> Guarantee:
 
 def _compensation_plan(step: pb.Step, guarantee: Guarantee, schema: Schema) -> CallPlan:
     bindings = step.compensation.request.bindings
-    reads_own = any(each.HasField("step_response") and each.step_response.step == step.name for each in bindings)
+    reads_own = any(
+        binding.HasField("step_response") and binding.step_response.step == step.name for binding in bindings
+    )
     # The action's barrier finds the work by the action's key, whatever the request holds.
     by_key = step.compensation.by_key or guarantee is Guarantee.BARRIER
     return _call_plan(step.compensation, step, schema, needs_response=reads_own, by_key=by_key)

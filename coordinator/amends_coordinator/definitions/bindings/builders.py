@@ -159,8 +159,8 @@ def prototype(template: pb.MessageTemplate, target: Descriptor) -> Callable[[], 
         if binding.HasField("default_value"):
             clearer(find_path(target, binding.target))(literals)
     if payload_form(target):
-        filled = (each for each in template.bindings if not each.HasField("default_value"))
-        mark_literals(literals, template, (Target(target, each.target) for each in filled))
+        filled = (binding for binding in template.bindings if not binding.HasField("default_value"))
+        mark_literals(literals, template, (Target(target, part.target) for part in filled))
     content = literals.SerializePartialToString(deterministic=True)
     return lambda: new.FromString(content)
 

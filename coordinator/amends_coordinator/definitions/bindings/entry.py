@@ -77,10 +77,12 @@ class EntryChecks:
         self._root = root
         self._step = step
         self._reads = list(self._find_reads(definition)) if class_rules(root) else []
-        self._risky = [each for each in self._reads if each.certain and _may_not_fit(each)]
-        self._ancestors: dict[str, set[str]] = {"": {each.name for each in definition.steps}}
-        for each in definition.steps:
-            self._ancestors[each.name] = set(each.after).union(*(self._ancestors[name] for name in each.after))
+        self._risky = [read for read in self._reads if read.certain and _may_not_fit(read)]
+        self._ancestors: dict[str, set[str]] = {"": {declared.name for declared in definition.steps}}
+        for declared in definition.steps:
+            self._ancestors[declared.name] = set(declared.after).union(
+                *(self._ancestors[name] for name in declared.after)
+            )
 
     def check(self, message: Message, gaps: Sequence[Gap], place: str) -> None:
         """Raise `PayloadError`, or `UnbuiltPayloadError`, for the first field that the saga could not pass on."""
@@ -108,12 +110,12 @@ class EntryChecks:
             try:
                 _check_fit(message, read)
             except ValueError as error:
-                path = ".".join([place, *(each.name for each in read.path)])
+                path = ".".join([place, *(field.name for field in read.path)])
                 raise PayloadError(f"{_reader(read)}: {error}", path=path) from error
 
     def problems(self, gaps: Sequence[Gap]) -> Iterator[tuple[Gap, str]]:
         """Yield each gap that matters to the saga, with the reason."""
-        for gap in {(each.need, each.path): each for each in reversed(gaps)}.values():
+        for gap in {(gap.need, gap.path): gap for gap in reversed(gaps)}.values():
             yield from ((gap, problem) for read in self._reads if (problem := self._problem(gap, read)))
 
     def unchecked_fields(self) -> list[str]:
@@ -157,12 +159,12 @@ class EntryChecks:
         """Whether a step constructs the field's object before the read has any effect."""
         earlier = self._ancestors.get(read.step, set())
         return any(
-            each.certain
-            and each.by_action
-            and len(each.path) < len(path)
-            and path[: len(each.path)] == each.path
-            and (each.step in earlier or (each.step == read.step and not read.is_test))
-            for each in self._reads
+            other.certain
+            and other.by_action
+            and len(other.path) < len(path)
+            and path[: len(other.path)] == other.path
+            and (other.step in earlier or (other.step == read.step and not read.is_test))
+            for other in self._reads
         )
 
     def _find_reads(self, definition: pb.SagaDefinition) -> Iterator[_Read]:
@@ -171,7 +173,7 @@ class EntryChecks:
         for step in (*definition.steps, *definition.on_compensated):
             certain = not (step.HasField("when") or step.best_effort) and step in definition.steps
             items = self._path(as_binding(step.for_each), None)
-            tested = [self._path(as_binding(each), None) for each in (step.when, time_source(step))]
+            tested = [self._path(as_binding(source), None) for source in (step.when, time_source(step))]
             if step.participant_input and not self._step:
                 tested.append(find_path(self._root, step.participant_input))
             if step.name == self._step:
@@ -208,7 +210,7 @@ class EntryChecks:
 
 def entry_checks(definition: pb.SagaDefinition, schema: Schema) -> dict[str, EntryChecks]:
     """Return the checks of each signal by its step's name, and those of the input under ""."""
-    types = {each.name: each.signal.message_type for each in definition.steps if form_of(each) is Form.SIGNAL}
+    types = {step.name: step.signal.message_type for step in definition.steps if form_of(step) is Form.SIGNAL}
     types[""] = definition.input_type
     return {step: EntryChecks(definition, schema, schema.message(name), step) for step, name in types.items()}
 
@@ -237,7 +239,7 @@ def _may_not_fit(read: _Read) -> bool:
     if not read.path:
         return False
     if target is None:
-        return any(rule.nullable for each in read.path if (rule := field_rule(each)))
+        return any(rule.nullable for field in read.path if (rule := field_rule(field)))
     if not is_python_target(target) or takes_json(target):
         return False
     source = field_rule(read.path[-1]) or PayloadField()
@@ -277,7 +279,7 @@ def _check_value(value: Any, path: Sequence[FieldDescriptor], target: Target) ->
     try:
         if target.shape.form != "single" and not rule.unique:
             check_item_count(len(value), rule)
-        for each in values:
-            checked_value(each, value_field(field), rule.value)
+        for element in values:
+            checked_value(element, value_field(field), rule.value)
     except ValueError as error:
         raise ValueError(f"{field_name(path[-1])} does not fit {field_name(field)}: {error}") from error

@@ -47,7 +47,7 @@ def response_test(condition: pb.Condition, response: Descriptor) -> Callable[[by
 
 def check_single_answer(signal: Message, kind: Descriptor, path: str) -> None:
     """Raise `PayloadError` unless `is_set` holds for exactly one of a signal's answers."""
-    names = [each.name for each in answer_fields(kind)]
+    names = [field.name for field in answer_fields(kind)]
     try:
         given = [name for name in names if _field_test(pb.Condition(present=True), kind, name)(signal)]
     except UnreadableResponseError as error:
@@ -83,7 +83,7 @@ class FlowReaders:
             return lambda saga: bool(payloads(saga)) != condition.negated
         parse = _parser(message)
         test = _field_test(condition, message, path)
-        return lambda saga: any(test(parse(each)) for each in payloads(saga)) != condition.negated
+        return lambda saga: any(test(parse(payload)) for payload in payloads(saga)) != condition.negated
 
     def items(self, name: str) -> Callable[[Payloads], Sequence[Value]]:
         """Return a reader of a fan-out's items."""
@@ -122,7 +122,7 @@ class FlowReaders:
         payloads = self._payloads(step, part)
         parse = _parser(kind)
         read = _getter(find_path(kind, path), needs_validation=part == "request")
-        return lambda saga: [read(parse(each)) for each in payloads(saga)]
+        return lambda saga: [read(parse(payload)) for payload in payloads(saga)]
 
     def time_us(self, source: pb.TimeSource) -> Callable[[Payloads], int]:
         """Return a reader of a sleep's length, or of its end since the epoch. A negative value reads as 0."""
@@ -134,7 +134,7 @@ class FlowReaders:
 
         def read(saga: Payloads) -> int:
             try:
-                value = next((read_path(parse(each), fields) for each in payloads(saga)), None)
+                value = next((read_path(parse(payload), fields) for payload in payloads(saga)), None)
                 if value is not None:
                     return max(0, _microseconds(value))
             except ValueError as error:  # `fromisoformat` quotes the text, and the field may be sensitive.
@@ -176,8 +176,8 @@ class FlowReaders:
             found = [own]
             if own is not None and step in self.fan_outs:
                 found = [saga.intent(item_name(StepName(step), index), ACTION) for index in range(own.item_count)]
-            answered = (each for each in found if each and each.response is not None and not each.bypassed)
-            return [stored_part(each, part, request, response) or b"" for each in answered]
+            answered = (action for action in found if action and action.response is not None and not action.bypassed)
+            return [stored_part(intent, part, request, response) or b"" for intent in answered]
 
         return read
 

@@ -53,8 +53,8 @@ def takes_none(target: Target) -> bool:
 
 def may_be_none(source: Sequence[FieldDescriptor], target: Target) -> bool:
     """Return whether a source can give a Python target None. An unset protobuf parent still has empty lists."""
-    nullable = any(rule.nullable for each in source if (rule := field_rule(each)))
-    unset = any(each.has_presence and field_rule(each) is None for each in source)
+    nullable = any(rule.nullable for field in source if (rule := field_rule(field)))
+    unset = any(field.has_presence and field_rule(field) is None for field in source)
     return nullable or (unset and target.shape.form == "single" and not source[-1].has_default_value)
 
 
@@ -92,7 +92,7 @@ def added_fields_move(source: Sequence[FieldDescriptor]) -> Move:
         for field in built.DESCRIPTOR.fields:
             added.ClearField(field.name)
         null, empty, default = (
-            [each for each in numbers if each not in declared]
+            [number for number in numbers if number not in declared]
             for numbers in (marks.null_fields, marks.empty_fields, marks.default_fields)
         )
         set_marks(added, PayloadMarks(null_fields=null, empty_fields=empty, default_fields=default))
@@ -107,7 +107,7 @@ def mark_literals(literals: Any, template: pb.MessageTemplate, targets: Iterable
     A bound field starts as None, empty or its default. It stays so if the step that fills it did not run.
     """
     attach(literals, template.literal_marks)
-    cleared = {each.target for each in template.bindings if each.HasField("default_value")}
+    cleared = {binding.target for binding in template.bindings if binding.HasField("default_value")}
     fields: list[tuple[Any, FieldDescriptor]] = []
     marks_are_implied = marks_of(literals) is None
     for target in targets:
@@ -122,7 +122,7 @@ def mark_literals(literals: Any, template: pb.MessageTemplate, targets: Iterable
         if payload_form(inner.DESCRIPTOR) not in (0, UNION) and marks_of(inner) is None:
             add_marks(inner, implied_marks(inner))
     described = literals.DESCRIPTOR.fields
-    fields += ((literals, each) for each in described if each.name in cleared and marks_are_implied)
+    fields += ((literals, field) for field in described if field.name in cleared and marks_are_implied)
     for holder, field in fields:
         rule = field_rule(field) or PayloadField()
         if rule.nullable:
@@ -201,5 +201,5 @@ def _depth(target: Target) -> int:
 
 def _is_in_union(fields: Sequence[FieldDescriptor]) -> bool:
     """A member that is a collection is in a box, inside the union."""
-    owners = [payload_form(each.containing_type) for each in fields[-2:]]
+    owners = [payload_form(field.containing_type) for field in fields[-2:]]
     return owners[-1] == UNION or (owners[0] == UNION and fields[-1].name == "value" and owners[-1] == BOX)

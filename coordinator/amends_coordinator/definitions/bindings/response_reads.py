@@ -22,9 +22,9 @@ def response_reads(definition: pb.SagaDefinition) -> dict[str, tuple[str, ...]]:
     """Return the dotted paths by step. A message that is passed on whole is not read."""
     reads = set(_template_reads(definition.output))
     for step in (*definition.steps, *definition.on_compensated):
-        for each in (step.when, step.for_each, time_source(step)):
-            reads.add(_Read(each.step_response.step, each.step_response.path))
-        reads.update(_Read(step.name, each.response) for each in (step.action.rejected_if, step.poll.until))
+        for binding in (step.when, step.for_each, time_source(step)):
+            reads.add(_Read(binding.step_response.step, binding.step_response.path))
+        reads.update(_Read(step.name, condition.response) for condition in (step.action.rejected_if, step.poll.until))
         for call in (step.action, step.compensation, step.lookup):
             reads.update(_template_reads(call.request))
     paths: dict[str, tuple[str, ...]] = {}

@@ -62,11 +62,13 @@ class TemplateSize:
 
     def shared_bytes(self, saga: Saga, *, measure: bool) -> int:
         """Return the size of what all items of a fan-out have in common: literals, the input and other steps."""
-        return self.literal_bytes + sum(each.size(saga, each.calls(saga), measure=measure) for each in self._shared)
+        return self.literal_bytes + sum(
+            payload.size(saga, payload.calls(saga), measure=measure) for payload in self._shared
+        )
 
     def own_bytes(self, saga: Saga, steps: Sequence[StepName], *, measure: bool) -> int:
         """Return the total size of what the messages of `steps` take from their own item, request and response."""
-        return sum(each.size(saga, steps, measure=measure) for each in self._own)
+        return sum(payload.size(saga, steps, measure=measure) for payload in self._own)
 
     def request_bytes(self, saga: Saga, step: StepName, *, measure: bool) -> int:
         """Return the size of one step's message."""
@@ -91,7 +93,7 @@ class _Source:
         self._scope = scope
         self.identity = object()  # A cache that held the source would keep its definition in memory.
         # Distinct fields of a payload add up to at most the payload.
-        self.copy_count = max(sum(paths[each] for each in _with_parents(path)) for path in paths)
+        self.copy_count = max(sum(paths[prefix] for prefix in _with_parents(path)) for path in paths)
 
     def calls(self, saga: Saga) -> Sequence[StepName]:
         return _calls_of(saga, self.step, self._scope)
@@ -171,4 +173,4 @@ def _value_bytes(value: Value) -> int:
         return sum(_ELEMENT_BYTES + _value_bytes(key) + _value_bytes(value[key]) for key in value)
     if not value or isinstance(value[0], int | float):
         return len(value)
-    return sum(_ELEMENT_BYTES + _value_bytes(each) for each in value)
+    return sum(_ELEMENT_BYTES + _value_bytes(element) for element in value)

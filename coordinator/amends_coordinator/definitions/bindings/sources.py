@@ -204,24 +204,24 @@ def resolve_by_name(
     """Bind each unfilled field to the first source (kind, step, type) that has a field of the same name and type."""
     filled, left_empty = mentioned_fields(template, target)
     members: dict[str, list[tuple[str, SourceField]]] = {}
-    for each in sorted(target.fields, key=lambda each: each.number):
-        oneof = each.containing_oneof
-        if each.name in left_empty or any(member.name in filled for member in (oneof.fields if oneof else [each])):
+    for field in sorted(target.fields, key=lambda each: each.number):
+        oneof = field.containing_oneof
+        if field.name in left_empty or any(member.name in filled for member in (oneof.fields if oneof else [field])):
             continue
-        found = _same_field(each, sources)
+        found = _same_field(field, sources)
         if found is None:
             continue
-        template.bindings.append(_copy_binding(each.name, found))
+        template.bindings.append(_copy_binding(field.name, found))
         if oneof is not None:
             others = members.setdefault(oneof.name, [])
             for name, other in others:
                 if not found.excludes(other):
                     violations.add(
                         path,
-                        f"{name} and {each.name} both match by name, but belong to oneof {oneof.name}; bind one, or"
+                        f"{name} and {field.name} both match by name, but belong to oneof {oneof.name}; bind one, or"
                         " give one `default_value`",
                     )
-            others.append((each.name, found))
+            others.append((field.name, found))
     if payload_form(target) and not (filled or left_empty):  # A Python object is passed on, not constructed again.
         template.forwards_message = any(
             message is not None
@@ -240,7 +240,7 @@ def mentioned_fields(template: pb.MessageTemplate, target: Descriptor) -> tuple[
             binding.target.partition(".")[0].partition("[")[0]
         )
     if template.HasField("literals"):
-        filled |= {each.name for each, _ in message_class(target).FromString(template.literals.value).ListFields()}
+        filled |= {field.name for field, _ in message_class(target).FromString(template.literals.value).ListFields()}
     return filled, left_empty
 
 

@@ -54,8 +54,8 @@ class Target:
 
     def __init__(self, message: Descriptor, path: str) -> None:
         self.segments = _parse(message, path)
-        self.fields = tuple(each.field for each in self.segments)
-        self.has_subscript = any(each.key is not None for each in self.segments)
+        self.fields = tuple(segment.field for segment in self.segments)
+        self.has_subscript = any(segment.key is not None for segment in self.segments)
         last = self.segments[-1]
         self.shape = (
             field_shape(last.field) if last.key is None else replace(field_shape(last.value_field), form="single")
@@ -96,7 +96,7 @@ class Target:
         if not self.has_subscript:
             return move(source, self.fields)
         if self.segments[-1].key is None:
-            depth = 1 + max(index for index, each in enumerate(self.segments) if each.key is not None)
+            depth = 1 + max(index for index, segment in enumerate(self.segments) if segment.key is not None)
             return _inside(self.segments[:depth], move(source, self.fields[depth:]))
         read = reader(source)
         write = self.writer()

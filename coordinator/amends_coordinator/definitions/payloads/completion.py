@@ -99,10 +99,10 @@ def unbuilt_fields(kind: Descriptor, value: bytes) -> set[str]:
     except (DecodeError, PayloadError):
         return set()
     return {
-        each.path[0].name
-        for each in gaps
-        if each.need is not Need.RUN_VALIDATOR
-        or (field_rule(each.path[-1]) or PayloadField()).validator == PayloadField.VALIDATOR_CHANGES
+        gap.path[0].name
+        for gap in gaps
+        if gap.need is not Need.RUN_VALIDATOR
+        or (field_rule(gap.path[-1]) or PayloadField()).validator == PayloadField.VALIDATOR_CHANGES
     }
 
 
@@ -113,7 +113,7 @@ def template_gaps(literals: Any, bound: Collection[str], path: Path = ()) -> Ite
     for field in literals.DESCRIPTOR.fields:
         rule = field_rule(field) or PayloadField()
         inner = (*path, field)
-        place = ".".join(each.name for each in inner)
+        place = ".".join(nested.name for nested in inner)
         is_default = field.number in marks.default_fields
         if rule.validator and field.number not in validated and (rule.validates_default or not is_default):
             yield Gap(Need.RUN_VALIDATOR, inner, place)
@@ -167,7 +167,7 @@ class _Completion:
         marks = _kept_marks(message, sent)
         validated = _validated_fields(message, sent)
         fields = message.DESCRIPTOR.fields
-        for field in [each for each in fields if each.name not in unknown] if unknown else fields:
+        for field in [field for field in fields if field.name not in unknown] if unknown else fields:
             rule = rules.fields[field.name]
             inner = (*path, field)
             at = f"{place}.{field.name}"
@@ -239,7 +239,7 @@ class _Completion:
 
 def _name(path: Path) -> str:
     """Name the field of a user's class, and not that of a message which only holds a union, tuple or collection."""
-    declared = [each for each in path if payload_form(each.containing_type) in (DATACLASS, MODEL)]
+    declared = [field for field in path if payload_form(field.containing_type) in (DATACLASS, MODEL)]
     return field_name((declared or path)[-1]) if path else "the payload"
 
 
@@ -250,11 +250,11 @@ def _kept_marks(message: Any, sent: PayloadMarks | None) -> PayloadMarks:
     marks.MergeFrom(sent or PayloadMarks())
     marks.ClearField("error")
     if marks.HasField("non_default") and not has_undeclared_field(message, sent):
-        rules = (field_rule(each) or PayloadField() for each in declared.values())
+        rules = (field_rule(field) or PayloadField() for field in declared.values())
         if all(rule.default_kind != PayloadField.DEFAULT_PRIVATE for rule in rules):
             marks.ClearField("non_default")  # The definition has every default.
     for numbers in (marks.null_fields, marks.empty_fields, marks.default_fields):
-        numbers[:] = [each for each in numbers if each not in declared]
+        numbers[:] = [number for number in numbers if number not in declared]
     return marks
 
 
@@ -262,7 +262,7 @@ def _validated_fields(message: Any, sent: PayloadMarks | None) -> set[int]:
     """Return the fields for which the sender's class has a validator of the kind that the definition's class has."""
     if sent is None or not sent.validated:
         return set()
-    rules = ((each.number, field_rule(each) or PayloadField()) for each in message.DESCRIPTOR.fields)
+    rules = ((field.number, field_rule(field) or PayloadField()) for field in message.DESCRIPTOR.fields)
     only_checked = {number for number, rule in rules if rule.validator == PayloadField.VALIDATOR_CHECKS}
     return {*sent.changed_fields, *only_checked.intersection(sent.checked_fields)}
 
@@ -277,10 +277,12 @@ def make_unique(message: Any, field: FieldDescriptor, rule: PayloadField) -> Non
     members = getattr(message, field.name)
     if field.message_type is None:
         is_decimal = rule.value.format == PayloadValue.FORMAT_DECIMAL  # 1.0 equals 1.00
-        first = {Decimal(each) if is_decimal and "NaN" not in each else each: each for each in reversed(members)}
+        first = {
+            Decimal(member) if is_decimal and "NaN" not in member else member: member for member in reversed(members)
+        }
         members[:] = sorted(first.values())
         return
-    serialized = [each.SerializeToString(deterministic=True) for each in members]
+    serialized = [member.SerializeToString(deterministic=True) for member in members]
     distinct = {comparable(field.message_type, data): data for data in serialized}
     message.ClearField(field.name)
     for _, data in sorted(distinct.items()):

@@ -90,7 +90,7 @@ def is_stricter(new: PayloadField, old: PayloadField) -> bool:
 
 def _implies(old: PayloadValue, new: PayloadValue) -> bool:
     """Return whether each new constraint equals an old one, or is a wider bound."""
-    before, after = (json.loads(each.constraints or "{}") for each in (old, new))
+    before, after = (json.loads(rule.constraints or "{}") for rule in (old, new))
     parse = date.fromisoformat if new.format == PayloadValue.FORMAT_DATE else Decimal
     return all(
         before.get(name) == limit

@@ -52,7 +52,7 @@ def without_added_defaults(kind: Descriptor, value: bytes) -> bytes:
         kept = message_class(inner.DESCRIPTOR)()  # `DiscardUnknownFields` would also change the messages inside.
         FieldMask(paths=[field.name for field, _ in inner.ListFields()]).MergeMessage(inner, kept)
         for numbers in (marks.null_fields, marks.empty_fields):
-            numbers[:] = [each for each in numbers if each in declared]
+            numbers[:] = [number for number in numbers if number in declared]
         add_marks(kept, marks)
         inner.CopyFrom(kept)
     for _, inner in reversed(list(python_messages(message))):  # A set is sorted by its members' bytes.
@@ -69,8 +69,8 @@ def with_removed_fields(kind: Descriptor, stored: bytes, sent: bytes) -> bytes:
     for (path, old), (sent_path, new) in zip(python_messages(first), python_messages(second), strict=False):
         if path != sent_path or not (names := (marks_of(new) or PayloadMarks()).removed_fields):
             continue
-        removed = {each.number for each in old.DESCRIPTOR.fields if each.name in names} - sent_fields(new)
-        FieldMask(paths=[each.name for each, _ in old.ListFields() if each.number in removed]).MergeMessage(old, new)
+        removed = {field.number for field in old.DESCRIPTOR.fields if field.name in names} - sent_fields(new)
+        FieldMask(paths=[field.name for field, _ in old.ListFields() if field.number in removed]).MergeMessage(old, new)
         marks = marks_of(old) or PayloadMarks()
         copied = PayloadMarks()
         for name in ("null_fields", "empty_fields", "default_fields"):
@@ -114,10 +114,10 @@ def is_repeat(kind: Descriptor, stored: bytes, sent: bytes) -> bool:
         for (_, one), (_, other) in zip(python_messages(first), python_messages(second), strict=False):
             if not (_drop_defaults(one, other) and _drop_defaults(other, one)):
                 return False
-        stored, sent = (each.SerializePartialToString(deterministic=True) for each in (first, second))
+        stored, sent = (message.SerializePartialToString(deterministic=True) for message in (first, second))
     if comparable(kind, stored) == comparable(kind, sent):
         return True
-    return len({comparable(kind, without_added_defaults(kind, each)) for each in (stored, sent)}) == 1
+    return len({comparable(kind, without_added_defaults(kind, payload)) for payload in (stored, sent)}) == 1
 
 
 def _drop_defaults(message: Any, other: Message) -> bool:

@@ -74,16 +74,16 @@ def _write_field(buffer: io.BytesIO, message: Any, field: FieldDescriptor, *, wi
     if value_field(field) is not field:
         _write_map(buffer, message, field, without_marks=without_marks)
     elif field.type == FieldDescriptor.TYPE_MESSAGE:
-        for each in values:
+        for element in values:
             start = buffer.tell()
             if len(values) <= SHORT_LIST_COUNT:
-                _write_message(buffer, each, without_marks=without_marks)
+                _write_message(buffer, element, without_marks=without_marks)
             else:
-                buffer.write(_serialized(each, without_marks=without_marks))
+                buffer.write(_serialized(element, without_marks=without_marks))
             enclose(buffer, start, field.number)
     elif field.type in _TEXT_TYPES and value:
-        for each in values:
-            data = each.encode() if isinstance(each, str) else each
+        for element in values:
+            data = element.encode() if isinstance(element, str) else element
             buffer.writelines((field_prefix(field.number, len(data)), data))
     else:
         buffer.write(_serialized(message.__class__(**{field.name: value}), without_marks=False))

@@ -66,11 +66,11 @@ def comparable(kind: Descriptor, value: bytes) -> bytes:
         return value
     for _, inner in python_messages(message):
         if (marks := marks_of(inner)) is not None:
-            fields = (each for each in inner.DESCRIPTOR.fields if each.number in marks.empty_fields)
+            fields = (field for field in inner.DESCRIPTOR.fields if field.number in marks.empty_fields)
             empty = [
-                each.number
-                for each in fields
-                if (rule := field_rule(each)) and rule.nullable and not has_value(inner, each)
+                field.number
+                for field in fields
+                if (rule := field_rule(field)) and rule.nullable and not has_value(inner, field)
             ]
             set_marks(inner, PayloadMarks(empty_fields=empty) if empty else None)
     return message.SerializePartialToString(deterministic=True)

@@ -57,22 +57,22 @@ def clashing_classes(own: FileDescriptorSet, sources: Iterable[Iterable[FileDesc
     for file in (file for files in sources for file in files if file.name not in given):
         for name, symbol in symbols_of(file):
             if isinstance(symbol, DescriptorProto) and is_derived(
-                name, file.name, [each.number for each in symbol.field]
+                name, file.name, [field.number for field in symbol.field]
             ):
                 versions[name].append(symbol)
-    return sorted(name for name, found in versions.items() if any(_differ(found[0], each) for each in found[1:]))
+    return sorted(name for name, found in versions.items() if any(_differ(found[0], other) for other in found[1:]))
 
 
 def _differ(ours: DescriptorProto, theirs: DescriptorProto) -> bool:
     """An SDK release without rules declares the same fields."""
     if ours.options.ByteSize() and theirs.options.ByteSize():
         return ours != theirs
-    return {each.number for each in ours.field} != {each.number for each in theirs.field}
+    return {field.number for field in ours.field} != {field.number for field in theirs.field}
 
 
 def _is_python_class(message: Message) -> bool:
     """Hashed field numbers make a reader refuse a payload of another class, so two classes may share a name."""
-    return isinstance(message, DescriptorProto) and all(each.number in FIELD_NUMBERS for each in message.field)
+    return isinstance(message, DescriptorProto) and all(field.number in FIELD_NUMBERS for field in message.field)
 
 
 class _Comparison:
@@ -142,7 +142,7 @@ def _renumbered(
 ) -> Iterator[str]:
     """Report names whose number changed, unless the old number was retired: reserved, or kept under a new name."""
     here, there = (
-        {each.name: each.number for each in (side.field if isinstance(side, DescriptorProto) else side.value)}
+        {member.name: member.number for member in (side.field if isinstance(side, DescriptorProto) else side.value)}
         for side in (ours, theirs)
     )
     only_here = {here[name] for name in here.keys() - there.keys()}

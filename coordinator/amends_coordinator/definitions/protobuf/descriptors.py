@@ -166,15 +166,18 @@ def messages_of(file: FileDescriptorProto) -> list[DescriptorProto]:
 
 def fields_of(file: FileDescriptorProto) -> list[FieldDescriptorProto]:
     """Return every field and extension in a file."""
-    return [*file.extension, *(field for each in messages_of(file) for field in (*each.field, *each.extension))]
+    return [
+        *file.extension,
+        *(field for message in messages_of(file) for field in (*message.field, *message.extension)),
+    ]
 
 
 def is_reserved(parent: DescriptorProto | EnumDescriptorProto, number: int) -> bool:
     """Return whether a number is unavailable for a field or an enum value."""
     if isinstance(parent, EnumDescriptorProto):
-        return any(each.start <= number <= each.end for each in parent.reserved_range)
-    reserved = any(each.start <= number < each.end for each in parent.reserved_range)
-    return reserved or any(each.start <= number < each.end for each in parent.extension_range)
+        return any(reserved.start <= number <= reserved.end for reserved in parent.reserved_range)
+    reserved = any(reserved.start <= number < reserved.end for reserved in parent.reserved_range)
+    return reserved or any(numbers.start <= number < numbers.end for numbers in parent.extension_range)
 
 
 def services_of(files: FileDescriptorSet) -> frozenset[str]:

@@ -120,7 +120,7 @@ def find_path(message: Descriptor, path: str) -> tuple[FieldDescriptor, ...]:
             )
         field = scope.fields_by_name.get(name)
         if field is None:
-            known = [each.name for each in scope.fields]
+            known = [field.name for field in scope.fields]
             instead = did_you_mean(name, known) or f"; choose one of: {listing(known)}"
             raise PathError(f"{quote(path)}: {scope.full_name} has no field {quote(name)}{instead}")
         found.append(field)

@@ -64,7 +64,7 @@ class TypeSource:
     def nearness(self, name: str) -> int:
         """Return how many leading parts a dotted name shares with the package of one of the services."""
         pairs = (zip(name.split("."), service.split(".")[:-1], strict=False) for service in self.services)
-        return max((len(list(takewhile(lambda pair: pair[0] == pair[1], each))) for each in pairs), default=0)
+        return max((len(list(takewhile(lambda pair: pair[0] == pair[1], pairing))) for pairing in pairs), default=0)
 
     def owns(self, name: str) -> bool:
         """Whether a type is in the package of one of the services, or in a namespace that the `serves` grant covers.
@@ -113,12 +113,12 @@ def without_copies(ordered: Sequence[TypeSource]) -> list[TypeSource]:
     result: list[TypeSource] = []
     for index, source in enumerate(ordered):
         files = deepcopy(source.files)
-        for file in (each for each in files.file if not is_library_file(each.name)):
+        for file in (file for file in files.file if not is_library_file(file.name)):
             nearness = source.nearness(file.package)
-            owners = [each for each in ordered[:index] if each.nearness(file.package) > nearness]
+            owners = [source for source in ordered[:index] if source.nearness(file.package) > nearness]
             for kind in ("message_type", "enum_type", "service") if owners else ():
                 for symbol in list(getattr(file, kind)):
-                    if any(qualified_name(file, symbol.name) in each.file_of for each in owners):
+                    if any(qualified_name(file, symbol.name) in owner.file_of for owner in owners):
                         getattr(file, kind).remove(symbol)
         result.append(replace(source, files=files))
     return result
@@ -129,7 +129,7 @@ class ParticipantTypes:
 
     def __init__(self, own: FileDescriptorSet, announced: AnnouncedTypes) -> None:
         self._own = TypeSource("", own, frozenset())
-        self._all = [_readable(each, index) for index, each in enumerate(announced)]
+        self._all = [_readable(source, index) for index, source in enumerate(announced)]
         self._called: dict[str, TypeSource] = {}
         self._servers: dict[str, TypeSource] = {}
         self._parts: list[TypeSource] = []
@@ -139,9 +139,9 @@ class ParticipantTypes:
         service, _, name = method.partition("/")
         source = self._own if method.replace("/", ".") in self._own.file_of else self._server(method)
         declared = source and source.service(service)
-        for each in declared.method if declared else ():
-            if each.name == name:
-                options = each.options.Extensions[annotations_pb2.step]
+        for declared_method in declared.method if declared else ():
+            if declared_method.name == name:
+                options = declared_method.options.Extensions[annotations_pb2.step]
                 named: list[object] = [options.compensation, options.lookup]  # invalid UTF-8 is `bytes`
                 yield from (other for other in named if isinstance(other, str))
 
@@ -160,15 +160,15 @@ class ParticipantTypes:
         """Take a message type. One from a shared file comes from a participant that the steps call, if one has it."""
         if name in self._own.file_of:
             return
-        services = [service for each in self._called.values() for service in each.services]
+        services = [service for source in self._called.values() for service in source.services]
 
         def rank(source: TypeSource) -> tuple[bool, int, int]:
             return source.name in self._called, source.nearness(name), max(map(source.nearness, services), default=0)
 
         trusted = [
-            each
-            for each in self._all
-            if name in each.file_of and (each.may_serve is None or each.name in self._called or each.owns(name))
+            source
+            for source in self._all
+            if name in source.file_of and (source.may_serve is None or source.name in self._called or source.owns(name))
         ]
         if source := max(trusted, key=rank, default=None):
             nearness = source.nearness(name)
@@ -182,18 +182,18 @@ class ParticipantTypes:
 
     def others(self) -> list[FileDescriptorSet]:
         """Return the sets in which to look for any remaining name, such as the type in an `Any`."""
-        rest = (each for each in self._all if each.may_serve is None and each.name not in self._called)
-        return [each.files for each in (*owners_first(list(self._called.values())), *rest)]
+        rest = (source for source in self._all if source.may_serve is None and source.name not in self._called)
+        return [source.files for source in (*owners_first(list(self._called.values())), *rest)]
 
     def unserved(self, method: str) -> bool:
         """Whether a method is known only from the copy of a participant that may not serve it."""
         name = method.replace("/", ".")
-        is_copied = any(name in each.file_of for each in self._all)
+        is_copied = any(name in source.file_of for source in self._all)
         return "/" in method and is_copied and name not in self._own.file_of and self._server(method) is None
 
     def conflicts(self, merged: Sequence[TypeSource]) -> Iterator[str]:
         """Describe wire incompatibilities. With authentication, the registry does not compare different teams."""
-        parts = [(each.name, participant_symbols(each.files)) for each in merged if each.may_serve is not None]
+        parts = [(source.name, participant_symbols(source.files)) for source in merged if source.may_serve is not None]
         for index, (name, symbols) in enumerate(parts):
             ours = {key: value for key, value in symbols.items() if key not in self._own.file_of}
             for other, theirs in parts[:index]:
@@ -202,9 +202,9 @@ class ParticipantTypes:
 
     def _server(self, name: str) -> TypeSource | None:
         service = name.partition("/")[0]
-        declaring = [each for each in self._all if name.replace("/", ".") in each.file_of]
-        serving = (each for each in declaring if service in each.services)
-        allowed = (each for each in declaring if each.may_serve is None or each.may_serve(service))
+        declaring = [source for source in self._all if name.replace("/", ".") in source.file_of]
+        serving = (source for source in declaring if service in source.services)
+        allowed = (source for source in declaring if source.may_serve is None or source.may_serve(service))
         return next(serving, None) or next(allowed, None)
 
     def _take(self, source: TypeSource, name: str) -> None:
@@ -213,7 +213,7 @@ class ParticipantTypes:
             return
         by_name = BUILTIN_FILES | {file.name: file for file in source.files.file}
         with suppress(DescriptorError):  # `Schema` reports it where the definition uses the name.
-            files = FileDescriptorSet(file=(by_name[each] for each in closure([root], by_name)))
+            files = FileDescriptorSet(file=(by_name[file_name] for file_name in closure([root], by_name)))
             self._parts.append(replace(source, files=files))
 
     def _without_stale_services(self, part: TypeSource) -> TypeSource:

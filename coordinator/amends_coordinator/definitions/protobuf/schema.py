@@ -133,8 +133,8 @@ class Schema:
             return f"; write it as {bare!r}"
         scope, _, name = full_name.rpartition(".")
         # Compare short names, because a shared package prefix makes all names look similar.
-        short = {each.rpartition(".")[2]: each for each in self._file_of if each.rpartition(".")[0] == scope}
-        elsewhere = [each for each in self._file_of if each.rpartition(".")[2] == name]
+        short = {symbol.rpartition(".")[2]: symbol for symbol in self._file_of if symbol.rpartition(".")[0] == scope}
+        elsewhere = [symbol for symbol in self._file_of if symbol.rpartition(".")[2] == name]
         found = elsewhere[:1] or [short[near] for near in nearest(name, short)]
         likely = f": did you mean {found[0]!r}? Else" if found else "; correct the name, or"
         return f"{likely} send the file that defines it"

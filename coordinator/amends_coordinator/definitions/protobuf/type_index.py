@@ -140,7 +140,11 @@ class TypeIndex:
                 file.ClearField("source_code_info")
         # Unrelated teams often choose the same number for a custom option.
         for extensions in (file.extension, *(message.extension for message in messages_of(file))):
-            for taken in [each for each in extensions if (each.extendee.lstrip("."), each.number) in self.extensions]:
+            for taken in [
+                extension
+                for extension in extensions
+                if (extension.extendee.lstrip("."), extension.number) in self.extensions
+            ]:
                 extensions.remove(taken)
         return changed
 
@@ -157,7 +161,7 @@ class TypeIndex:
         owners = {symbol: name for name, file in changed.items() for symbol in member_names(file)}
         merged = self.files | changed
         for name, file in changed.items():
-            needed = {owners.get(each) or self._owners.get(each, name) for each in _references(file)}
+            needed = {owners.get(reference) or self._owners.get(reference, name) for reference in _references(file)}
             file.dependency.extend(sorted(needed - _visible_files(file, merged)))
         only_new = self.files.keys().isdisjoint(changed)
         pool = self._pool if only_new else DescriptorPool()
@@ -199,7 +203,7 @@ def _visible_files(file: FileDescriptorProto, files: dict[str, FileDescriptorPro
 
 def _merge_by_name(declared: Any, others: Iterable[Any]) -> None:  # Any: repeated fields of any declaration type
     for other in others:
-        kept = next((each for each in declared if each.name == other.name), None)
+        kept = next((member for member in declared if member.name == other.name), None)
         if kept is None:
             declared.append(other)
         elif isinstance(kept, ServiceDescriptorProto):
@@ -215,9 +219,9 @@ def _merge_by_name(declared: Any, others: Iterable[Any]) -> None:  # Any: repeat
 def _new_members(
     parent: DescriptorProto | EnumDescriptorProto, kept: Iterable[Any], others: Iterable[Any]
 ) -> list[Any]:
-    taken = {*parent.reserved_name, *(key for each in kept for key in (each.name, each.number))}
-    new = {each.number: each for each in others if taken.isdisjoint((each.name, each.number))}
-    return [each for number, each in new.items() if not is_reserved(parent, number)]
+    taken = {*parent.reserved_name, *(key for member in kept for key in (member.name, member.number))}
+    new = {member.number: member for member in others if taken.isdisjoint((member.name, member.number))}
+    return [member for number, member in new.items() if not is_reserved(parent, number)]
 
 
 def _merge_fields(kept: DescriptorProto, other: DescriptorProto) -> None:

@@ -27,19 +27,21 @@ def unbuilt_inputs(resolved: pb.SagaDefinition) -> Iterator[Violation]:
     for path, call in child_calls(resolved):
         child = call.saga
         schema = Schema(call.saga.descriptors)
-        yield from (Violation(f"{path}.saga.{each.path}", each.description) for each in unbuilt_inputs(child))
+        yield from (
+            Violation(f"{path}.saga.{violation.path}", violation.description) for violation in unbuilt_inputs(child)
+        )
         if (
             child.built_by
             or call.request.forwards_message
             or not payload_form(kind := schema.message(child.input_type))
         ):
             continue
-        bound = {each.target for each in call.request.bindings}
+        bound = {binding.target for binding in call.request.bindings}
         gaps = list(template_gaps(prototype(call.request, kind)(), bound))
         if (found := next(EntryChecks(child, schema, kind).problems(gaps), None)) is None:
             continue
         family = (resolved, *descendants(resolved))
-        files = (file for each in family for file in function_services(each, Schema(each.descriptors)).values())
+        files = (file for member in family for file in function_services(member, Schema(member.descriptors)).values())
         if not any(uses_class(file, kind) for file in files):
             yield Violation(
                 f"{path}.request",

@@ -85,7 +85,7 @@ def _check_step_options(step: pb.Step, path: str, violations: ViolationList) -> 
         for name in sorted(given & {"lookup", "poll", "at_most_once", "settle_delay", "on_unknown PARK"}):
             problem = f"{name} is not allowed: a child saga starts once, and its outcome is never unknown"
             violations.add(f"{path}.{name.partition(' ')[0]}", problem)
-        writes = [each.name for each in step.action.saga.steps if each.kind not in _KINDS_WITHOUT_EFFECTS]
+        writes = [inner.name for inner in step.action.saga.steps if inner.kind not in _KINDS_WITHOUT_EFFECTS]
         if writes and step.kind == pb.STEP_KIND_READ_ONLY:
             problem = f"this step is read-only, so no rollback would undo step {quote(writes[0])} of its child saga"
             violations.add(f"{path}.kind", f"{problem}; give it a compensation, or make it a pivot or retriable")
@@ -103,7 +103,9 @@ def check_child_types(definition: pb.SagaDefinition, schema: Schema, violations:
     ours = participant_symbols(schema.used_files())
     for path, call in calls.items():
         types = schema.signature(call)
-        names = {each.full_name for root in (types.input_type, types.output_type) for each in reachable_types(root)}
+        names = {
+            reachable.full_name for root in (types.input_type, types.output_type) for reachable in reachable_types(root)
+        }
         theirs = {call.saga.name: participant_symbols(call.saga.descriptors)}
         for conflict in conflicts(theirs, {name: ours[name] for name in names & ours.keys()}, kind="child saga"):
             violations.add(f"{path}.saga", f"{conflict}; give both definitions the same descriptors")

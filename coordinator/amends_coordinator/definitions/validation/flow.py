@@ -202,7 +202,7 @@ def _check_undo_only(step: pb.Step, definition: pb.SagaDefinition, path: str, vi
         violations.add(f"{path}.compensation", "required for an undo-only step")
     elif step.compensation.by_key:
         violations.add(f"{path}.compensation.by_key", "an undo-only step has no action key; bind the request instead")
-    if any(each.name in step.after and not each.undo_only for each in definition.steps):
+    if any(other.name in step.after and not other.undo_only for other in definition.steps):
         violations.add(f"{path}.after", "an undo-only step may depend only on other undo-only steps; list it first")
 
 

@@ -122,15 +122,17 @@ def resolve(
     """
     require_step_count(len(definition.steps), len(definition.on_compensated))
     # What `may_serve` allows is not part of the cache's key.
-    has_grants = any(isinstance(each, TypeSource) and each.may_serve for each in announced)
+    has_grants = any(isinstance(source, TypeSource) and source.may_serve for source in announced)
     resolver = partial(_resolve, registered=registered) if has_grants or registered else _resolve_cached
     return deepcopy(resolver(definition, announced, steps_required=steps_required, templates_used=templates_used))
 
 
 def _cache_key(definition: pb.SagaDefinition, announced: AnnouncedTypes, **options: bool) -> str:
     sources = [
-        (each.name, sorted(each.services), set_digest(each.files)) if isinstance(each, TypeSource) else set_digest(each)
-        for each in announced
+        (source.name, sorted(source.services), set_digest(source.files))
+        if isinstance(source, TypeSource)
+        else set_digest(source)
+        for source in announced
     ]
     content = hashlib.sha256(definition.SerializePartialToString(deterministic=True)).hexdigest()
     return hashlib.sha256(repr((content, sources, options)).encode()).hexdigest()
@@ -510,7 +512,7 @@ def check_unknown_fields(message: Message, path: str, violations: ViolationList)
             continue
         place = f"{path}.{field.name}" if path else field.name
         if is_repeated(field):
-            for index, each in enumerate(value):
-                check_unknown_fields(each, f"{place}[{index}]", violations)
+            for index, element in enumerate(value):
+                check_unknown_fields(element, f"{place}[{index}]", violations)
         else:
             check_unknown_fields(value, place, violations)

@@ -35,7 +35,7 @@ class StepGraph:
 
     def names_before(self, index: int) -> frozenset[str]:
         """Return the steps that have succeeded when this one starts."""
-        return frozenset(self.steps[each].name for each in self.ancestors[index])
+        return frozenset(self.steps[ancestor].name for ancestor in self.ancestors[index])
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,8 +119,8 @@ def _fill_list(path: str, steps: Sequence[pb.Step], first_use: dict[str, str], v
         if direct is None:
             direct = set(range(index)) - followed
         followed |= direct
-        ancestors.append(frozenset(direct).union(*(ancestors[each] for each in direct)))
-        step.after[:] = [steps[each].name for each in sorted(direct)]
+        ancestors.append(frozenset(direct).union(*(ancestors[predecessor] for predecessor in direct)))
+        step.after[:] = [steps[predecessor].name for predecessor in sorted(direct)]
         step.after_none = index > 0 and not direct
     return StepGraph(path, steps, tuple(ancestors))
 

@@ -68,15 +68,15 @@ class Targets:
     def oneof_clash(self, target: Target, source: SourceField | None) -> str | None:
         """Record the oneof members along a target's path, and describe a collision, if any."""
         path = target.fields
-        for depth, each in enumerate(path):
-            if each.containing_oneof is None:
+        for depth, path_field in enumerate(path):
+            if path_field.containing_oneof is None:
                 continue
-            members = self.members.setdefault((target.names(depth), each.containing_oneof.name), {})
+            members = self.members.setdefault((target.names(depth), path_field.containing_oneof.name), {})
             mine = source if depth == len(path) - 1 else None
             for name, other in members.items():
-                if name != each.name and not (mine and other and mine.excludes(other)):
-                    return f"{name} is also bound and shares oneof {each.containing_oneof.name}; bind only one"
-            members.setdefault(each.name, mine)
+                if name != path_field.name and not (mine and other and mine.excludes(other)):
+                    return f"{name} is also bound and shares oneof {path_field.containing_oneof.name}; bind only one"
+            members.setdefault(path_field.name, mine)
         return None
 
 
@@ -117,17 +117,23 @@ def check_python_fields(template: pb.MessageTemplate, target: Descriptor, path: 
     filled, _ = mentioned_fields(template, target)
     attach(literals, template.literal_marks)
     marks = marks_of(literals)
-    bound = {each.target.partition("[")[0] for each in template.bindings}
-    for each in target.fields:
-        rule = field_rule(each) or PayloadField()
-        if each.name not in filled and not (rule.nullable or is_repeated(each) or rule.default_kind):
-            violations.add(path, f"{field_name(each)} is required, and nothing fills it; bind it, or give it a literal")
-        elif each.name not in filled | bound and may_generate_id(each):
-            violations.add(path, f"{field_name(each)} would get a new default on each attempt; bind it")
-        elif each.name not in bound and has_value(literals, each):
+    bound = {binding.target.partition("[")[0] for binding in template.bindings}
+    for field in target.fields:
+        rule = field_rule(field) or PayloadField()
+        if field.name not in filled and not (rule.nullable or is_repeated(field) or rule.default_kind):
+            violations.add(
+                path, f"{field_name(field)} is required, and nothing fills it; bind it, or give it a literal"
+            )
+        elif field.name not in filled | bound and may_generate_id(field):
+            violations.add(path, f"{field_name(field)} would get a new default on each attempt; bind it")
+        elif field.name not in bound and has_value(literals, field):
             try:
                 check_field(
-                    literals, (each,), rule, path, constrained=marks is None or each.number not in marks.default_fields
+                    literals,
+                    (field,),
+                    rule,
+                    path,
+                    constrained=marks is None or field.number not in marks.default_fields,
                 )
             except PayloadError as error:
                 violations.add(f"{path}.literals", str(error))
@@ -209,7 +215,7 @@ def check_filled(
     and at least one field is filled. Failure bindings do not count: they do not identify the work to undo.
     """
     filled, left_empty = mentioned_fields(call.request, target)
-    failure_fields = {each.target for each in call.request.bindings if each.HasField("failure")}
+    failure_fields = {binding.target for binding in call.request.bindings if binding.HasField("failure")}
     if call.by_key or (has_template and not filled <= failure_fields):
         return
     for name, choice in _choices(target):
@@ -224,10 +230,10 @@ def check_filled(
 def _choices(target: Descriptor) -> Iterator[tuple[str, set[str]]]:
     """Yield each plain field, and each oneof with its members, in field number order."""
     seen: set[str] = set()
-    for each in sorted(target.fields, key=lambda each: each.number):
-        oneof = each.containing_oneof
+    for field in sorted(target.fields, key=lambda each: each.number):
+        oneof = field.containing_oneof
         if oneof is None or len(oneof.fields) == 1:  # `optional` creates a oneof with one member.
-            yield each.name, {each.name}
+            yield field.name, {field.name}
         elif oneof.name not in seen:
             seen.add(oneof.name)
             yield oneof.name, {member.name for member in oneof.fields}

@@ -46,7 +46,7 @@ def declared_problems(
 
     Raises `DescriptorError` if the code's output type cannot be loaded.
     """
-    states = {each.step: each.action for each in sagas.steps}
+    states = {step.step: step.action for step in sagas.steps}
     pending: set[str] = set()  # The code can read a response that it has yet to return, or a signal that it will send.
     for step in definition.steps:
         state = states.get(step.name, "")
@@ -58,11 +58,11 @@ def declared_problems(
             pending.add(step.name)
     if declared.output_type:
         written = schema.message(definition.output_type or "google.protobuf.Empty")
-        for each in _read_problems(
+        for problem in _read_problems(
             written, declared.schema.message(declared.output_type), "the output", definition.output
         ):
-            if each.source not in pending:
-                yield "", each
+            if problem.source not in pending:
+                yield "", problem
 
 
 def resume_problems(step: StepProgress, stored: MethodDescriptor, own: MethodDescriptor) -> Iterator[Problem]:
@@ -81,6 +81,6 @@ def _read_problems(
     if not is_python and written.full_name != read.full_name:  # Only a Python class may have another name.
         yield Problem("", f"cannot read {subject}, because its type has changed from {written.name} to {read.name}")
         return
-    for each in refused_differences(written, read):
-        source = "" if template is None else source_of(each, template)
-        yield Problem(each.field, f"cannot read {subject}, because it {each}", source)
+    for difference in refused_differences(written, read):
+        source = "" if template is None else source_of(difference, template)
+        yield Problem(difference.field, f"cannot read {subject}, because it {difference}", source)

@@ -64,7 +64,7 @@ def code_digest(content: bytes) -> str:
 def has_python_payloads(files: FileDescriptorSet) -> bool:
     """Return whether any message was derived from a Python class."""
     return any(
-        is_derived(qualified_name(file, message.name), file.name, [each.number for each in message.field])
+        is_derived(qualified_name(file, message.name), file.name, [field.number for field in message.field])
         for file in files.file
         for message in file.message_type
     )

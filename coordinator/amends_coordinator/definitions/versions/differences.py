@@ -76,12 +76,12 @@ class Difference(NamedTuple):
     @property
     def key(self) -> tuple[object, ...]:
         """Is equal for the same difference between other versions."""
-        return self.kind, self.choices, *(each.number for each in self.path)
+        return self.kind, self.choices, *(field.number for field in self.path)
 
     @property
     def field(self) -> str:
         """The field as "Class.field". A message that only holds a union, tuple or collection is passed over."""
-        declared = [each for each in self.path if payload_form(each.containing_type) in (DATACLASS, MODEL)]
+        declared = [field for field in self.path if payload_form(field.containing_type) in (DATACLASS, MODEL)]
         return field_name((declared or self.path)[-1])
 
     def __str__(self) -> str:
@@ -95,7 +95,7 @@ class Difference(NamedTuple):
         assert root is not None
         found = [message_class(root).FromString(payload)]
         for field in self.path[:-1]:
-            found = [inner for each in found for inner in values_of(each, field)]
+            found = [inner for message in found for inner in values_of(message, field)]
         return found
 
     def is_sent(self, holder: Any) -> bool:
@@ -153,12 +153,12 @@ def request_differences(written: Descriptor, code: Code, method: str, *, is_acti
 def refused_differences(written: Descriptor, read: Descriptor) -> Iterator[Difference]:
     """Yield what a client refuses to read. It drops an unknown field, unless the payload also lacks one of its own."""
     for pair in class_pairs(written, read):
-        lacks_field = any(each.number not in pair.written.fields_by_number for each in pair.read.fields)
-        for each in _pair_differences(pair, (), is_action=False):
-            if each.kind is not Kind.UNKNOWN:
-                yield each
+        lacks_field = any(field.number not in pair.written.fields_by_number for field in pair.read.fields)
+        for difference in _pair_differences(pair, (), is_action=False):
+            if difference.kind is not Kind.UNKNOWN:
+                yield difference
             elif lacks_field:
-                yield Difference(Kind.REPLACED, each.path)
+                yield Difference(Kind.REPLACED, difference.path)
 
 
 def changed_defaults(written: Descriptor, read: Descriptor) -> Iterator[str]:
@@ -190,7 +190,7 @@ def response_difference(path: Path, code: Code, method: str, *, accepts_default:
         if returned is None or expected is None or not payload_form(expected):
             break
         if (own := returned.fields_by_number.get(field.number)) is None:
-            is_subset = all(each.number in expected.fields_by_number for each in returned.fields)
+            is_subset = all(field.number in expected.fields_by_number for field in returned.fields)
             is_accepted = accepts_default or field.name in code.declared(returned).removed_fields
             falls_back = is_subset and is_accepted and rule_of(field).default_kind in _CONSTANT_DEFAULTS
             is_harmless = falls_back or payload_form(expected) == UNION

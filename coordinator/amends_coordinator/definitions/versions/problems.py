@@ -66,19 +66,22 @@ def call_problems(
         yield Problem("", MISSING_METHOD.format(method=method))
         return
     written = definition.schema.method(method).input_type
-    earlier = [each for each in earlier if method in each.signatures]
+    earlier = [older for older in earlier if method in older.signatures]
     found, *before = (
-        {each.key: each for each in request_differences(written, reader, method, is_action=direction is ACTION)}
+        {
+            difference.key: difference
+            for difference in request_differences(written, reader, method, is_action=direction is ACTION)
+        }
         for reader in (code, *earlier)
     )
-    for key, each in found.items():
-        was_never_read = each.kind is Kind.UNKNOWN and bool(before) and all(key in keys for keys in before)
+    for key, difference in found.items():
+        was_never_read = difference.kind is Kind.UNKNOWN and bool(before) and all(key in keys for keys in before)
         if (
-            each.kind is not Kind.REMOVED
+            difference.kind is not Kind.REMOVED
             and not was_never_read
-            and _may_affect(each, call.request, definition, written)
+            and _may_affect(difference, call.request, definition, written)
         ):
-            yield Problem(each.field, str(each), source_of(each, call.request))
+            yield Problem(difference.field, str(difference), source_of(difference, call.request))
     for path in () if direction is Direction.COMPENSATION else definition.response_reads(StepName(remaining.step.name)):
         if lacking := response_difference(path, code, method, accepts_default=False):
             yield Problem(lacking.field, str(lacking))
@@ -94,9 +97,9 @@ def _may_affect(
 ) -> bool:
     """A field without a binding has the same value in every saga, unless a client supplies the literals."""
     bound = {
-        each.target.partition(".")[0].partition("[")[0]
-        for each in request.bindings
-        if not each.HasField("default_value")
+        binding.target.partition(".")[0].partition("[")[0]
+        for binding in request.bindings
+        if not binding.HasField("default_value")
     }
     if definition.plan.source is not None or difference.path[0].name in bound:
         return True
@@ -107,15 +110,15 @@ def _may_affect(
 
 def source_of(difference: Difference, request: pb.MessageTemplate) -> str:
     """Return the step whose response a template passes on whole, if that response holds the field."""
-    place = ".".join(each.name for each in difference.path)
-    holders = (each for each in request.bindings if place.startswith(f"{each.target}."))
+    place = ".".join(field.name for field in difference.path)
+    holders = (binding for binding in request.bindings if place.startswith(f"{binding.target}."))
     binding = forwarded_binding(request) or next(holders, None)
     return "" if binding is None else binding.step_response.step
 
 
 def _validator_problems(pair: ClassPair, first: Code | None, code: Code) -> Iterator[Problem]:
-    before, after = ({each.number: rule_of(each) for each in kind.fields} for kind in (pair.written, pair.read))
-    kept = [each for each in pair.read.fields if each.number in before]
+    before, after = ({field.number: rule_of(field) for field in kind.fields} for kind in (pair.written, pair.read))
+    kept = [field for field in pair.read.fields if field.number in before]
     for field in kept:
         own = after[field.number]
         theirs = before[field.number]
@@ -127,13 +130,15 @@ def _validator_problems(pair: ClassPair, first: Code | None, code: Code) -> Iter
             name = f"{pair.read.name}.{field.name}"
             yield Problem(name, f"has a new constraint or validator for the field {name}, which may refuse its value")
             return
-    old, new = (each.GetOptions().Extensions[code_changes_pb2.validator_version] for each in (pair.written, pair.read))
+    old, new = (
+        message.GetOptions().Extensions[code_changes_pb2.validator_version] for message in (pair.written, pair.read)
+    )
     digest = code.declared(pair.read).validator_digest
     # Version 1 also stands for the class before it declared a version.
     is_same_version = max(old, 1) == max(new, 1)
     is_same_code = first is None or first.declared(pair.written).validator_digest in (0, digest)
     is_unchanged = is_same_code and _has_same_rules(before, after)
-    has_validators = any(after[each.number].validator for each in kept)
+    has_validators = any(after[field.number].validator for field in kept)
     if has_validators and not (is_same_version and (old or new or is_unchanged)):
         yield Problem(pair.read.name, _CHANGED_VALIDATORS.format(name=pair.read.name, version=max(old, 1)))
 

@@ -39,10 +39,10 @@ def remaining_calls(
     `builders` has the method that builds each step's signal, if any. A call that is a saga has not started its child.
     """
     steps = {step.name: step for step in (*definition.steps, *definition.on_compensated)}
-    begun = sorted(each for each in sagas.steps if each.template == template and each.step.rstrip(".") in steps)
-    later = () if template else sorted(steps.keys() - {each.step for each in begun})
+    begun = sorted(step for step in sagas.steps if step.template == template and step.step.rstrip(".") in steps)
+    later = () if template else sorted(steps.keys() - {progress.step for progress in begun})
     cleanups = {step.name for step in definition.on_compensated}
-    answered = {each.step.rstrip(".") for each in begun if each.action in ANSWERED}
+    answered = {progress.step.rstrip(".") for progress in begun if progress.action in ANSWERED}
     unanswered = frozenset(name for name, step in steps.items() if step.HasField("action")) - answered
     is_running = sagas.state is SagaState.RUNNING
     # The point of no return is passed before the pivot is called, and the pivot may still be rejected.
@@ -50,18 +50,20 @@ def remaining_calls(
     commits = sagas.state is SagaState.COMMITTED or (
         is_running and sagas.point_of_no_return_passed and not awaits_pivot
     )
-    for each in (*begun, *(StepProgress("", "", name) for name in later)):
-        step = steps[each.step.rstrip(".")]
-        is_cleanup = step.name in cleanups or each.role == StepRole.ON_COMPENSATED
-        will_run = each.action in _BEGUN or (each.action in _OPEN and (not commits if is_cleanup else is_running))
-        is_fan_out = step.HasField("for_each") and each.step == step.name  # only its items are undone
-        has_effect = will_run or (each.action in _MAY_HAVE_HAPPENED and not is_fan_out)
+    for progress in (*begun, *(StepProgress("", "", name) for name in later)):
+        step = steps[progress.step.rstrip(".")]
+        is_cleanup = step.name in cleanups or progress.role == StepRole.ON_COMPENSATED
+        will_run = progress.action in _BEGUN or (
+            progress.action in _OPEN and (not commits if is_cleanup else is_running)
+        )
+        is_fan_out = step.HasField("for_each") and progress.step == step.name  # only its items are undone
+        has_effect = will_run or (progress.action in _MAY_HAVE_HAPPENED and not is_fan_out)
         # A child that has started is an unfinished saga of its own. It may commit even if its parent rolls back.
-        awaits_child = step.action.HasField("saga") and each.action == IntentState.WAITING and not is_fan_out
-        owes_undo = each.compensation in _OPEN and each.compensation != IntentState.WAITING
+        awaits_child = step.action.HasField("saga") and progress.action == IntentState.WAITING and not is_fan_out
+        owes_undo = progress.compensation in _OPEN and progress.compensation != IntentState.WAITING
         is_needed = {
             Direction.ACTION: will_run and not awaits_child,
-            Direction.LOOKUP: will_run or (each.action == IntentState.UNKNOWN and not each.compensation),
+            Direction.LOOKUP: will_run or (progress.action == IntentState.UNKNOWN and not progress.compensation),
             Direction.COMPENSATION: (has_effect or awaits_child) and owes_undo and not commits,
         }
         yield from (RemainingCall(step, way, call, unanswered) for way, call in calls_of(step) if is_needed[way])
