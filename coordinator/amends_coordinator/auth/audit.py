@@ -49,7 +49,8 @@ class AuditLog:
     """
 
     def __init__(self, ledger: Ledger, clock: Clock) -> None:
-        self.ledger, self.clock = ledger, clock
+        self.ledger = ledger
+        self.clock = clock
         self.seen = TTLCache[tuple[str, str], bool](REMEMBERED_SAGAS, REMEMBERED_S, clock.elapsed_s)
 
 

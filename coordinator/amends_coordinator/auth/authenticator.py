@@ -30,7 +30,8 @@ class Authenticator:
         words = " ".join(values).split()
         if len(words) != 2 or words[0].lower() != "bearer":
             raise UnauthenticatedError("send exactly one `authorization: Bearer TOKEN` header")
-        token, now_s = words[1], time.time()
+        token = words[1]
+        now_s = time.time()
         if len(token) > TOKEN_LIMIT_BYTES:
             raise UnauthenticatedError(f"the token has {len(token)} bytes; the limit is {TOKEN_LIMIT_BYTES}")
         if (entry := self._file.get().by_token(token)) is not None:

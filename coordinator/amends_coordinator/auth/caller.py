@@ -35,7 +35,8 @@ class Caller:
 
     def require_saga_id(self, saga_id: str) -> None:
         """Refuse to create a saga under an id that the auth file reserves for other principals."""
-        principal, grants = self.principal, self.grants
+        principal = self.principal
+        grants = self.grants
         if saga_id and principal and grants and grants.reserves_saga_id(saga_id) and not principal.is_operator:
             principal.require("saga_ids", saga_id)
 

@@ -24,4 +24,5 @@ class OverloadedError(AccessError):
 
     def __init__(self, setting: str, limit: float, retry_delay_s: float) -> None:
         super().__init__(f"the caller reached its limit of {setting}={limit:.0f}; retry later or raise the limit")
-        self.setting, self.retry_delay_s = setting, retry_delay_s
+        self.setting = setting
+        self.retry_delay_s = retry_delay_s

@@ -150,7 +150,8 @@ class _RemoteKeys:
         return True
 
     def _fetch(self) -> KeySet:
-        content, end_s = bytearray(), time.monotonic() + 2 * FETCH_TIMEOUT_S
+        content = bytearray()
+        end_s = time.monotonic() + 2 * FETCH_TIMEOUT_S
         with requests.Session() as session:
             session.trust_env = self._url.startswith("https:")  # a plain URL is loopback, which no proxy may see
             with session.get(self._url, timeout=FETCH_TIMEOUT_S, allow_redirects=False, stream=True) as response:
@@ -168,7 +169,9 @@ class JwtVerifier:
 
     def __init__(self, jwks: str, *, issuer: str, audience: str, groups_claim: str) -> None:
         self._source = _RemoteKeys(jwks) if "://" in jwks else _FileKeys(jwks)
-        self._issuer, self._audience, self._groups_claim = issuer, audience, groups_claim
+        self._issuer = issuer
+        self._audience = audience
+        self._groups_claim = groups_claim
 
     async def verify(self, token: str) -> Claims:
         """Return the claims, or raise `UnauthenticatedError` or `KeysUnavailableError`."""

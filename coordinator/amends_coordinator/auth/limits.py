@@ -28,7 +28,9 @@ class Slots:
     """A context manager that raises `OverloadedError` when `limit` blocks are already inside it."""
 
     def __init__(self, setting: str, limit: int, *, retry_delay_s: float) -> None:
-        self._setting, self._limit, self._retry_delay_s = setting, limit, retry_delay_s
+        self._setting = setting
+        self._limit = limit
+        self._retry_delay_s = retry_delay_s
         self._used = 0
 
     def __enter__(self) -> None:
@@ -49,14 +51,16 @@ class Usage:
         self.start_streams = Slots("AMENDS_MAX_STREAMS", (limits.max_streams + 1) // 2, retry_delay_s=1.0)
         self.pending_starts = Slots("AMENDS_MAX_PENDING_STARTS", limits.max_pending_starts, retry_delay_s=0.25)
         self._rate = self._tokens = float(limits.max_requests_per_s)
-        self._monotonic_s, self._filled_s = monotonic_s, monotonic_s()
+        self._monotonic_s = monotonic_s
+        self._filled_s = monotonic_s()
 
     def count_request(self) -> None:
         """Take one request from a token bucket that holds one second's worth. Raises `OverloadedError`."""
         if not self._rate:
             return
         now_s = self._monotonic_s()
-        self._tokens, self._filled_s = min(self._rate, self._tokens + (now_s - self._filled_s) * self._rate), now_s
+        self._tokens = min(self._rate, self._tokens + (now_s - self._filled_s) * self._rate)
+        self._filled_s = now_s
         if self._tokens < 1:
             raise OverloadedError("AMENDS_MAX_REQUESTS_PER_S", self._rate, (1 - self._tokens) / self._rate)
         self._tokens -= 1

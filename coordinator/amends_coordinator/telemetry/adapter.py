@@ -29,7 +29,9 @@ class ExportingTelemetry:
     records_attempts = True
 
     def __init__(self, inner: Telemetry, *, metrics: Metrics, traces: SagaTraces | None) -> None:
-        self._inner, self._metrics, self._traces = inner, metrics, traces
+        self._inner = inner
+        self._metrics = metrics
+        self._traces = traces
         self._error_logged = False
 
     def saga_started(self, saga: Saga) -> None:

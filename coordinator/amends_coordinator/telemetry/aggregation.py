@@ -52,7 +52,8 @@ class LocalAggregates:
 
     def wrap(self, name: str, record: Record, bounds: Sequence[float] = ()) -> Record:
         """Return a faster form of a counter's `add` or a histogram's `record`, for values of at least 0."""
-        known, lock = self._metrics.setdefault(name, {}), self._lock
+        known = self._metrics.setdefault(name, {})
+        lock = self._lock
 
         def aggregate(value: float, labels: Mapping[str, str]) -> None:
             key = frozenset(labels.items())
@@ -66,7 +67,8 @@ class LocalAggregates:
                 series.buckets[bisect_left(bounds, value)] += 1
                 series.total += value
                 if not series.lowest <= value <= series.highest:
-                    series.lowest, series.highest = min(series.lowest, value), max(series.highest, value)
+                    series.lowest = min(series.lowest, value)
+                    series.highest = max(series.highest, value)
 
         return aggregate if self._enabled else record
 

@@ -75,19 +75,26 @@ class TelemetryConfig:
         if self._choice("OTEL_SDK_DISABLED", "true", "false") == "true":
             traces = metrics = {"none"}
             prometheus_port = 0
-        self.otlp_traces, self.console_traces = self._target("TRACES", traces), "console" in traces
-        self.otlp_metrics, self.console_metrics = self._target("METRICS", metrics), "console" in metrics
-        self.prometheus_host, self.prometheus_port = host.strip("[]"), prometheus_port
+        self.otlp_traces = self._target("TRACES", traces)
+        self.console_traces = "console" in traces
+        self.otlp_metrics = self._target("METRICS", metrics)
+        self.console_metrics = "console" in metrics
+        self.prometheus_host = host.strip("[]")
+        self.prometheus_port = prometheus_port
         if "prometheus" in metrics and "prometheus_port" not in explicit:
             self.prometheus_host = self._environ.get("OTEL_EXPORTER_PROMETHEUS_HOST", self.prometheus_host)
             self.prometheus_port = int(self._number("OTEL_EXPORTER_PROMETHEUS_PORT", 9_464, high=65_535))
         self.traces_enabled = self.otlp_traces is not None or self.console_traces
         self.enabled = bool(self.traces_enabled or self.otlp_metrics or self.console_metrics or self.prometheus_port)
 
-        self.ratio, self.parent_based, self.keep_failed, self.slow_s = trace_ratio, True, True, trace_slow_s
+        self.ratio = trace_ratio
+        self.parent_based = True
+        self.keep_failed = True
+        self.slow_s = trace_slow_s
         if "trace_ratio" not in explicit and (sampler := self._choice("OTEL_TRACES_SAMPLER", *_SAMPLERS)):
             # A standard sampler decides alone: unsampled sagas are dropped even if they fail or are slow.
-            self.parent_based, self.keep_failed = sampler.startswith("parentbased_"), False
+            self.parent_based = sampler.startswith("parentbased_")
+            self.keep_failed = False
             self.slow_s = trace_slow_s if "trace_slow_s" in explicit else math.inf
             self.ratio = float(sampler.endswith("always_on"))
             if sampler.endswith("traceidratio"):
@@ -111,7 +118,8 @@ class TelemetryConfig:
         if protocol == "http/json":
             self.warnings[option("PROTOCOL")] = "http/json is not supported; using http/protobuf"
         http = protocol.startswith("http/")
-        variable, endpoint = "AMENDS_OTLP_ENDPOINT", self._endpoint
+        variable = "AMENDS_OTLP_ENDPOINT"
+        endpoint = self._endpoint
         if endpoint is None:
             variable = option("ENDPOINT")
             endpoint = self._environ.get(variable, f"http://localhost:{4318 if http else 4317}" if exporters else "")

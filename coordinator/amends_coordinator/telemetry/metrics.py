@@ -77,7 +77,8 @@ class Metrics:
     """All instruments of one coordinator process."""
 
     def __init__(self, meter: Meter, gauges: Gauges, local: LocalAggregates | None = None) -> None:
-        self._definitions, self._methods = Label(), Label()
+        self._definitions = Label()
+        self._methods = Label()
         counter = meter.create_counter
 
         def histogram(name: str, unit: str, description: str, bounds: tuple[float, ...]) -> Record:
@@ -209,7 +210,8 @@ def _observe(meter: Meter, gauges: Gauges) -> None:
 
         meter.create_observable_gauge(name, [observe], unit, description)
 
-    state, participant = names.LABEL_STATE, names.LABEL_PARTICIPANT
+    state = names.LABEL_STATE
+    participant = names.LABEL_PARTICIPANT
     gauge(names.METRIC_RUNNING, "{saga}", "Unfinished sagas.", state, gauges.running)
     gauge(names.METRIC_QUEUED, "{saga}", "Sagas that only wait for a slot.", names.LABEL_METHOD, gauges.queued_sagas)
     gauge(names.METRIC_DEAD_LETTER_OPEN, "{dead_letter}", "Open dead letters.", "", gauges.open_dead_letters)
@@ -262,12 +264,15 @@ class Gauges:
     ) -> None:
         """Switch to a new incarnation. `loads` yields each participant with its calls in flight and queued."""
         self._clock = clock
-        self._measures, self._last_pass, self._loads = None, last_pass, loads
+        self._measures = None
+        self._last_pass = last_pass
+        self._loads = loads
 
     def measured(self, measures: Measures | None, holds: Sequence[Hold] = ()) -> None:
         if measures is not None:
             self._lock_wait_times = self._by_lock_label(measures.oldest_lock_wait_times)
-        self._measures, self._holds = measures, holds
+        self._measures = measures
+        self._holds = holds
 
     def _by_lock_label(self, wait_times: Mapping[str, Instant]) -> Mapping[str, Instant | None]:
         """Keep the labels whose waits have ended. An alert would use the last value of a series that vanishes."""

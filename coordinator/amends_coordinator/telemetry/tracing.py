@@ -91,7 +91,9 @@ class SagaTraces:
     """Samples sagas and passes their spans to a span processor."""
 
     def __init__(self, processor: SpanProcessor, *, resource: Resource, config: TelemetryConfig) -> None:
-        self._processor, self._resource, self._sampling = processor, resource, sampling_of(config)
+        self._processor = processor
+        self._resource = resource
+        self._sampling = sampling_of(config)
         self._limits = SpanLimits()
         timeout_s = 0 if config.otlp_traces is None else config.otlp_traces.timeout_s
         self._queued_us = round((config.span_delay_ms / 1e3 + timeout_s + REPLAY_MARGIN_S) * 1e6)
@@ -113,14 +115,16 @@ class SagaTraces:
     async def replay(self, ledger: Ledger, crashed: NodeId, *, fenced_time: Instant) -> None:
         """Export the spans that may have been queued when a node crashed, which it did after its last heartbeat."""
         with suppress(LedgerError):  # the sweeper reports outages
-            nodes, earliest = set[str](), fenced_time
+            nodes = set[str]()
+            earliest = fenced_time
             for row in dropwhile(lambda row: row.node_id != crashed, await ledger.list_nodes()):
                 nodes.add(row.node_id)
                 earliest = Instant((row.heartbeat_time or row.started_time) - self._queued_us)
                 if ledger.shared or row.started_time < earliest:
                     break  # otherwise it died so soon that its own replay of the node before it may be lost
             window = Span(earliest=earliest, latest=fenced_time)
-            recent, before = SagaFilter(created=Span(latest=fenced_time), updated=Span(earliest=earliest)), None
+            recent = SagaFilter(created=Span(latest=fenced_time), updated=Span(earliest=earliest))
+            before = None
             for _ in range(REPLAY_PAGES):
                 page = await ledger.list_sagas(recent, limit=100, before=before)
                 for summary in page.sagas:
@@ -148,13 +152,15 @@ class SagaTraces:
         if not (spans := list(spans)):
             return
         limits = self._limits
-        root_id, state = saga_span_id(saga), TraceState.from_header([saga.tracestate])
+        root_id = saga_span_id(saga)
+        state = TraceState.from_header([saga.tracestate])
         if saga.plan.lock_names and any(span.span_id == root_id for span in spans):
             spans += _lock_wait_spans(saga)
 
         def context(span_id: str) -> SpanContext:
             # Always flagged as sampled, because processors drop other spans.
-            remote, flags = span_id == trace.parent_span_id, TraceFlags(TraceFlags.SAMPLED)
+            remote = span_id == trace.parent_span_id
+            flags = TraceFlags(TraceFlags.SAMPLED)
             return SpanContext(int(trace.trace_id, 16), int(span_id, 16), remote, flags, state)
 
         def event(data: _Event) -> Event:
@@ -165,7 +171,8 @@ class SagaTraces:
 
         for span in spans:
             parent_id = trace.parent_span_id if span.span_id == root_id else root_id
-            parent, links = context(parent_id) if parent_id else None, list[Link]()
+            parent = context(parent_id) if parent_id else None
+            links = list[Link]()
             if (caller := _caller(saga, span)) is not None:
                 links.append(Link(caller))
                 if _is_parent(caller, span, trace):
@@ -214,7 +221,8 @@ def _all_spans(saga: Saga, before: Saga | None = None) -> Iterator[_SpanData]:
 
 def _new_spans(before: Saga, decision: Decision) -> Iterator[_SpanData]:
     """Yield the spans that a write has finished. Most writes need only the rows that they changed."""
-    saga, records = decision.saga, decision.records
+    saga = decision.saga
+    records = decision.records
     is_moved = saga.state is not before.state
     may_repair = saga.dead_letters and (
         any(letter.closed_time is not None for letter in records.dead_letters)
@@ -323,7 +331,8 @@ def _saga_spans(saga: Saga, *, has_root: bool, was_running: bool) -> Iterator[_S
 
     `was_running` tells that the saga had no outcome before this version.
     """
-    has_outcome, is_continued = saga.state in EXPORTED_STATES, has_root or _is_repaired(saga)
+    has_outcome = saga.state in EXPORTED_STATES
+    is_continued = has_root or _is_repaired(saga)
     if not has_outcome and (has_root or not is_continued):
         return
     identity: _Attributes = {
@@ -340,7 +349,8 @@ def _saga_spans(saga: Saga, *, has_root: bool, was_running: bool) -> Iterator[_S
     error = None
     if saga.state is not SagaState.COMMITTED:
         error = saga.failure.reason if saga.failure is not None else saga.state.value
-    name, end_time = f"saga {saga.plan.name}", saga.ended_time or saga.updated_time
+    name = f"saga {saga.plan.name}"
+    end_time = saga.ended_time or saga.updated_time
     is_brief = has_root and not saga.state.ended and len(saga.dead_letters) > FEW_DEAD_LETTERS
     events = [] if is_brief else sorted(_events(saga), key=lambda event: event.time)
     root = _SpanData(name, saga_span_id(saga), saga.created_time, end_time, current, events, error)
@@ -441,7 +451,8 @@ def _attempt_spans(saga: Saga, intent: Intent, attempts: Iterable[Attempt]) -> I
         if attempt.status_code:
             attributes[names.RPC_STATUS_CODE] = attributes[names.RPC_RESPONSE_STATUS_CODE] = attempt.status_code
         end_time = attempt.end_time or intent.updated_time
-        error, message = None, ""
+        error = None
+        message = ""
         if attempt.status_code != "OK" or outcome is not Outcome.SUCCEEDED:
             error = attributes[names.ERROR_TYPE] = attempt.status_code or outcome.value.lower()
             message = _error_message(saga, intent, attempt)
@@ -452,9 +463,11 @@ def _attempt_spans(saga: Saga, intent: Intent, attempts: Iterable[Attempt]) -> I
         if raised and outcome is Outcome.UNKNOWN:  # the process that raised it may have no OpenTelemetry SDK
             events.append(_Event(EXCEPTION_EVENT, end_time, {EXCEPTION_TYPE: raised[1]}))
         span_id = attempt_span_id(saga, intent.step, intent.direction, attempt.number)
-        name, kind = intent.method, SpanKind.CLIENT
+        name = intent.method
+        kind = SpanKind.CLIENT
         if intent.by_client or intent.is_child:
-            name, kind = intent.method or "client effect", SpanKind.INTERNAL
+            name = intent.method or "client effect"
+            kind = SpanKind.INTERNAL
             attributes = {key: value for key, value in attributes.items() if not key.startswith("rpc.")}
         else:  # The ledger stores no addresses. The convention asks for a name of the group of instances.
             attributes[names.SERVER_ADDRESS] = attributes.get(names.TRACE_PARTICIPANT, intent.method.partition("/")[0])
