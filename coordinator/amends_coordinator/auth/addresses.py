@@ -45,6 +45,6 @@ class AllowList:
             return is_name and any(fnmatchcase(host, pattern) for pattern in self._patterns)
         if isinstance(ip, IPv6Address) and ip.ipv4_mapped is not None:
             ip = ip.ipv4_mapped
-        if ip.is_link_local or ip.is_multicast or ip.is_unspecified or any(ip in each for each in _METADATA):
+        if ip.is_link_local or ip.is_multicast or ip.is_unspecified or any(ip in network for network in _METADATA):
             return False
         return any(ip in network for network in self._networks)

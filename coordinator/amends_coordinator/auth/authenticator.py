@@ -43,7 +43,7 @@ class Authenticator:
         claims = await self._jwts.verify(token)
         entries = self._file.get().by_jwt(claims.subject, claims.groups)
         # An entry's name has no colon, so a subject cannot pose as one in the audit log.
-        return Principal(f"jwt:{claims.subject}", tuple(each for each in entries if not each.is_expired(now_s)))
+        return Principal(f"jwt:{claims.subject}", tuple(entry for entry in entries if not entry.is_expired(now_s)))
 
     def by_certificate(self, pem: bytes, names: Sequence[str]) -> Principal:
         """Authenticate a client certificate that the TLS handshake verified. `pem` is empty if there is none."""
@@ -52,7 +52,7 @@ class Authenticator:
         now_s = time.time()
         if _expiry_s(pem) <= now_s:  # a connection can outlive its certificate
             raise UnauthenticatedError("the client certificate has expired")
-        entries = tuple(each for each in self._file.get().by_certificate(names) if not each.is_expired(now_s))
+        entries = tuple(holder for holder in self._file.get().by_certificate(names) if not holder.is_expired(now_s))
         if not entries:
             raise UnauthenticatedError(f"no principal has the certificate {', '.join(names)}; add one, or send a token")
         return Principal(entries[0].name, entries)

@@ -20,10 +20,10 @@ class Grants:
 
     def may_serve(self, participant: str, served: Collection[str], service: str) -> bool:
         if not served:
-            return any(each.grants("serves", service) for each in self._reserving(participant))
-        named = (each for each in self._valid() if each.grants("participants", participant))
-        registrants = [each for each in named if any(each.grants("serves", other) for other in served)]
-        return bool(registrants) and all(each.grants("serves", service) for each in registrants)
+            return any(principal.grants("serves", service) for principal in self._reserving(participant))
+        named = (principal for principal in self._valid() if principal.grants("participants", participant))
+        registrants = [principal for principal in named if any(principal.grants("serves", other) for other in served)]
+        return bool(registrants) and all(registrant.grants("serves", service) for registrant in registrants)
 
     def reserves(self, participant: str) -> bool:
         return any(self._reserving(participant))
@@ -35,8 +35,8 @@ class Grants:
 
     def reserves_saga_id(self, saga_id: str) -> bool:
         """Whether any `saga_ids` grant covers an id. An expired one counts, so that no id is lost before a renewal."""
-        return any(each.grants("saga_ids", saga_id) for each in self._current().with_saga_ids)
+        return any(principal.grants("saga_ids", saga_id) for principal in self._current().with_saga_ids)
 
     def _valid(self) -> Iterator[Entry]:
         now_s = time.time()
-        return (each for each in self._current().entries if not each.is_expired(now_s))
+        return (entry for entry in self._current().entries if not entry.is_expired(now_s))

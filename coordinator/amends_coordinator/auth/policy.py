@@ -82,7 +82,7 @@ def require_participants(
     for name in sorted(set(filter(None, names))):
         wanted = _services(plan)
         found = possible_services(name, wanted)
-        if not (found is None or found & wanted or any(principal.is_granted("calls", each) for each in found)):
+        if not (found is None or found & wanted or any(principal.is_granted("calls", service) for service in found)):
             raise PermissionDeniedError(f"participant {quote(name)} serves no service that {principal.name} may call")
 
 

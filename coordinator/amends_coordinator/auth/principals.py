@@ -157,7 +157,9 @@ class AuthFile:
         return [entry for entry in self.entries if any(name in entry.certificates for name in names)]
 
     def by_jwt(self, subject: str, groups: frozenset[str]) -> list[Entry]:
-        return [each for each in self.entries if subject in each.jwt_subjects or not groups.isdisjoint(each.jwt_groups)]
+        return [
+            entry for entry in self.entries if subject in entry.jwt_subjects or not groups.isdisjoint(entry.jwt_groups)
+        ]
 
 
 def token_hash(token: str) -> str:
@@ -201,7 +203,7 @@ def create_token(path: Path, **fields: Any) -> str:
 def _describe(error: ValidationError) -> str:
     """List the problems without their values, which may be pasted tokens."""
     problems: list[str] = []
-    for each in error.errors():
-        place = " ".join(f"#{part + 1}" if isinstance(part, int) else part for part in each["loc"])
-        problems.append(f"{place}: {each['msg'].removeprefix('Value error, ')}".removeprefix(": "))
+    for detail in error.errors():
+        place = " ".join(f"#{part + 1}" if isinstance(part, int) else part for part in detail["loc"])
+        problems.append(f"{place}: {detail['msg'].removeprefix('Value error, ')}".removeprefix(": "))
     return "; ".join(problems)

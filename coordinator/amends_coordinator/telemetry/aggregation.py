@@ -93,7 +93,9 @@ class LocalAggregates:
         known = self._metrics.get(metric.name, {})
         data: Any = metric.data  # a sum, gauge or histogram, with points of the matching class
         with self._lock:
-            points = [_point(each, known.get(frozenset(each.attributes.items()))) for each in data.data_points if known]
+            points = [
+                _point(point, known.get(frozenset(point.attributes.items()))) for point in data.data_points if known
+            ]
         return replace(metric, data=replace(data, data_points=points)) if points else metric
 
 

@@ -111,8 +111,8 @@ class EventFeed(LogTelemetry):
         waiting.add((step, direction))
         method = saga.plan.by_name[step].call(direction).method
         service = method.partition("/")[0]
-        unserved = not any(service in each.services for each in self._instances.values())
-        served = {each.participant: each.services for each in self._instances.values()} if unserved else {}
+        unserved = not any(service in instance.services for instance in self._instances.values())
+        served = {instance.participant: instance.services for instance in self._instances.values()} if unserved else {}
         self._emit(
             CallBlocked(
                 saga_id=saga.id,

@@ -233,7 +233,9 @@ def _new_spans(before: Saga, decision: Decision) -> Iterator[_SpanData]:
             yield from _saga_spans(saga, has_root=False, was_running=True)
         elif is_moved:
             yield from _saga_spans(saga, has_root=True, was_running=False)
-    for key, intent in {each.key: each for changed in records.intents for each in _related(saga, changed)}.items():
+    for key, intent in {
+        intent.key: intent for changed in records.intents for intent in _related(saga, changed)
+    }.items():
         old = before.intent(*key)
         if old is None:
             yield from _call_spans(saga, intent)
@@ -256,9 +258,9 @@ def _spans_written_in(saga: Saga, nodes: set[str], window: Span) -> Iterator[_Sp
         if _has_step_span(saga, intent) and window.holds(intent.updated_time):
             yield _step_span(saga, intent)
         own = (attempt for attempt in _finished_attempts(saga, intent) if attempt.node in nodes)
-        times = ((each, each.end_time if each.number <= FIRST_ATTEMPTS_KEPT else None) for each in own)
+        times = ((attempt, attempt.end_time if attempt.number <= FIRST_ATTEMPTS_KEPT else None) for attempt in own)
         yield from _attempt_spans(
-            saga, intent, [each for each, time in times if window.holds(time or intent.updated_time)]
+            saga, intent, [attempt for attempt, time in times if window.holds(time or intent.updated_time)]
         )
 
 
@@ -284,7 +286,9 @@ def _finished_attempts(saga: Saga, intent: Intent) -> Sequence[Attempt]:
     if not any(call.state in _MAY_RETRY for call in calls):
         return ended
     parked_time = max((letter.opened_time for call in calls for letter in _letters_of(saga, call)), default=0)
-    return [each for each in ended if each.number <= FIRST_ATTEMPTS_KEPT or (each.end_time or 0) <= parked_time]
+    return [
+        attempt for attempt in ended if attempt.number <= FIRST_ATTEMPTS_KEPT or (attempt.end_time or 0) <= parked_time
+    ]
 
 
 def _letters_of(saga: Saga, call: Intent) -> Iterator[DeadLetter]:
@@ -344,7 +348,7 @@ def _saga_spans(saga: Saga, *, has_root: bool, was_running: bool) -> Iterator[_S
     if saga.unproven:
         current[names.TRACE_UNPROVEN] = True
     counts = (intent.attempts_left_out.values() for intent in saga.intents if not _runs_after_end(saga, intent.step))
-    if left_out := sum(sum(each) for each in counts):
+    if left_out := sum(sum(values) for values in counts):
         current[names.TRACE_LEFT_OUT] = left_out
     error = None
     if saga.state is not SagaState.COMMITTED:
@@ -424,8 +428,8 @@ def _step_span(saga: Saga, action: Intent) -> _SpanData:
 
 def _error_message(saga: Saga, intent: Intent, attempt: Attempt) -> str:
     """An intent keeps only its latest error, even after a success. A dead letter keeps its error unchanged."""
-    later = [each for each in intent.attempts if each.number > attempt.number]
-    if all(each.outcome in (None, Outcome.SUCCEEDED) for each in later):
+    later = [other for other in intent.attempts if other.number > attempt.number]
+    if all(other.outcome in (None, Outcome.SUCCEEDED) for other in later):
         return intent.last_error
     letters = (letter for letter in _letters_of(saga, intent) if letter.opened_time == attempt.end_time)
     is_unanswered = not attempt.status_code and attempt.outcome is Outcome.UNKNOWN and not intent.by_client
