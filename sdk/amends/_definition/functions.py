@@ -327,12 +327,11 @@ class Service:
             served = next((built_class(step.function) for step in self.steps if step.name == build.__name__), None)
             if served is payload_class:
                 continue
-            if (
-                served and served.__module__ != payload_class.__module__
-            ):  # Otherwise a notebook may have run its cell again.
+            # Within one module, a notebook may have run its cell again.
+            if served and served.__module__ != payload_class.__module__:
                 raise DefinitionError(
-                    f"{self.name} cannot build two classes named {payload_class.__name__}: rename one, or give it to another "
-                    "service"
+                    f"{self.name} cannot build two classes named {payload_class.__name__}: rename one, or give it to "
+                    "another service"
                 )
             self.step(build)
 

@@ -369,10 +369,11 @@ def _stores(
             (index for index, instruction in enumerate(statement) if instruction.opname.startswith("POP_JUMP")),
             default=0,
         )
-        is_varying = (
-            any(_loads_varying(function, instruction) or varying_locals & _arguments(instruction) for instruction in statement[begin:-1])
-            or any(varies(callee, owner) for callee in called)
-        )  # fmt: skip
+        reads_varying = any(
+            _loads_varying(function, instruction) or varying_locals & _arguments(instruction)
+            for instruction in statement[begin:-1]
+        )
+        is_varying = reads_varying or any(varies(callee, owner) for callee in called)
         if step.opname == "STORE_ATTR":
             yield {step.argval}, is_varying
         elif names & _SETTERS:

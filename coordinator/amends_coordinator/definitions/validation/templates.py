@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+import dataclasses
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from google.protobuf.message import DecodeError, EncodeError
@@ -45,9 +46,9 @@ _JSON_SCALARS = [Shape(form="single", name=name) for name in SCALARS.values() if
 class Targets:
     """Tracks a template's bound fields, their parents and their oneofs, to detect overlaps."""
 
-    bound: dict[tuple[str, ...], int] = field(default_factory=dict[tuple[str, ...], int])
-    above: dict[tuple[str, ...], int] = field(default_factory=dict[tuple[str, ...], int])
-    members: dict[tuple[tuple[str, ...], str], dict[str, SourceField | None]] = field(
+    bound: dict[tuple[str, ...], int] = dataclasses.field(default_factory=dict[tuple[str, ...], int])
+    above: dict[tuple[str, ...], int] = dataclasses.field(default_factory=dict[tuple[str, ...], int])
+    members: dict[tuple[tuple[str, ...], str], dict[str, SourceField | None]] = dataclasses.field(
         default_factory=dict[tuple[tuple[str, ...], str], "dict[str, SourceField | None]"]
     )
 

@@ -10,12 +10,13 @@ Outside a union, a value of another type is converted if that loses nothing:
 
 from __future__ import annotations
 
+import dataclasses
 import hashlib
 from collections.abc import KeysView, Mapping, Sequence, ValuesView
 from collections.abc import Set as AbstractSet
 from contextlib import suppress
 from contextvars import ContextVar
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from enum import Enum
 from functools import cached_property
 from types import NoneType
@@ -96,7 +97,7 @@ class FieldCodec:
     item: ValueType | Codec
     container: type | None = None
     key: ValueType | None = None
-    rule: PayloadField = field(default_factory=PayloadField)
+    rule: PayloadField = dataclasses.field(default_factory=PayloadField)
 
     @property
     def signature(self) -> str:
