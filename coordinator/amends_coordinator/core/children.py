@@ -52,7 +52,8 @@ def settle_child(draft: Draft, call: Intent, answer: AttemptResult) -> Failure |
     """Apply the result of an attempt or a report to a pending or waiting call. A failure asks for a rollback."""
     child = answer.child
     if child is not None and plan_of(draft.saga, call).detached:
-        child, answer = None, AttemptResult(outcome=Outcome.SUCCEEDED, status_code="OK", response=b"")
+        child = None
+        answer = AttemptResult(outcome=Outcome.SUCCEEDED, status_code="OK", response=b"")
     if child is not None:
         _take_from_child(draft, call, child, answer.outcome)
     if answer.outcome is Outcome.SUCCEEDED:
@@ -112,7 +113,8 @@ def release_check_time(draft: Draft) -> Instant:
 
 def apply_report(draft: Draft, report: ChildReport) -> Failure | None:
     """Apply what a child has sent. A repeated report, or that of an earlier child of the same call, changes nothing."""
-    call, answer = draft.intent(report.step, report.direction), report.answer
+    call = draft.intent(report.step, report.direction)
+    answer = report.answer
     if call is None or answer.child is None or not guards.is_current_child(call, answer.child):
         return None
     if call.state is IntentState.WAITING or (call.awaits_child and answer.outcome is not Outcome.UNKNOWN):

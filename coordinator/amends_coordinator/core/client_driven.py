@@ -132,7 +132,8 @@ def adopt_session(draft: Draft, handover_time: Instant | None) -> None:
 
     An unloaded saga is claimed long after its node has left, so the timeout counts from the handover.
     """
-    session, now = draft.saga.client, draft.at.now
+    session = draft.saga.client
+    now = draft.at.now
     if session is None or (session.node == draft.at.node and session.active_time <= now):
         return
     if not guards.abort_applies(draft.saga):
@@ -174,7 +175,8 @@ def is_idle(draft: Draft) -> bool:
     session = draft.saga.client
     if session is None or draft.at.now < session.active_time + session.idle_timeout_us:
         return False
-    deadline_time, uptime = _idle_deadline(draft), draft.at.ledger_uptime
+    deadline_time = _idle_deadline(draft)
+    uptime = draft.at.ledger_uptime
     confirmed_time = draft.at.now if uptime is None else min(draft.at.now, uptime.until)
     return deadline_time is not None and confirmed_time >= deadline_time
 
@@ -206,7 +208,8 @@ def effect_deadline(saga: Saga, action: Intent) -> Instant:
 
 def give_up_time(draft: Draft, action: Intent) -> Instant:
     """Return when to stop waiting for the report of an effect in flight."""
-    deadline_time, abandoned_time = effect_deadline(draft.saga, action), action.attempts[-1].end_time
+    deadline_time = effect_deadline(draft.saga, action)
+    abandoned_time = action.attempts[-1].end_time
     if abandoned_time is None:
         return _report_deadline(draft, action, deadline_time)
     return Instant(min(deadline_time, abandoned_time + draft.at.abort_grace_us))
@@ -235,13 +238,15 @@ def _idle_deadline(draft: Draft) -> Instant | None:
     timers = draft.index.timers.lists
     if timers and guards.client_awaits_call(draft.rows(timers.get(DEADLINE, ()), timers.get(RETRY, ()))):
         return None
-    session, uptime = _session(draft), draft.at.ledger_uptime
+    session = _session(draft)
+    uptime = draft.at.ledger_uptime
     since = session.active_time if uptime is None else max(session.active_time, uptime.since)
     return Instant(since + session.idle_timeout_us)
 
 
 def _add_step(draft: Draft, request: AddStep) -> None:
-    step, added = request.step, _plan(draft).added
+    step = request.step
+    added = _plan(draft).added
     known = added.find(step.name)
     if known is None or step.role is StepRole.EFFECT:
         _require_open(draft)
@@ -267,7 +272,8 @@ def _add_step(draft: Draft, request: AddStep) -> None:
 
 
 def _append(draft: Draft, step: AddedStep) -> None:
-    plan, session = _plan(draft), _session(draft)
+    plan = _plan(draft)
+    session = _session(draft)
     settled = plan.names(plan.frontier & draft.index.settled)
     draft.add_step(plan, replace(step, position=len(plan.added), settled=settled))
     draft.change(client=replace(session, step_count=len(draft.plan.steps)))
@@ -278,12 +284,14 @@ def _is_repeat(known: AddedStep, step: AddedStep) -> bool:
     participants = {each.template.by_name[each.template_step].participant for each in (known, step)}
     if (known.name, known.role) != (step.name, step.role) or len(participants) > 1:
         return False
-    (old, stored), (new, sent) = _defining_call(known), _defining_call(step)
+    old, stored = _defining_call(known)
+    new, sent = _defining_call(step)
     if {old.method, *old.aliases}.isdisjoint({new.method, *new.aliases}):
         return False
     if stored == sent:
         return True
-    stored, sent = old.with_default_marks(stored), new.with_default_marks(sent)
+    stored = old.with_default_marks(stored)
+    sent = new.with_default_marks(sent)
     # Either class may be the one with more fields.
     return old.is_repeat(stored, sent) or new.is_repeat(stored, sent)
 
@@ -296,7 +304,8 @@ def _defining_call(step: AddedStep) -> tuple[CallPlan, bytes]:
 
 
 def _commit(draft: Draft, request: Commit) -> None:
-    plan, steps = _plan(draft), request.steps
+    plan = _plan(draft)
+    steps = request.steps
     accepted = [plan.added[step.name] for step in plan.commit_steps]
     if _session(draft).committing and len(accepted) == len(steps) and all(map(_is_repeat, accepted, steps)):
         return
@@ -390,7 +399,8 @@ def _settle_effect(draft: Draft, action: Intent, report: Report) -> None:
 
 def _is_new_report(draft: Draft, action: Intent, report: Report) -> bool:
     """Whether a report differs from the recorded outcome and from earlier late reports."""
-    request, undo = report.compensation_request, draft.plan.by_name[report.step].call(Direction.COMPENSATION)
+    request = report.compensation_request
+    undo = draft.plan.by_name[report.step].call(Direction.COMPENSATION)
     if request is None or action.effect_report is None:
         is_recorded = request == action.effect_report and action.resolution is not Resolution.HAPPENED
     else:

@@ -62,7 +62,8 @@ def needs_lookup_first(saga: Saga, letter_id: DeadLetterId) -> bool:
         return False
     if not guards.letter_is_open(letter) or letter.reason in INFORMATIONAL:
         return False
-    step, action = saga.plan.by_name[letter.step], saga.intent(letter.step, Direction.ACTION)
+    step = saga.plan.by_name[letter.step]
+    action = saga.intent(letter.step, Direction.ACTION)
     may_be_rejected = guards.may_be_rejected(saga.plan, step)
     return action is not None and action.unsettled and step.lookup_seals and may_be_rejected
 
@@ -180,7 +181,8 @@ def _retry_action(draft: Draft, step: StepPlan, parked: Intent, *, forced: bool)
 
 def _require_predecessors(draft: Draft, step: StepPlan) -> None:
     """Check all ancestors, because an operator may have resolved the direct predecessors out of order."""
-    position, graph = draft.plan.position(declared_name(step.name)), draft.plan.graph
+    position = draft.plan.position(declared_name(step.name))
+    graph = draft.plan.graph
     unfinished = graph.members & ~draft.index.done
     for at in descending(unfinished & below(position)):
         if contains(graph.nodes[at].later, position):
@@ -217,7 +219,8 @@ def _request_lookup(draft: Draft, letter: DeadLetter) -> None:
     if not needs_lookup_first(draft.saga, letter.id):
         raise CommandRefusedError(Refusal.NOTHING_TO_REPEAT, f"a lookup cannot settle step {parked.step}")
     schedule_lookup(draft, step)
-    lookup, retry = draft.intent(step.name, Direction.LOOKUP), step.call(Direction.LOOKUP).retry
+    lookup = draft.intent(step.name, Direction.LOOKUP)
+    retry = step.call(Direction.LOOKUP).retry
     if lookup is not None:
         draft.put(lookup, refusals=retry.maximum_refusals, spent_us=retry.total_timeout_us)
     _resume_rollback(draft)

@@ -137,7 +137,8 @@ class Draft(SagaView):
 
         The next decision usually replaces such a call's row, so it would be indexed for its deadline alone.
         """
-        new, timers = self._announced, self._index.timers
+        new = self._announced
+        timers = self._index.timers
         if self._unindexed == new and self.saga.state is RUNNING and timers.places.keys().isdisjoint(new):
             return timers.lists, new.values()
         return self.index.timers.lists, ()
@@ -168,7 +169,8 @@ class Draft(SagaView):
                 self.close_dead_letter(letter)
         self._progressed = True
         changes["state"] = move_intent(intent.state, move)
-        changes["next_attempt_time"], changes["waits_for"] = None, ""
+        changes["next_attempt_time"] = None
+        changes["waits_for"] = ""
         return self.put(intent, **changes)
 
     def announce(self, intent: Intent, deadline_time: Instant) -> None:
@@ -285,7 +287,8 @@ class Draft(SagaView):
 
     def finished(self, due_time: Instant | None) -> Decision:
         """Return the decision, with the saga's next due time."""
-        saga, changed = self.saga, self._changed
+        saga = self.saga
+        changed = self._changed
         if not (changed or self._letters_changed or self._steps or saga != self._before or due_time != saga.due_time):
             return Decision(self._before, Records(), tuple(self._effects), changed=False)
         now = max(self.at.now, saga.created_time)  # list queries and durations rely on this order
@@ -294,7 +297,8 @@ class Draft(SagaView):
             progress_time = max(now, end) if (end := self._sleep_end_time()) is not None else min(progress_time, now)
         letters: tuple[DeadLetter, ...] = ()
         if self.dead_letters is not NO_LETTERS:
-            saga, letters = replace(saga, dead_letters=self.dead_letters), tuple(self._letters_changed.values())
+            saga = replace(saga, dead_letters=self.dead_letters)
+            letters = tuple(self._letters_changed.values())
         if saga.state in ENDS and saga.ended_time is None:
             saga = replace(saga, ended_time=now)
         intents = self._stored.updated(changed, self._index, self._unindexed)
@@ -308,7 +312,8 @@ class Draft(SagaView):
         """Return when the next sleep ends, if every step that has started and is not done is a sleep."""
         if self.saga.state is not RUNNING or self.saga.abort_requested or self.dead_letters.open_count:
             return None
-        index, times = self.index, list[Instant]()
+        index = self.index
+        times = list[Instant]()
         unfinished = index.created & ~index.done
         for position in ascending(unfinished):
             action = self._row((self.plan.step_at(position).name, ACTION))
@@ -328,7 +333,8 @@ def _next_child_id(parent: SagaId, call: Intent) -> SagaId:
 
 def _trim_attempts(intent: Intent) -> Intent:
     """Replace the oldest middle attempt by a count under its status code."""
-    attempts, counts = intent.attempts, Counter(intent.attempts_left_out)
+    attempts = intent.attempts
+    counts = Counter(intent.attempts_left_out)
     counts[attempts[FIRST_ATTEMPTS_KEPT].status_code or "NO_ANSWER"] += 1
     kept = (*attempts[:FIRST_ATTEMPTS_KEPT], *attempts[FIRST_ATTEMPTS_KEPT + 1 :])
     return replace(intent, attempts=kept, attempts_left_out=MappingProxyType(dict(counts)))

@@ -46,14 +46,16 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.plan import StepGraph, StepPlan
     from amends_coordinator.core.model.saga import Failure, Intent
 
-QUEUED, WAITING = IntentState.QUEUED, IntentState.WAITING
+QUEUED = IntentState.QUEUED
+WAITING = IntentState.WAITING
 
 
 def advance_flow(draft: Draft, graph: StepGraph) -> Failure | None:
     """Start, skip or finish the declared steps that need these rules. A failure asks the caller to roll back."""
     to_visit = graph.flow and graph.flow & ~draft.index.idle
     while to_visit:
-        first, index = to_visit & -to_visit, draft.index
+        first = to_visit & -to_visit
+        index = draft.index
         step, predecessors, later = graph.nodes[first.bit_length() - 1]
         to_visit &= ~first
         unfinished_predecessors = predecessors & ~index.done
@@ -102,7 +104,8 @@ def record_signal(draft: Draft, signal: Signal) -> bool:
     Raises:
         CommandRefusedError: The step has another signal or can no longer use one.
     """
-    saga, step = draft.saga, draft.plan.by_name[signal.step]
+    saga = draft.saga
+    step = draft.plan.by_name[signal.step]
     if not isinstance(step.form, SignalPlan):
         raise CommandRefusedError(Refusal.SIGNAL_NOT_EXPECTED, f"step {step.name} takes no signal")
     if step.form.ignores(signal.payload):
@@ -253,7 +256,8 @@ def _advance_items(draft: Draft, for_each: ForEachPlan, group: Intent) -> None:
         items = draft.index.items[group.step]
     if items.done.bit_count() == group.item_count:
         draft.move(group, IntentMove.COMPLETE)
-    running, queue = items.running.bit_count(), _queued_items(draft, group)
+    running = items.running.bit_count()
+    queue = _queued_items(draft, group)
     while guards.has_free_slot(for_each, running) and (found := next(queue, None)) is not None:
         _schedule(draft, found[1])
         running += 1

@@ -45,7 +45,8 @@ def must_pause(saga: Saga) -> bool:
 
 def resume_paused(saga: Saga, paused_time: Instant, at: EventContext) -> Decision:
     """Give each timer the time that it had left at `paused_time`. The saga becomes due, unless it needs an operator."""
-    draft, lost_us = Draft(saga, at), max(0, at.now - paused_time)
+    draft = Draft(saga, at)
+    lost_us = max(0, at.now - paused_time)
 
     def moved(time: Instant) -> Instant:
         return Instant(min(at.now, time + lost_us))
@@ -115,7 +116,8 @@ def stop_awaiting_client(draft: Draft) -> None:
 
 def restart_expired_timeouts(draft: Draft) -> None:
     """Let a client that has returned continue a restored saga."""
-    saga, now = draft.saga, draft.at.now
+    saga = draft.saga
+    now = draft.at.now
     if not guards.awaits_client(saga):
         return
     if now >= saga.deadline_time:

@@ -66,7 +66,8 @@ class Sampling:
 def _slept_us(saga: Saga) -> int:
     """Return for how long at least one step slept. That time does not make a saga slow."""
     sleeps = filter(None, (saga.intent(name, ACTION) for name in saga.plan.sleeps))
-    total_us, counted_time = 0, saga.created_time
+    total_us = 0
+    counted_time = saga.created_time
     for start_time, end_time in sorted((each.created_time, each.updated_time) for each in sleeps):
         total_us += max(0, end_time - max(start_time, counted_time))
         counted_time = max(counted_time, end_time)
@@ -91,7 +92,8 @@ def _trace(saga_id: str, created_time: int, traceparent: str, ratio: float, pare
         if parent_based:
             return Trace(trace_id=trace_id, parent_span_id=parent_span_id, sampled=bool(int(flags, 16) & SAMPLED))
     else:
-        trace_id, parent_span_id = _digest(_origin(saga_id, created_time), size=16), ""
+        trace_id = _digest(_origin(saga_id, created_time), size=16)
+        parent_span_id = ""
     return Trace(trace_id=trace_id, parent_span_id=parent_span_id, sampled=int(trace_id[16:], 16) < ratio * _RANGE)
 
 

@@ -55,7 +55,8 @@ class OutageIndex:
         if call.direction is Direction.COMPENSATION:
             self._update_compensation(view, step, (group,) if group else (), call)
         elif call.direction is ACTION:
-            known, targets = self.by_targets.get(group, {}), targets_of(step, call)
+            known = self.by_targets.get(group, {})
+            targets = targets_of(step, call)
             is_listed = known.get(targets, 0) & member
             if not is_listed:  # the step is new, or its action went to another participant
                 moved = {each: rest for each, steps in known.items() if (rest := steps & ~member)}
@@ -81,7 +82,8 @@ def targets_of(step: StepPlan, action: Intent | None) -> Targets:
     """Return the service and the method of a step's compensation."""
     if action is None or step.compensation is None:
         return ()
-    participant, method = action.participant or step.participant, step.compensation.method
+    participant = action.participant or step.participant
+    method = step.compensation.method
     return Target(participant, method.partition("/")[0]), Target(participant, method)
 
 

@@ -22,7 +22,9 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.plan import Plan, StepPlan
     from amends_coordinator.core.model.saga import Intent, IntentKey
 
-_QUEUED, _WAITING, _SUCCEEDED = IntentState.QUEUED, IntentState.WAITING, IntentState.SUCCEEDED
+_QUEUED = IntentState.QUEUED
+_WAITING = IntentState.WAITING
+_SUCCEEDED = IntentState.SUCCEEDED
 _RUNNING = frozenset({PENDING, _WAITING, IntentState.UNKNOWN})
 _TIMED = frozenset({PENDING, _WAITING})
 _BEFORE_ALL = -(1 << 63)
@@ -42,7 +44,11 @@ class Timer(FastStrEnum):
     LOST_CHILD = "those of them whose child must not be undone meanwhile; see `core.lost_outcomes`"
 
 
-RETRY, DEADLINE, KEY_EXPIRY, EFFECT, SIGNAL = Timer.RETRY, Timer.DEADLINE, Timer.KEY_EXPIRY, Timer.EFFECT, Timer.SIGNAL
+RETRY = Timer.RETRY
+DEADLINE = Timer.DEADLINE
+KEY_EXPIRY = Timer.KEY_EXPIRY
+EFFECT = Timer.EFFECT
+SIGNAL = Timer.SIGNAL
 
 
 class ItemProgress(Struct, frozen=True):
@@ -123,7 +129,8 @@ class SagaIndex(Struct):
 
     def _update_item(self, view: SagaRows, item: StepPlan, action: Intent) -> None:
         name, member = view.plan.place(item)
-        items, state = self.items.get(name, NO_ITEMS), action.state
+        items = self.items.get(name, NO_ITEMS)
+        state = action.state
         if state in _RUNNING and items.running & member:
             return
         items = replace(
@@ -140,7 +147,8 @@ class SagaIndex(Struct):
     def _is_idle(self, step: StepPlan, action: Intent) -> bool:
         if action.state is not _WAITING or not isinstance(step.form, ForEachPlan):
             return action.state is not _QUEUED and action.state is not _WAITING
-        items, count = self.items.get(step.name, NO_ITEMS), action.item_count
+        items = self.items.get(step.name, NO_ITEMS)
+        count = action.item_count
         if not items.queued(count):
             return items.done.bit_count() < count
         return not (items.silent or guards.has_free_slot(step.form, items.running.bit_count()))

@@ -26,7 +26,9 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.plan import Plan, StepPlan
     from amends_coordinator.core.model.saga import Intent
 
-_COMPENSATION, _LOOKUP, _PARKED = Direction.COMPENSATION, Direction.LOOKUP, IntentState.PARKED
+_COMPENSATION = Direction.COMPENSATION
+_LOOKUP = Direction.LOOKUP
+_PARKED = IntentState.PARKED
 _SETTLED = frozenset({IntentState.SUCCEEDED, IntentState.NOTHING_TO_UNDO, IntentState.RESOLVED})
 
 
@@ -142,7 +144,8 @@ class RollbackIndex:
         if step.item_of is None:
             self.steps = after
             return
-        self.items[group], whole = after, 1 << plan.position(group)
+        self.items[group] = after
+        whole = 1 << plan.position(group)
         self.steps = self.steps.with_member(whole, after)
         self.full = with_member(self.full, whole, not guards.has_free_slot(step.item_of, after.in_progress.bit_count()))
 
@@ -162,7 +165,8 @@ def _lists(plan: Plan, call: Intent) -> list[tuple[Calls, int]]:
 
 def _sets_of(view: SagaRows, step: StepPlan) -> UndoSets:
     """Return the sets of one step."""
-    action, compensation = view.intent(step.name, ACTION), view.intent(step.name, _COMPENSATION)
+    action = view.intent(step.name, ACTION)
+    compensation = view.intent(step.name, _COMPENSATION)
     undoable = action is not None and step.compensation is not None and guards.needs_compensation(action)
     status = _undo_status(view, step, action, compensation, undoable=undoable)
     return UndoSets(

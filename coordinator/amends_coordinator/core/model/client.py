@@ -94,7 +94,8 @@ class AddedStep(Struct, frozen=True, kw_only=True):
 
     def to_plan(self) -> StepPlan:
         """Return the step's plan. Sagas usually repeat their step names, so they share these plans."""
-        instances, key = self.template.instances, (self.name, self.role, self.effect_timeout_us)
+        instances = self.template.instances
+        key = (self.name, self.role, self.effect_timeout_us)
         if (step := instances.get(key)) is None:
             if len(instances) >= _CACHED_INSTANCES:
                 instances.clear()
@@ -186,8 +187,11 @@ class ClientPlan(Plan):
         positions: dict[StepName, int] = {}
         placed: dict[int, tuple[StepPlan, StepSet]] = {}
         steps: list[StepPlan] = []
-        commit_steps, on_compensated, frontier = self.commit_steps, self.on_compensated, self.frontier
-        position, has_timers = len(self.placed), self.has_timed_step
+        commit_steps = self.commit_steps
+        on_compensated = self.on_compensated
+        frontier = self.frontier
+        position = len(self.placed)
+        has_timers = self.has_timed_step
         ancestors = self.placed[position - 1][1] if position else 0
         for each in new:
             step = each.to_plan()
@@ -204,7 +208,10 @@ class ClientPlan(Plan):
             for name in each.settled:
                 ancestors |= 1 << (positions[name] if name in positions else self.index.position(name))
             name = each.name
-            added[name], index[name], positions[name], placed[position] = each, step, position, (step, ancestors)
+            added[name] = each
+            index[name] = step
+            positions[name] = position
+            placed[position] = (step, ancestors)
             position += 1
         plan = object.__new__(ClientPlan)  # `replace` is slow, and would drop every cached property
         attributes = vars(plan)

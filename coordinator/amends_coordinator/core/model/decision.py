@@ -76,7 +76,8 @@ class Decision(Struct, frozen=True):
 
     def with_rows_of(self, earlier: Sequence[Decision]) -> Decision:
         """Put back what `without_rows` dropped from the earlier decisions of a chain."""
-        chain, rows = [each.records for each in (*earlier, self)], self.saga.intents.by_key
+        chain = [each.records for each in (*earlier, self)]
+        rows = self.saga.intents.by_key
         keys = {intent.key: None for records in chain for intent in records.intents}
         letters = {letter.id: letter for records in chain for letter in records.dead_letters}
         parks = (effect for each in earlier for effect in each.effects if isinstance(effect, Park))

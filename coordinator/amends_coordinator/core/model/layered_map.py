@@ -52,11 +52,15 @@ class LayeredMap(Mapping[K, V]):
     def __init__(
         self, older: dict[K, V], older_positions: dict[K, int], recent: dict[K, V], recent_positions: dict[K, int]
     ) -> None:
-        self._older, self._older_positions = older, older_positions
-        self._recent, self._recent_positions = recent, recent_positions
+        self._older = older
+        self._older_positions = older_positions
+        self._recent = recent
+        self._recent_positions = recent_positions
 
     def updated(self, changes: dict[K, V]) -> GrowingMap[K, V]:
-        older, recent, positions = self._older, self._recent | changes, self._recent_positions
+        older = self._older
+        recent = self._recent | changes
+        positions = self._recent_positions
         for key in changes:
             if key not in positions and key not in older:
                 if positions is self._recent_positions:

@@ -230,7 +230,8 @@ class PollPlan:
 StepForm: TypeAlias = SingleCallPlan | PollPlan | SignalPlan | SleepPlan | UndoOnlyPlan | ForEachPlan
 """How a step runs. A `match` on a form ends in `assert_never`, so that the type checker finds a missing case."""
 
-SINGLE_CALL, UNDO_ONLY = SingleCallPlan(), UndoOnlyPlan()
+SINGLE_CALL = SingleCallPlan()
+UNDO_ONLY = UndoOnlyPlan()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -269,7 +270,8 @@ class StepPlan:
     action_terms: BarrierTerms = field(init=False, compare=False, repr=False)
 
     def __post_init__(self) -> None:
-        call, terms = self.action, NO_TERMS
+        call = self.action
+        terms = NO_TERMS
         if self.kind in _NEVER_SEALED:  # a barrier must not replay a response that the coordinator retries
             until = self.form.until if isinstance(self.form, PollPlan) else ""
             if call.rejected_if or until:
@@ -334,7 +336,8 @@ class StepPlan:
         It repeats the action to get the stored response. An older barrier runs an action that it has not seen, like a
         delayed attempt, so a step that limits when its action may be repeated has no replay.
         """
-        action, undo = self.action, self.compensation
+        action = self.action
+        undo = self.compensation
         if action.rejection_in is None or undo is None or self.guarantee is not Guarantee.BARRIER:
             return None
         if self.lookup is not None or self.at_most_once or action.idempotency_window_us:
@@ -405,9 +408,11 @@ class StepGraph(NamedTuple):
 
     @classmethod
     def of(cls, steps: tuple[StepPlan, ...], position: Callable[[StepName], int]) -> StepGraph:
-        nodes, later = dict[int, StepNode](), dict[StepName, StepSet]()
+        nodes = dict[int, StepNode]()
+        later = dict[StepName, StepSet]()
         for step in reversed(steps):
-            at, followers = position(step.name), later.get(step.name, 0)
+            at = position(step.name)
+            followers = later.get(step.name, 0)
             for name in step.after:
                 later[name] = later.get(name, 0) | followers | 1 << at
             nodes[at] = StepNode(step, set_of(map(position, step.after)), followers)

@@ -331,7 +331,8 @@ class IndexedIntents(Rows[IntentKey, Intent]):
             unindexed = _NO_ROWS if index is None else self.unindexed | changed
         result.by_key = self.by_key.updated(changed)
         result.payload_bytes = size
-        result.cached_index, result.unindexed = index, unindexed
+        result.cached_index = index
+        result.unindexed = unindexed
         return result
 
 
@@ -358,10 +359,8 @@ class IndexedDeadLetters(Rows[DeadLetterId, DeadLetter]):
 
     def updated(self, changed: Sequence[DeadLetter]) -> IndexedDeadLetters:
         """Return a copy with dead letters appended or closed."""
-        result, opened = (
-            IndexedDeadLetters(),
-            dict[tuple[StepName | None, Direction | None], tuple[DeadLetter, ...]](),
-        )
+        result = IndexedDeadLetters()
+        opened = dict[tuple[StepName | None, Direction | None], tuple[DeadLetter, ...]]()
         result.open_count = self.open_count
         for letter in changed:
             call = letter.step, letter.direction
@@ -375,7 +374,8 @@ class IndexedDeadLetters(Rows[DeadLetterId, DeadLetter]):
         return result
 
 
-NO_INTENTS, NO_LETTERS = IndexedIntents(), IndexedDeadLetters()
+NO_INTENTS = IndexedIntents()
+NO_LETTERS = IndexedDeadLetters()
 
 
 class Saga(Struct, frozen=True, kw_only=True, weakref=True):
