@@ -281,7 +281,7 @@ def _append(draft: Draft, step: AddedStep) -> None:
 
 def _is_repeat(known: AddedStep, step: AddedStep) -> bool:
     """Whether a step repeats a known one. Timeouts and descriptors may change when the client is redeployed."""
-    participants = {each.template.by_name[each.template_step].participant for each in (known, step)}
+    participants = {version.template.by_name[version.template_step].participant for version in (known, step)}
     if (known.name, known.role) != (step.name, step.role) or len(participants) > 1:
         return False
     old, stored = _defining_call(known)
@@ -322,7 +322,9 @@ def _commit(draft: Draft, request: Commit) -> None:
         if step.name in plan.added:
             raise _name_in_use(draft, step.name)
         _append(draft, step)
-    rejected_count = sum(each.state is IntentState.REJECTED and each.direction is ACTION for each in draft.intents)
+    rejected_count = sum(
+        intent.state is IntentState.REJECTED and intent.direction is ACTION for intent in draft.intents
+    )
     session = replace(_session(draft), committing=True, rejected_count=rejected_count)
     draft.change(client=session, point_of_no_return_passed=True, unproven=draft.saga.unproven or request.unproven)
 

@@ -269,7 +269,9 @@ class Draft(SagaView):
 
     def open_letters(self, step: StepName, direction: Direction) -> tuple[DeadLetter, ...]:
         """Return the open dead letters that block a call."""
-        return tuple(each for each in self.dead_letters.open_for(step, direction) if each.reason not in INFORMATIONAL)
+        return tuple(
+            letter for letter in self.dead_letters.open_for(step, direction) if letter.reason not in INFORMATIONAL
+        )
 
     def park(self, intent: Intent, reason: DeadLetterReason) -> None:
         """Suspend a call until an operator decides."""

@@ -123,8 +123,8 @@ def unanswered_instances(action: Intent) -> tuple[str, ...]:
 
     An attempt that was cancelled, or whose node crashed, has none recorded. It gets an id that equals no real one.
     """
-    unknown = [each for each in action.attempts if each.outcome in (Outcome.UNKNOWN, None)]
-    return tuple(sorted({instance for each in unknown for instance in each.instances or ("unknown",)}))
+    unknown = [attempt for attempt in action.attempts if attempt.outcome in (Outcome.UNKNOWN, None)]
+    return tuple(sorted({instance for attempt in unknown for instance in attempt.instances or ("unknown",)}))
 
 
 def forced_undo_is_unproven(step: StepPlan, compensation: Intent, answer: AttemptResult) -> bool:

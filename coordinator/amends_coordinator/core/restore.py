@@ -129,4 +129,4 @@ def restart_expired_timeouts(draft: Draft) -> None:
 
 
 def _letters(draft: Draft) -> list[DeadLetter]:
-    return [each for each in draft.dead_letters if reports_missing_client(each)]
+    return [letter for letter in draft.dead_letters if reports_missing_client(letter)]

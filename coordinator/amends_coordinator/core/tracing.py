@@ -68,7 +68,7 @@ def _slept_us(saga: Saga) -> int:
     sleeps = filter(None, (saga.intent(name, ACTION) for name in saga.plan.sleeps))
     total_us = 0
     counted_time = saga.created_time
-    for start_time, end_time in sorted((each.created_time, each.updated_time) for each in sleeps):
+    for start_time, end_time in sorted((sleep.created_time, sleep.updated_time) for sleep in sleeps):
         total_us += max(0, end_time - max(start_time, counted_time))
         counted_time = max(counted_time, end_time)
     return total_us

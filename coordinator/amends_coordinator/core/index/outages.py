@@ -59,7 +59,7 @@ class OutageIndex:
             targets = targets_of(step, call)
             is_listed = known.get(targets, 0) & member
             if not is_listed:  # the step is new, or its action went to another participant
-                moved = {each: rest for each, steps in known.items() if (rest := steps & ~member)}
+                moved = {target: rest for target, steps in known.items() if (rest := steps & ~member)}
                 moved[targets] = moved.get(targets, 0) | member
                 self.by_targets = {**self.by_targets, group: moved}
 

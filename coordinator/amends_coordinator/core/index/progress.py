@@ -198,5 +198,5 @@ def _with_ended_item(items: ItemProgress, item: StepPlan, action: Intent) -> Ite
         return replace(items, silent=(*items.silent, (time, spent_us)), silent_us=items.silent_us + spent_us)
     if action.state is IntentState.FAILED and not action.attempt:
         return items
-    silent = tuple(each for each in items.silent if each[0] > time)
+    silent = tuple(entry for entry in items.silent if entry[0] > time)
     return replace(items, answered_time=time, silent=silent, silent_us=sum(spent_us for _, spent_us in silent))

@@ -193,22 +193,22 @@ class ClientPlan(Plan):
         position = len(self.placed)
         has_timers = self.has_timed_step
         ancestors = self.placed[position - 1][1] if position else 0
-        for each in new:
-            step = each.to_plan()
-            has_timers = has_timers or each.template.has_timers
-            if each.role is StepRole.ON_COMPENSATED:
+        for added_step in new:
+            step = added_step.to_plan()
+            has_timers = has_timers or added_step.template.has_timers
+            if added_step.role is StepRole.ON_COMPENSATED:
                 step = replace(step, after=tuple(last.name for last in on_compensated[-1:]))
                 on_compensated += (step,)
             else:
                 steps.append(step)
-                if each.role is StepRole.COMMIT:
+                if added_step.role is StepRole.COMMIT:
                     commit_steps += (step,)
                 else:
                     frontier |= 1 << position
-            for name in each.settled:
+            for name in added_step.settled:
                 ancestors |= 1 << (positions[name] if name in positions else self.index.position(name))
-            name = each.name
-            added[name] = each
+            name = added_step.name
+            added[name] = added_step
             index[name] = step
             positions[name] = position
             placed[position] = (step, ancestors)
@@ -236,7 +236,7 @@ class ClientPlan(Plan):
 _NO_STEPS = StepGraph({}, 0, 0)
 
 _KEPT_BY_CALLS = frozenset(
-    {each.name for each in fields(ClientPlan)}
+    {field.name for field in fields(ClientPlan)}
     | {"by_name", "has_flow", "has_timers", "fan_outs", "sleeps", "forward_only", "graph"}
 )
 """The fields of a `ClientPlan`, and the cached properties that are still valid after a call or an effect is added."""

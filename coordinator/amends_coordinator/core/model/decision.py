@@ -76,11 +76,11 @@ class Decision(Struct, frozen=True):
 
     def with_rows_of(self, earlier: Sequence[Decision]) -> Decision:
         """Put back what `without_rows` dropped from the earlier decisions of a chain."""
-        chain = [each.records for each in (*earlier, self)]
+        chain = [decision.records for decision in (*earlier, self)]
         rows = self.saga.intents.by_key
         keys = {intent.key: None for records in chain for intent in records.intents}
         letters = {letter.id: letter for records in chain for letter in records.dead_letters}
-        parks = (effect for each in earlier for effect in each.effects if isinstance(effect, Park))
+        parks = (effect for decision in earlier for effect in decision.effects if isinstance(effect, Park))
         records = replace(self.records, intents=tuple(rows[key] for key in keys), dead_letters=tuple(letters.values()))
         return replace(self, records=records, effects=(*parks, *self.effects))
 

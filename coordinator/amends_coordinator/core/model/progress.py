@@ -52,10 +52,10 @@ def progress_of(saga: Saga, period: int) -> SagaProgress:
     if isinstance(plan, ClientPlan):
         added = plan.added.values()
         steps = [
-            StepProgress(each.template.version, each.role.value, each.template_step, *states(each.name))
-            for each in added
+            StepProgress(step.template.version, step.role.value, step.template_step, *states(step.name))
+            for step in added
         ]
     else:
-        begun = (each.step for each in saga.intents if each.direction is ACTION)
+        begun = (intent.step for intent in saga.intents if intent.direction is ACTION)
         steps = [StepProgress("", "", "".join(name.partition(".")[:2]), *states(name)) for name in begun]
     return SagaProgress(plan.name, plan.version, saga.state, saga.point_of_no_return_passed, period, frozenset(steps))

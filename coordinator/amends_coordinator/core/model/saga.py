@@ -365,7 +365,7 @@ class IndexedDeadLetters(Rows[DeadLetterId, DeadLetter]):
         for letter in changed:
             call = letter.step, letter.direction
             before = opened[call] if call in opened else self.open_for(*call)
-            others = tuple(each for each in before if each.id != letter.id)
+            others = tuple(other for other in before if other.id != letter.id)
             opened[call] = (*others, letter) if letter.closed_time is None else others
             result.open_count += len(opened[call]) - len(before)
         result.by_key = self.by_key.updated({letter.id: letter for letter in changed})
