@@ -179,7 +179,8 @@ def _merged_headers(request: CallRequest, extra: Sequence[tuple[str, str]]) -> l
 
 def _as_action(replay: CallRequest) -> CallRequest:
     """To its participant a replay is another attempt of the action."""
-    key, attempt = replay.action_key or replay.key, replay.barrier.replay_after + replay.attempt
+    key = replay.action_key or replay.key
+    attempt = replay.barrier.replay_after + replay.attempt
     return structs.replace(replay, key=key, direction=Direction.ACTION, attempt=attempt, action_key=None)
 
 
@@ -221,7 +222,8 @@ def _ok_answer(
         return _unknown("OK", "the response's bytes don't parse as the method's response type")
     if not (trailers or request.barrier.row_in_doubt):
         return AttemptResult(outcome=SUCCEEDED, status_code="OK", response=response, instances=instances)
-    abort_reason, by_key = None, _by_key(trailers)
+    abort_reason = None
+    by_key = _by_key(trailers)
     if (raw := by_key.get(headers.ABORT)) is not None:
         data = raw if isinstance(raw, bytes) else raw.encode()
         abort_reason = clean_text(data[:ABORT_REASON_LIMIT_BYTES].decode("utf-8", "replace"))

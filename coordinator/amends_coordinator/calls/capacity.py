@@ -37,7 +37,8 @@ class Capacity:
 
         Unlimited instances are counted too, since they may declare a limit later.
         """
-        counts, address = self._in_flight[instance.participant], instance.address
+        counts = self._in_flight[instance.participant]
+        address = instance.address
         count = counts.get(address, 0)
         if (
             ramp
@@ -50,7 +51,8 @@ class Capacity:
 
     def release(self, instance: InstanceRow) -> None:
         """Free a slot and pass it straight to the first queued call, so that no new call overtakes it."""
-        counts, address = self._in_flight[instance.participant], instance.address
+        counts = self._in_flight[instance.participant]
+        address = instance.address
         if left := counts[address] - 1:
             counts[address] = left
         else:

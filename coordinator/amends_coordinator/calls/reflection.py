@@ -109,7 +109,8 @@ class _DescriptorFetcher:
             request_serializer=_pb.ServerReflectionRequest.SerializeToString,
             response_deserializer=_pb.ServerReflectionResponse.FromString,
         )
-        self._target, self._secure = connection.target, connection.tls is not None
+        self._target = connection.target
+        self._secure = connection.tls is not None
         self._metadata = metadata
         self._limit_bytes = limit_bytes
         self._size = 0

@@ -92,7 +92,8 @@ def check_files(tls: TlsOptions, secrets: Secrets) -> None:
     """Raise `SecretError` for invalid certificates or keys. gRPC would report only a failed connection."""
     if tls.ca_file and (problem := ca_problem(secrets.content(tls.ca_file))):
         raise SecretError(f"{tls.ca_file} in the secrets directory {problem}")
-    chain, key = tls.client_certificate_file, tls.client_key_file
+    chain = tls.client_certificate_file
+    key = tls.client_key_file
     if chain and (problem := key_pair_problem(secrets.path(chain), secrets.path(key), secrets.content(chain))):
         raise SecretError(f"cannot use {chain} and {key} in the secrets directory: {problem}")
 
@@ -131,7 +132,8 @@ class Secrets:
 
     def tls_files(self, tls: TlsOptions) -> tuple[bytes, ...]:
         """Return the last usable contents of a connection's TLS files. Raises `SecretError` if there never were any."""
-        names, now_s = tls.files(), self._monotonic_s()
+        names = tls.files()
+        now_s = self._monotonic_s()
         accepted = self._accepted.get(names)
         if accepted is not None and now_s < accepted.retry_s:
             return accepted.contents
@@ -150,7 +152,8 @@ class Secrets:
                 raise
             if accepted.last_error != str(error):
                 log.warning("keeping the previous credentials: %s", error)
-            accepted.last_error, accepted.retry_s = str(error), now_s + CACHE_TTL_S
+            accepted.last_error = str(error)
+            accepted.retry_s = now_s + CACHE_TTL_S
         return accepted.contents
 
     def content(self, name: str, *, fresh: bool = False) -> bytes:

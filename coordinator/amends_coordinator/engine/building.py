@@ -64,7 +64,9 @@ class PayloadBuilder:
     """Has the payloads built that come from clients, or that pass between sagas or steps."""
 
     def __init__(self, context: DriverContext, catalog: Catalog, ids: Ids) -> None:
-        self._context, self._catalog, self._ids = context, catalog, ids
+        self._context = context
+        self._catalog = catalog
+        self._ids = ids
 
     async def build(self, definition: StoredDefinition, request: BuildRequest) -> bytes | None:
         """See `SagaRunner.build`."""
@@ -94,7 +96,8 @@ class PayloadBuilder:
         """Return a child's output as a function step would: built, and with its request if that has changed."""
         if (compiled := await self._compiled(child)) is None:
             return output
-        schema, output_type = compiled.schema, compiled.output_type or ""
+        schema = compiled.schema
+        output_type = compiled.output_type or ""
         unbuilt = unbuilt_fields(schema.message(output_type), output) if output_type else set[str]()
         if unbuilt and await self._parent_reads(child, unbuilt):  # Only such a parent waits for a service.
             with suppress(PayloadError):  # The child has committed. Whoever reads its whole output gets the error.
@@ -142,7 +145,8 @@ async def _build_payload(
     """
     definition = family[0]
     kind = definition.schema.message(request.type_name)
-    step, now = StepName(request.step or "input"), context.clock.now()
+    step = StepName(request.step or "input")
+    now = context.clock.now()
     call = CallRequest(
         saga_id=SagaId(request.saga_id or call_id),
         step=step,
@@ -182,7 +186,8 @@ async def _build_payload(
 
 async def _call_declared(context: DriverContext, definition: CompiledDefinition, call: CallRequest) -> AttemptResult:
     """Call the method of `built_by`, at an instance whose class has the payload's fields."""
-    method, stored = definition.schema.method(call.method), call.request
+    method = definition.schema.method(call.method)
+    stored = call.request
     annotation = annotation_of(method)
     timeout_us = (annotation.timeout.ToMicroseconds() if annotation else 0) or call.timeout_us
     payload, marks = request_to_send(stored, method.input_type)
@@ -200,7 +205,8 @@ async def _ask_services(
     """Return the answer of the first function service that has the class, or else of one that could not be asked."""
     files = {key: file for each in family for key, file in each.function_services.items()}
     packed = Any(type_url=TYPE_URL_PREFIX + kind.full_name, value=call.request).SerializeToString()
-    call, failure = replace(call, request=packed, parses=family[0].parser_of(Any.DESCRIPTOR.full_name)), None
+    call = replace(call, request=packed, parses=family[0].parser_of(Any.DESCRIPTOR.full_name))
+    failure = None
     for service, participant in sorted(files, key=lambda key: not uses_class(files[key], kind)):
         sent, refusal = _addressed(
             context, replace(call, method=f"{service}/{ANY_BUILDER_RPC}", participant=participant)
@@ -230,7 +236,8 @@ def _addressed(context: DriverContext, call: CallRequest) -> tuple[CallRequest, 
 
 async def _call_in_turn(context: DriverContext, call: CallRequest) -> AttemptResult:
     """Wait for a slot for at most the call's timeout. A client waits for the result, so the call precedes actions."""
-    line, turn = Line(call.participant, call.method, is_action=False, code_versions=call.code_versions), asyncio.Event()
+    line = Line(call.participant, call.method, is_action=False, code_versions=call.code_versions)
+    turn = asyncio.Event()
     ticket = Ticket(line, QuotaKey(call.participant, Reach.SERVED, is_large=False), "", call.step, None, turn.set)
     end_s = asyncio.get_running_loop().time() + call.timeout_us / 1e6
     while True:

@@ -86,7 +86,8 @@ class ClientRunner:
 
     async def open(self, request: StartRequest, *, token: str, idle_timeout_us: int) -> StoredSaga:
         self._require_running()
-        at, plan = self._context.event_context(), self._catalog.plan(request.definition)
+        at = self._context.event_context()
+        plan = self._catalog.plan(request.definition)
         saga = Saga(
             id=request.saga_id or self._ids.saga_id(),
             plan=plan,
@@ -137,12 +138,14 @@ class ClientRunner:
         return _client_driven(saga_id, await self._context.ledger.load_outline(saga_id))
 
     async def submit(self, saga_id: SagaId, request: ClientRequest) -> StoredSaga:
-        clock, delay_s = self._context.clock, RETRY_DELAY_S
+        clock = self._context.clock
+        delay_s = RETRY_DELAY_S
         end_s = clock.elapsed_s() + (HEARTBEAT_BUSY_TIMEOUT_S if isinstance(request, KeepAlive) else BUSY_TIMEOUT_S)
         while True:
             self._require_running()
             if self._supervisor.holds(saga_id):
-                stored, is_paused = await self._deliver(saga_id, request), False
+                stored = await self._deliver(saga_id, request)
+                is_paused = False
             else:
                 stored, is_paused = await self._load_and_deliver(saga_id, request, end_s)
             if stored is not None:
@@ -241,7 +244,8 @@ class ClientRunner:
 
     def _record_heartbeat(self, outline: Saga, request: ClientRequest, end_s: float) -> bool:
         """Keep the idle timeout from expiring while a request waits. Return whether that completes the request."""
-        session, at = outline.client, self._context.event_context()
+        session = outline.client
+        at = self._context.event_context()
         if not isinstance(request, Resume | Report):
             require_driver(outline, request.driver)
         if session is None or not guards.abort_applies(outline):

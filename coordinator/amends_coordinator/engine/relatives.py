@@ -84,7 +84,8 @@ class Relatives:
             return await self._call(parent, call)
         except PayloadError as error:
             message = clean_text(f"the child saga's input is invalid: {error}")
-            code, reason = "INVALID_ARGUMENT", "INVALID_INPUT"
+            code = "INVALID_ARGUMENT"
+            reason = "INVALID_INPUT"
             return AttemptResult(outcome=Outcome.REJECTED_SEALED, status_code=code, reason=reason, message=message)
         except (BuilderUnavailableError, StoppingError) as error:
             return AttemptResult(outcome=Outcome.NOT_SENT, message=clean_text(str(error)))
@@ -92,7 +93,8 @@ class Relatives:
             return AttemptResult(outcome=Outcome.UNKNOWN, message=clean_text(str(error)))
 
     async def _call(self, parent: Saga, call: Intent) -> AttemptResult:
-        link, plan = children.parent_link(parent, call), children.plan_of(parent, call)
+        link = children.parent_link(parent, call)
+        plan = children.plan_of(parent, call)
         aborter = parent_actor(parent.id) if guards.must_abort_child(parent, call) else None
         # A child that exists must be found even if its builder is down, or would now refuse the input.
         stored = await self._context.ledger.load_outline(call.child_id) if call.attempt > 1 else None
@@ -142,7 +144,8 @@ class Relatives:
                 raise PayloadError(f"it selects a participant that serves no service of {compiled.name}")
 
     async def deliver(self, saga: Saga) -> Links | None:
-        view, links = SagaView(saga), saga.links or Links()
+        view = SagaView(saga)
+        links = saga.links or Links()
         with suppress(*_TEMPORARY, BuilderUnavailableError):
             if children.owes_notice(view) and (handler := await self._handler_of(saga)) is not None:
                 for letter in tuple(saga.dead_letters)[links.notified :]:
@@ -195,7 +198,8 @@ class Relatives:
     def _request(
         self, parent: Saga, link: Parent, saga_id: SagaId, definition: StoredDefinition, value: bytes, *, span_id: str
     ) -> StartRequest:
-        settings, traceparent = self._context.settings, parent.traceparent
+        settings = self._context.settings
+        traceparent = parent.traceparent
         if settings.trace_ratio is not None:
             trace = trace_of(parent, ratio=settings.trace_ratio, parent_based=settings.trace_parent_based)
             traceparent = f"00-{trace.trace_id}-{span_id}-{int(trace.sampled):02x}"

@@ -103,7 +103,8 @@ class Waits:
 
     def of_saga(self, stored: StoredSaga) -> str:
         """Return what a saga waits for, if it does nothing else. `mapping` describes a wait for locks."""
-        saga, queue = stored.saga, stored.waits_for
+        saga = stored.saga
+        queue = stored.waits_for
         if queue is None:
             is_overdue = saga.due_time is not None and self._is_long_ago(saga.due_time)
             is_unclaimed = is_overdue and stored.owner is None and stored.paused_time is None

@@ -56,7 +56,8 @@ class Subscription:
         self.is_sending = False
         self.wakes = wakes
         self._latest_wakes = False
-        self._table, self._saga_id = table, saga_id
+        self._table = table
+        self._saga_id = saga_id
         self._error: Exception | None = None
         self._changed: asyncio.Future[None] | None = None
 
@@ -73,7 +74,8 @@ class Subscription:
     def offer(self, stored: StoredSaga) -> None:
         """Keep `stored` if it is newer. Versions may arrive in any order."""
         if stored.version > self.version and (self.takes_outlines or not stored.omitted_bytes):
-            self.latest, self.version = stored, stored.version
+            self.latest = stored
+            self.version = stored.version
             self._latest_wakes = self.wakes(stored.saga)
             if self._latest_wakes:
                 self._wake()
@@ -197,7 +199,8 @@ class WatchHub:
                                 raise UnknownSagaError(saga_id)
                     if sent.intent_count > UNPACED_INTENTS and (sent.is_due or subscription.latest is not None):
                         await self._pause(saga_id, sent, subscription)
-                    stored, is_known = await subscription.newer_than(sent.version), False
+                    stored = await subscription.newer_than(sent.version)
+                    is_known = False
         finally:
             self._watcher_count -= 1
 

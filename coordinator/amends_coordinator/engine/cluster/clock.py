@@ -25,7 +25,8 @@ class LedgerClock:
 
     def __init__(self, local: Clock) -> None:
         self._local = local
-        self.elapsed_s, self.fraction = local.elapsed_s, local.fraction
+        self.elapsed_s = local.elapsed_s
+        self.fraction = local.fraction
         self._anchor: tuple[int, float, int] | None = None  # a time, its monotonic time, and the lead to lose
 
     def now(self) -> Instant:

@@ -83,7 +83,8 @@ class Membership:
             self._next_heartbeat_s = began_s + 0.9 * context.settings.heartbeat_interval_s
 
     async def _read(self) -> ClusterView:
-        clock, node = self._context.clock, self._context.node
+        clock = self._context.clock
+        node = self._context.node
         began_s = clock.elapsed_s()
         view = await self._context.ledger.cluster()
         if all(member.node_id != node for member in view.members):
@@ -100,10 +101,12 @@ class Membership:
     async def _observe(self) -> None:
         context = self._context
         others = [member for member in (await self._read()).members if member.node_id != context.node]
-        previous_s, self._observed_s = self._observed_s, context.clock.elapsed_s()
+        previous_s = self._observed_s
+        self._observed_s = context.clock.elapsed_s()
         normal_s = max(context.settings.heartbeat_interval_s, 2 * self._round_s)
         self._round_s = self._observed_s - previous_s
-        known_s, self._silence_s = self._silence_s, {}
+        known_s = self._silence_s
+        self._silence_s = {}
         for member in others:
             beat = member.node_id, member.heartbeat_time
             watched_s = min(self._round_s, normal_s, MAX_ROUND_LEASES * member.lease_s)

@@ -40,7 +40,8 @@ class Retention:
         # Purging late by a tenth of the retention period is acceptable.
         self._interval_s = max(context.settings.sweep_interval_s, min(LONGEST_INTERVAL_S, self._keep_us / 1e7))
         self._unreported = 0
-        self._now, self._now_s = int(context.clock.now()), context.clock.elapsed_s()
+        self._now = int(context.clock.now())
+        self._now_s = context.clock.elapsed_s()
 
     async def run(self) -> None:
         """Purge and delete until cancelled or fenced. Returns at once if retention is off."""
@@ -64,7 +65,8 @@ class Retention:
 
     async def _purge_batch(self) -> float:
         """Purge one batch and return the delay before the next, in seconds."""
-        began_s, ended_before = self._context.clock.elapsed_s(), self._cutoff(self._keep_us)
+        began_s = self._context.clock.elapsed_s()
+        ended_before = self._cutoff(self._keep_us)
         count = await self._context.ledger.purge(ended_before=ended_before, limit=PURGE_BATCH_SIZE)
         if count:
             self._context.lease.renew(began_s)
@@ -79,11 +81,14 @@ class Retention:
 
     async def _delete_expired(self) -> float:
         """Look once at each saga that is old enough, and return the delay before the next pass, in seconds."""
-        ledger, cutoff = self._context.ledger, self._cutoff(self._delete_after_us)
-        after, unreported = Instant(0), 0
+        ledger = self._context.ledger
+        cutoff = self._cutoff(self._delete_after_us)
+        after = Instant(0)
+        unreported = 0
         while page := await ledger.find_expired(written_before=cutoff, after=after, limit=PURGE_BATCH_SIZE):
             for start in range(0, len(page.ids), PURGE_BATCH_SIZE):
-                began_s, batch = self._context.clock.elapsed_s(), page.ids[start : start + PURGE_BATCH_SIZE]
+                began_s = self._context.clock.elapsed_s()
+                batch = page.ids[start : start + PURGE_BATCH_SIZE]
                 if not await ledger.delete_expired(batch, written_before=cutoff):
                     break
                 unreported += len(batch)
@@ -101,7 +106,8 @@ class Retention:
         """Retention is irreversible, so a forward clock step is followed gradually, at twice the speed of real time."""
         clock = self._context.clock
         now_s = clock.elapsed_s()
-        self._now, self._now_s = min(clock.now(), self._now + round(2e6 * (now_s - self._now_s))), now_s
+        self._now = min(clock.now(), self._now + round(2e6 * (now_s - self._now_s)))
+        self._now_s = now_s
         return Instant(self._now - age_us)
 
     def _pause_s(self, began_s: float) -> float:

@@ -50,7 +50,8 @@ class Sweeper:
         self._wake = asyncio.Event()
         self.stopped = False
         self._failure: BaseException | None = None
-        self._must_release, self._must_reschedule = False, True
+        self._must_release = False
+        self._must_reschedule = True
         self._queued_count = 0
         self._queued_large_count = 0
         self._debounce: asyncio.TimerHandle | None = None
@@ -93,7 +94,8 @@ class Sweeper:
             self.sweep_soon()
         if not self.backlogged:
             return
-        pool, most = self._context.memory.small, self._context.settings.max_running_sagas
+        pool = self._context.memory.small
+        most = self._context.settings.max_running_sagas
         if min(self.free_slots() / most, pool.room_bytes / pool.limit_bytes) >= EARLY_SWEEP_FRACTION:
             self._wake.set()
 
@@ -139,7 +141,8 @@ class Sweeper:
             await self._recover()
             await self._supervisor.probation.flush(self._context.ledger)
             await move_sagas()
-            self.last_pass_time, self.last_pass_failed = self._context.clock.now(), False
+            self.last_pass_time = self._context.clock.now()
+            self.last_pass_failed = False
             self._context.uptime.record(self.last_pass_time)
         except LedgerUnavailableError as error:
             self.last_pass_failed = True
@@ -147,7 +150,8 @@ class Sweeper:
             self._context.telemetry.ledger_unavailable(error)
 
     async def _hand_over(self) -> None:
-        ledger, now = self._context.ledger, self._context.clock.now()
+        ledger = self._context.ledger
+        now = self._context.clock.now()
         if ledger.shared and await ledger.release_due(now, limit=CLAIM_BATCH_SIZE) == CLAIM_BATCH_SIZE:
             self.sweep_soon()
 
@@ -159,7 +163,8 @@ class Sweeper:
         if self._must_release:
             await self._context.ledger.release_orphans()
             # `Membership` keeps reporting a fenced node that this release has missed.
-            self._must_release, self._must_reschedule = False, True
+            self._must_release = False
+            self._must_reschedule = True
             self._wake.set()
 
     async def _notice_commands(self) -> None:
@@ -188,8 +193,11 @@ class Sweeper:
 
     async def _claim(self, limit: int) -> Claimed:
         """Adopt up to `limit` due sagas within the quotas and the memory budget."""
-        context, memory, queued_count = self._context, self._context.memory, self._queued_large_count
-        quotas, holds = context.quotas, context.holds
+        context = self._context
+        memory = self._context.memory
+        queued_count = self._queued_large_count
+        quotas = context.quotas
+        holds = context.holds
         # A hold is no outage, and a call that had no target gets one once a single participant serves its service.
         quotas.forget_silence(lambda name: bool(holds.covering("", name)) or len(context.directory.serving(name)) == 1)
         heads = quotas.begin_claim()

@@ -53,7 +53,10 @@ class ActiveCalls:
         self.due: deque[Call] = deque()
         self.running: dict[IntentKey, ActiveCall] = {}
         self._cancelling: dict[ActiveCall, asyncio.Future[None]] = {}
-        self._context, self._relatives, self._admission, self._on_ended = context, relatives, admission, on_ended
+        self._context = context
+        self._relatives = relatives
+        self._admission = admission
+        self._on_ended = on_ended
 
     def take_due(self, task: asyncio.Task[None] | None) -> ActiveCall:
         """Mark the first due call as running. Its task must pass it to `make`."""
@@ -64,9 +67,13 @@ class ActiveCalls:
 
     async def make(self, call: ActiveCall, writer: SagaWriter, now: Instant) -> None:
         """Make one attempt. The saga is read from `writer` at each use, so that a slow call keeps no old version."""
-        context, admission, effect = self._context, self._admission, call.effect
+        context = self._context
+        admission = self._admission
+        effect = call.effect
         step, direction = call.key
-        token, interrupted, ticket = context.pauses.enter(now), False, None
+        token = context.pauses.enter(now)
+        interrupted = False
+        ticket = None
         call.has_begun = True
         try:
             intent = writer.stored.saga.intent(step, direction)
@@ -77,7 +84,8 @@ class ActiveCalls:
                 or (context.router is not None and context.router.is_behind(writer.loaded_s))
             ):
                 await self._wait_until_ready(writer.loaded_s)
-                intent, now = writer.stored.saga.intent(step, direction) or intent, context.clock.now()
+                intent = writer.stored.saga.intent(step, direction) or intent
+                now = context.clock.now()
             interrupted = now - intent.attempt_start_time > PAUSE_US  # by the lease or a slow insert
             if writer.stored.saga.plan.child_call_count and intent.is_child:
                 answer = await self._relatives.call(writer.stored.saga, intent)

@@ -33,7 +33,8 @@ def batch_answers(
 
     The caller removes the returned answers from its queue once the merged decision is durable.
     """
-    merged, joined = first, list[AttemptEnded]()
+    merged = first
+    joined = list[AttemptEnded]()
     if not before.plan.fan_outs or len(before.intents) <= UNBATCHED_INTENTS or first.saga.state is not before.state:
         return merged, joined
     earlier: list[Decision] = []

@@ -63,14 +63,16 @@ class Backlogs:
     def add(self, key: QuotaKey, place: int, size_bytes: int) -> None:
         """Record that a saga waits in the ledger."""
         backlog = self._backlogs.setdefault(key, _Backlog(place))
-        backlog.first_place, backlog.grew_during_claim = min(backlog.first_place, place), True
+        backlog.first_place = min(backlog.first_place, place)
+        backlog.grew_during_claim = True
         backlog.saga_bytes = max(backlog.saga_bytes, size_bytes)
 
     def served(self, key: QuotaKey, size_bytes: int) -> None:
         """Record that a saga has left a head."""
         if (backlog := self._backlogs.get(key)) is not None:
             now_s = self._clock.elapsed_s()
-            backlog.served, backlog.served_s = backlog.served_until(now_s) + 1, now_s
+            backlog.served = backlog.served_until(now_s) + 1
+            backlog.served_s = now_s
             backlog.saga_bytes = max(backlog.saga_bytes, size_bytes)
 
     def saga_bytes(self, key: QuotaKey) -> int:
@@ -97,7 +99,8 @@ class Backlogs:
             is_whole: The claim was not cut short by its overall limit.
         """
         for key in room.keys() | taken.keys():
-            places, backlog = taken.get(key, []), self._backlogs.get(key)
+            places = taken.get(key, [])
+            backlog = self._backlogs.get(key)
             has_more = len(places) >= room.get(key, LEAST_REFILL) or not is_whole
             if not (has_more or (backlog and backlog.grew_during_claim)):
                 self._backlogs.pop(key, None)

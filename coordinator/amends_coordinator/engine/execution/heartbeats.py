@@ -36,7 +36,8 @@ class Heartbeats:
 
     def record(self, saga: Saga, at: EventContext, *, wait_s: float) -> bool:
         """Count the client as active for the next `wait_s` seconds. Return False if its idle timeout has expired."""
-        session, known = saga.client, self._latest.get(saga.id)
+        session = saga.client
+        known = self._latest.get(saga.id)
         if session is None:
             return False
         since = session.active_time if at.ledger_uptime is None else max(session.active_time, at.ledger_uptime.since)

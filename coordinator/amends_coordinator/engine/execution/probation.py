@@ -35,7 +35,8 @@ class Probation:
             self._adopted[stored.saga.id] = stored
 
     def written(self, stored: StoredSaga) -> None:
-        saga, before = stored.saga, self._adopted.get(stored.saga.id)
+        saga = stored.saga
+        before = self._adopted.get(stored.saga.id)
         if before is None or before.version == stored.version:
             return
         if saga.progress_time != before.saga.progress_time or not any(

@@ -18,7 +18,8 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.saga import Intent, IntentKey, Saga
     from amends_coordinator.ports.participants import Directory
 
-_LARGE, _UNTIL_SILENT = " (large)", " (until silent)"
+_LARGE = " (large)"
+_UNTIL_SILENT = " (until silent)"
 
 
 class Reach(FastStrEnum):
@@ -78,7 +79,8 @@ _key = lru_cache(maxsize=1_024)(QuotaKey)  # every write needs one
 
 def call_key(call: Intent, directory: Directory, saga_bytes: int) -> QuotaKey:
     """Return the key of a pending call's participant."""
-    service, reach = call.method.partition("/")[0], _SERVED
+    service = call.method.partition("/")[0]
+    reach = _SERVED
     if call.participant and not directory.may_serve(call.participant, service):
         reach = Reach.NOT_SERVING
     elif call.last_error and _found_other_code(call):

@@ -27,14 +27,16 @@ class SagaTasks:
 
     def __init__(self, saga_id: SagaId, telemetry: Telemetry) -> None:
         self.is_active = False
-        self._saga_id, self._telemetry = saga_id, telemetry
+        self._saga_id = saga_id
+        self._telemetry = telemetry
         self._main: asyncio.Task[None] | None = None
         self._sleep: asyncio.Future[None] | None = None
         self._children: dict[asyncio.Task[None], None] = {}  # ordered, so rehearsals repeat
         self._failure: BaseException | None = None
 
     async def __aenter__(self) -> None:
-        self._main, self.is_active = asyncio.current_task(), True
+        self._main = asyncio.current_task()
+        self.is_active = True
 
     async def __aexit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
         assert self._main is not None

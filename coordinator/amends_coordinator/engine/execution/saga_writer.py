@@ -70,15 +70,19 @@ class SagaWriter:
         self.definition = definition
         self.loaded_s = -math.inf
         self._step_bytes = 0 if saga.client is None else added_step_bytes(saga)
-        self._context, self._relatives, self._admission = context, relatives, admission
-        self._on_write, self._on_replaced = on_write, on_replaced
+        self._context = context
+        self._relatives = relatives
+        self._admission = admission
+        self._on_write = on_write
+        self._on_replaced = on_replaced
 
     async def write(self, event: Event, queued: deque[Event | Submission | None]) -> tuple[Decision, Saga]:
         """Decide an event and write what has changed. Return the decision and the saga that it was made on.
 
         Answers of a large fan-out that share the write are removed from the front of `queued`.
         """
-        context, admission = self._context, self._admission
+        context = self._context
+        admission = self._admission
         built: dict[StepName, bytes | None] = {}
         while True:
             before = self.stored.saga
@@ -118,7 +122,8 @@ class SagaWriter:
             return decision, before
 
     async def _append(self, decision: Decision) -> int:
-        context, records = self._context, decision.records
+        context = self._context
+        records = decision.records
         write = Write(
             saga=decision.saga,
             seen_version=self.stored.version,
@@ -150,7 +155,8 @@ class SagaWriter:
             return
 
     def _replace(self, current: StoredSaga) -> None:
-        context, saga = self._context, current.saga
+        context = self._context
+        saga = current.saga
         if current.owner != context.node:
             raise SagaLostError(f"saga {saga.id} is driven by {current.owner or 'nobody'} now")
         self.stored = StoredSaga(saga=saga, version=current.version, owner=current.owner)
@@ -165,7 +171,8 @@ class SagaWriter:
             self._admission.release_memory((event.step, event.direction))
 
     def _report(self, event: Event, before: Saga, decision: Decision) -> None:
-        saga, telemetry = decision.saga, self._context.telemetry
+        saga = decision.saga
+        telemetry = self._context.telemetry
         if telemetry.records_attempts:
             telemetry.saga_written(before, decision)
         for intent in decision.records.intents:
@@ -177,7 +184,8 @@ class SagaWriter:
         self._on_write(self.stored)
 
     def _report_attempt(self, event: AttemptEnded) -> None:
-        saga, telemetry = self.stored.saga, self._context.telemetry
+        saga = self.stored.saga
+        telemetry = self._context.telemetry
         if event.answer.child is not None or event.answer.full_limit:
             return  # a child has metrics of its own, and a call that was turned away has had no attempt
         if event.answer.outcome is _NOT_SENT:

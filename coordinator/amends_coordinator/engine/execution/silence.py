@@ -44,7 +44,8 @@ class Silence(Struct):
     def record(self, answer: AttemptResult, now_s: float, normal_limit: int) -> None:
         """Throttle the participant after too many attempts without a reply, or raise the limit after a reply."""
         if answer.outcome is _SUCCEEDED or got_reply(answer):
-            self.since_s, self.unanswered = now_s, 0
+            self.since_s = now_s
+            self.unanswered = 0
             if self.throttle:
                 self.throttle = self.throttle + 1 if self.throttle < normal_limit else 0
         elif not (answer.full_limit or answer.others_answered):

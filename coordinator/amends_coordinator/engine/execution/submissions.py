@@ -74,11 +74,13 @@ class Submissions:
 
     async def serve(self, driver: Decider, submission: Submission) -> None:
         """Decide a request and complete its future. Only the task that is deciding may call this."""
-        result, stored = submission.result, None
+        result = submission.result
+        stored = None
         if result.cancelled():
             return
         self.stop_lingering()
-        self.expects_request, self.evicted = True, False
+        self.expects_request = True
+        self.evicted = False
         try:
             await self._decide(driver, submission.request)
             stored = driver.stored
@@ -109,5 +111,6 @@ class Submissions:
             return False
 
     def _release(self, driver: Decider, evicted: bool, /) -> None:
-        self.expects_request, self.evicted = False, evicted
+        self.expects_request = False
+        self.evicted = evicted
         driver.exit_if_idle()

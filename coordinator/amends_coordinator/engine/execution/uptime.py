@@ -36,7 +36,8 @@ class UptimeTracker:
 
     def record_members(self, members: Set[NodeId], now: Instant) -> bool:
         """Record the unfenced nodes, and return whether any has left."""
-        left, self._members = self._members - members, members
+        left = self._members - members
+        self._members = members
         self._left_times.update(dict.fromkeys(left, now))
         return bool(left)
 

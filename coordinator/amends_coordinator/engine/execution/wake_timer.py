@@ -34,14 +34,16 @@ class WakeTimer:
         when_s = loop.time() + max(0, self.time - now) / 1e6
         if self._handle is None or when_s < self._handle_s:
             self.cancel()
-            self._handle, self._handle_s = loop.call_at(when_s, self._fire, on_due), when_s
+            self._handle = loop.call_at(when_s, self._fire, on_due)
+            self._handle_s = when_s
 
     def cancel(self) -> None:
         if self._handle is not None:
             self._handle.cancel()
 
     def _fire(self, on_due: Callable[[], None]) -> None:
-        self._handle, now = None, self._clock.now()
+        self._handle = None
+        now = self._clock.now()
         if self.time is not None and now >= self.time:
             on_due()
         else:

@@ -80,7 +80,8 @@ class IdleSagas:
         entry.release(evicted)
 
     def _expire(self, due_s: float) -> None:
-        loop, self._timer = asyncio.get_running_loop(), None
+        loop = asyncio.get_running_loop()
+        self._timer = None
         while self._entries:
             end_s = next(iter(self._entries.values())).end_s
             if end_s > max(due_s, loop.time()):

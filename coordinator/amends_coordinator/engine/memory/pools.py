@@ -125,7 +125,8 @@ class MemoryBudget:
             share.size_bytes = size_bytes
             return
         self._count(share, -share.size_bytes)
-        share.pool, share.size_bytes = pool, size_bytes
+        share.pool = pool
+        share.size_bytes = size_bytes
         if pool.is_full and not share.is_leaving:
             share.is_leaving = size_bytes > share.admitted_bytes * GROWTH_BEFORE_LEAVING
             self.large_backlogged |= share.is_leaving and pool is self.large

@@ -115,7 +115,9 @@ class SizeLimits:
         """Raise `CommandRefusedError` if a client-driven saga, which already includes the `new` steps, is too large."""
         if self._is_exempt(saga) or not isinstance(saga.plan, ClientPlan) or new[0].role is StepRole.COMMIT:
             return
-        stored_bytes, later_bytes, owed_bytes = saga.payload_bytes, 0, 0
+        stored_bytes = saga.payload_bytes
+        later_bytes = 0
+        owed_bytes = 0
         for step in new:
             stored_bytes += len(step.request)
             later_bytes += _later_literal_bytes(step)
@@ -171,7 +173,10 @@ def _forecast(
     saga: Saga, definition: CompiledDefinition, stored_bytes: int, current: StepName | None, *, measure: bool
 ) -> _Forecast:
     """Add the requests and the output that are still to be built. Future responses count as empty."""
-    plan, action_bytes, forward_only_bytes, compensation_bytes = definition.plan, 0, 0, 0
+    plan = definition.plan
+    action_bytes = 0
+    forward_only_bytes = 0
+    compensation_bytes = 0
     for step in plan.steps:
         calls = _calls(saga, step, is_current=current is not None and declared_name(current) == step.name)
         if calls and (size := definition.size_of(step.name, ACTION)) is not None:

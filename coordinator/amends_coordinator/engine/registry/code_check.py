@@ -62,7 +62,8 @@ class CodeCheck:
         may_see: Callable[[str], bool],
         declared: Mapping[str, DeclaredSaga],
     ) -> None:
-        history, remote = registry.history, registry.stored_services()
+        history = registry.history
+        remote = registry.stored_services()
         had = dict(remote)
         for row in history.deployments():
             had[row.participant] = had.get(row.participant, frozenset()) | history.codes[row.code_version].services
@@ -70,7 +71,10 @@ class CodeCheck:
         names = {name} if name else owners
         self.owners = sorted(owners) if name and name not in had else []
         self.candidates = [] if names else sorted(had)
-        self._code, self._names, self._may_see, self._declared = code, names, may_see, declared
+        self._code = code
+        self._names = names
+        self._may_see = may_see
+        self._declared = declared
         self._is_embedded = names.isdisjoint(remote)
         self._former = {service for each in names for service in had.get(each, ())}
         others = remote.keys() - names
@@ -106,7 +110,8 @@ class CodeCheck:
     def _problems_of(
         self, sagas: SagaProgress, key: tuple[str, str], *, builds_input: bool = False
     ) -> Iterator[tuple[str, Problem]]:
-        (definition, compiled), template = self._definitions[key], key[1] if key[0] == TEMPLATE_NAME else ""
+        definition, compiled = self._definitions[key]
+        template = key[1] if key[0] == TEMPLATE_NAME else ""
         if (handler := compiled.plan.on_dead_letter) is not None:
             yield from self._problems_of(_unstarted(handler, sagas), (handler.name, handler.version))
         calls = list(remaining_calls(sagas, definition, template, compiled.payload_builders))
@@ -132,7 +137,8 @@ class CodeCheck:
 
     def _child_problems(self, parents: SagaProgress, call: RemainingCall) -> Iterator[tuple[str, Problem]]:
         """Compare the code with a child that has not started. Only its parent reads its output."""
-        child, key = _unstarted(call.call.saga, parents), (call.call.saga.name, call.call.saga.version)
+        child = _unstarted(call.call.saga, parents)
+        key = (call.call.saga.name, call.call.saga.version)
         problems = self._problems_of(child, key, builds_input=not call.call.request.forwards_message)
         for step, problem in chain(problems, self._client_problems(child, key)):
             if step:
@@ -141,7 +147,8 @@ class CodeCheck:
     def _client_problems(self, sagas: SagaProgress, key: tuple[str, str]) -> Iterator[tuple[str, Problem]]:
         if sagas.state is not SagaState.RUNNING:  # A saga that rolls back needs nothing more from its client.
             return
-        (name, version), (definition, compiled) = key, self._definitions[key]
+        name, version = key
+        definition, compiled = self._definitions[key]
         if name != TEMPLATE_NAME:
             if declared := self._declared.get(name):
                 yield from declared_problems(sagas, definition, compiled.schema, declared, self._code)

@@ -29,7 +29,9 @@ class CodeHistory:
     """
 
     def __init__(self, store: DeploymentStore, clock: Clock, telemetry: Telemetry) -> None:
-        self._store, self._clock, self._telemetry = store, clock, telemetry
+        self._store = store
+        self._clock = clock
+        self._telemetry = telemetry
         self._rows: dict[str, Deployment] = {}
         self._lock = asyncio.Lock()
         self.codes: dict[str, Code] = {}
@@ -45,9 +47,11 @@ class CodeHistory:
         async with self._lock:
             if self.read_s > unless_after_s:
                 return
-            began_s, rows = self._clock.elapsed_s(), await self._store.deployments(self._rows)
+            began_s = self._clock.elapsed_s()
+            rows = await self._store.deployments(self._rows)
             if rows.keys() != self._rows.keys():
-                self.codes, self._rows = await self._parsed(rows), rows
+                self.codes = await self._parsed(rows)
+                self._rows = rows
             self.read_s = began_s
 
     async def record(self, participant: str, content: bytes, *, is_start: bool, since: Instant | None = None) -> None:
@@ -55,7 +59,8 @@ class CodeHistory:
 
         `since` dates code that ran under an older release, which kept no history.
         """
-        version, earlier = code_digest(content), self.deployments(participant)
+        version = code_digest(content)
+        earlier = self.deployments(participant)
         if all(each.code_version != version for each in (earlier[-1:] if is_start else earlier)):
             time = max([since or self._clock.now(), *(Instant(each.created_time + 1) for each in earlier)])
             await self._store.put_deployment(Deployment(participant, time, version, content))

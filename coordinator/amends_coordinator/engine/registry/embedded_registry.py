@@ -53,8 +53,11 @@ class EmbeddedRegistry(Registry):
     ) -> None:
         super().__init__(ledger=ledger, clock=clock, telemetry=telemetry, lease_us=lease_us, grants=grants)
         assert own.descriptors is not None
-        self._name, self._services, self._descriptors = own.participant, frozenset(own.services), own.descriptors
-        services, now = tuple(sorted(own.services)), clock.now()
+        self._name = own.participant
+        self._services = frozenset(own.services)
+        self._descriptors = own.descriptors
+        services = tuple(sorted(own.services))
+        now = clock.now()
         self._code = own.code()
         instance = InstanceRow(
             participant=own.participant,

@@ -159,7 +159,8 @@ class KnownParticipants:
         by_service: dict[str, list[InstanceRow]] = {}
         by_participant: dict[tuple[str, str], list[InstanceRow]] = {}
         for name in sorted(self._participants):
-            latest, methods = self._participants[name].services, self._barrier_methods[name]
+            latest = self._participants[name].services
+            methods = self._barrier_methods[name]
             for row in self.instances_of(name):
                 if row.barrier_methods is None:
                     row = self._instances[name][row.instance_id] = replace(row, barrier_methods=methods)  # noqa: PLW2901 - kept for the next call

@@ -174,7 +174,8 @@ class Registry:
             await self._remove_expired(now)
             is_unchanged = self._has_participant(participant) and self._has_instance(instance)
             # Instances of two versions overwrite each other in the participant's row with each renewal.
-            key, digest = (instance.participant, instance.instance_id), sha256(participant.descriptors).digest()
+            key = (instance.participant, instance.instance_id)
+            digest = sha256(participant.descriptors).digest()
             has_same_types = announcement.descriptors is None or self._digests.get(key) == digest
             is_renewal = is_unchanged or (has_same_types and self._has_instance(instance))
             if self._ledger.shared or not is_unchanged or self._is_half_expired(instance, now):
@@ -251,7 +252,8 @@ class Registry:
         now = self._clock.now()
         if generation == self._known.generation and now < expiry_time:  # each step of a client asks
             return known_sources
-        grants, sources = self._grants, list[TypeSource]()
+        grants = self._grants
+        sources = list[TypeSource]()
         for name, files in self.schemas().items():
             served = self._services_of(name)
             may_serve = None if grants is None else partial(grants.may_serve, name, served)
@@ -273,7 +275,8 @@ class Registry:
 
     def possible_services(self, participant: str, wanted: Iterable[str]) -> frozenset[str] | None:
         """See `Directory.possible_services`."""
-        grants, served = self._grants, self._services_of(participant)
+        grants = self._grants
+        served = self._services_of(participant)
         if grants is None or not (served or grants.reserves(participant)):
             return None
         return served | {service for service in wanted if grants.may_serve(participant, served, service)}
@@ -337,7 +340,8 @@ class Registry:
         if announcement.descriptors is None:
             if known is None:
                 raise UnknownParticipantError(name)
-            descriptors, schema = known.descriptors, self._known.schema(name)
+            descriptors = known.descriptors
+            schema = self._known.schema(name)
         else:
             schema = announcement.descriptors
             descriptors = schema.SerializeToString(deterministic=True)

@@ -64,7 +64,9 @@ class VersionRouter:
     """
 
     def __init__(self, registry: Registry, *, has_embedded_peers: bool) -> None:
-        self._registry, self._history, self._has_embedded_peers = registry, registry.history, has_embedded_peers
+        self._registry = registry
+        self._history = registry.history
+        self._has_embedded_peers = has_embedded_peers
         self._codes = registry.history.codes
         self._generation = registry.generation
         self._undoubted: set[tuple[object, ...]] = set()
