@@ -135,7 +135,7 @@ class _DescriptorFetcher:
 
     async def _services(self) -> list[str]:
         response = await self._query("its services", list_services="")
-        listed = [each.name for each in response.list_services_response.service]
+        listed = [listed.name for listed in response.list_services_response.service]
         found = sorted({name for name in listed if not is_infrastructure_service(name)})
         if not found:
             raise NotDescribedError(

@@ -203,7 +203,7 @@ async def _ask_services(
     context: DriverContext, family: Sequence[CompiledDefinition], kind: Descriptor, call: CallRequest
 ) -> AttemptResult | None:
     """Return the answer of the first function service that has the class, or else of one that could not be asked."""
-    files = {key: file for each in family for key, file in each.function_services.items()}
+    files = {key: file for member in family for key, file in member.function_services.items()}
     packed = Any(type_url=TYPE_URL_PREFIX + kind.full_name, value=call.request).SerializeToString()
     call = replace(call, request=packed, parses=family[0].parser_of(Any.DESCRIPTOR.full_name))
     failure = None

@@ -280,12 +280,12 @@ class WatchHub:
     async def _poll(self, ids: list[SagaId]) -> None:
         with suppress(LedgerUnavailableError):  # subscribers keep waiting through an outage
             for saga_id, version in (await self._context.ledger.write_counts(ids, is_poll=True)).items():
-                if any(each.version < version for each in self._subscriptions.get(saga_id, ())):
+                if any(subscription.version < version for subscription in self._subscriptions.get(saga_id, ())):
                     await self._reload(saga_id)
 
     async def _reload(self, saga_id: SagaId) -> None:
         ledger = self._context.ledger
-        takes_outline = all(each.takes_outlines for each in self._subscriptions[saga_id])
+        takes_outline = all(subscription.takes_outlines for subscription in self._subscriptions[saga_id])
         try:
             if (stored := await (ledger.load_outline if takes_outline else ledger.load)(saga_id)) is not None:
                 self.publish(stored)

@@ -134,7 +134,9 @@ class ActiveCalls:
         """Cancel or drop the calls whose attempts another writer has closed."""
         for key in [key for key in self.running if not _is_in_flight(saga, key)]:
             self.cancel(key)
-        self.due = deque(each for each in self.due if _is_in_flight(saga, (each.step, DIRECTION_OF[type(each)])))
+        self.due = deque(
+            effect for effect in self.due if _is_in_flight(saga, (effect.step, DIRECTION_OF[type(effect)]))
+        )
 
 
 def _is_in_flight(saga: Saga, key: IntentKey) -> bool:

@@ -40,7 +40,7 @@ class Probation:
         if before is None or before.version == stored.version:
             return
         if saga.progress_time != before.saga.progress_time or not any(
-            each.in_flight and not each.by_client for each in saga.intents
+            intent.in_flight and not intent.by_client for intent in saga.intents
         ):
             self.clear(saga.id)
 

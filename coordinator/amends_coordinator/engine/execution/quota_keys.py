@@ -55,7 +55,7 @@ class QuotaKey(NamedTuple):
     def of_queue(queue: WaitReason) -> QuotaKey:
         """Invert `queue`."""
         target = queue.name.partition(" at ")[2]
-        reach = next(each for each in Reach if each.value in target)
+        reach = next(reach for reach in Reach if reach.value in target)
         return QuotaKey(target.partition(" ")[0], reach, _LARGE in target, queue.method, _UNTIL_SILENT in target)
 
 
@@ -100,8 +100,8 @@ def pending_keys(
     intents = saga.intents
     pending = {key: route for key, route in intents.pending.items() if key not in queued} if queued else intents.pending
     keys: tuple[QuotaKey, ...] = ()
-    for each in dict(zip(pending.values(), pending, strict=True)).values():
-        call = intents.by_key[each]
+    for intent_key in dict(zip(pending.values(), pending, strict=True)).values():
+        call = intents.by_key[intent_key]
         if call.method and (key := call_key(call, directory, saga_bytes)) not in keys:
             keys += (key,)
     return keys

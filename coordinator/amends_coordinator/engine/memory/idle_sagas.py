@@ -67,7 +67,7 @@ class IdleSagas:
 
     def _shrink(self, pool: Pool) -> None:
         while pool.must_drop_idle:
-            share = next(each for each in self._entries if each.pool is pool and not each.is_leaving)
+            share = next(entry for entry in self._entries if entry.pool is pool and not entry.is_leaving)
             self._memory.evict(share)
             self._release(share, evicted=True)
 

@@ -67,7 +67,7 @@ class CodeCheck:
         had = dict(remote)
         for row in history.deployments():
             had[row.participant] = had.get(row.participant, frozenset()) | history.codes[row.code_version].services
-        owners = {each for each in had if not remote or had[each] & code.services}
+        owners = {participant for participant in had if not remote or had[participant] & code.services}
         names = {name} if name else owners
         self.owners = sorted(owners) if name and name not in had else []
         self.candidates = [] if names else sorted(had)
@@ -76,23 +76,23 @@ class CodeCheck:
         self._may_see = may_see
         self._declared = declared
         self._is_embedded = names.isdisjoint(remote)
-        self._former = {service for each in names for service in had.get(each, ())}
+        self._former = {service for participant in names for service in had.get(participant, ())}
         others = remote.keys() - names
-        self._foreign = {service for each in others for service in remote[each]}
-        self._deployments = [each for each in history.deployments() if each.participant not in others]
-        self._earlier = [history.codes[each.code_version] for each in self._deployments]
+        self._foreign = {service for participant in others for service in remote[participant]}
+        self._deployments = [deployment for deployment in history.deployments() if deployment.participant not in others]
+        self._earlier = [history.codes[deployment.code_version] for deployment in self._deployments]
         self._definitions: dict[tuple[str, str], tuple[SagaDefinition, CompiledDefinition]] = {}
         self._problems: dict[tuple[object, ...], list[Problem]] = {}
 
     async def run(self, ledger: Ledger, catalog: Catalog) -> list[Incompatibility]:
         """Return the findings, sorted by definition, step and field. Raises `DescriptorError` for a declared output."""
-        counts = await ledger.count_progress([each.created_time for each in self._deployments])
+        counts = await ledger.count_progress([deployment.created_time for deployment in self._deployments])
         for name, version in {key for sagas in counts for key in _definitions_of(sagas)}:
             with suppress(UnreadableDefinitionError, DescriptorError):  # no code can run these sagas
                 if (stored := await ledger.get_definition(name, DefinitionVersion(version))) is not None:
-                    for each in await to_thread(catalog.family, stored):
-                        compiled = await to_thread(catalog.compiled, each)
-                        self._definitions[each.name, each.version] = parse_definition(each), compiled
+                    for member in await to_thread(catalog.family, stored):
+                        compiled = await to_thread(catalog.compiled, member)
+                        self._definitions[member.name, member.version] = parse_definition(member), compiled
         return await to_thread(self._findings, counts)
 
     def _findings(self, counts: Mapping[SagaProgress, int]) -> list[Incompatibility]:
@@ -117,23 +117,23 @@ class CodeCheck:
         calls = list(remaining_calls(sagas, definition, template, compiled.payload_builders))
         if builds_input and (builder := compiled.payload_builders.get("")):
             calls.append(RemainingCall(Step(name="(input)"), Direction.LOOKUP, Call(method=builder), frozenset()))
-        for each in calls:
-            if each.call.HasField("saga"):
-                yield from self._child_problems(sagas, each)
+        for call in calls:
+            if call.call.HasField("saga"):
+                yield from self._child_problems(sagas, call)
                 continue
-            if not self._answers_for(each.call.method, each.step.participant):
+            if not self._answers_for(call.call.method, call.step.participant):
                 continue
-            place = key, each.step.name, each.direction, sagas.period
+            place = key, call.step.name, call.direction, sagas.period
             if place not in self._problems:
                 # The code that served the method when the sagas started comes first.
-                ran = [code for code in self._earlier[: sagas.period] if each.call.method in code.signatures]
+                ran = [code for code in self._earlier[: sagas.period] if call.call.method in code.signatures]
                 earlier = [ran[-1], *self._earlier] if ran else []
-                self._problems[place] = list(call_problems(compiled, each, self._code, earlier))
+                self._problems[place] = list(call_problems(compiled, call, self._code, earlier))
             for problem in self._problems[place]:
                 # This code can read a response that it has yet to return.
-                source = compiled.plan.by_name[StepName(problem.source)] if problem.source in each.unanswered else None
+                source = compiled.plan.by_name[StepName(problem.source)] if problem.source in call.unanswered else None
                 if source is None or source.declared.action.method not in self._code.methods:
-                    yield each.call.method if template else each.step.name, problem
+                    yield call.call.method if template else call.step.name, problem
 
     def _child_problems(self, parents: SagaProgress, call: RemainingCall) -> Iterator[tuple[str, Problem]]:
         """Compare the code with a child that has not started. Only its parent reads its output."""
@@ -157,10 +157,12 @@ class CodeCheck:
             method = step.action.method
             if (own := self._code.signatures.get(method)) is None or not self._answers_for(method, step.participant):
                 continue
-            for each in sorted(each for each in sagas.steps if (each.template, each.step) == (version, step.name)):
-                if (key, each) not in self._problems:
-                    self._problems[key, each] = list(resume_problems(each, compiled.schema.method(method), own))
-                yield from ((method, problem) for problem in self._problems[key, each])
+            for progress in sorted(
+                candidate for candidate in sagas.steps if (candidate.template, candidate.step) == (version, step.name)
+            ):
+                if (key, progress) not in self._problems:
+                    self._problems[key, progress] = list(resume_problems(progress, compiled.schema.method(method), own))
+                yield from ((method, problem) for problem in self._problems[key, progress])
 
     def _answers_for(self, method: str, participant: str) -> bool:
         service = method.partition("/")[0]
@@ -172,7 +174,7 @@ class CodeCheck:
 
 
 def _definitions_of(sagas: SagaProgress) -> set[tuple[str, str]]:
-    return {(TEMPLATE_NAME, each.template) for each in sagas.steps if each.template} | {(sagas.name, sagas.version)}
+    return {(TEMPLATE_NAME, step.template) for step in sagas.steps if step.template} | {(sagas.name, sagas.version)}
 
 
 def _unstarted(definition: StoredDefinition | SagaDefinition, starters: SagaProgress) -> SagaProgress:

@@ -97,7 +97,7 @@ class EmbeddedRegistry(Registry):
         return sorted(found)
 
     def participants(self) -> Sequence[Announced]:
-        others = (each for each in super().participants() if each.participant.name != self._name)
+        others = (participant for participant in super().participants() if participant.participant.name != self._name)
         return sorted((self._own, *others), key=lambda each: each.participant.name)
 
     def schemas(self) -> dict[str, FileDescriptorSet]:
@@ -127,7 +127,11 @@ class EmbeddedRegistry(Registry):
 
 def unserved_calls(plan: Plan, participants: Sequence[Announced], own_services: Container[str]) -> list[str]:
     """Describe the calls of a plan that an application with `own_services` cannot make."""
-    known = {(each.participant.name, name) for each in participants for name in each.participant.services}
+    known = {
+        (participant.participant.name, name)
+        for participant in participants
+        for name in participant.participant.services
+    }
     faults: dict[str, None] = {}
     if plan.built_by and all(name != plan.built_by for _, name in known):
         faults[f"this application does not serve {plan.built_by}: add it to services= of amends.embedded"] = None

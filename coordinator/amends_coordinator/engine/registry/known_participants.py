@@ -168,7 +168,7 @@ class KnownParticipants:
                     by_service.setdefault(service, []).append(row)
                     by_participant.setdefault((name, service), []).append(row)
         self._services = {
-            name: frozenset(row.services).union(*(each.services for each in self.instances_of(name)))
+            name: frozenset(row.services).union(*(instance.services for instance in self.instances_of(name)))
             for name, row in self._participants.items()
         }
         self._by_service = {service: tuple(rows) for service, rows in by_service.items()}

@@ -305,7 +305,7 @@ class Registry:
             return self.instances(service=service, participant=heirs[0])
         for row in rows:
             if row.lease_end_time <= now:
-                return [each for each in rows if each.lease_end_time > now]
+                return [row for row in rows if row.lease_end_time > now]
         return list(rows)
 
     async def _record_code(self, announcement: Announcement) -> str:

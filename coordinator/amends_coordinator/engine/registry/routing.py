@@ -106,7 +106,9 @@ class VersionRouter:
             self._undoubted.add((request.participant, request.method, request.direction, reads))
             return request, None
         checked: set[int] = set()
-        found = ((version, each.mismatch or _mismatch(each.differences, stored, checked)) for version, each in doubts)
+        found = (
+            (version, doubt.mismatch or _mismatch(doubt.differences, stored, checked)) for version, doubt in doubts
+        )
         mismatches = {version: mismatch for version, mismatch in found if mismatch}
         metadata = request.metadata
         if checked:
@@ -137,10 +139,16 @@ class VersionRouter:
         """Compare each version with all others, and return those that may be unable to serve a call."""
         # A name that is not stored belongs to an embedded application, which may have been renamed or moved out.
         foreign = self._registry.stored_services().keys() - {participant}
-        known = sorted({each.code_version for each in self._history.deployments() if each.participant not in foreign})
+        known = sorted(
+            {
+                deployment.code_version
+                for deployment in self._history.deployments()
+                if deployment.participant not in foreign
+            }
+        )
         doubts: list[tuple[str, _Comparison]] = []
         for version in versions:
-            others = [self._codes[each] for each in known if each != version]
+            others = [self._codes[other] for other in known if other != version]
             if any(found := _compare(self._codes.get(version), others, method, direction, reads)):
                 doubts.append((version, found))
         return doubts
@@ -153,15 +161,17 @@ def _compare(
         return _Comparison()
     if method not in code.methods:
         return _Comparison(MISSING_METHOD.format(method=method))
-    others = [each for each in others if method in each.signatures]
+    others = [other for other in others if method in other.signatures]
     for path in reads:
-        own, *theirs = (response_difference(path, each, method, accepts_default=True) for each in (code, *others))
+        own, *theirs = (
+            response_difference(path, candidate, method, accepts_default=True) for candidate in (code, *others)
+        )
         if own is not None and None in theirs:
             return _Comparison(str(own))
     distinct = {
-        (each.key, str(field_rule(each.path[-1]))): each  # the rule has the default
+        (difference.key, str(field_rule(difference.path[-1]))): difference  # the rule has the default
         for other in others
-        for each in request_differences(
+        for difference in request_differences(
             other.signatures[method].input_type, code, method, is_action=direction is ACTION
         )
     }
