@@ -23,7 +23,8 @@ def merge_groups(parts: Iterable[LetterGroup], *, detailed: bool) -> list[Letter
         details = (group.error_reason, group.participant, group.step, group.definition_name)
         key = (group.method, group.reason, group.last_code, *details)
         if seen := groups.get(key):
-            oldest, newest = min(seen.oldest_time, group.oldest_time), max(seen.newest_time, group.newest_time)
+            oldest = min(seen.oldest_time, group.oldest_time)
+            newest = max(seen.newest_time, group.newest_time)
             group = replace(group, count=seen.count + group.count, oldest_time=oldest, newest_time=newest)
         groups[key] = group
     return [groups[key] for key in sorted(groups, key=lambda key: (-groups[key].count, key))]

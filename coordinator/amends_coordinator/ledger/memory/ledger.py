@@ -130,8 +130,10 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
                 return write.seen_version + 1
             raise SupersededError(self._readable(stored))
         record.stored = replace(stored, saga=merged(stored.saga, write), version=stored.version + 1)
-        record.goes_first, record.waits_for = goes_first(write.saga), write.waits_for
-        record.write_number, record.written_by = write.number, node
+        record.goes_first = goes_first(write.saga)
+        record.waits_for = write.waits_for
+        record.write_number = write.number
+        record.written_by = node
         record.participants = record.participants.union(write.client_participants)
         return record.stored.version
 
@@ -236,7 +238,8 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
         if (write := resuming_write(stored, node, now)) is not None:
             saga = merged(stored.saga, write)
             record.stored = replace(stored, saga=saga, version=stored.version + 1, paused_time=None)
-            record.goes_first, record.waits_for = goes_first(saga), None
+            record.goes_first = goes_first(saga)
+            record.waits_for = None
 
     async def reschedule_future(self, now: Instant) -> None:
         await self._writing()
@@ -259,7 +262,8 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
         )
         for _, saga_id in over[:limit]:
             record = self.store.records[saga_id]
-            record.stored, record.write_number = purged(record), None
+            record.stored = purged(record)
+            record.write_number = None
             record.participants = frozenset()
         return len(over[:limit])
 
@@ -269,7 +273,8 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
         roots: list[tuple[SagaId, Instant, list[Child]]] = []
         children: list[Child] = []
         for record in sorted(self.store.records.values(), key=lambda each: each.stored.saga.updated_time):
-            saga, has_expired = record.stored.saga, _has_expired(record, written_before)
+            saga = record.stored.saga
+            has_expired = _has_expired(record, written_before)
             if saga.state.ended and after < saga.updated_time < written_before and len(times) < limit:
                 times.append(saga.updated_time)
             if saga.links is not None and saga.links.parent is not None:
@@ -570,7 +575,8 @@ def _has_wanted_parent(wanted: SagaFilter, record: Record) -> bool:
 
 
 def _is_served(wanted: SagaFilter, record: Record) -> bool:
-    served, plan = wanted.served_by, record.stored.saga.plan
+    served = wanted.served_by
+    plan = record.stored.saga.plan
     if served is None:
         return True
     by_definition = plan.name in served.names or (plan.name, plan.version) in served.versions

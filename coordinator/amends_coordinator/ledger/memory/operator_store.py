@@ -51,7 +51,8 @@ class MemoryOperatorStore(MemoryAccess):
         if (saga := apply(record.stored.saga, write)) is None:
             raise SupersededError(self._readable(record.stored))
         _change(record, saga)
-        record.goes_first, record.waits_for = goes_first(write.saga), write.waits_for
+        record.goes_first = goes_first(write.saga)
+        record.waits_for = write.waits_for
         if audit is not None:
             self.store.audit[audit.id] = audit
         return record.stored.version
@@ -69,7 +70,8 @@ class MemoryOperatorStore(MemoryAccess):
         aborted = accept_abort(saga, failure)
         if aborted is not None and aborted is not saga:
             _change(record, aborted)
-            record.goes_first, record.waits_for = True, None
+            record.goes_first = True
+            record.waits_for = None
             self.store.audit[audit.id] = audit
         return AbortResult(accepted=aborted is not None, stored=outline(self._readable(record.stored)))
 

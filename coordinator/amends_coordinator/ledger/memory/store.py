@@ -255,7 +255,8 @@ def _planned(make_plan: Callable[[StoredDefinition], Plan], definition: StoredDe
 
 def outline(stored: StoredSaga) -> StoredSaga:
     """Empty the payloads that a SQL ledger would not read. See `Ledger.load_outline`."""
-    saga, plan = stored.saga, stored.saga.plan
+    saga = stored.saga
+    plan = stored.saga.plan
     steps = plan.added.values() if isinstance(plan, ClientPlan) else ()
     omitted_bytes = sum(map(_omitted_bytes, (*saga.intents, *saga.dead_letters, *steps)))
     if omitted_bytes <= SMALL_SAGA_BYTES:
@@ -263,7 +264,8 @@ def outline(stored: StoredSaga) -> StoredSaga:
     if isinstance(plan, ClientPlan):
         plan = dataclasses.replace(plan, added=plan.added.updated({step.name: _emptied(step) for step in steps}))
     omitted_intents = {intent.key: size for intent in saga.intents if (size := _omitted_bytes(intent))}
-    intents, letters = tuple(map(_emptied, saga.intents)), tuple(map(_emptied, saga.dead_letters))
+    intents = tuple(map(_emptied, saga.intents))
+    letters = tuple(map(_emptied, saga.dead_letters))
     saga = replace(saga, plan=plan, intents=IndexedIntents.of(intents), dead_letters=IndexedDeadLetters.of(letters))
     return replace(stored, saga=saga, omitted_bytes=omitted_bytes, omitted_intents=omitted_intents)
 

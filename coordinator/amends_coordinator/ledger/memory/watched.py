@@ -106,7 +106,8 @@ class WatchedLedger(MemoryLedger):
         claimed = await super().claim(now=now, limit=limit, held=held, room=room)
         if claimed.locks_pending:
             return claimed
-        due_time, began_s = self._next_due_time(), self._clock.elapsed_s()
+        due_time = self._next_due_time()
+        began_s = self._clock.elapsed_s()
         await self._idle(due_time)  # A claimed saga is due, so only an empty result is delayed.
         if due_time is not None:
             self._watcher.skipped(self._clock.elapsed_s() - began_s)

@@ -59,7 +59,8 @@ class WriteConnection:
             DataRefusedError: The database rejected the data.
             LockWaitError: A lock wait timed out. `wait_briefly` shortens that timeout.
         """
-        conflicts, begin = 0, begin or partial(self._dialect.begin_write, wait_briefly=wait_briefly)
+        conflicts = 0
+        begin = begin or partial(self._dialect.begin_write, wait_briefly=wait_briefly)
         while True:
             try:
                 return self._attempt(work, begin)
@@ -112,7 +113,9 @@ class WriteConnection:
 
     def drop(self) -> None:
         """Close the connection and discard its transaction."""
-        connection, self._connection, self._interrupt = self._connection, None, None
+        connection = self._connection
+        self._connection = None
+        self._interrupt = None
         if connection is None:
             return
         try:

@@ -86,7 +86,8 @@ def stored_saga(
     """Decode a saga. Raises `ValueError`, `KeyError` or `TypeError` for invalid rows."""
     if unknown := {declared_name(intent["step"]) for intent in intents} - plan.by_name.keys():
         raise ValueError(f"the definition has no step {', '.join(map(repr, unknown))}")
-    session, decoded = row["client_session"], tuple(map(_intent, intents))
+    session = row["client_session"]
+    decoded = tuple(map(_intent, intents))
     saga = Saga(
         id=SagaId(row["id"]),
         plan=plan,
@@ -199,7 +200,8 @@ def attempts_from_json(text: str) -> tuple[Attempt, ...]:
 
 
 def _attempt(found: dict[str, Any]) -> Attempt:  # Any: what JSON holds
-    end, outcome = found.get("end"), found.get("outcome")
+    end = found.get("end")
+    outcome = found.get("outcome")
     return Attempt(
         number=found["number"],
         node=NodeId(found["node"]),
@@ -217,7 +219,8 @@ def _attempt(found: dict[str, Any]) -> Attempt:  # Any: what JSON holds
 
 
 def dead_letter(row: RowMapping) -> DeadLetter:
-    step, direction = row["step"], row["direction"]
+    step = row["step"]
+    direction = row["direction"]
     return DeadLetter(
         id=DeadLetterId(row["id"]),
         step=None if step is None else StepName(step),
@@ -332,5 +335,6 @@ def is_valid_time(column: Column[Any] | ColumnElement[Any], database: str) -> Co
         as_read = func.strftime("%Y-%m-%d %H:%M:%S", second, "+0 days")  # Normalises dates such as 30 February.
         is_second = and_(as_read == second, second >= literal("0001"))
         return or_(column.is_(None), and_(is_second, func.substr(column, 20).op("GLOB")("." + 6 * "[0-9]")))
-    first, last = literal(FIRST_INSTANT, InstantType()), literal(LAST_INSTANT, InstantType())
+    first = literal(FIRST_INSTANT, InstantType())
+    last = literal(LAST_INSTANT, InstantType())
     return or_(column.is_(None), and_(column >= first, column <= last))

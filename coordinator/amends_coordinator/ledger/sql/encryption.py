@@ -68,7 +68,8 @@ class Keyring:
         encrypted = dict(row)
         for column in ENCRYPTED_COLUMNS.get(table.name, ()) if self.encrypts else ():
             if value := row.get(column):
-                nonce, data = os.urandom(NONCE_BYTES), value.encode() if isinstance(value, str) else value
+                nonce = os.urandom(NONCE_BYTES)
+                data = value.encode() if isinstance(value, str) else value
                 ciphertext = self._ciphers[self.active].encrypt(nonce, data, _location(table, column, row).encode())
                 head = b"%s:%s" % (self.active.encode(), nonce)
                 encrypted[column] = (
@@ -117,9 +118,11 @@ def keyring_of(connection: Connection) -> Keyring:
 def split_value(value: object) -> tuple[str, bytes | memoryview]:
     """Return a stored value's key id, and its nonce with the ciphertext. A payload is not copied."""
     if isinstance(value, bytes) and value.startswith(MAGIC):
-        body, start = value, len(MAGIC)
+        body = value
+        start = len(MAGIC)
     elif isinstance(value, str) and value.startswith(TEXT_MAGIC):
-        body, start = base64.b64decode(value[len(TEXT_MAGIC) :]), 0
+        body = base64.b64decode(value[len(TEXT_MAGIC) :])
+        start = 0
     else:
         return NO_KEY, b""
     end = colon if (colon := body.find(b":")) >= 0 else len(body)

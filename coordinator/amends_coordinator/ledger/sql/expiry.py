@@ -35,7 +35,8 @@ def find_expired(connection: Connection, *, written_before: Instant, after: Inst
     times = select(written).with_hint(*_BY_LAST_WRITE).where(is_next, written < written_before).order_by(written)
     if not (window := connection.execute(times.limit(limit)).scalars().all()):
         return None
-    below, prefix = schema.saga.alias("below").c.id, func.substr(_SAGA.id + "~", 1, KEPT_LENGTH, type_=Text())
+    below = schema.saga.alias("below").c.id
+    prefix = func.substr(_SAGA.id + "~", 1, KEPT_LENGTH, type_=Text())
     any_below = select(below).where(below >= prefix, below < prefix + "\x7f").limit(1).scalar_subquery()
     statement = select(_SAGA.id, written, any_below).with_hint(*_BY_LAST_WRITE).order_by(written)
     rows = connection.execute(statement.where(is_next, written <= window[-1], _has_expired(written_before), ~_IS_CHILD))

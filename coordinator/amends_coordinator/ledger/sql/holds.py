@@ -30,7 +30,9 @@ _ACTIVE = (
 )
 _IS_RESTORING = exists().where(_HOLD.c.after_restore)
 
-_PAUSED, _SAGA, _NODE = schema.paused_saga, schema.saga, schema.node
+_PAUSED = schema.paused_saga
+_SAGA = schema.saga
+_NODE = schema.node
 _OWNER_MAY_BE_DEAD = exists().where(
     _SAGA.c.id == _PAUSED.c.saga_id,
     _NODE.c.node_id == _SAGA.c.owner,

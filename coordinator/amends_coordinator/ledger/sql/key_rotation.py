@@ -91,7 +91,9 @@ def _rewrite(
     connection: Connection, dialect: SqlDialect, table: Table, after: tuple[Any, ...]
 ) -> tuple[int, tuple[Any, ...] | None]:
     """Re-encrypt one batch. Return the number of changed rows and the last primary key, or None at the end."""
-    keyring, keys, names = dialect.keyring, list(table.primary_key), ENCRYPTED_COLUMNS[table.name]
+    keyring = dialect.keyring
+    keys = list(table.primary_key)
+    names = ENCRYPTED_COLUMNS[table.name]
     query = select(*keys, *(table.c[name] for name in names)).order_by(*keys).limit(BATCH_ROWS)
     if after:
         query = query.where(tuple_(*keys) > tuple_(*after))

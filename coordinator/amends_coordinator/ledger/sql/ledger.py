@@ -164,7 +164,8 @@ class SqlLedger:
         name_if_new: str = "",
     ) -> None:
         self._application = application
-        self._name, self._name_if_new = name, name_if_new
+        self._name = name
+        self._name_if_new = name_if_new
         self._next_stranded_s = 0.0
         self._dialect = dialect
         self._letters_opened = letters_opened
@@ -260,7 +261,8 @@ class SqlLedger:
 
     async def abandon(self) -> None:
         """Close the ledger as a crash would, without releasing any saga."""
-        access, self._access = self._opened(), None
+        access = self._opened()
+        self._access = None
         await access.stop()
         self._statistics = access.writer.statistics
 
@@ -326,7 +328,8 @@ class SqlLedger:
         return Started(started=True, stored=StoredSaga(saga=saga, version=1, owner=new.owner, waits_for=new.waits_for))
 
     async def append(self, write: Write) -> int:
-        saga, version = write.saga, write.seen_version + 1
+        saga = write.saga
+        version = write.seen_version + 1
         size_bytes = write.size_bytes or state_bytes(saga)
         verdict = await self._opened().writer.append(write, version, size_bytes)
         if verdict is not WRITTEN and verdict is not Verdict.WRITTEN_EARLIER:
@@ -358,7 +361,8 @@ class SqlLedger:
         return _readable(await access.pool.run(lambda connection: load(connection, saga_id, steps)), saga_id)
 
     async def _take_over_stranded(self, access: _Access) -> None:
-        application, now_s = self._application, time.monotonic()
+        application = self._application
+        now_s = time.monotonic()
         if application is not None and self.shared and now_s >= self._next_stranded_s:
             self._next_stranded_s = now_s + STRANDED_INTERVAL_S
             await access.writer.run(
@@ -677,7 +681,8 @@ class ReadOnlyLedger(SqlLedger):
         return await self._opened().pool.run(partial(membership.view, dialect=self._dialect))
 
     async def close(self) -> None:
-        access, self._access = self._opened(), None
+        access = self._opened()
+        self._access = None
         await to_thread(access.pool.close)
 
 

@@ -27,7 +27,8 @@ def parse(url: str) -> URL:
         raise _invalid("it has no scheme")
     if re.search("[\0\ud800-\udfff]", unquote(url)):
         raise _invalid("it contains a NUL character or invalid UTF-8")
-    scheme, rest = match[1].lower(), match[2]
+    scheme = match[1].lower()
+    rest = match[2]
     if scheme not in ("sqlite", "postgresql", "postgres"):
         raise _invalid(f"{scheme} is not supported")
     try:

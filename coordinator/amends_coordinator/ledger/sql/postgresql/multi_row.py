@@ -37,7 +37,8 @@ class MultiRow:
         return Values(f"INSERT INTO {kind.table.name} ({names}) VALUES", row, kind.on_conflict)
 
     def update(self, kind: RowKind) -> Values:
-        table, first_key = kind.table.name, kind.key[0]
+        table = kind.table.name
+        first_key = kind.key[0]
         # Text is not cast, because a cast would silently truncate long values.
         types = [kind.table.c[name].type.compile(self._compiler) for name in kind.columns]
         row = ["%s" if name.startswith("VARCHAR") else f"%s::{name}" for name in types]

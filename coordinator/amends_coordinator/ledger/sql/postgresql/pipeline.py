@@ -22,7 +22,8 @@ if TYPE_CHECKING:
 CANCEL_TIMEOUT_S = 2.0
 """How long to wait for a cancellation to be sent, and again for it to take effect."""
 
-_OK, _PIPELINE_SYNC = ConnStatus.OK, ExecStatus.PIPELINE_SYNC
+_OK = ConnStatus.OK
+_PIPELINE_SYNC = ExecStatus.PIPELINE_SYNC
 
 
 class Statement(NamedTuple):
@@ -81,14 +82,16 @@ def commit(connection: PGconn, *, timeout_s: float | None, cancel: Callable[[], 
     connection.send_query(b"COMMIT")
     while connection.flush():
         _wait(connection, select.POLLIN | select.POLLOUT)
-    tag, is_cancelled = b"", False
+    tag = b""
+    is_cancelled = False
     while True:
         if connection.is_busy():
             if end_s is not None and time.monotonic() >= end_s:
                 if is_cancelled:  # A proxy may have passed the cancellation to the new primary.
                     raise OperationalError("COMMIT got no response, even after it was cancelled")
                 cancel()
-                end_s, is_cancelled = time.monotonic() + CANCEL_TIMEOUT_S, True
+                end_s = time.monotonic() + CANCEL_TIMEOUT_S
+                is_cancelled = True
             _wait(connection, select.POLLIN, end_s)
         elif (result := connection.get_result()) is None:
             return tag.decode()

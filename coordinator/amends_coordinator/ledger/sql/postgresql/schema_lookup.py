@@ -95,7 +95,8 @@ class _View:
     """The ledgers as one role and search path see them. Create it while those settings are in effect."""
 
     def __init__(self, connection: Connection, application: Application | None) -> None:
-        self.session, self.application = Session.of(connection), application
+        self.session = Session.of(connection)
+        self.application = application
         ledgers = connection.execute(_LEDGERS).all()
         self.histories: dict[str, _History] = {ledger.schema: _history(connection, ledger) for ledger in ledgers}
         self.readable: set[str] = {ledger.schema for ledger in ledgers if ledger.is_readable}
@@ -126,7 +127,8 @@ def find_schema(connection: Connection, client: ConnectionInfo, application: App
     url_path = "".join(_URL_PATH.findall(client.options)[-1:]).replace("\\ ", " ")
     connection.exec_driver_sql("BEGIN READ ONLY; SAVEPOINT login")  # A pooler keeps a transaction on one session.
     try:
-        session, ledgers = Session.of(connection), connection.execute(_LEDGERS).all()
+        session = Session.of(connection)
+        ledgers = connection.execute(_LEDGERS).all()
         undo_set(connection, client, keeps_path=bool(url_path) and _names(url_path) == _names(session.path))
         login = Session.of(connection)
         ignores_url = bool(url_path) and not login.sets_path
@@ -135,7 +137,8 @@ def find_schema(connection: Connection, client: ConnectionInfo, application: App
             return schema, login.login  # Reading the `node` tables would wait for another node's migration.
         view = _View(connection, application)
         if login == session:
-            schema, logins = _choose(view), login.login
+            schema = _choose(view)
+            logins = login.login
         else:
             connection.exec_driver_sql("ROLLBACK TO SAVEPOINT login")
             schema, logins = _choose_after_set(view, _View(connection, application))

@@ -131,7 +131,8 @@ def _groups(connection: Connection, wanted: LetterFilter, time_check: str) -> Se
         _LETTER.c.step,
         schema.saga.c.definition_name,
     )
-    count, oldest = func.count().label("letters"), func.min(_LETTER.c.opened_time).label("oldest_time")
+    count = func.count().label("letters")
+    oldest = func.min(_LETTER.c.opened_time).label("oldest_time")
     columns: list[ColumnElement[Any]] = [*kinds, count, oldest, func.max(_LETTER.c.opened_time).label("newest_time")]
     statement = _wanted(select(*columns).select_from(_WITH_CALL), wanted, time_check)
     rows = connection.execute(statement.group_by(*kinds)).mappings()
@@ -168,7 +169,8 @@ def audit_page(
         return tuple_(literal(time, InstantType()), literal(entry_id))
 
     def read(time_check: str) -> AuditPage:
-        key, last = (table.c.created_time, table.c.id), None
+        key = (table.c.created_time, table.c.id)
+        last = None
         statement = select(table).order_by(*(column.desc() for column in key))
         if time_check:
             statement = statement.where(is_valid_time(table.c.created_time, time_check))

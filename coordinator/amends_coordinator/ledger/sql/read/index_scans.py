@@ -59,7 +59,9 @@ class Condition:
 
 
 def conditions(wanted: SagaFilter) -> dict[str, Condition]:
-    states, since, served = sorted(wanted.possible_states), wanted.stalled_since, wanted.served_by
+    states = sorted(wanted.possible_states)
+    since = wanted.stalled_since
+    served = wanted.served_by
     asked: dict[str, tuple[bool, Values]] = {
         "definition_name": (bool(wanted.definition_name), {"of_definition_name": wanted.definition_name}),
         "definition_version": (bool(wanted.definition_version), {"of_definition_version": wanted.definition_version}),
@@ -186,7 +188,8 @@ def _served(states: Sequence[SagaState], served: ServedBy) -> QueryPlan:
 
 
 def _is_served(served: ServedBy) -> Condition:
-    names, versions = sorted(served.names), sorted(version for _, version in served.versions)
+    names = sorted(served.names)
+    versions = sorted(version for _, version in served.versions)
     sizes = _power_of_two(len(names)), _power_of_two(len(versions))
     values = {
         "of_participant": served.participant,

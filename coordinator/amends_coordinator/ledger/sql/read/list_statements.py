@@ -50,7 +50,9 @@ CACHED = 512
 BY_ID = "sqlite_autoindex_saga_1"
 """SQLite's name for the primary key's index."""
 
-_saga, _label, _chosen = schema.saga, schema.saga_label, schema.saga_participant
+_saga = schema.saga
+_label = schema.saga_label
+_chosen = schema.saga_participant
 
 
 class Index(NamedTuple):
@@ -125,7 +127,8 @@ def filtered_rows(
     index: str, shapes: tuple[Shape, ...], *, is_below: bool, is_since: bool, time_check: str
 ) -> Select[*tuple[Any, ...]]:
     """Select the rows of a slice that match (`is_wanted`), plus its last row (where `number` equals `size`)."""
-    of, size = INDEXES[index], bindparam("size", type_=Integer())
+    of = INDEXES[index]
+    size = bindparam("size", type_=Integer())
     further = _READ_BY_CONDITIONS if of.table is _saga else ()
     found = _rows(index, further, is_below=is_below, is_since=is_since, time_check=time_check).subquery().c
     is_wanted: ColumnElement[bool] = and_(*(_condition(shape, found if further else _saga.c) for shape in shapes))
@@ -182,7 +185,9 @@ def _rows(
     if of.is_sorted_here:
         # The unordered subquery stops the planner from scanning the whole ordered index for the few rows in range.
         inside = found.offset(0).subquery()
-        found, created_time, saga_id = select(inside), inside.c.created_time, inside.c.id
+        found = select(inside)
+        created_time = inside.c.created_time
+        saga_id = inside.c.id
     if is_since:
         found = found.where(created_time >= _instant("since"))
     if is_below:
@@ -230,7 +235,8 @@ def _is_queued(row: Columns) -> ColumnElement[bool]:
 
 def _awaits_busy_child(row: Columns) -> ColumnElement[bool]:
     """Whether the saga only waits for children, and a saga below it is not stalled. Their ids begin with its own."""
-    call, below = schema.intent.c, _saga.alias("below").c
+    call = schema.intent.c
+    below = _saga.alias("below").c
     is_own = call.saga_id == row.id
     child = _looked_up(is_own, call.state == IntentState.WAITING.value, call.method.startswith(CHILD_PREFIX))
     other = _looked_up(is_own, or_(call.state == IntentState.PENDING.value, call.next_attempt_time.is_not(None)))

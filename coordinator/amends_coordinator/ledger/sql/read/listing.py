@@ -230,7 +230,8 @@ class _PageSearch:
         self, scan: IndexScan, bounds: _Bounds, remaining: Sequence[Condition], others: Sequence[QueryPlan]
     ) -> Iterator[_Hit]:
         """Yield the matching rows of a scan, slice by slice, until the page's budget is used up."""
-        size, missing = max(FIRST_SLICE, self._limit + 1), self._limit + 1
+        size = max(FIRST_SLICE, self._limit + 1)
+        missing = self._limit + 1
         shapes = tuple(condition.shape for condition in remaining)
         asked = {name: value for condition in remaining for name, value in condition.values.items()}
         while True:

@@ -69,7 +69,8 @@ def _bucket_counts(bucket_count: int) -> Select[*tuple[Any, ...]]:
         select(literal_column(str(n), Integer()).label("n"), edges[n].label("since"), edges[n + 1].label("until"))
         for n in range(bucket_count)
     )
-    buckets, names = union_all(*rows).subquery(), select(schema.saga_definition.c.name).distinct().subquery()
+    buckets = union_all(*rows).subquery()
+    names = select(schema.saga_definition.c.name).distinct().subquery()
     counts = (
         _in_range(names.c.name, state, buckets.c.since, buckets.c.until, func.count()).scalar_subquery()
         for state in _FINAL

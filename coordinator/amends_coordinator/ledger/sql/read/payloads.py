@@ -35,7 +35,8 @@ BATCH_BYTES = 2 << 20
 SLICE_BYTES = 4 << 20
 """A larger payload is read alone, and from PostgreSQL in slices. A larger output is also read apart from its row."""
 
-_SIZE, _LARGE_OUTPUT = "payload_bytes", "has_large_output"
+_SIZE = "payload_bytes"
+_LARGE_OUTPUT = "has_large_output"
 _COLUMNS = {
     schema.saga.name: ("input", "output"),
     schema.intent.name: ("request", "response"),
@@ -52,7 +53,8 @@ def size_of(table: Table) -> ColumnElement[int]:
 
 def outline_columns(table: Table) -> list[ColumnElement[Any]]:
     """Return a table's columns, with the payloads of a large row empty."""
-    size, names = size_of(table), _COLUMNS[table.name]
+    size = size_of(table)
+    names = _COLUMNS[table.name]
     columns: list[ColumnElement[Any]] = [column for column in table.columns if column.name not in names]
     for column in (table.c[name] for name in names):
         is_inline = or_(size <= INLINE_BYTES, column.is_(None))
@@ -172,10 +174,12 @@ def _completed(
     connection: Connection, table: Table, rows: Sequence[RowMapping], equal: Mapping[bytes, bytes]
 ) -> Sequence[RowMapping]:
     """Fetch the payloads that rows lack. A payload that is in `equal` is replaced by that object."""
-    keys, names = [column.name for column in table.primary_key], _COLUMNS[table.name]
+    keys = [column.name for column in table.primary_key]
+    names = _COLUMNS[table.name]
     by_key = {tuple(row[key] for key in keys): row for row in rows}
     for fetched in _fetch(connection, table, [row for row in rows if row[_SIZE] > INLINE_BYTES]):
-        plain, row_key = keyring_of(connection).decrypt_row(table, fetched), tuple(fetched[key] for key in keys)
+        plain = keyring_of(connection).decrypt_row(table, fetched)
+        row_key = tuple(fetched[key] for key in keys)
         values = {name: equal.get(plain[name], plain[name]) if equal else plain[name] for name in names}
         by_key[row_key] = cast("RowMapping", {**by_key[row_key], **values, _SIZE: 0})
     return list(by_key.values())
@@ -183,7 +187,8 @@ def _completed(
 
 def _fetch(connection: Connection, table: Table, rows: Sequence[RowMapping]) -> Iterator[RowMapping]:
     """Yield the primary key and the stored payloads of each row."""
-    keys, names = [column.name for column in table.primary_key], _COLUMNS[table.name]
+    keys = [column.name for column in table.primary_key]
+    names = _COLUMNS[table.name]
     for row in (row for row in rows if row[_SIZE] > SLICE_BYTES):
         values = {name: _large_value(connection, table, name, row) for name in names}
         yield cast("RowMapping", {key: row[key] for key in keys} | values)
@@ -209,9 +214,11 @@ def _large_value(connection: Connection, table: Table, name: str, row: RowMappin
 
 
 def _batches(rows: Sequence[RowMapping]) -> Iterator[Sequence[RowMapping]]:
-    start, size = 0, 0
+    start = 0
+    size = 0
     for end, row in enumerate(rows, start=1):
         size += row[_SIZE]
         if size >= BATCH_BYTES or end == len(rows):
             yield rows[start:end]
-            start, size = end, 0
+            start = end
+            size = 0

@@ -71,7 +71,8 @@ class ReadPool:
         self._engine.dispose()
 
     async def _run_once(self, query: Callable[[Connection], T]) -> T:
-        loop, running = asyncio.get_running_loop(), _RunningQuery()
+        loop = asyncio.get_running_loop()
+        running = _RunningQuery()
         timer = loop.call_later(self._bound_s, running.interrupt)
         try:
             result = await loop.run_in_executor(self._threads, self._execute, query, running)

@@ -19,7 +19,8 @@ if TYPE_CHECKING:
 
     from amends_coordinator.core.model.ids import Instant
 
-_action, _undo = intent.alias("forward"), intent.alias("undo")
+_action = intent.alias("forward")
+_undo = intent.alias("undo")
 
 
 def count_progress(connection: Connection, times: Sequence[Instant]) -> Counter[SagaProgress]:

@@ -137,7 +137,8 @@ def load_steps(
     """See `Ledger.load_steps`."""
 
     def read(_: Sequence[SagaId]) -> LoadResults:
-        chunk, names = {"ids": [saga_id]}, [clean(step) for step in steps]
+        chunk = {"ids": [saga_id]}
+        names = [clean(step) for step in steps]
         row = connection.execute(_SAGA_OUTLINES if steps else _SAGAS, chunk).mappings().first()
         if row is None:
             return {}
@@ -203,7 +204,8 @@ def _saga(
     labels: Sequence[RowMapping],
     children: ChildRows,
 ) -> StoredSaga | UnreadableSagaError:
-    saga_id, steps = row["id"], children.steps
+    saga_id = row["id"]
+    steps = children.steps
     if row["format"] > FORMAT:
         return of_later_format(saga_id, row["format"])
     try:
@@ -288,7 +290,8 @@ def _fitting_count(connection: Connection, ids: Sequence[SagaId]) -> int:
 def _summaries(connection: Connection, ids: Sequence[SagaId], plans: PlanCache, live: LiveSagas) -> LoadResults:
     """Load sagas without their intents."""
     chunk = {"ids": list(ids)}
-    labels, letters = _by_saga(connection, _LABELS, chunk), _by_saga(connection, _DEAD_LETTERS, chunk)
+    labels = _by_saga(connection, _LABELS, chunk)
+    letters = _by_saga(connection, _DEAD_LETTERS, chunk)
     rows = connection.execute(_SAGAS, chunk).mappings().all()
     found = {
         SagaId(row["id"]): _summary(
@@ -429,7 +432,8 @@ def registry_changes(connection: Connection, seen: Mapping[str, Instant]) -> Reg
 def deployments(connection: Connection, known: Mapping[str, Deployment]) -> dict[str, Deployment]:
     table = schema.deployment
     ids = set(connection.execute(select(table.c.id)).scalars())
-    found, new = {each: known[each] for each in ids & known.keys()}, sorted(ids - known.keys())
+    found = {each: known[each] for each in ids & known.keys()}
+    new = sorted(ids - known.keys())
     for start in range(0, len(new), CHUNK):
         rows = _readable(connection, table, decode.deployment, table.c.id.in_(new[start : start + CHUNK]))
         found |= {each.id: each for each in rows}
@@ -536,7 +540,8 @@ class PlanCache:
 
 
 def measure(connection: Connection, now: Instant, moving_lines: frozenset[str]) -> Measures:
-    saga, letter = schema.saga, schema.dead_letter
+    saga = schema.saga
+    letter = schema.dead_letter
     unfinished = saga.c.state.in_([state.value for state in UNFINISHED_STATES])
     by_state = connection.execute(select(saga.c.state, func.count()).where(unfinished).group_by(saga.c.state))
     counts = {SagaState(state): count for state, count in by_state}
@@ -561,7 +566,8 @@ def _oldest_stalled_time(connection: Connection, moving_lines: frozenset[str]) -
 
     Only a poll is still pending after a successful attempt. The subquery keeps ended sagas' intents unread.
     """
-    saga, intent = schema.saga, schema.intent
+    saga = schema.saga
+    intent = schema.intent
     retried = (
         select(intent.c.position)
         .where(intent.c.saga_id == saga.c.id, intent.c.state == IntentState.PENDING.value, intent.c.method != "")

@@ -99,7 +99,8 @@ def _store(connection: Connection, dialect: SqlDialect, write: Write) -> None:
 
 def _merge_signal(connection: Connection, dialect: SqlDialect, write: Write) -> bool:
     """Store a signal in a saga that has changed since the decision, unless its step no longer takes one."""
-    table, now = schema.intent, write.saga.updated_time
+    table = schema.intent
+    now = write.saga.updated_time
     (new,) = _named_rows(dialect, write)[encode.INTENTS]
     own = and_(*(table.c[name] == new[name] for name in encode.INTENT_KEY))
     found = connection.execute(select(table.c.state, table.c.response.is_(None)).where(own)).first()

@@ -73,9 +73,11 @@ class DecisionQueue:
 
     def defer(self, decision: QueuedWrite, now_s: float) -> None:
         """Requeue a blocked decision with backoff, ahead of later decisions."""
-        first_s, longest_s = FIRST_PAUSE_S, LONGEST_PAUSE_S
+        first_s = FIRST_PAUSE_S
+        longest_s = LONGEST_PAUSE_S
         if decision.alone:
-            first_s, longest_s = FIRST_PAUSE_ALONE_S, LONGEST_PAUSE_ALONE_S
+            first_s = FIRST_PAUSE_ALONE_S
+            longest_s = LONGEST_PAUSE_ALONE_S
         decision.not_before_s = now_s + min(longest_s, first_s * 2 ** min(decision.deferrals, LARGEST_DOUBLING))
         decision.deferrals += 1
         self._waiting.appendleft(decision)
@@ -86,7 +88,8 @@ class DecisionQueue:
             return []
         chosen: list[QueuedWrite] = []
         later: deque[QueuedWrite] = deque()
-        room, large_bytes = BATCH_LIMIT - len(beside), 0
+        room = BATCH_LIMIT - len(beside)
+        large_bytes = 0
         open_to_starts: dict[SagaId, bool] = {}
         for decision in beside:
             open_to_starts[decision.saga_id] = decision.is_start
@@ -139,9 +142,11 @@ def large_payload_bytes(content: NewSaga | Write) -> int:
     saga = content.saga
     intents: Sequence[Intent]
     if isinstance(content, NewSaga):
-        size, intents = len(saga.input), saga.intents
+        size = len(saga.input)
+        intents = saga.intents
     else:
-        size, intents = len(saga.output or b""), content.intents
+        size = len(saga.output or b"")
+        intents = content.intents
         for step in content.steps:
             size += len(step.request) + len(step.compensation_request) + len(step.lookup_request)
     for intent in intents:

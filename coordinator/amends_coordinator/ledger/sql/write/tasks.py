@@ -113,7 +113,8 @@ def _due(*, goes_first: bool, any_saturated: bool, skip_large: bool) -> Select[A
 
     The query skips sagas in a queue that has no room, unless their timeout rolls them back.
     """
-    saga, now = schema.saga, bindparam("now", type_=schema.saga.c.due_time.type)
+    saga = schema.saga
+    now = bindparam("now", type_=schema.saga.c.due_time.type)
     timed_out = and_(
         saga.c.deadline_time <= now,
         saga.c.state == SagaState.RUNNING.value,
@@ -142,7 +143,8 @@ def _due(*, goes_first: bool, any_saturated: bool, skip_large: bool) -> Select[A
 
 def of_later_formats(connection: Connection) -> dict[SagaId, int]:
     """Return the format of each active saga that every unfenced node is too old to run."""
-    saga, node = schema.saga, schema.node
+    saga = schema.saga
+    node = schema.node
     newest = select(func.max(node.c.format)).where(~node.c.fenced).scalar_subquery()
     found = select(saga.c.id, saga.c.format).where(text(schema.ACTIVE), saga.c.format > newest)
     return {SagaId(saga_id): number for saga_id, number in connection.execute(found)}
