@@ -156,7 +156,7 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
     ) -> Claimed:
         node = await self._writing()
         if not self.store.is_restoring:
-            for record in [each for each in self.store.records.values() if self._may_resume(each.stored)][:limit]:
+            for record in [record for record in self.store.records.values() if self._may_resume(record.stored)][:limit]:
                 self._resume(record, node, now)
         due = sorted(
             (not record.goes_first, record.stored.saga.due_time, saga_id)
@@ -286,7 +286,7 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
     async def delete_expired(self, ids: Sequence[SagaId], *, written_before: Instant) -> bool:
         await self._writing()
         store = self.store
-        if store.is_restoring or not all(_has_expired(store.records.get(each), written_before) for each in ids):
+        if store.is_restoring or not all(_has_expired(store.records.get(saga_id), written_before) for saga_id in ids):
             return False
         for saga_id in ids:
             del store.records[saga_id]
@@ -298,8 +298,8 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
             return False
         if any(call.in_flight or call.next_attempt_time is not None for call in saga.intents):
             return False
-        below = (each for saga_id, each in self.store.records.items() if saga_id.startswith(f"{saga.id}~"))
-        return any(_is_busy(each, wanted.stalled_since, wanted.lines) for each in below)
+        below = (record for saga_id, record in self.store.records.items() if saga_id.startswith(f"{saga.id}~"))
+        return any(_is_busy(record, wanted.stalled_since, wanted.lines) for record in below)
 
     async def list_sagas(self, wanted: SagaFilter, *, limit: int, before: tuple[Instant, SagaId] | None) -> Page:
         await self._reading()
@@ -364,7 +364,7 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
         self, definition: StoredDefinition, *, make_default: bool = False, registrant: Registrant = ANONYMOUS
     ) -> StoredDefinition:
         await self._writing()
-        times = [each.created_time for each in self.store.definitions.values() if each.name == definition.name]
+        times = [other.created_time for other in self.store.definitions.values() if other.name == definition.name]
         created_time = max([definition.created_time, *(Instant(time + 1) for time in times)])
         newest = dataclasses.replace(definition, created_time=created_time)
         key = definition.name, definition.version
@@ -406,7 +406,9 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
     ) -> DefinitionPage:
         await self._reading()
         newest_first = sorted(self.store.definitions.values(), key=_definition_position, reverse=True)
-        rest = [each for each in newest_first if before is None or _definition_position(each) < before]
+        rest = [
+            definition for definition in newest_first if before is None or _definition_position(definition) < before
+        ]
         shown = tuple(rest[:limit])
         return DefinitionPage(definitions=shown, next=_definition_position(shown[-1]) if len(rest) > limit else None)
 
@@ -427,7 +429,7 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
         await self._writing()
         rows = self.store.deployments
         rows[deployment.id] = deployment
-        for old in sorted(each for each in rows.values() if each.participant == deployment.participant)[
+        for old in sorted(row for row in rows.values() if row.participant == deployment.participant)[
             :-KEPT_DEPLOYMENTS
         ]:
             del rows[old.id]
@@ -439,8 +441,8 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
     async def count_progress(self, times: Sequence[Instant]) -> Mapping[SagaProgress, int]:
         await self._reading()
         sagas = (record.stored.saga for record in self.store.records.values())
-        unfinished = (each for each in sagas if not each.finished or each.attention_required)
-        return Counter(progress_of(each, bisect_right(times, each.created_time)) for each in unfinished)
+        unfinished = (saga for saga in sagas if not saga.finished or saga.attention_required)
+        return Counter(progress_of(saga, bisect_right(times, saga.created_time)) for saga in unfinished)
 
     async def remove_instance(self, participant: str, instance_id: str, audit: AuditEntry | None = None) -> None:
         await self._writing()
@@ -509,16 +511,18 @@ def _has_timed_out(saga: Saga, now: Instant) -> bool:
 
 def measures_of(records: Sequence[Record], now: Instant, moving_lines: frozenset[str] = frozenset()) -> Measures:
     stored = [record.stored for record in records]
-    sagas = [each.saga for each in stored]
+    sagas = [row.saga for row in stored]
     letters = [letter.opened_time for saga in sagas for letter in saga.dead_letters if letter.closed_time is None]
     unheld = (record for record in records if record.is_running and not record.waits(WaitKind.HOLD))
     may_stall = [record.stored.saga for record in unheld if not record.is_in_moving_line(moving_lines)]
     lines = [record.waits_for for record in records if record.waits_for and record.waits(WaitKind.LINE)]
     ready = [
-        each for each in records if each.is_running and not (each.waits(WaitKind.HOLD) or each.waits(WaitKind.LINE))
+        record
+        for record in records
+        if record.is_running and not (record.waits(WaitKind.HOLD) or record.waits(WaitKind.LINE))
     ]
     due_times = [
-        time for each in ready if each.stored.owner is None and (time := each.stored.saga.due_time) is not None
+        time for record in ready if record.stored.owner is None and (time := record.stored.saga.due_time) is not None
     ]
     compensating = (saga for saga in sagas if saga.state is SagaState.COMPENSATING)
     return Measures(
@@ -545,8 +549,14 @@ def _oldest_lock_wait_times(records: Sequence[Record]) -> dict[str, Instant]:
 
 
 def _retries(saga: Saga) -> bool:
-    calls = (each for each in saga.intents if (each.waiting and each.attempt) or (each.in_flight and each.attempt > 1))
-    return any(call.method and all(each.outcome is not Outcome.SUCCEEDED for each in call.attempts) for call in calls)
+    calls = (
+        intent
+        for intent in saga.intents
+        if (intent.waiting and intent.attempt) or (intent.in_flight and intent.attempt > 1)
+    )
+    return any(
+        call.method and all(attempt.outcome is not Outcome.SUCCEEDED for attempt in call.attempts) for call in calls
+    )
 
 
 def _matches(wanted: SagaFilter, record: Record) -> bool:

@@ -87,7 +87,9 @@ class MemoryOperatorStore(MemoryAccess):
         """Open a saga-level dead letter as part of another write."""
         record = self.store.records.get(saga_id)
         known = () if record is None else record.stored.saga.dead_letters
-        is_open = any(each.step is None and each.reason is reason and each.closed_time is None for each in known)
+        is_open = any(
+            letter.step is None and letter.reason is reason and letter.closed_time is None for letter in known
+        )
         if record is None or is_open:
             return None
         letter = DeadLetter(
@@ -113,7 +115,7 @@ class MemoryOperatorStore(MemoryAccess):
     ) -> LetterPage:
         await self._reading()
         found = sorted(self._letters(wanted), key=_position)
-        following = [each for each in found if after is None or _position(each) > after]
+        following = [letter for letter in found if after is None or _position(letter) > after]
         shown = following[:limit]
         return LetterPage(letters=tuple(shown), next=_position(shown[-1]) if len(following) > limit else None)
 
@@ -169,7 +171,9 @@ class MemoryOperatorStore(MemoryAccess):
     def _pause_sagas(self, now: Instant) -> bool:
         beats = [node.heartbeat for node in self.store.nodes.values() if node.heartbeat and node.heartbeat <= now]
         records = self.store.records.values()
-        running = [each for each in records if each.stored.paused_time is None and restore.must_pause(each.stored.saga)]
+        running = [
+            record for record in records if record.stored.paused_time is None and restore.must_pause(record.stored.saga)
+        ]
         for record in running:
             saga = record.stored.saga
             saga = replace(saga, format=max(saga.format, RECOVERY_FORMAT))  # Older nodes do not know the pause.
@@ -192,7 +196,7 @@ class MemoryOperatorStore(MemoryAccess):
             if wanted.saga_id in (None, saga.id):
                 waiter_count = self.store.lock_waiter_count(record)
                 found = (FoundLetter.of(saga, letter, waiter_count) for letter in saga.dead_letters)
-                yield from (each for each in found if _is_wanted(each, wanted))
+                yield from (letter for letter in found if _is_wanted(letter, wanted))
 
 
 def _is_wanted(found: FoundLetter, wanted: LetterFilter) -> bool:

@@ -110,9 +110,9 @@ class Record:
     def is_interrupted(self) -> bool:
         """Whether the next owner must load the saga at once. See `ClusterStore.release_orphans`."""
         saga = self.stored.saga
-        timers = (each for each in saga.intents if each.state in (IntentState.PENDING, IntentState.WAITING))
+        timers = (intent for intent in saga.intents if intent.state in (IntentState.PENDING, IntentState.WAITING))
         return self.written_by != self.stored.owner or any(
-            guards.may_have_been_sent(each) or each.updated_time > saga.updated_time for each in timers
+            guards.may_have_been_sent(timer) or timer.updated_time > saga.updated_time for timer in timers
         )
 
     def waits(self, kind: WaitKind) -> bool:

@@ -128,7 +128,7 @@ class WatchedLedger(MemoryLedger):
         count = await super().purge(ended_before=ended_before, limit=limit)
         if not (count or self.store.is_restoring):  # The end of a restore is no write, so it would wake nothing.
             kept = (record.stored.saga.ended_time for record in self.store.records.values() if not record.stored.purged)
-            oldest = min((each for each in kept if each is not None and each >= ended_before), default=None)
+            oldest = min((time for time in kept if time is not None and time >= ended_before), default=None)
             await self._idle(None if oldest is None else oldest + self._clock.now() - ended_before)
         return count
 
@@ -139,7 +139,7 @@ class WatchedLedger(MemoryLedger):
 
     def _next_due_time(self) -> Instant | None:
         due_times = (record.stored.saga.due_time for record in self.store.records.values())
-        return min((each for each in due_times if each is not None), default=None)
+        return min((time for time in due_times if time is not None), default=None)
 
     async def _idle(self, due_time: int | None) -> None:
         idle_s = MAX_IDLE_S if due_time is None else (due_time - self._clock.now()) / 1e6 - DUE_SOON_S

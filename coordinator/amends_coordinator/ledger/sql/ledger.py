@@ -417,7 +417,9 @@ class SqlLedger:
             await access.writer.run(lambda connection: tasks.set_due_time(connection, list(unreadable), later))
             await self.report_unreadable(unreadable, now)
         loaded = (found.get(saga_id) for saga_id in ids)
-        return selector.result(each for each in loaded if isinstance(each, StoredSaga) and each.owner == access.node)
+        return selector.result(
+            stored for stored in loaded if isinstance(stored, StoredSaga) and stored.owner == access.node
+        )
 
     async def _load_claimed(self, ids: Sequence[SagaId]) -> dict[SagaId, StoredSaga | UnreadableSagaError]:
         """Load claimed sagas, from `RecentSagas` if possible. A saga that gets many commands is claimed after each."""

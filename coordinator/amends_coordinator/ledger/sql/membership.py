@@ -113,7 +113,7 @@ def register(
 
 
 def unfenced_nodes(connection: Connection) -> list[NodeId]:
-    return [NodeId(each) for each in connection.scalars(select(node.c.node_id).where(~node.c.fenced))]
+    return [NodeId(scalar) for scalar in connection.scalars(select(node.c.node_id).where(~node.c.fenced))]
 
 
 def name_new_ledger(connection: Connection, name: str) -> None:
@@ -262,7 +262,9 @@ def _reasons_to_take_over(own: Application, other: Application) -> list[ColumnEl
     """A call that neither version can serve stays where it is, because its attempts name both."""
     causes = [intent.c.method.startswith(f"{name}/", autoescape=True) for name in sorted(own.services - other.services)]
     if other.code_version not in ("", own.code_version):
-        ours, theirs = (intent.c.attempts.contains(CODE_MISMATCH + each.code_version) for each in (own, other))
+        ours, theirs = (
+            intent.c.attempts.contains(CODE_MISMATCH + application.code_version) for application in (own, other)
+        )
         services = (intent.c.method.startswith(f"{name}/", autoescape=True) for name in sorted(own.services))
         causes.append(and_(theirs, ~ours, or_(false(), *services)))
     return causes

@@ -180,7 +180,7 @@ def _is_expansion(connection: Connection, revision: str) -> bool:
 def _legacy_revision(connection: Connection) -> str | None:
     inspector = inspect(connection)
     tables = filter(inspector.has_table, ("saga", "intent"))
-    columns = {each["name"] for name in tables for each in inspector.get_columns(name)}
+    columns = {column["name"] for name in tables for column in inspector.get_columns(name)}
     if "input_hash_recipe" not in columns:
         return None
     if "purged" not in columns:

@@ -35,9 +35,9 @@ def offer_all(
     """
     skipped: list[SagaId] = []
     for start in range(0, len(sagas), CHUNK):
-        chunk = [each for each in sagas[start : start + CHUNK] if selector.considers(*each)]
+        chunk = [saga for saga in sagas[start : start + CHUNK] if selector.considers(*saga)]
         sizes = _measure(connection, [saga_id for saga_id, _ in chunk], exact=False) if chunk else {}
-        for saga_id, queue in (each for each in chunk if selector.considers(*each)):
+        for saga_id, queue in (offer for offer in chunk if selector.considers(*offer)):
             size = sizes.get(saga_id, 0)
             if size > LARGE_BYTES and selector.takes_large:
                 size = _measure(connection, [saga_id], exact=True)[saga_id]

@@ -87,7 +87,7 @@ class _History(NamedTuple):
     def is_related(self, application: Application | None) -> bool:
         """Return False for a new name with all new services, which may be a new version or another application."""
         return not (application and self.applications) or any(
-            each.name == application.name or each.services & application.services for each in self.applications
+            other.name == application.name or other.services & application.services for other in self.applications
         )
 
 
@@ -100,7 +100,7 @@ class _View:
         ledgers = connection.execute(_LEDGERS).all()
         self.histories: dict[str, _History] = {ledger.schema: _history(connection, ledger) for ledger in ledgers}
         self.readable: set[str] = {ledger.schema for ledger in ledgers if ledger.is_readable}
-        self.related = {name for name, each in self.histories.items() if each.is_related(application)}
+        self.related = {name for name, history in self.histories.items() if history.is_related(application)}
         self.maybe_used = self.related & self._used_by(_MAYBE + self.session.login)
         used = self._used_by(self.session.login)
         first = _first_on_path(self.session, ledgers)
@@ -115,7 +115,7 @@ class _View:
         return schema in self.readable and (self.session.login in logins or not any(logins))
 
     def _used_by(self, login: str) -> set[str]:
-        return {name for name, each in self.histories.items() if login in each.logins}
+        return {name for name, history in self.histories.items() if login in history.logins}
 
 
 def find_schema(connection: Connection, client: ConnectionInfo, application: Application | None) -> tuple[str, str]:
@@ -163,7 +163,9 @@ def _first_on_path(session: Session, ledgers: Sequence[Row[Any]]) -> str:
     """Return the schema of the first ledger on the path, or "". The default path also includes `OWN_SCHEMA`."""
     if ledgers and ledgers[0].is_on_path:
         return str(ledgers[0].schema)
-    return OWN_SCHEMA if session.path == _DEFAULT_PATH and any(each.schema == OWN_SCHEMA for each in ledgers) else ""
+    return (
+        OWN_SCHEMA if session.path == _DEFAULT_PATH and any(ledger.schema == OWN_SCHEMA for ledger in ledgers) else ""
+    )
 
 
 def undo_set(connection: Connection, client: ConnectionInfo, *, keeps_path: bool) -> None:
@@ -223,7 +225,7 @@ def _history(connection: Connection, ledger: Row[Any]) -> _History:
         node = func.to_jsonb(literal_column("node"))  # An older ledger lacks the columns.
         columns = (func.jsonb_extract_path_text(node, name).label(name) for name in ("login", "application"))
         rows = connection.execute(select(*columns).select_from(table("node", schema=ledger.schema)).distinct()).all()
-    logins = {each for row in rows if row.login is not None for each in row.login.split("\n")}
+    logins = {login for row in rows if row.login is not None for login in row.login.split("\n")}
     if not logins and ledger.schema == OWN_SCHEMA:
         # Older releases record no login, but created this schema only with the default path.
         logins = {Session(ledger.owner, None, _DEFAULT_PATH, sets_path=False).login}
@@ -238,7 +240,7 @@ def _default_schema(session: Session, own: _History | None, application: Applica
     if application is None or own is None or not own.applications:
         return OWN_SCHEMA
     is_ours = any(
-        each.name == application.name and (each.name != EMBEDDED_NAME or each.services & application.services)
-        for each in own.applications
+        other.name == application.name and (other.name != EMBEDDED_NAME or other.services & application.services)
+        for other in own.applications
     )
     return OWN_SCHEMA if is_ours else f"{OWN_SCHEMA}_{application.name}"[:MAX_NAME_BYTES]

@@ -242,8 +242,8 @@ def _awaits_busy_child(row: Columns) -> ColumnElement[bool]:
     other = _looked_up(is_own, or_(call.state == IntentState.PENDING.value, call.next_attempt_time.is_not(None)))
     busy = _looked_up(below.id > row.id + "~", below.id < row.id + "~\x7f", _is_busy(below))
     has_child, has_other, has_busy = (
-        each.correlate_except(schema.intent, below.id.table).scalar_subquery().is_not(None)
-        for each in (child, other, busy)
+        lookup.correlate_except(schema.intent, below.id.table).scalar_subquery().is_not(None)
+        for lookup in (child, other, busy)
     )
     return and_(has_child, ~has_other, has_busy)
 

@@ -141,7 +141,7 @@ class _PageSearch:
                 return Found([], None)
             bounds = bounds.skip_to(start)
             plan = min(plans, key=lambda each: self._cost(each, bounds, start))
-        others = [each for each in plans if each is not plan]
+        others = [other for other in plans if other is not plan]
         size = min(self._limit + 1, max(SHORT_SLICE, 2 * self._limit // len(plan.scans)))
         return self._merged([self._hits(scan, bounds, size, others) for scan in plan.scans])
 

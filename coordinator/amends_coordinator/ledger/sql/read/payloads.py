@@ -158,7 +158,8 @@ def _shared(rows: Sequence[RowMapping], live: Saga | None) -> Sequence[RowMappin
     if live is None:
         return rows
     held: dict[tuple[object, ...], Intent] = {
-        (*each.key, each.state, each.attempt, each.updated_time, each.response is None): each for each in live.intents
+        (*intent.key, intent.state, intent.attempt, intent.updated_time, intent.response is None): intent
+        for intent in live.intents
     }
 
     def shared(row: RowMapping) -> RowMapping:

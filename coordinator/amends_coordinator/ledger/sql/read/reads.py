@@ -148,7 +148,7 @@ def load_steps(
         has_client = row["client_session"] is not None
         added = connection.execute(_STEPS.where(schema.saga_step.c.step.in_(names)), chunk) if has_client else None
         # These depend on no step that is loaded.
-        alone = [] if added is None else [cast("RowMapping", {**each, "settled": ""}) for each in added.mappings()]
+        alone = [] if added is None else [cast("RowMapping", {**row, "settled": ""}) for row in added.mappings()]
         children = ChildRows(intents, alone, ())
         if children.omitted_bytes > SMALL_SAGA_BYTES:
             _set_page_cache(connection, DEFAULT_CACHE_KIB)
@@ -226,8 +226,8 @@ def _saga(
             decrypt(schema.saga, row),
             plan=plan,
             labels={label["key"]: label["value"] for label in mine[0]},
-            intents=[decrypt(schema.intent, each) for each in mine[1]],
-            dead_letters=[decrypt(schema.dead_letter, each) for each in mine[2]],
+            intents=[decrypt(schema.intent, intent_row) for intent_row in mine[1]],
+            dead_letters=[decrypt(schema.dead_letter, letter_row) for letter_row in mine[2]],
         )
     except Exception as error:  # noqa: BLE001 - a manual edit can store anything
         return _damaged(saga_id, repr(error))
@@ -432,11 +432,11 @@ def registry_changes(connection: Connection, seen: Mapping[str, Instant]) -> Reg
 def deployments(connection: Connection, known: Mapping[str, Deployment]) -> dict[str, Deployment]:
     table = schema.deployment
     ids = set(connection.execute(select(table.c.id)).scalars())
-    found = {each: known[each] for each in ids & known.keys()}
+    found = {saga_id: known[saga_id] for saga_id in ids & known.keys()}
     new = sorted(ids - known.keys())
     for start in range(0, len(new), CHUNK):
         rows = _readable(connection, table, decode.deployment, table.c.id.in_(new[start : start + CHUNK]))
-        found |= {each.id: each for each in rows}
+        found |= {row.id: row for row in rows}
     return found
 
 
