@@ -95,7 +95,9 @@ class _State:
 class _DryRun:
     def __init__(self, limits: SizeLimits) -> None:
         self.found: list[Violation] = []
-        self._limits, self._catalog, self._now = limits, Catalog(), Instant(time.time_ns() // 1_000)
+        self._limits = limits
+        self._catalog = Catalog()
+        self._now = Instant(time.time_ns() // 1_000)
         self._checked: set[object] = set()
 
     def saga(self, definition: pb.SagaDefinition, value: bytes, unknown: _Names, room: int | None, at: str) -> None:
@@ -106,7 +108,8 @@ class _DryRun:
         """
         if (key := (definition.version, value, unknown, room)) in self._checked:
             return
-        compiled, now = self._catalog.compiled(as_stored(definition)), self._now
+        compiled = self._catalog.compiled(as_stored(definition))
+        now = self._now
         kind = compiled.schema.message(definition.input_type)
         times: dict[str, Any] = dict.fromkeys(("created_time", "updated_time", "progress_time", "deadline_time"), now)
         saga = Saga(id=SagaId(""), plan=compiled.plan, input=value, **times)
@@ -124,8 +127,10 @@ class _DryRun:
 
     def _step(self, state: _State, step: pb.Step, room: int, begin_us: int, at: str) -> int:
         """Check a step that begins no earlier than `begin_us`, and return how long it surely sleeps."""
-        plan, payloads = state.compiled.plan, state.saga.payloads
-        planned, count = plan.by_name[StepName(step.name)], None
+        plan = state.compiled.plan
+        payloads = state.saga.payloads
+        planned = plan.by_name[StepName(step.name)]
+        count = None
         if state.knows(pb.Binding(input=step.participant_input)):
             state.compiled.participant(state.saga, planned.name)
         if isinstance(planned.form, ForEachPlan) and state.knows(as_binding(step.for_each)):
@@ -160,7 +165,9 @@ class _DryRun:
 
     def _request(self, state: _State, step: pb.Step, direction: Direction, call: pb.Call) -> tuple[bytes, _Names]:
         """Build and check what is known of a request. Return it with the names of its unknown fields."""
-        compiled, name, template = state.compiled, StepName(step.name), deepcopy(call.request)
+        compiled = state.compiled
+        name = StepName(step.name)
+        template = deepcopy(call.request)
         kind, parse = compiled.request_parser(name, direction)
         unknown = {field.name for field in kind.fields if _may_change(field)}
         for binding in call.request.bindings:

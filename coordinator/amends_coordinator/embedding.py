@@ -110,7 +110,8 @@ def ledger_identity(url: str, schema: str) -> str:
         raise LedgerError(
             "a ledger in memory would lose its sagas in a crash: use sqlite:///sagas.db, or amends.testing in tests"
         )
-    dialect, parsed = dialect_of(url, schema=schema), parse(url)
+    dialect = dialect_of(url, schema=schema)
+    parsed = parse(url)
     if not dialect.shared:
         return os.path.realpath(dialect.place)
     return f"{dialect.place} {parsed.username} {parsed.query.get('options')}"  # these two may select the schema

@@ -74,13 +74,17 @@ class Coordinator:
         security: Security | None = None,
         embedding: Embedding | None = None,
     ) -> None:
-        ids, clock = SystemIds(), LedgerClock(SystemClock()) if ledger.shared else SystemClock()
+        ids = SystemIds()
+        clock = LedgerClock(SystemClock()) if ledger.shared else SystemClock()
         # The ledger stores node ids of at most 64 characters.
         self.node = NodeId(f"{(settings.node_name or socket.gethostname())[:51]}-{ids.token()[:12]}")
         self._security = security = security or Security(settings)
         self._server = server or ApiServer(api_settings(settings, security, embedding))
-        self._settings, self._clock, self._embedding = settings, clock, embedding
-        self._ledger, self._exports = ledger, exports
+        self._settings = settings
+        self._clock = clock
+        self._embedding = embedding
+        self._ledger = ledger
+        self._exports = exports
         self._ledger_is_open = False
         self._created_time = clock.now()
         self._background: tuple[asyncio.Task[None], ...] = ()
@@ -88,7 +92,8 @@ class Coordinator:
         self._logs = LogTelemetry(cli_address=cli_address) if on_event is None else EventFeed(on_event, clock=clock)
         telemetry: Telemetry = self._logs if exports is None else exports.telemetry(self._logs)
         catalog = Catalog(ledger_name=settings.ledger_name)
-        lease_us, grants = round(settings.participant_lease_s * _MICROS), security.rules.grants
+        lease_us = round(settings.participant_lease_s * _MICROS)
+        grants = security.rules.grants
         new_registry = Registry if embedding is None else partial(EmbeddedRegistry, embedding.participant)
         self._registry = new_registry(ledger=ledger, clock=clock, telemetry=telemetry, lease_us=lease_us, grants=grants)
         secrets = Secrets(settings.secrets_dir)
@@ -268,14 +273,16 @@ class Coordinator:
     async def _watch_health(self) -> None:
         """Report NOT_SERVING while the ledger fails, or the sweeper has made no pass for a whole lease."""
         loop = asyncio.get_running_loop()
-        seen_pass, passed_s = self._engine.last_pass_time, loop.time()
+        seen_pass = self._engine.last_pass_time
+        passed_s = loop.time()
         while True:
             await asyncio.sleep(self._settings.sweep_interval_s)
             if self._engine.ledger_fails:
                 passed_s = loop.time()
                 await self._server.health.update(ledger=False)
             elif self._engine.last_pass_time != seen_pass:
-                seen_pass, passed_s = self._engine.last_pass_time, loop.time()
+                seen_pass = self._engine.last_pass_time
+                passed_s = loop.time()
                 self._logs.ledger_available()
                 await self._server.health.update()
             elif loop.time() - passed_s > self._settings.lease_ttl_s:

@@ -37,6 +37,7 @@ async def serve_read_only(settings: Settings, unix_address: str) -> AsyncGenerat
 
 
 def _coordinator(settings: Settings, server: ApiServer) -> Coordinator:
-    url, key_file = settings.ledger_url, settings.encryption_key_file
+    url = settings.ledger_url
+    key_file = settings.encryption_key_file
     ledger = open_read_only(url, schema=settings.ledger_schema, key_file=key_file, name=settings.ledger_name)
     return Coordinator(settings, ledger=ledger, server=server)

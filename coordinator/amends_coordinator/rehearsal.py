@@ -349,7 +349,8 @@ def sleeps_ending_before(store: MemoryStore, time: Instant) -> Iterator[tuple[st
     """Yield the definition and the step of each sleep that has ended, and whose `until` is earlier than `time`."""
     for saga in (record.stored.saga for record in store.records.values()):
         for name in sorted(saga.plan.sleeps):
-            sleep, action = saga.plan.by_name[name].form, saga.intent(name, ACTION)
+            sleep = saga.plan.by_name[name].form
+            action = saga.intent(name, ACTION)
             read_us = sleep.read_us if isinstance(sleep, SleepPlan) and sleep.is_until else None
             if read_us and action and action.state is IntentState.SUCCEEDED and read_us(saga.payloads) < time:
                 yield saga.plan.name, name

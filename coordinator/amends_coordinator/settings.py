@@ -322,7 +322,8 @@ class Settings(BaseSettings):
     def _worker_faults(self) -> list[str]:
         if self.workers == 1:
             return []
-        first, last = self.prometheus_port, self.prometheus_port + self.workers - 1
+        first = self.prometheus_port
+        last = self.prometheus_port + self.workers - 1
         overlaps = last > 65_535 or any(first <= port <= last for port in (self.port, self.health_port))
         problems = {
             "need a postgresql:// AMENDS_LEDGER_URL": not self.ledger_url.lower().startswith("postgres"),

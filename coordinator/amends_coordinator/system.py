@@ -55,7 +55,8 @@ class SystemIds:
     def saga_id(self) -> SagaId:
         now_ms = time.time_ns() // 1_000_000
         if now_ms > self._last_ms:
-            self._last_ms, self._last_random = now_ms, secrets.randbits(_RANDOM_BITS - 1)
+            self._last_ms = now_ms
+            self._last_random = secrets.randbits(_RANDOM_BITS - 1)
         else:  # same millisecond, or the clock was set back
             self._last_random += 1 + secrets.randbits(_COUNTER_BITS)
         return SagaId(str(_uuid7(self._last_ms, self._last_random)))
@@ -66,5 +67,6 @@ class SystemIds:
 
 def _uuid7(time_ms: int, rest: int) -> UUID:
     """RFC 9562: 48 bits of time, version 7, 12 bits, variant 2, 62 bits."""
-    high, low = rest >> 62 & 0xFFF, rest & ((1 << 62) - 1)
+    high = rest >> 62 & 0xFFF
+    low = rest & ((1 << 62) - 1)
     return UUID(int=time_ms << 80 | 0x7 << 76 | high << 64 | 0b10 << 62 | low)

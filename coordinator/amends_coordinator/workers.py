@@ -109,7 +109,8 @@ async def _run_worker(
 
 
 async def _readable(descriptor: int) -> None:
-    loop, readable = asyncio.get_running_loop(), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    readable = asyncio.Event()
     loop.add_reader(descriptor, readable.set)
     try:
         await readable.wait()

@@ -84,7 +84,10 @@ class AccessControl:
         self, rules: AccessRules, *, ledger: Ledger, boundary: RequestBoundary, sagas: ClientSagas, clock: Clock
     ) -> None:
         self._audit = AuditLog(ledger, clock)
-        self._rules, self._ledger, self._boundary, self._sagas = rules, ledger, boundary, sagas
+        self._rules = rules
+        self._ledger = ledger
+        self._boundary = boundary
+        self._sagas = sagas
         self._enabled = rules != AccessRules()
         self._usage = UsageTable(rules.limits)
         self._definition_names = TTLCache[str, str](10_000, DEFINITION_NAME_TTL_S, clock.elapsed_s)  # by saga id

@@ -171,7 +171,8 @@ def _too_many_watchers(error: TooManyWatchersError) -> list[Message]:
 
 
 def _overloaded(error: OverloadedError | NodeOverloadedError) -> list[Message]:
-    quota, retry = error_details_pb2.QuotaFailure(), error_details_pb2.RetryInfo()
+    quota = error_details_pb2.QuotaFailure()
+    retry = error_details_pb2.RetryInfo()
     quota.violations.add(subject=error.setting, description=str(error))
     retry.retry_delay.FromMilliseconds(int(error.retry_delay_s * 1_000) + 1)
     return [quota, retry]

@@ -18,7 +18,11 @@ _health_grpc: Any = health_pb2_grpc
 
 HEALTH_SERVICE = "grpc.health.v1.Health"
 HEALTH_FILE: Any = health_pb2.DESCRIPTOR  # Any: untyped, see above
-OVERALL, READINESS, LIVENESS, LEDGER, SWEEPER = "", "readiness", "liveness", "ledger", "sweeper"
+OVERALL = ""
+READINESS = "readiness"
+LIVENESS = "liveness"
+LEDGER = "ledger"
+SWEEPER = "sweeper"
 
 
 class _HealthServicer(_health.aio.HealthServicer):  # type: ignore[misc]  # untyped, see above

@@ -70,7 +70,8 @@ class KnownDefinitions:
 
     async def of(self, saga: StoredSaga) -> CompiledDefinition:
         """Return the compiled definition that a saga started with."""
-        name, version = saga.saga.plan.name, saga.saga.plan.version
+        name = saga.saga.plan.name
+        version = saga.saga.plan.version
         compiled = self._catalog.find(name, version) or self.compiled(await self.get(name, version))
         return compiled.for_saga(saga.saga)
 

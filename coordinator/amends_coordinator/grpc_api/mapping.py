@@ -99,7 +99,8 @@ def write_summary(
 ) -> None:
     """Write a saga without intents into an empty message."""
     # Every start takes this path. Writing in place costs half as much as building a message and copying it.
-    saga, plan = stored.saga, stored.saga.plan
+    saga = stored.saga
+    plan = stored.saga.plan
     message.saga_id = saga.id
     message.definition_name = plan.name
     message.definition_version = plan.version
@@ -269,7 +270,8 @@ def definition_message(stored: StoredDefinition) -> saga_definition_pb2.SagaDefi
         raise UnreadableDefinitionError(stored.name, stored.version, str(error)) from error
     if current_caller.get().masked:  # literals are payloads too
         for each in (message, *descendants(message)):
-            schema, steps = Schema(each.descriptors), (*each.steps, *each.on_compensated, each.on_dead_letter)
+            schema = Schema(each.descriptors)
+            steps = (*each.steps, *each.on_compensated, each.on_dead_letter)
             for template in (*(call.request for step in steps for _, call in calls_of(step)), each.output):
                 redact(template, schema)
     message.name = stored.name
@@ -366,21 +368,30 @@ def _write_response(
 
 def shown_payload(stored: StoredSaga, definition: CompiledDefinition, name: str) -> tuple[AnyMessage, bytes] | None:
     """Map the payload with a name of `GetSagaPayload`, if any. The value stays apart, because a message copies it."""
-    saga, schema, result_of = stored.saga, definition.schema, stored.saga.plan.name
+    saga = stored.saga
+    schema = definition.schema
+    result_of = stored.saga.plan.name
     call, _, part = name.rpartition("/")
     step, _, direction = call.partition("/")
     intent = saga.intent(StepName(step), _DIRECTIONS_BY_NAME[direction]) if direction in _DIRECTIONS_BY_NAME else None
     if name == "input" and saga.client is None and stored.purged is None:
-        type_name, value, result_of = definition.input_type, saga.input, ""
+        type_name = definition.input_type
+        value = saga.input
+        result_of = ""
     elif name == "output" and saga.output is not None and definition.output_type is not None:
-        type_name, value = definition.output_type, saga.output
+        type_name = definition.output_type
+        value = saga.output
     elif intent is not None and part == "request" and intent.attempt and not intent.by_client:
-        type_name, value, result_of = definition.request_type(*intent.key), intent.request, ""
+        type_name = definition.request_type(*intent.key)
+        value = intent.request
+        result_of = ""
     elif intent is not None and part == "response" and intent.response is not None:
-        type_name, value = definition.response_type(*intent.key), intent.response
+        type_name = definition.response_type(*intent.key)
+        value = intent.response
     else:
         return None
-    head, schema = AnyMessage(), schema if intent is None else definition.schema_of(step)
+    head = AnyMessage()
+    schema = schema if intent is None else definition.schema_of(step)
     value = _shown(head, type_name, value, schema, result_of)
     return head, wrap_unconvertible(head, value, schema) or value
 

@@ -63,7 +63,8 @@ _arrival_s: ContextVar[float | None] = ContextVar("arrival_s", default=None)
 class NodeOverloadedError(Exception):
     """Large requests fill this node's memory. The request changed nothing; retry after `retry_delay_s`."""
 
-    setting, retry_delay_s = "AMENDS_MAX_RUNNING_BYTES", 1.0
+    setting = "AMENDS_MAX_RUNNING_BYTES"
+    retry_delay_s = 1.0
 
 
 def release_request() -> None:
@@ -156,7 +157,8 @@ class RequestBudget:
 
         def release() -> None:
             nonlocal size_bytes
-            self._held_bytes, size_bytes = self._held_bytes - size_bytes, 0
+            self._held_bytes = self._held_bytes - size_bytes
+            size_bytes = 0
             reservation.end()
 
         self._held_bytes += size_bytes
@@ -215,7 +217,8 @@ class Reservation:
 
     def end(self, _: object = None) -> None:
         """Release the share. Idempotent."""
-        release, self._release = self._release, None
+        release = self._release
+        self._release = None
         if release is None:
             return
         release()

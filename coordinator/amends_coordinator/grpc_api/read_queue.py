@@ -36,7 +36,8 @@ class ReadQueue:
     """The reads of one node that wait for a reservation."""
 
     def __init__(self, budget: MessageBudget, ledger: Ledger) -> None:
-        self._budget, self._ledger = budget, ledger
+        self._budget = budget
+        self._ledger = ledger
         self._kept: dict[tuple[object, ...], _Kept] = {}
         self._kept_bytes = 0
 
@@ -49,7 +50,8 @@ class ReadQueue:
         """
         if size_bytes <= SMALL_BYTES:
             return await self._budget.reserve(size_bytes), stored
-        saga_id, key = stored.saga.id, version_key(stored)
+        saga_id = stored.saga.id
+        key = version_key(stored)
         kept = self._keep(key, stored)
         del stored  # only `_kept`, which has a size limit, may hold a saga while its read waits
         if kept is None:

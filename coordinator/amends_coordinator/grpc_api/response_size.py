@@ -71,7 +71,8 @@ def serialize_response(
     limit_bytes = client_limit_bytes(context, unstated_limit)
     if len(data) <= limit_bytes:
         return data
-    excess, response = len(data) - limit_bytes, type(response).FromString(data)
+    excess = len(data) - limit_bytes
+    response = type(response).FromString(data)
     del data  # otherwise the oversized bytes would stay in memory beside their shrunk copy
     for field, value in response.ListFields():
         if field.name in {"saga", "sagas"}:
@@ -148,7 +149,8 @@ def payload_response(
     limit_bytes: int,
 ) -> bytes:
     """Serialize the requested payloads that fit in `limit_bytes` whole, or else one chunk of the first."""
-    checks, kind = Checks(), saga_service_pb2.GetSagaPayloadResponse
+    checks = Checks()
+    kind = saga_service_pb2.GetSagaPayloadResponse
     head, value = find(request.name) or (AnyMessage(), b"")
     if not head.type_url:
         advice = "use input, output or the name in an OmittedPayload, such as pay/action/request"

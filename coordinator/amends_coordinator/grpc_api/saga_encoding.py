@@ -107,7 +107,9 @@ class SagaEncoder:
         trace_id: str = "",
         waits: Waits | None = None,
     ) -> None:
-        self._stored, self._definition, self._ledger_name = stored, definition, ledger_name
+        self._stored = stored
+        self._definition = definition
+        self._ledger_name = ledger_name
         self._trace_id = trace_id
         self._waits = waits
 
@@ -120,7 +122,8 @@ class SagaEncoder:
         placeholders. If that is not enough, the oldest dead letters are left out, and then the oldest intents. With
         `keeps_responses`, only `limit_bytes` can displace a response.
         """
-        room_bytes, saga = limit_bytes - _FRAMING_BYTES - len(rest), self._stored.saga
+        room_bytes = limit_bytes - _FRAMING_BYTES - len(rest)
+        saga = self._stored.saga
         if approximate_bytes(saga) <= min(room_bytes, payload_limit_bytes):
             data = _framed((piece for row in (None, *saga.intents) for piece in self._part(row).serialized()), rest)
             if len(data) <= limit_bytes:
@@ -148,10 +151,12 @@ class SagaEncoder:
 
     def _part(self, intent: Intent | None) -> _Part:
         """Map one intent, or with None everything but the intents."""
-        stored, name = self._stored, ""
+        stored = self._stored
+        name = ""
         if intent is None:
             if len(stored.saga.output or b"") > CHUNK_BYTES:
-                stored, name = replace(stored, saga=replace(stored.saga, output=None)), "output"
+                stored = replace(stored, saga=replace(stored.saga, output=None))
+                name = "output"
             part = saga_with_dead_letters(stored, self._definition)
             part.trace_id = self._trace_id
             if self._waits is not None:
@@ -174,13 +179,15 @@ class SagaEncoder:
 
     def _shrunk(self, room_bytes: int, payload_room_bytes: int, *, keeps_responses: bool) -> Iterator[bytes]:
         """Serialize the parts with placeholders, then again those whose payloads fit after all."""
-        rows, omitted = (None, *self._stored.saga.intents), list[_Omitted]()
+        rows = (None, *self._stored.saga.intents)
+        omitted = list[_Omitted]()
         parts: list[bytes] = []
         for index, row in enumerate(rows):
             part = self._part(row)
             omitted += part.omit_payloads(index, keep=())
             parts.append(b"".join(part.serialized()))
-        limit_bytes, room_bytes = room_bytes, room_bytes - sum(map(len, parts))
+        limit_bytes = room_bytes
+        room_bytes = room_bytes - sum(map(len, parts))
         if room_bytes < 0:
             yield from _without_oldest_rows(parts, -room_bytes)
             return

@@ -83,7 +83,9 @@ class Api:
     def __init__(self, dependencies: ApiDependencies) -> None:
         self.boundary = dependencies.boundary
         self.tracker = self.boundary.tracker
-        rules, ledger, sagas = dependencies.settings.access, dependencies.ledger, dependencies.runner.clients
+        rules = dependencies.settings.access
+        ledger = dependencies.ledger
+        sagas = dependencies.runner.clients
         self.access = AccessControl(rules, ledger=ledger, boundary=self.boundary, sagas=sagas, clock=dependencies.clock)
         handlers = all_handlers(dependencies, admit=self.access.admit_batched)
         names = [service.full_name for service in PUBLIC_SERVICES]

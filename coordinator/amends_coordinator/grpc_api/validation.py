@@ -166,7 +166,8 @@ class Checks:
     def wait_seconds(self, path: str, timeout: Duration | None, limit_s: float = WAIT_DEFAULT_S) -> float:
         if timeout is None:
             return WAIT_DEFAULT_S
-        whole, nanos = timeout.seconds, timeout.nanos
+        whole = timeout.seconds
+        nanos = timeout.nanos
         seconds = whole + nanos / NANOS_PER_SECOND
         if abs(nanos) >= NANOS_PER_SECOND or whole * nanos < 0:
             self.fault(path, _BAD_DURATION)

@@ -55,14 +55,18 @@ class KnownTypes:
         capacity: int = CAPACITY,
         principal: Principal | None = None,
     ) -> None:
-        self._own, self._registry, self._ledger, self._capacity = own, registry, ledger, capacity
+        self._own = own
+        self._registry = registry
+        self._ledger = ledger
+        self._capacity = capacity
         self._principal = principal
         self._views: LRUCache[object, KnownTypes] = LRUCache(VIEWS)
         # FIFO order is registration order, which decides both eviction and merge priority.
         self._definitions: FIFOCache[tuple[str, frozenset[str]], TypeSource] = FIFOCache(capacity)
         self._read: set[tuple[str, DefinitionVersion]] = set()
         self._merged: tuple[list[TypeSource], TypeIndex] | None = None
-        self._reading, self._merging = asyncio.Lock(), asyncio.Lock()
+        self._reading = asyncio.Lock()
+        self._merging = asyncio.Lock()
 
     def seen_by(self, principal: Principal | None) -> KnownTypes:
         """Return the types that a caller is served."""
@@ -141,7 +145,8 @@ class KnownTypes:
                     unread.append(stored)
                 else:
                     hidden.add((stored.name, stored.version))
-            before, limit = page.next, PAGE_SIZE
+            before = page.next
+            limit = PAGE_SIZE
             if before is None or not fresh:
                 break
         return unread, hidden

@@ -120,7 +120,8 @@ def _find_file(request: Any, kind: str, types: TypeIndex) -> str | None:
 
 
 def _with_error(response: Any, code: grpc.StatusCode, text: str) -> Any:
-    response.error_response.error_code, response.error_response.error_message = code.value[0], text
+    response.error_response.error_code = code.value[0]
+    response.error_response.error_message = text
     return response
 
 
@@ -136,7 +137,8 @@ def _v1_file(alpha: FileDescriptorProto) -> FileDescriptorProto:
     file = FileDescriptorProto()
     file.CopyFrom(alpha)
     file.ClearField("options")
-    file.name, file.package = alpha.name.replace("v1alpha", "v1"), "grpc.reflection.v1"
+    file.name = alpha.name.replace("v1alpha", "v1")
+    file.package = "grpc.reflection.v1"
     for message in file.message_type:
         for field in message.field:
             if field.type_name:  # Strict clients reject a scalar field with a type name, even an empty one.

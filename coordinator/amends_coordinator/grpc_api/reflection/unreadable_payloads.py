@@ -34,7 +34,8 @@ if TYPE_CHECKING:
     from amends_coordinator.definitions.protobuf.schema import Schema
 
 ANY = AnyMessage.DESCRIPTOR.full_name
-_EARLIEST_S, _LATEST_S = -62_135_596_800, 253_402_300_799
+_EARLIEST_S = -62_135_596_800
+_LATEST_S = 253_402_300_799
 _LONGEST_S = 315_576_000_000
 _NANOS_PER_S = 1_000_000_000
 _REVERSIBLE_PATH = re.compile(r"(?:[^A-Z_]|_[a-z])*")

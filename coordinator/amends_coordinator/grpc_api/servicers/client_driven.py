@@ -141,7 +141,8 @@ class TemplateCache:
         return announced
 
     async def _stored(self, shape: bytes, resolve: Callable[[], definition_pb.SagaDefinition]) -> StoredDefinition:
-        cache, key = self._cache, hashlib.sha256(shape).digest()
+        cache = self._cache
+        key = hashlib.sha256(shape).digest()
         if (stored := cache.get(key)) is None:
             async with self._resolving:
                 if (stored := cache.get(key)) is None:
@@ -212,8 +213,10 @@ class ClientDrivenService:
         return response
 
     async def ExecuteStep(self, request: pb.ExecuteStepRequest, context: Origin) -> pb.ExecuteStepResponse:
-        checks, step = Checks(), request.options
-        saga_id, name = _driven_saga(checks, request.saga_id, request.driver), _step_name(checks, request.step)
+        checks = Checks()
+        step = request.options
+        saga_id = _driven_saga(checks, request.saga_id, request.driver)
+        name = _step_name(checks, request.step)
         self._check_step(checks, step, "options.", readable=name)
         if step.kind in _COMMIT_KINDS and not request.on_compensated:
             checks.fault("options.kind", "must be compensatable or read-only; pass other steps to CommitSaga")
@@ -222,7 +225,8 @@ class ClientDrivenService:
         checks.size("request", len(request.request.value), limit_bytes=self._limit_bytes)
         wait_s = checks.wait_seconds("wait_timeout", request.wait_timeout if request.HasField("wait_timeout") else None)
         checks.raise_if_any()
-        step.name, step.action.method = name, request.method
+        step.name = name
+        step.action.method = request.method
         step.action.request.literals.CopyFrom(request.request)
         role = StepRole.ON_COMPENSATED if request.on_compensated else StepRole.CALL
         added = list(await self._steps(RequestedSteps(role, [step]), request, context))
@@ -246,7 +250,8 @@ class ClientDrivenService:
 
     async def AnnounceStep(self, request: pb.AnnounceStepRequest, context: Origin) -> pb.AnnounceStepResponse:
         checks = Checks()
-        saga_id, name = _driven_saga(checks, request.saga_id, request.driver), _step_name(checks, request.step)
+        saga_id = _driven_saga(checks, request.saga_id, request.driver)
+        name = _step_name(checks, request.step)
         step = definition_pb.Step(name=name, compensation=request.compensation, participant=request.participant)
         self._check_step(checks, step, "", readable="")
         has_timeout = request.HasField("effect_timeout")
@@ -264,8 +269,10 @@ class ClientDrivenService:
         return response
 
     async def ReportStep(self, request: pb.ReportStepRequest, context: Origin) -> pb.ReportStepResponse:
-        checks, happened = Checks(), request.HasField("compensation_request")
-        saga_id, name = checks.saga_id("saga_id", request.saga_id), _step_name(checks, request.step)
+        checks = Checks()
+        happened = request.HasField("compensation_request")
+        saga_id = checks.saga_id("saga_id", request.saga_id)
+        name = _step_name(checks, request.step)
         checks.size("compensation_request", len(request.compensation_request.value), limit_bytes=self._limit_bytes)
         if happened and request.outcome_unknown:
             checks.fault("outcome_unknown", "is not allowed with compensation_request")
@@ -283,7 +290,8 @@ class ClientDrivenService:
             report = Report(name, Outcome.SUCCEEDED, undo)
         else:
             failed = Outcome.UNKNOWN if request.outcome_unknown else Outcome.REJECTED
-            outcome, message = Outcome.NOT_SENT if request.not_started else failed, clean_text(request.error_message)
+            outcome = Outcome.NOT_SENT if request.not_started else failed
+            message = clean_text(request.error_message)
             report = Report(name, outcome, message=message, request_id=request.request_id)
         stored = await self._sagas.submit(saga_id, report)
         return pb.ReportStepResponse(

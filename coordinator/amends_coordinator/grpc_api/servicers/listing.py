@@ -60,7 +60,8 @@ class SagaQuery(NamedTuple):
 
 def saga_query(checks: Checks, request: pb.ListSagasRequest, *, now: Instant) -> SagaQuery:
     """Parse a request, recording violations in `checks`."""
-    name, version = request.definition_name, request.definition_version
+    name = request.definition_name
+    version = request.definition_version
     if name:
         checks.stored_name("definition_name", name)
     if checks.version("definition_version", version) and not name:
@@ -115,7 +116,9 @@ async def saga_page(
     if chosen.stalled_since is not None:
         chosen = replace(chosen, lines=waits.line_states(chosen.stalled_since))
     page = pb.ListSagasResponse()
-    following, page_bytes, is_short = query.before, 0, False
+    following = query.before
+    page_bytes = 0
+    is_short = False
     while len(page.sagas) < query.size and not is_short:
         limit = min(query.size - len(page.sagas), SAGA_BATCH)
         batch = await ledger.list_sagas(chosen, limit=limit, before=following)
@@ -180,7 +183,8 @@ async def definition_page(
 ) -> pb.ListSagaDefinitionsResponse:
     """List definitions, newest first. Unreadable ones are logged and skipped."""
     page = pb.ListSagaDefinitionsResponse()
-    read_count, page_bytes = 0, 0
+    read_count = 0
+    page_bytes = 0
     async for stored, following in _newest_first(ledger, before):
         if stored.name.startswith((CLIENT_PREFIX, DEAD_LETTER_PREFIX)):
             continue

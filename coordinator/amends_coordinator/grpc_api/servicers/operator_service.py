@@ -151,7 +151,8 @@ class OperatorService:
 
     async def PlaceHold(self, request: pb.PlaceHoldRequest, context: Context) -> pb.PlaceHoldResponse:
         checks = Checks()
-        key, actor = _hold_key(checks, request), command_actor(checks, request, context)
+        key = _hold_key(checks, request)
+        actor = command_actor(checks, request, context)
         checks.raise_if_any()
         others = [hold for hold in await self._ledger.list_holds() if hold.key.target and hold.key != key]
         if key.target and len(others) >= HOLD_LIMIT:
@@ -161,7 +162,8 @@ class OperatorService:
 
     async def ReleaseHold(self, request: pb.ReleaseHoldRequest, context: Context) -> pb.ReleaseHoldResponse:
         checks = Checks()
-        key, actor = _hold_key(checks, request), command_actor(checks, request, context, reason_required=False)
+        key = _hold_key(checks, request)
+        actor = command_actor(checks, request, context, reason_required=False)
         checks.raise_if_any()
         return pb.ReleaseHoldResponse(released=await self._commands.release_hold(key, actor))
 
@@ -218,7 +220,8 @@ class OperatorService:
 
     async def _response(self, response: AnyMessage, found: FoundLetter) -> bytes:
         """Validate the action response that an operator supplies and return its bytes."""
-        checks, letter = Checks(), found.letter
+        checks = Checks()
+        letter = found.letter
         if letter.step is None or letter.direction is not Direction.ACTION:
             checks.fault("response", "is allowed only for a step's action")
             checks.raise_if_any()

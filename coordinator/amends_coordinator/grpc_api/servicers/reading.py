@@ -146,7 +146,8 @@ class SagaReader:
         queued = self._queue.reserve(stored, summary_bytes(stored.saga) + _step_bytes(stored, step))
         del stored  # the read may wait for memory, and must not hold the saga meanwhile
         reservation, stored = await queued
-        definition, response = await self._definitions.of(stored), pb.WaitSagaResponse()
+        definition = await self._definitions.of(stored)
+        response = pb.WaitSagaResponse()
         if step is not None:
             await self._write_result(response.step, stored, definition, step)
         reservation.start_sending()
@@ -157,7 +158,8 @@ class SagaReader:
     async def _check_awaited_step(self, saga_id: SagaId, step: StepName) -> None:
         """Refuse a wait that could never return a response. A client-driven saga may add any step later."""
         stored = _found(saga_id, await self._runner.wait(saga_id, timeout_s=0))
-        plan, checks = stored.saga.plan, Checks()
+        plan = stored.saga.plan
+        checks = Checks()
         if stored.saga.client is None and stored.purged is None:
             names = [each.name for each in plan.steps]
             declared = plan.by_name[declared_name(step)] if declared_name(step) in names else None
@@ -170,7 +172,8 @@ class SagaReader:
     async def _write_result(
         self, message: IntentMessage, stored: StoredSaga, definition: CompiledDefinition, step: StepName
     ) -> None:
-        message.step, action = step, stored.saga.result_of(step)
+        message.step = step
+        action = stored.saga.result_of(step)
         if action is not None and action.key in stored.omitted_intents:
             whole = await self._ledger.load_steps(stored.saga.id, [step])
             action = whole.saga.intent(step, ACTION) if whole else None
@@ -247,7 +250,8 @@ class SagaReader:
             stored = _found(stored.saga.id, await self._ledger.load(stored.saga.id))
         await self._waits.refresh()
         trace = self._sampling and self._sampling.exported_trace(stored.saga)
-        trace_id, definition = trace.trace_id if trace else "", definition.for_saga(stored.saga)
+        trace_id = trace.trace_id if trace else ""
+        definition = definition.for_saga(stored.saga)
         encoder = SagaEncoder(stored, definition, ledger_name=self._ledger_name, trace_id=trace_id, waits=self._waits)
         if not is_outline:
             return stored, encoder.encode(limit_bytes, payload_limit_bytes=self._saga_limit_bytes)

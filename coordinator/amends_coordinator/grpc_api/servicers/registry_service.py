@@ -48,7 +48,8 @@ class RegistryService:
     def __init__(self, dependencies: ApiDependencies) -> None:
         self._development = dependencies.settings.development
         self._registry = dependencies.registry
-        self._ledger, self._catalog = dependencies.ledger, dependencies.catalog
+        self._ledger = dependencies.ledger
+        self._catalog = dependencies.catalog
         self._checking = asyncio.Lock()  # many replicas start at once, and must not take every read connection
         self._statics = dependencies.statics
         self._payload_limit_bytes = dependencies.settings.payload_limit_bytes
@@ -110,7 +111,8 @@ class RegistryService:
     async def ListIncompatibilities(
         self, request: pb.ListIncompatibilitiesRequest, _: Context
     ) -> pb.ListIncompatibilitiesResponse:
-        code, principal = await to_thread(self._code, request), current_caller.get().principal
+        code = await to_thread(self._code, request)
+        principal = current_caller.get().principal
         is_viewer = principal is None or bool(VIEW.roles & principal.roles)
 
         def may_see(service: str) -> bool:
@@ -149,7 +151,8 @@ class RegistryService:
             raise InvalidRequestError((Violation("descriptors", str(error)),)) from error
 
     def _declared_sagas(self, request: pb.ListIncompatibilitiesRequest) -> dict[str, DeclaredSaga]:
-        checks, files = Checks(), request.output_descriptors
+        checks = Checks()
+        files = request.output_descriptors
         checks.descriptors("output_descriptors", files, limit_bytes=self._payload_limit_bytes)
         checks.raise_if_any()
         schema = Schema(readable_files(files))
@@ -181,7 +184,8 @@ class RegistryService:
         )
 
     def _announcement(self, request: pb.RegisterParticipantRequest) -> Announcement:
-        checks, principal = Checks(), current_caller.get().principal
+        checks = Checks()
+        principal = current_caller.get().principal
         descriptors = request.descriptors if request.HasField("descriptors") else None
         announcement = Announcement(
             participant=checks.text("name", request.name, NAME, example="payments"),

@@ -189,7 +189,8 @@ class SagaService:
                 unbuilt=unbuilt,
             )
         except UnbuiltPayloadError as error:
-            wanted, metadata = definition.response_type(StepName(request.step), ACTION), stored.saga.metadata
+            wanted = definition.response_type(StepName(request.step), ACTION)
+            metadata = stored.saga.metadata
             sent = BuildRequest(
                 saga_id=saga_id, step=request.step, type_name=wanted, payload=error.payload, metadata=metadata
             )

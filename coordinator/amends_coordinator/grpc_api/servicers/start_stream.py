@@ -83,7 +83,10 @@ class StartStreams:
         admit: Admit | None = None,
         capacity: int = CAPACITY,
     ) -> None:
-        self.starts, self.boundary, self.client_driven, self.admit = starts, boundary, client_driven, admit
+        self.starts = starts
+        self.boundary = boundary
+        self.client_driven = client_driven
+        self.admit = admit
         self.capacity = capacity
         self.descriptors: LRUCache[tuple[str, bytes], DescriptorSet] = LRUCache(DESCRIPTOR_CACHE_BYTES, _entry_bytes)
 
@@ -122,7 +125,8 @@ class _Stream(ServerStream[_Result]):
     def __init__(self, context: Context, shared: StartStreams) -> None:
         super().__init__(context, capacity=shared.capacity)
         principal = current_caller.get().principal
-        self._shared, self._boundary = shared, shared.boundary
+        self._shared = shared
+        self._boundary = shared.boundary
         self._principal_name = "" if principal is None else principal.name
         self._received_bytes = 0
         self._used_digests: set[bytes] = set()
@@ -156,9 +160,11 @@ class _Stream(ServerStream[_Result]):
             headers = ("traceparent", message.traceparent), ("tracestate", message.tracestate)
         work: _Work
         if not message.method:
-            work, name = partial(self._start, data, trace_context(headers) if headers else NO_TRACE), "StartSaga"
+            work = partial(self._start, data, trace_context(headers) if headers else NO_TRACE)
+            name = "StartSaga"
         elif (call := self._client_driven_call(message, data, headers)) is not None:
-            work, name = call, CLIENT_DRIVEN_METHODS[message.method][0]
+            work = call
+            name = CLIENT_DRIVEN_METHODS[message.method][0]
         else:
             return
         deadline_s = self._loop.time() + message.timeout_ms / 1_000
@@ -166,7 +172,8 @@ class _Stream(ServerStream[_Result]):
 
     def _client_driven_call(self, message: pb.Start, data: bytes, headers: tuple[tuple[str, str], ...]) -> _Work | None:
         """Return a request's work, or None if it has been answered. Descriptors are cached before the next request."""
-        cache, descriptors = self._shared.descriptors, None
+        cache = self._shared.descriptors
+        descriptors = None
         if message.HasField("descriptors"):
             descriptors = DescriptorSet.of(message.descriptors)
             if _entry_bytes(descriptors) <= MAX_STREAM_BYTES:
@@ -237,5 +244,6 @@ class _Stream(ServerStream[_Result]):
                 add(start_id=result.start_id, response=result.response)
             else:
                 end = add(start_id=result.start_id, status=result.status)
-                end.empty_response, end.descriptors_unknown = result.response is not None, result.descriptors_unknown
+                end.empty_response = result.response is not None
+                end.descriptors_unknown = result.descriptors_unknown
         return frame.SerializeToString()

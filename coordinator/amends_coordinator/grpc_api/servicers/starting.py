@@ -154,7 +154,8 @@ class StartHandler:
         if stored.saga.plan.name != request.definition_name:
             raise SagaIdInUseError(stored.saga.id, "definition")
         compiled = await self._definitions.of(stored)
-        sent_type, value = type_name(request.input), request.input.value
+        sent_type = type_name(request.input)
+        value = request.input.value
         values = [value]
         if requested.version != compiled.version and sent_type == requested.input_type:
             kind = requested.schema.message(sent_type)

@@ -17,8 +17,10 @@ MAX_BUCKETS = 100
 
 
 async def saga_statistics(ledger: Ledger, request: pb.GetSagaStatisticsRequest) -> pb.GetSagaStatisticsResponse:
-    checks, count = Checks(), request.bucket_count or 1
-    start, end = checks.instant("start_time", request.start_time), checks.instant("end_time", request.end_time)
+    checks = Checks()
+    count = request.bucket_count or 1
+    start = checks.instant("start_time", request.start_time)
+    end = checks.instant("end_time", request.end_time)
     if end <= start:
         checks.fault("end_time", "must be later than start_time")
     if not 1 <= count <= MAX_BUCKETS:
