@@ -115,7 +115,7 @@ class _DryRun:
         saga = Saga(id=SagaId(""), plan=compiled.plan, input=value, **times)
         EntryChecks(definition, compiled.schema, kind).check_fits(message_class(kind).FromString(value), "", unknown)
         self._limits.check_start(saga, compiled)
-        state = _State(compiled, saga, {("", each.name) for each in kind.fields if each.name not in unknown})
+        state = _State(compiled, saga, {("", field.name) for field in kind.fields if field.name not in unknown})
         room = MAX_DESCENDANTS // max(compiled.plan.child_call_count, 1) if room is None else room
         ends_us: dict[str, int] = {}
         for group, steps in (("steps", definition.steps), ("on_compensated", definition.on_compensated)):
@@ -183,7 +183,7 @@ class _DryRun:
         unknown |= {gap.path[0].name for gap in gaps if gap.need is not Need.RUN_VALIDATOR}
         if direction is ACTION and not step.HasField("for_each"):
             state.saga = replace(state.saga, intents=IndexedIntents.of([*state.saga.intents, intent]))
-            state.known |= {(name, each.name) for each in kind.fields if each.name not in unknown}
+            state.known |= {(name, field.name) for field in kind.fields if field.name not in unknown}
         return parsed.SerializePartialToString(deterministic=True), frozenset(unknown)
 
     @contextmanager
@@ -197,5 +197,7 @@ class _DryRun:
 
 def _may_change(field: FieldDescriptor) -> bool:
     """Whether a Python class may replace the field's value, or a value inside it."""
-    inner = [each for kind in reachable_types(field.message_type) for each in kind.fields] if field.message_type else []
+    inner = (
+        [inner for kind in reachable_types(field.message_type) for inner in kind.fields] if field.message_type else []
+    )
     return any(map(may_change, filter(None, map(field_rule, (field, *inner)))))

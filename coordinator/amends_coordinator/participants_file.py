@@ -52,11 +52,13 @@ def _is_string(value: object) -> bool:
 
 
 def _is_string_list(value: object) -> bool:
-    return isinstance(value, list) and all(isinstance(each, str) for each in cast("list[object]", value))
+    return isinstance(value, list) and all(isinstance(element, str) for element in cast("list[object]", value))
 
 
 def _is_string_table(value: object) -> bool:
-    return isinstance(value, dict) and all(isinstance(each, str) for each in cast("dict[str, object]", value).values())
+    return isinstance(value, dict) and all(
+        isinstance(element, str) for element in cast("dict[str, object]", value).values()
+    )
 
 
 def _is_number(value: object) -> bool:

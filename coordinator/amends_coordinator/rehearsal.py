@@ -176,7 +176,7 @@ class RehearsedRegistry(Registry):
 
     def check_plan(self, plan: Plan) -> None:
         """See `Registry`."""
-        services = {name for each in self.participants() for name in each.participant.services}
+        services = {name for participant in self.participants() for name in participant.participant.services}
         for fault in unserved_calls(plan, self.participants(), services):
             self.warn(f"embedded mode would refuse saga {plan.name!r}: {fault}")
 
@@ -217,7 +217,7 @@ class RehearsedCoordinator:
         self._registry = RehearsedRegistry(ledger=self._ledger, clock=clock, telemetry=telemetry, lease_us=LEASE_US)
         self._registry.warn = warn
         self._channels = FixedChannels(
-            {each.name: each.channel for each in participants},
+            {participant.name: participant.channel for participant in participants},
             clock=clock,
             ledger_name=ledger_name,
             limit_bytes=limit_bytes,
@@ -267,7 +267,7 @@ class RehearsedCoordinator:
         """
         await self._engine.open()
         await self._registry.load()
-        known = {each.participant.name for each in self._registry.participants()}
+        known = {participant.participant.name for participant in self._registry.participants()}
         for participant in self._participants:
             if participant.name not in known:
                 self._check_registration(participant)
@@ -277,8 +277,8 @@ class RehearsedCoordinator:
 
     async def write(self, write: LedgerWrite, commit: Callable[[], Awaitable[T]]) -> T:
         """See `WriteHook`. The hook of a queued call that the write drops ends first."""
-        ended = (each for each in write.intents if not (each.waits_for or each.in_flight))
-        await self._channels.withdraw((write.saga.id, each.key) for each in ended)
+        ended = (intent for intent in write.intents if not (intent.waits_for or intent.in_flight))
+        await self._channels.withdraw((write.saga.id, intent.key) for intent in ended)
         return await self._hooks.write(write, commit)
 
     def skipped(self, idle_s: float) -> None:

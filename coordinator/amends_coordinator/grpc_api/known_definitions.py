@@ -85,7 +85,7 @@ class KnownDefinitions:
     def plans(self, stored: StoredDefinition) -> list[Plan]:
         """Return the plans of a definition, its descendants and their `on_dead_letter` steps."""
         try:
-            return [self._catalog.plan(each) for each in self._catalog.family(stored)]
+            return [self._catalog.plan(member) for member in self._catalog.family(stored)]
         except DescriptorError as error:
             raise UnreadableDefinitionError(stored.name, stored.version, str(error)) from error
 

@@ -253,7 +253,7 @@ def saga_with_dead_letters(stored: StoredSaga, definition: CompiledDefinition) -
 def write_with_dead_letters(message: saga_pb2.Saga, stored: StoredSaga, definition: CompiledDefinition) -> None:
     write_summary(message, stored, definition)
     if stored.saga.client is None and stored.saga.plan.has_timers:  # only a best-effort step fails
-        message.failed_steps.extend(each.step for each in stored.saga.intents if each.state is IntentState.FAILED)
+        message.failed_steps.extend(intent.step for intent in stored.saga.intents if intent.state is IntentState.FAILED)
     for letter in stored.saga.dead_letters:
         message.dead_letters.append(_dead_letter(stored, letter))
         if letter.report is not None and letter.step is not None:

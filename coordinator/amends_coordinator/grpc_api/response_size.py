@@ -202,7 +202,7 @@ def omit(payload: AnyMessage, name: str, size_bytes: int | None = None) -> tuple
 
 
 def _shrink_sagas(sagas: Sequence[saga_pb2.Saga], excess: int, limit_bytes: int) -> None:
-    payloads = [each for saga in sagas for each in named_payloads(saga).items()]
+    payloads = [item for saga in sagas for item in named_payloads(saga).items()]
     for name, payload in sorted(payloads, key=lambda each: omission_order(each[0], len(each[1].value), limit_bytes)):
         if excess > 0 and (sizes := omit(payload, name)) is not None:
             excess -= sizes[1]

@@ -92,7 +92,9 @@ def summary_bytes(saga: Saga) -> int:
 
 
 def _letter_bytes(saga: Saga) -> int:
-    return sum(SERIALIZED_ROW_BYTES + len(each.last_error) + len(each.report or b"") for each in saga.dead_letters)
+    return sum(
+        SERIALIZED_ROW_BYTES + len(letter.last_error) + len(letter.report or b"") for letter in saga.dead_letters
+    )
 
 
 class SagaEncoder:
@@ -192,17 +194,17 @@ class SagaEncoder:
             yield from _without_oldest_rows(parts, -room_bytes)
             return
         kept: dict[int, set[str]] = {}
-        needed = {each.name for each in omitted if keeps_responses and each.name.endswith("/response")}
+        needed = {payload.name for payload in omitted if keeps_responses and payload.name.endswith("/response")}
         omitted.sort(
             key=lambda each: (each.name in needed, omission_order(each.name, each.size_bytes, limit_bytes)),
             reverse=True,
         )
-        for each in omitted:
-            is_wanted = each.name in needed or each.size_bytes <= payload_room_bytes
-            if is_wanted and each.saved_bytes + _GROWTH_BYTES <= room_bytes:
-                room_bytes -= each.saved_bytes + _GROWTH_BYTES
-                payload_room_bytes -= each.size_bytes
-                kept.setdefault(each.part, set()).add(each.name)
+        for payload in omitted:
+            is_wanted = payload.name in needed or payload.size_bytes <= payload_room_bytes
+            if is_wanted and payload.saved_bytes + _GROWTH_BYTES <= room_bytes:
+                room_bytes -= payload.saved_bytes + _GROWTH_BYTES
+                payload_room_bytes -= payload.size_bytes
+                kept.setdefault(payload.part, set()).add(payload.name)
         for index, row in enumerate(rows):
             if index in kept:
                 (part := self._part(row)).omit_payloads(index, keep=kept[index])

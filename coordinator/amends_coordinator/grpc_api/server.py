@@ -116,7 +116,7 @@ class ApiServer(grpc.GenericRpcHandler):
             return _refusing(LedgerUnavailableError("the ledger is not open"))
         if self._settings.read_only and not handler_call_details.method.rpartition("/")[2].startswith(READ_PREFIXES):
             return _refusing(UnimplementedError(handler_call_details.method))
-        found = next(filter(None, (each.service(handler_call_details) for each in self._api.handlers)), None)
+        found = next(filter(None, (handler.service(handler_call_details) for handler in self._api.handlers)), None)
         if found is None:
             return None
         handler = self._api.access.protect(method := handler_call_details.method[1:], found)

@@ -72,7 +72,9 @@ class KnownTypes:
         """Return the types that a caller is served."""
         if principal is None:
             return self
-        key = _sees_all(principal) or tuple((each.definitions, each.calls, each.serves) for each in principal.entries)
+        key = _sees_all(principal) or tuple(
+            (entry.definitions, entry.calls, entry.serves) for entry in principal.entries
+        )
         if key not in self._views:
             self._views[key] = KnownTypes(
                 self._own, registry=self._registry, ledger=self._ledger, capacity=self._capacity, principal=principal
@@ -86,7 +88,7 @@ class KnownTypes:
     async def index(self) -> TypeIndex:
         """Return the types known so far, merging them again if a source has changed."""
         async with self._merging:
-            participants = (each for each in self._registry.type_sources() if self._sees_services(each.services))
+            participants = (source for source in self._registry.type_sources() if self._sees_services(source.services))
             sources = [*participants, *reversed(list(self._definitions.values()))]
             if self._merged is None or self._merged[0] != sources:
                 self._merged = sources, await to_thread(self._merge, sources)
@@ -94,26 +96,28 @@ class KnownTypes:
 
     def _merge(self, sources: list[TypeSource]) -> TypeIndex:
         if self._principal is None:
-            return TypeIndex(self._own, *(each.files.file for each in sources))
+            return TypeIndex(self._own, *(source.files.file for source in sources))
         index = TypeIndex(self._own)
         # A definition that calls none of the caller's services may add files, but changes none.
         for is_granted in (True, False):
-            chosen = [each for each in sources if self._sees_services(each.services) is is_granted]
-            ordered = owners_first([replace(each, files=readable_files(each.files)) for each in chosen])
+            chosen = [source for source in sources if self._sees_services(source.services) is is_granted]
+            ordered = owners_first([replace(source, files=readable_files(source.files)) for source in chosen])
             if ordered:
-                index = TypeIndex(index.files.values(), *(each.files.file for each in without_copies(ordered)))
+                index = TypeIndex(index.files.values(), *(source.files.file for source in without_copies(ordered)))
         return index
 
     def _sees_services(self, services: frozenset[str]) -> bool:
         if (principal := self._principal) is None or _sees_all(principal):
             return True
-        return any(principal.is_granted("calls", each) or principal.is_granted("serves", each) for each in services)
+        return any(
+            principal.is_granted("calls", service) or principal.is_granted("serves", service) for service in services
+        )
 
     def _sees(self, stored: StoredDefinition) -> bool:
         if (principal := self._principal) is None or _sees_all(principal):
             return True
         if stored.name == TEMPLATE_NAME:
-            return any(principal.is_granted("calls", each) for each in _services(_parsed(stored)))
+            return any(principal.is_granted("calls", service) for service in _services(_parsed(stored)))
         return principal.is_granted("definitions", stored.name)
 
     async def read_definitions(self) -> None:

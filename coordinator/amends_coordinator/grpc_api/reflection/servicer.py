@@ -103,10 +103,10 @@ class Reflection:
             return response
         size = 0
         # Clients take the first file to be the requested one.
-        for each in reversed(closure([name], types.files)):
-            size += len(types.serialized(each))
-            if each == name or size <= RESPONSE_LIMIT_BYTES:
-                response.file_descriptor_response.file_descriptor_proto.append(types.serialized(each))
+        for file_name in reversed(closure([name], types.files)):
+            size += len(types.serialized(file_name))
+            if file_name == name or size <= RESPONSE_LIMIT_BYTES:
+                response.file_descriptor_response.file_descriptor_proto.append(types.serialized(file_name))
         return response
 
 

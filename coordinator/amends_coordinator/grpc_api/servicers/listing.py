@@ -219,8 +219,8 @@ def _without_descriptors(stored: StoredDefinition) -> SagaDefinition | None:
     except UnreadableDefinitionError as error:
         _log.error("definition unreadable", definition=stored.name, version=stored.version, error=str(error))
         return None
-    for each in (message, *descendants(message)):
-        each.ClearField("descriptors")
+    for definition in (message, *descendants(message)):
+        definition.ClearField("descriptors")
     return message
 
 

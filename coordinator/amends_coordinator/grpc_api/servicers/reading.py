@@ -161,7 +161,7 @@ class SagaReader:
         plan = stored.saga.plan
         checks = Checks()
         if stored.saga.client is None and stored.purged is None:
-            names = [each.name for each in plan.steps]
+            names = [forward_step.name for forward_step in plan.steps]
             declared = plan.by_name[declared_name(step)] if declared_name(step) in names else None
             if declared is None:
                 checks.fault("step", f"the saga has no forward step {quote(step)}; it has {', '.join(names[:20])}")

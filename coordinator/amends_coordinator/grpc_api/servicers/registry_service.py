@@ -103,7 +103,7 @@ class RegistryService:
         after = checks.name_page_token("page_token", request.page_token)
         checks.raise_if_any()
         await self._registry.refresh()
-        rest = [each for each in self._registry.participants() if each.participant.name > after]
+        rest = [participant for participant in self._registry.participants() if participant.participant.name > after]
         page = fitting_page(map(participant_message, rest[:size]))
         token = encoded_token(page[-1].name) if len(rest) > len(page) else ""
         return pb.ListParticipantsResponse(participants=page, next_page_token=token)
@@ -157,8 +157,8 @@ class RegistryService:
         checks.raise_if_any()
         schema = Schema(readable_files(files))
         return {
-            name: DeclaredSaga(frozenset(each.signal_steps), each.output_type, schema)
-            for name, each in request.sagas.items()
+            name: DeclaredSaga(frozenset(saga.signal_steps), saga.output_type, schema)
+            for name, saga in request.sagas.items()
         }
 
     async def _require_own_name(self, name: str) -> None:

@@ -237,7 +237,11 @@ class SagaService:
         """Return the registered definitions that its children name, or raise `DefinitionNotFoundError`."""
         found: dict[tuple[str, str], SagaDefinition] = {}
         for name, version in sorted(
-            {(each.name, each.version) for each in descendants(definition) if is_reference(each)}
+            {
+                (descendant.name, descendant.version)
+                for descendant in descendants(definition)
+                if is_reference(descendant)
+            }
         ):
             require_start(current_caller.get().principal, name)
             if NAME.fullmatch(name) and (not version or VERSION.fullmatch(version)):  # `resolve` reports the others

@@ -162,7 +162,7 @@ class StartHandler:
             values = [with_default_marks(kind, value)]
             with suppress(PayloadError):  # A payload from grpcurl has marks only once it is completed.
                 values.append(with_default_marks(kind, requested.canonical_input(sent_type, value, is_new=False)))
-        if not any(_is_input_of(stored, compiled, sent_type, each) for each in values):
+        if not any(_is_input_of(stored, compiled, sent_type, value) for value in values):
             raise SagaIdInUseError(stored.saga.id, "input")
         if stored.purged is None and dict(request.metadata) != dict(stored.saga.metadata):
             raise SagaIdInUseError(stored.saga.id, "set of metadata")
@@ -180,6 +180,6 @@ def _is_input_of(stored: StoredSaga, definition: CompiledDefinition, sent_type: 
     if stored.purged is None:
         return is_repeat(kind, stored.saga.input, canonical)
     return any(
-        is_hash_of(definition.comparable_input(each), value=stored.purged.value, recipe=stored.purged.recipe)
-        for each in (canonical, without_added_defaults(kind, canonical))
+        is_hash_of(definition.comparable_input(payload), value=stored.purged.value, recipe=stored.purged.recipe)
+        for payload in (canonical, without_added_defaults(kind, canonical))
     )

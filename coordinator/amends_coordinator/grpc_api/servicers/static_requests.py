@@ -53,7 +53,7 @@ def _check_target(checks: Checks, target: str) -> None:
     if not target:
         checks.fault(path, "is required, for example 'bank.example:443'")
         return
-    scheme = next((each for each in DNS_SCHEMES if target.startswith(each)), "")
+    scheme = next((scheme for scheme in DNS_SCHEMES if target.startswith(scheme)), "")
     found = ADDRESS.fullmatch(target[len(scheme) :])
     if not found or not 1 <= int(found[3]) <= 65_535:
         checks.fault(path, f"{quote(target)} is not HOST:PORT or dns:///HOST:PORT, for example 'bank.example:443'")
