@@ -97,7 +97,8 @@ async def _signed_in(page: Page, visit: Visit, *, acts: bool = False) -> Respons
 async def _sign_in(visit: Visit) -> Response:
     if not visit.submitted:
         return visit.render("sign_in", error="")
-    token, target = visit.form.get("token", ""), visit.query.get("next", "")
+    token = visit.form.get("token", "")
+    target = visit.query.get("next", "")
     try:
         Credentials(token=token)  # checks that the token is a valid header value
     except CredentialsError as error:

@@ -42,7 +42,8 @@ async def confirm(
 
     `apply` returns the next page's URL, or None for `back`.
     """
-    status, message = 200, ""
+    status = 200
+    message = ""
     if visit.submitted:
         reason = visit.form.get("reason", "").strip()
         try:

@@ -55,7 +55,8 @@ def step_states(saga: Saga) -> dict[str, str]:
 
 def _client_steps(saga: Saga, states: dict[str, str]) -> dict[str, Node]:
     """Place a client's steps in rows. The actions of a fold share one node for each state."""
-    numbers, nodes = {name: number for number, name in enumerate(states, 1)}, dict[str, Node]()
+    numbers = {name: number for number, name in enumerate(states, 1)}
+    nodes = dict[str, Node]()
     for row in summarize(saga).rows:
         by_state = defaultdict[str, list[str]](list)
         for intent in row.intents if isinstance(row, Fold) else (row,):
@@ -75,7 +76,8 @@ def layout(definition: SagaDefinition, saga: Saga) -> dict[str, Node]:
         return _client_steps(saga, states)
     nodes: dict[str, Node] = {}
     for steps, role in ((definition.steps, ""), (definition.on_compensated, "After rollback")):
-        top, used = max((node.row + 1 for node in nodes.values()), default=0), Counter[int]()
+        top = max((node.row + 1 for node in nodes.values()), default=0)
+        used = Counter[int]()
         for step in steps:
             after = tuple(name for name in step.after if name in nodes)
             column = max((nodes[name].column + 1 for name in after), default=0)

@@ -39,7 +39,8 @@ class SecurityMiddleware:
     """Rejects unknown hosts (DNS rebinding) and cross-origin requests, and adds the security headers."""
 
     def __init__(self, app: ASGIApp, config: Config) -> None:
-        self._app, self._origin = app, config.origin
+        self._app = app
+        self._origin = config.origin
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         async def send_with_headers(message: Message) -> None:
@@ -48,7 +49,8 @@ class SecurityMiddleware:
                 MutableHeaders(scope=message).update({**HEADERS, "cache-control": caching})
             await send(message)
 
-        headers, app = Headers(scope=scope), self._app
+        headers = Headers(scope=scope)
+        app = self._app
         host = headers.get("host", "").lower()
         if not LOOPBACK_HOST.fullmatch(host) and not self._origin.endswith(f"://{host}"):
             app = PlainTextResponse("Unknown Host header. Start the console with --public-url to allow it.", 400)
@@ -62,7 +64,8 @@ class Sessions:
 
     def __init__(self, config: Config) -> None:
         self.tokens: MutableMapping[str, str] = TTLCache[str, str](MAX_SESSIONS, SESSION_LIFETIME_S)
-        self._key, self._https = secrets.token_bytes(32), config.https
+        self._key = secrets.token_bytes(32)
+        self._https = config.https
         # Browsers share cookies between the ports of a host.
         self._cookie = "__Host-amends" if config.https else f"amends-{config.port}"
 

@@ -37,8 +37,11 @@ class Backend:
             options = {**config.credentials, "token": token, "token_file": "", "reveal": reveal}
             return Connection(config.coordinator, Credentials.from_env(**options))
 
-        self.config, self.sessions, self.templates = config, Sessions(config), environment()
-        self.anonymous, self.as_user = connect(""), connect(_token.get)
+        self.config = config
+        self.sessions = Sessions(config)
+        self.templates = environment()
+        self.anonymous = connect("")
+        self.as_user = connect(_token.get)
         self.unmasked = connect(_token.get, reveal=True)
         self.reader = Connection(config.reader) if config.reader else None
         self.current_steps = LRUCache[tuple[str, int], str](1_000)  # by saga id and write count
@@ -64,8 +67,11 @@ class Visit:
     """One request, with its user and a connection that acts as that user."""
 
     def __init__(self, backend: Backend, request: Request) -> None:
-        self.backend, self.request, self.api = backend, request, backend.anonymous
-        self.query, self.form = request.query_params, QueryParams()
+        self.backend = backend
+        self.request = request
+        self.api = backend.anonymous
+        self.query = request.query_params
+        self.form = QueryParams()
         self.submitted = request.method == "POST"
         self.session_id = backend.sessions.id_of(request) or secrets.token_urlsafe(32)
         self.caller = GetCallerResponse()
@@ -97,7 +103,8 @@ class Visit:
         except CoordinatorUnavailableError:
             if self.backend.reader is None:
                 raise
-            self.api, caller = self.backend.reader, GetCallerResponse(roles=["viewer"])
+            self.api = self.backend.reader
+            caller = GetCallerResponse(roles=["viewer"])
         if caller.authenticated and not token:
             return False  # this is the identity of the console's certificate, which visitors must not borrow
         if not caller.authenticated and self.backend.config.requires_sign_in:

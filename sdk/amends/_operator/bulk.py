@@ -143,7 +143,8 @@ class PacedRun(ABC):
         self, rpc: grpc.aio.UnaryUnaryMultiCallable[Request, Response], request: Request, timeout_s: float | None = None
     ) -> Response:
         """Retry through an outage. A coordinator that has never responded gets less time: the address may be wrong."""
-        loop, backoff = asyncio.get_running_loop(), Backoff()
+        loop = asyncio.get_running_loop()
+        backoff = Backoff()
         end_s = loop.time() + (OUTAGE_LIMIT_S if self.progress.total else CONNECT_LIMIT_S)
         while True:
             try:
@@ -171,8 +172,10 @@ class BulkRun(PacedRun):
         The run leaves out dead letters that were opened after the groups were counted, or after `until_us`.
         """
         request = deepcopy(filters)
-        request.closed_too, request.detailed_groups = False, True
-        request.page_size, request.page_token = PAGE_SIZE, ""
+        request.closed_too = False
+        request.detailed_groups = True
+        request.page_size = PAGE_SIZE
+        request.page_token = ""
         groups: list[DeadLetterGroup] = []
         while True:
             page = await self._call(self._operator.ListDeadLetters, request)
@@ -215,7 +218,8 @@ class BulkRun(PacedRun):
     async def _send(self, letter_id: str) -> errors.CoordinatorError | None:
         """Send one command. Return an error that concerns only this dead letter, and raise any other."""
         request = deepcopy(self._command)
-        request.dead_letter_id, request.omit_saga = letter_id, True
+        request.dead_letter_id = letter_id
+        request.omit_saga = True
         await self._pace()
         try:
             if isinstance(request, RetryDeadLetterRequest):
@@ -251,8 +255,11 @@ class Job:
     """
 
     def __init__(self, run: PacedRun, *, verb: str, reason: str) -> None:
-        self.progress, self.verb, self.reason = run.progress, verb, reason
-        self.state, self.error = "RUNNING", ""
+        self.progress = run.progress
+        self.verb = verb
+        self.reason = reason
+        self.state = "RUNNING"
+        self.error = ""
         self._task = asyncio.create_task(run.apply(), name=f"bulk {verb}")
         self._task.add_done_callback(self._record_end)
 
@@ -264,6 +271,7 @@ class Job:
         if self._task.cancelled():
             self.state = "STOPPED"
         elif (error := self._task.exception()) is not None:
-            self.state, self.error = "FAILED", str(error)
+            self.state = "FAILED"
+            self.error = str(error)
         else:
             self.state = "FINISHED"

@@ -45,7 +45,8 @@ _NUMBER_TYPES: dict[object, tuple[str, ...]] = {
 
 def proto_json(value: Json, kind: Descriptor, path: str = "") -> Json:
     """Return the ProtoJSON for a value of a Python class, or raise `InvalidFieldError`."""
-    form, shape = payload_form(kind), value.__class__
+    form = payload_form(kind)
+    shape = value.__class__
     if form == UNION:
         return _union(value, kind, path)
     if form == BOX and not (shape is dict and list(value) == [BOX_KEY]):
@@ -73,7 +74,8 @@ def mark_nulls(value: Json, message: Json) -> None:
     form = payload_form(message.DESCRIPTOR)
     if not form:
         return
-    marks, fields = PayloadMarks(), _by_key(message.DESCRIPTOR)
+    marks = PayloadMarks()
+    fields = _by_key(message.DESCRIPTOR)
     for key, item in value.items():
         if (field := fields.get(key)) is None:
             continue
@@ -125,7 +127,8 @@ def _inner_messages(value: Json, key: str, message: Json, field: FieldDescriptor
 
 
 def _field(value: Json, field: FieldDescriptor, path: str) -> Json:
-    one, rule = value_field(field), field_rule(field) or PayloadField()
+    one = value_field(field)
+    rule = field_rule(field) or PayloadField()
     if not is_repeated(field):
         return None if value is None else _value(value, one, rule, path)
     if one is field and value.__class__ is list:
@@ -160,7 +163,8 @@ def _value(value: Json, field: FieldDescriptor, declared: PayloadField, path: st
 
 def _union(value: Json, kind: Descriptor, path: str) -> Json:
     """Select the member that the JSON names, or else the only one that it fits."""
-    members, shape = kind.fields_by_name, value.__class__
+    members = kind.fields_by_name
+    shape = value.__class__
     if shape is dict and len(value) == 1 and (named := _by_key(kind).get(next(iter(value)))) is not None:
         found = _as_member(next(iter(value.values())), named, path)
         if not isinstance(found, InvalidFieldError):
@@ -195,7 +199,8 @@ def _as_member(value: Json, member: FieldDescriptor, path: str) -> Json:
 
 def _check_member(value: Json, field: FieldDescriptor, path: str) -> None:
     """Check what tells members apart: formats, choices and required fields."""
-    rule, kind = field_rule(field) or PayloadField(), field.message_type
+    rule = field_rule(field) or PayloadField()
+    kind = field.message_type
     if kind is None and not is_repeated(field) and value is not None:
         try:
             parsed(value, rule.value)

@@ -27,7 +27,8 @@ class Connection(Transport):
     def __init__(self, address: str, credentials: Credentials | None = None) -> None:
         credentials = credentials or Credentials.from_env()
         super().__init__(address, Timeouts(call_s=CALL_TIMEOUT_S, unavailable_s=0), credentials=credentials)
-        self.operator, self.registry = OperatorServiceStub(self.channel), RegistryServiceStub(self.channel)
+        self.operator = OperatorServiceStub(self.channel)
+        self.registry = RegistryServiceStub(self.channel)
         self.notices.warn = partial(print, file=sys.stderr, flush=True)
 
     async def newest_sagas(self, filters: ListSagasRequest, limit: int) -> AsyncGenerator[Saga]:

@@ -34,8 +34,10 @@ M = TypeVar("M", bound=Message)
 BASE64 = re.compile(r"(?:[\w+/-]{4})*+(?:[\w+/-]{2}={0,2}|[\w+/-]{3}=?)?", re.ASCII)
 FAILED_FIELD = re.compile(r"Failed to parse (\S+) field: ")
 IMPOSSIBLE_OFFSET = re.compile(r"[+-](?:(?:2[4-9]|[3-9]\d):\d\d|\d\d:[6-9]\d)$")
-WRAPPERS, STRUCT = "google/protobuf/wrappers.proto", "google/protobuf/struct.proto"
-TIMESTAMP, DURATION = "google.protobuf.Timestamp", "google.protobuf.Duration"
+WRAPPERS = "google/protobuf/wrappers.proto"
+STRUCT = "google/protobuf/struct.proto"
+TIMESTAMP = "google.protobuf.Timestamp"
+DURATION = "google.protobuf.Duration"
 STRING_TYPES = (TIMESTAMP, DURATION, "google.protobuf.FieldMask")
 ANY = "google.protobuf.Any"
 MAX_FLOAT32 = Decimal("3.4028236e38")
@@ -163,12 +165,15 @@ def _check_message(value: Json, kind: Descriptor, pool: DescriptorPool, path: st
 
 def _check_time(text: str, kind: Descriptor, path: str) -> str:
     if kind.full_name == TIMESTAMP:
-        parse, rewritten = Timestamp().FromJsonString, as_rfc3339(text)
+        parse = Timestamp().FromJsonString
+        rewritten = as_rfc3339(text)
         expected = 'a time with its zone, such as "2026-03-04 10:00:00Z"'
         _expect(not IMPOSSIBLE_OFFSET.search(rewritten or text), expected, text, path)
     else:
-        seconds, sign = parse_seconds(text.removeprefix("-")), "-" * text.startswith("-")
-        parse, rewritten = Duration().FromJsonString, None if seconds is None else f"{sign}{seconds:.9f}s"
+        seconds = parse_seconds(text.removeprefix("-"))
+        sign = "-" * text.startswith("-")
+        parse = Duration().FromJsonString
+        rewritten = None if seconds is None else f"{sign}{seconds:.9f}s"
         expected = 'a duration such as "30s" or "1h30m"'
     for form in filter(None, (text, rewritten)):
         with suppress(ValueError, OverflowError):

@@ -103,7 +103,8 @@ def pack_payload(
     response_type: str = "",
 ) -> Any:
     """Convert decoded JSON to the saga's input, a method's response or request, a step's signal, or a given type."""
-    pool, option = pool_of(definition), "--response" if response_of or request_of or response_type else "--input"
+    pool = pool_of(definition)
+    option = "--response" if response_of or request_of or response_type else "--input"
     name = (response_of or request_of).replace("/", ".") or response_type or definition.input_type
     if signal:
         types = {step.name: step.signal.message_type for step in definition.steps if form_of(step) is Form.SIGNAL}
@@ -114,7 +115,8 @@ def pack_payload(
             if any(step.action.HasField("saga") for step in definition.steps):
                 hint += " If a child saga waits for it, signal the child. `amends saga list --parent ID` shows its id."
             raise CommandError(f"The saga has no signal {signal!r}.", hint)
-        name, option = types[signal], "--payload"
+        name = types[signal]
+        option = "--payload"
     try:
         if request_of:
             kind = pool.FindMethodByName(name).input_type
@@ -172,7 +174,8 @@ class SagaEncoder:
         return dump_json(await self.to_dict(saga), indent=indent)
 
     async def to_dict(self, saga: Saga) -> dict[str, Json]:
-        pool, bare = await self._pool(saga.definition_name, saga.definition_version), Saga()
+        pool = await self._pool(saga.definition_name, saga.definition_version)
+        bare = Saga()
         bare.CopyFrom(saga)
         own = _pop_payloads(bare, ("input", "output"), pool)
         steps = step_definitions(saga) if saga.client_driven else {}

@@ -55,7 +55,8 @@ class Fold:
     @property
     def name(self) -> str:
         """A pattern such as "line.*" for the items of a fan-out, or else the first and the last step."""
-        first, last = self.intents[0].step, self.intents[-1].step
+        first = self.intents[0].step
+        last = self.intents[-1].step
         return f"{first.partition('.')[0]}.*" if "." in first else f"{first}..{last}"
 
     @property
@@ -111,9 +112,11 @@ def summarize(saga: Saga, expand: Sequence[str] = ()) -> Summary:
         rows = _folded(saga, expanded, detailed=False)
     folded = {(each.step, each.direction) for row in rows if isinstance(row, Fold) for each in row.intents}
     letters: list[DeadLetter] = []
-    newer, others = Counter[tuple[str, int]](), Counter[tuple[bool, int]]()
+    newer = Counter[tuple[str, int]]()
+    others = Counter[tuple[bool, int]]()
     for letter in reversed(saga.dead_letters):
-        key, is_open = (letter.step, letter.direction), not letter.HasField("close_time")
+        key = (letter.step, letter.direction)
+        is_open = not letter.HasField("close_time")
         newer[key] += 1
         if (
             letter.step in expanded
@@ -128,7 +131,8 @@ def summarize(saga: Saga, expand: Sequence[str] = ()) -> Summary:
 
 def excerpt(saga: Saga, intents: Sequence[Intent]) -> Summary:
     """Show only `intents`. Their attempts are all shown if they belong to one step."""
-    keys, steps = {(each.step, each.direction) for each in intents}, frozenset(each.step for each in intents)
+    keys = {(each.step, each.direction) for each in intents}
+    steps = frozenset(each.step for each in intents)
     letters = tuple(each for each in saga.dead_letters if (each.step, each.direction) in keys)
     return Summary(tuple(intents), letters, steps if len(steps) == 1 else frozenset())
 
@@ -148,7 +152,8 @@ def selected_steps(saga: Saga, patterns: Iterable[str]) -> frozenset[str]:
 
 def may_select(definition: SagaDefinition, pattern: str) -> bool:
     """Return False if `selected_steps` can find nothing for the pattern in any saga of this definition."""
-    pattern, steps = clean(pattern), (*definition.steps, *definition.on_compensated)
+    pattern = clean(pattern)
+    steps = (*definition.steps, *definition.on_compensated)
     if ".." in pattern:
         return {end.partition(".")[0] for end in pattern.split("..", 1)} <= {step.name for step in steps}
     # A fan-out's items are not known yet, so only the text before the first wildcard can rule them out.
@@ -177,7 +182,8 @@ def letter_examples(letters: Sequence[DeadLetter]) -> list[DeadLetter]:
 
 def _varied(items: Sequence[_T], kind_of: Callable[[_T], Hashable]) -> list[_T]:
     """Choose `EXAMPLES` items: the first of each kind, then the second of each, and so on."""
-    seen, ranks = Counter[object](), list[tuple[int, int]]()
+    seen = Counter[object]()
+    ranks = list[tuple[int, int]]()
     for index, kind in enumerate(map(kind_of, items)):
         seen[kind] += 1
         ranks.append((seen[kind], index))
@@ -192,7 +198,8 @@ def _wording(message: str) -> str:
 def _folded(saga: Saga, expanded: frozenset[str], *, detailed: bool) -> list[Intent | Fold]:
     blocked = {(each.step, each.direction) for each in saga.dead_letters if not each.HasField("close_time")}
     groups = defaultdict[tuple[object, ...], list[int]](list)
-    intents, cause = list(saga.intents), saga.failure.step
+    intents = list(saga.intents)
+    cause = saga.failure.step
     for index, intent in enumerate(intents):
         if intent.step in expanded or intent.step == cause:
             continue

@@ -33,7 +33,8 @@ from amends.v1.saga_pb2 import (
 
 MAX_LANES = 8
 """An intent with more attempts than this gets lanes for the first and last few, and one shared lane for the rest."""
-FIRST, LAST = 2, 3
+FIRST = 2
+LAST = 3
 
 _WITHOUT_ATTEMPT = frozenset(
     {Intent.STATE_SKIPPED, Intent.STATE_WAITING, Intent.STATE_QUEUED, Intent.STATE_SUCCEEDED, Intent.STATE_TIMED_OUT}
@@ -128,7 +129,8 @@ def _fold_lane(fold: Fold, end: int) -> Lane:
     """Build one bar from the first start to the last end."""
     first = fold.intents[0]
     calls = [_call(intent, attempt, end) for intent in fold.intents for attempt in intent.attempts]
-    begin, finish = min((call.begin for call in calls), default=0), max((call.end for call in calls), default=0)
+    begin = min((call.begin for call in calls), default=0)
+    finish = max((call.end for call in calls), default=0)
     mark = calls[-1].mark if calls else None
     return Lane(
         step=fold.name,
@@ -197,7 +199,8 @@ def _collapsed_lane(
 ) -> Lane:
     """Build the lane of collapsed attempts. For some of them the ledger keeps only a count."""
     calls = [_call(intent, attempt, end) for attempt in attempts]
-    since, until = _waiting_since(intent, before), [micros(attempt.start_time) for attempt in after]
+    since = _waiting_since(intent, before)
+    until = [micros(attempt.start_time) for attempt in after]
     begin = since if since is not None else min((call.begin for call in calls), default=end)
     finish = min(until) if until else max((call.end for call in calls), default=end)
     count = len(attempts) + sum(intent.attempts_left_out.values())

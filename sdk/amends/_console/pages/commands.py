@@ -31,7 +31,8 @@ async def abort(visit: Visit) -> Response:
 
 
 async def signal(visit: Visit) -> Response:
-    saga, step = await visit.api.get(visit.request.path_params["id"]), visit.query.get("step", "")
+    saga = await visit.api.get(visit.request.path_params["id"])
+    step = visit.query.get("step", "")
     definition = await visit.definition(saga.definition_name, saga.definition_version)
     wait = next((each.signal for each in definition.steps if each.name == step and form_of(each) is Form.SIGNAL), None)
     if wait is None:

@@ -38,7 +38,8 @@ async def bulk(visit: Visit, *, verb: str) -> Response:
     """The form is the dry run: it shows what the filters select. The run leaves out newer dead letters."""
     filters = await _filters(visit)
     groups = by_cause((await visit.api.call(visit.api.operator.ListDeadLetters, filters)).groups)
-    total, until = sum(group.count for group in groups), visit.form.get("until", "")
+    total = sum(group.count for group in groups)
+    until = visit.form.get("until", "")
 
     async def apply(reason: str) -> str:
         command: Command = RetryDeadLetterRequest(reason=reason, forced="force" in visit.form, claimed_actor=ACTOR)

@@ -29,7 +29,8 @@ STILL_S = 10
 
 
 async def overview(visit: Visit) -> Response:
-    api, period = visit.api, visit.query.get("period", "24h").strip().lower()
+    api = visit.api
+    period = visit.query.get("period", "24h").strip().lower()
     if period not in PERIODS:
         raise CommandError(f"The period must be one of {', '.join(PERIODS)}.")
     count, length_s = PERIODS[period]

@@ -53,7 +53,8 @@ async def saga_list(visit: Visit) -> Response:
         return visit.redirect(visit.url())  # drops the form's empty fields
     try:
         request = list_request(visit)
-        request.page_size, request.page_token = PAGE_SIZE, query.get("page", "")
+        request.page_size = PAGE_SIZE
+        request.page_token = query.get("page", "")
         page = await visit.api.call(visit.api.sagas.ListSagas, request)
     except (CommandError, InvalidRequestError) as error:
         return visit.render("sagas", 400, page=ListSagasResponse(), error=describe_error(error)[1], pinned={})
@@ -77,7 +78,8 @@ def list_request(visit: Visit) -> ListSagasRequest:
 
 async def _current_step(visit: Visit, saga: Saga) -> str:
     """Lists omit intents, so read each unfinished saga once per change."""
-    cache, key = visit.backend.current_steps, (saga.saga_id, saga.write_count)
+    cache = visit.backend.current_steps
+    key = (saga.saga_id, saga.write_count)
     if key not in cache and saga.state not in (Saga.STATE_COMMITTED, Saga.STATE_COMPENSATED):
         with suppress(CoordinatorError):  # one unreadable saga must not hide the list
             intents = (await visit.api.get(saga.saga_id)).intents
@@ -87,7 +89,8 @@ async def _current_step(visit: Visit, saga: Saga) -> str:
 
 
 async def saga_detail(visit: Visit) -> Response:
-    api, revealed = visit.api, "reveal" in visit.query and visit.caller.authenticated
+    api = visit.api
+    revealed = "reveal" in visit.query and visit.caller.authenticated
     saga = await (visit.backend.unmasked if revealed else api).get(visit.request.path_params["id"])
     definition = SagaDefinition()
     if not saga.client_driven:
@@ -137,7 +140,9 @@ class CallPage(NamedTuple):
 
 def _shown_calls(visit: Visit, saga: Saga) -> tuple[Summary, CallPage | None]:
     """Return the saga's summary, or one page of the calls that `show` names: a fold's id or a step pattern."""
-    summary, show, offset = summarize(saga), visit.query.get("show", ""), visit.query.get("offset", "0")
+    summary = summarize(saga)
+    show = visit.query.get("show", "")
+    offset = visit.query.get("offset", "0")
     if not show:
         return summary, None
     if not (offset.isdecimal() and len(offset) < 10):
@@ -162,7 +167,8 @@ def _positions(*timelines: Timeline) -> dict[int, float]:
     instants = sorted({moment for each in timelines for moment in each.instants()})
     gaps = {later: later - earlier for earlier, later in pairwise(instants)}
     cap = 10 * sorted(gaps.values())[(len(gaps) - 1) // 2] if gaps else 0
-    offsets, total = {instants[0]: 0}, 0
+    offsets = {instants[0]: 0}
+    total = 0
     for moment, gap in gaps.items():
         offsets[moment] = total = total + min(gap, cap)
     return {moment: round(99 * offset / max(total, 1), 2) for moment, offset in offsets.items()}

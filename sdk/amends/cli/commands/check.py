@@ -120,7 +120,8 @@ def _incompatibilities(services: list[ServedService], address: str, participant:
             "Name the module that defines or imports the participant's services.",
             exit_code=USAGE,
         )
-    names, files = sorted({each.name for each in services}), descriptors_of(services)
+    names = sorted({each.name for each in services})
+    files = descriptors_of(services)
     request = ListIncompatibilitiesRequest(
         name=participant, services=names, descriptors=files, payload_classes=payload_classes(files)
     )
@@ -149,7 +150,8 @@ def checked_together(given: Sequence[Candidate], address: str | None) -> list[Ch
     def link(definition: SagaDefinition, ancestors: frozenset[str]) -> None:
         copies: Copies = []
         for _, child_call in child_calls(definition):
-            child, key = child_call.saga, (child_call.saga.name, child_call.saga.version)
+            child = child_call.saga
+            key = (child_call.saga.name, child_call.saga.version)
             if not is_reference(child):
                 link(child, ancestors | {child.name})
                 continue

@@ -59,7 +59,8 @@ def list_dead_letters(
     A group shares the method, the cause, the status code and the error reason. Step names and error messages do not
     split it.
     """
-    request.closed_too, request.page_size = closed, limit
+    request.closed_too = closed
+    request.page_size = limit
 
     async def fetch() -> pb.ListDeadLettersResponse:
         async with connect(coordinator) as api:

@@ -101,7 +101,8 @@ def generate(
     for name in names:
         _require_module_name(name)
     with tempfile.TemporaryDirectory() as scratch:
-        staging, descriptor_file = Path(scratch, "fresh"), Path(scratch, "described")
+        staging = Path(scratch, "fresh")
+        descriptor_file = Path(scratch, "described")
         staging.mkdir()
         _run_plugins(names, includes, handlers, staging, descriptor_file)
         if package is None:
@@ -235,7 +236,8 @@ def protoc_command() -> list[str]:
 def run_protoc(flags: Sequence[str], names: Sequence[str], includes: Sequence[Path]) -> None:
     """Run protoc on the protos with these import paths, and raise `CommandError` with an explanation if it fails."""
     with tempfile.TemporaryDirectory() as scratch:
-        command, originals = protoc_command(), dict[str, str]()
+        command = protoc_command()
+        originals = dict[str, str]()
         for number, (name, file, source) in enumerate(converted_sources(names, includes)):
             copy = Path(scratch, f"{number}.proto")
             copy.write_bytes(source)

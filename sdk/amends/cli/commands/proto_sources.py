@@ -17,7 +17,8 @@ _IMPORT = re.compile(rb"""\bimport\s*(?:public|weak)?\s*["']([^"'\n]+)["']""")
 
 def converted_sources(names: Sequence[str], includes: Sequence[Path]) -> Iterator[tuple[str, Path, bytes]]:
     """Yield the import path, file and new content of each proto or import that is not plain UTF-8."""
-    pending, seen = list(names), set[str]()
+    pending = list(names)
+    seen = set[str]()
     while pending:
         name = pending.pop()
         file = next((folder / name for folder in includes if (folder / name).is_file()), None)

@@ -72,7 +72,8 @@ def start(
     """
     if saga_id == "":
         raise CommandError("--id is empty.", "Give an id, or leave --id out for a new one.")
-    value, labels = read_payload(payload, "--input"), read_labels(label or [])
+    value = read_payload(payload, "--input")
+    labels = read_labels(label or [])
     lookup = GetSagaDefinitionRequest(name=definition)
     registered = call(coordinator, lambda api: api.sagas.GetSagaDefinition, lookup).definition
     request = StartSagaRequest(
@@ -162,7 +163,8 @@ def list_sagas(
 
     async def fetch() -> int:
         async with connect(coordinator) as api:
-            count, encoder = 0, SagaEncoder(api)
+            count = 0
+            encoder = SagaEncoder(api)
             async for saga in api.newest_sagas(filters, limit + 1):
                 count += 1
                 if not as_json:

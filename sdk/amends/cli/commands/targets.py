@@ -108,7 +108,8 @@ def _is_stream(place: str) -> bool:
 
 def derived_protos(target: str) -> dict[str, str]:
     """Return the `.proto` source of a module's services and of the dataclasses that its sagas use, by path."""
-    place, files = split_reference(target)[0], dict[str, str]()
+    place = split_reference(target)[0]
+    files = dict[str, str]()
     try:
         for value in vars(_imported(place)).values():
             if _is_saga(value):
@@ -240,7 +241,8 @@ def _require_target(place: str) -> None:
 
 
 def _imported_file(path: Path) -> ModuleType:
-    name, in_package = module_name(path), path.with_name("__init__.py").is_file()
+    name = module_name(path)
+    in_package = path.with_name("__init__.py").is_file()
     if in_package and path.suffix == ".py":
         return importlib.import_module(name)
     # Load by path, because two targets may have the same module name, and `import` does not find "saga.PY".

@@ -46,7 +46,8 @@ def create(  # noqa: PLR0913 - one option for each grant
         from amends_coordinator.auth.principals import create_token
     if saga_ids and not _split(saga_ids):
         raise CommandError("Invalid --saga-ids: the value is empty.", exit_code=USAGE)
-    now, roles = datetime.now(UTC).replace(microsecond=0), [each.lower() for each in _split(role)]
+    now = datetime.now(UTC).replace(microsecond=0)
+    roles = [each.lower() for each in _split(role)]
     expires = now + read_duration("--expires-in", expires_in) if expires_in else None
     token = create_token(
         auth_file,

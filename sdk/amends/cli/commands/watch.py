@@ -76,7 +76,9 @@ def run_until_interrupted(work: Awaitable[int], *, code: int = 128 + signal.SIGI
 async def follow_saga(address: str, saga_id: str, display: Display, steps: Sequence[str], *, as_json: bool) -> int:
     """Show each change of a saga until it ends, and return the exit code. `steps` are the values of --step."""
     async with connect(address) as api, aclosing(_changes(api, saga_id)) as changes:
-        saga, encoder, is_first = Saga(), SagaEncoder(api), True
+        saga = Saga()
+        encoder = SagaEncoder(api)
+        is_first = True
         with open_view(display, redraw=not as_json) as view:
             api.notices.on_outage = view.show_outage
             async for saga in changes:
@@ -113,7 +115,8 @@ async def _follow_list(address: str, filters: ListSagasRequest, limit: int) -> i
     async with connect(address) as api:
         with open_view(redraw=True) as view:
             api.notices.on_outage = view.show_outage
-            outage, limit_s = None, api.timeouts.unavailable_s
+            outage = None
+            limit_s = api.timeouts.unavailable_s
             while True:
                 try:
                     sagas = [saga async for saga in api.newest_sagas(filters, limit or view.rows() or DEFAULT_LIMIT)]
@@ -122,6 +125,7 @@ async def _follow_list(address: str, filters: ListSagasRequest, limit: int) -> i
                     if await outage.back_off(error, limit_s=limit_s):
                         continue
                     raise
-                outage, limit_s = None, api.timeouts.watch_unavailable_s
+                outage = None
+                limit_s = api.timeouts.watch_unavailable_s
                 view.show_list(sagas, shows_progress_time=filters.HasField("stalled_for"))
                 await asyncio.sleep(POLL_INTERVAL_S)

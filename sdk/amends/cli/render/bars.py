@@ -100,7 +100,8 @@ def draw(timeline: Timeline, width: int, glyphs: Glyphs = UNICODE) -> Drawing:
 
 class _Renderer:
     def __init__(self, timeline: Timeline, width: int, glyphs: Glyphs) -> None:
-        self._timeline, self._glyphs = timeline, glyphs
+        self._timeline = timeline
+        self._glyphs = glyphs
         steps = max((len(_name(lane)) for lane in timeline.lanes), default=0)
         self._step = min(steps, width // 4)
         self._number = max((len(lane.number) for lane in timeline.lanes), default=0)
@@ -154,7 +155,8 @@ class _Renderer:
 
     def _columns(self, span: Span) -> tuple[int, int]:
         """Return the first and last column of a span."""
-        first, after = self._axis.column(span.begin), self._axis.column(span.end)
+        first = self._axis.column(span.begin)
+        after = self._axis.column(span.end)
         is_at_the_edge = span.end >= self._timeline.end and after > first
         return first, max(first, after if is_at_the_edge else after - 1)
 
@@ -166,7 +168,8 @@ class _Renderer:
         left_out = len(changes) - MAX_NODE_CHANGES
         if left_out > 0:
             changes = (*changes[: MAX_NODE_CHANGES // 2], *changes[-MAX_NODE_CHANGES // 2 :])
-        title, line = "node", ""
+        title = "node"
+        line = ""
         for change in changes:
             flag, column = self._flag(change)
             if line and len(line) >= column:
@@ -179,14 +182,16 @@ class _Renderer:
 
     def _flag(self, change: NodeChange) -> tuple[str, int]:
         """Return a node's label and its column. Near the right edge, the label extends to the left."""
-        name, column = cut(change.node, 36), self._axis.column(change.begin)
+        name = cut(change.node, 36)
+        column = self._axis.column(change.begin)
         if self._indent + column + 1 + len(name) > self._width:
             return f"{name}|", max(0, column - len(name))
         return f"|{name}", column
 
     def _legend(self) -> Iterator[Text]:
         spans = [span for lane in self._timeline.lanes for span in lane.spans]
-        kinds, marks = {span.kind for span in spans}, {span.mark for span in spans}
+        kinds = {span.kind for span in spans}
+        marks = {span.mark for span in spans}
         items = [
             f"{self._glyphs.spans[kind]} {LEGEND[kind]}" for kind in self._glyphs.spans if kind in kinds & set(LEGEND)
         ]
@@ -222,7 +227,11 @@ MIN_GAIN_PER_CUT = 2.0
 VISIBLE_COLUMNS = 3.0
 """An interval narrower than this counts as partly visible."""
 COLUMNS_PER_TICK = 16
-MS, S, MINUTE, HOUR, DAY = 1_000, 1_000_000, 60_000_000, 3_600_000_000, 86_400_000_000
+MS = 1_000
+S = 1_000_000
+MINUTE = 60_000_000
+HOUR = 3_600_000_000
+DAY = 86_400_000_000
 TICKS_US = (
     *(count * MS for count in (1, 2, 5, 10, 20, 50, 100, 200, 500)),
     *(count * S for count in (1, 2, 5, 10, 20, 30)),
@@ -252,7 +261,8 @@ class Axis:
     def column(self, instant: int) -> int:
         """Return the zero-based column of a time, clamped to the axis."""
         index = max(0, min(bisect_right(self.instants, instant), len(self.instants) - 1) - 1)
-        begin, end = self.instants[index], self.instants[min(index + 1, len(self.instants) - 1)]
+        begin = self.instants[index]
+        end = self.instants[min(index + 1, len(self.instants) - 1)]
         share = min(1.0, max(0.0, (instant - begin) / (end - begin))) if end > begin else 0.0
         upto = self.drawn[min(index + 1, len(self.drawn) - 1)]
         at = self.drawn[index] + share * (upto - self.drawn[index])
@@ -266,7 +276,8 @@ class Axis:
 
     def ticks(self) -> Iterator[Tick]:
         """Yield the labels from left to right, except the end label."""
-        begin, end = self.instants[0], self.instants[-1]
+        begin = self.instants[0]
+        end = self.instants[-1]
         yield Tick(0, "0")
         if self.cuts:
             for index in sorted(self.cuts):
@@ -283,12 +294,16 @@ def axis(instants: Iterable[int], width: int) -> Axis:
     """Build an axis for one or more instants."""
     ordered = sorted(set(instants))
     lengths = [end - begin for begin, end in pairwise(ordered)]
-    cap, cuts, visible = max(lengths, default=0), 0, _visible_intervals(lengths, width)
+    cap = max(lengths, default=0)
+    cuts = 0
+    visible = _visible_intervals(lengths, width)
     by_length = sorted(lengths, reverse=True)
     for tried, longest_uncut in enumerate(by_length[1 : MAX_CUTS + 1], start=1):
         shortened = [min(length, 2 * longest_uncut) for length in lengths]
         if _visible_intervals(shortened, width) >= visible + MIN_GAIN_PER_CUT * (tried - cuts):
-            cap, cuts, visible = 2 * longest_uncut, tried, _visible_intervals(shortened, width)
+            cap = 2 * longest_uncut
+            cuts = tried
+            visible = _visible_intervals(shortened, width)
     return Axis(
         width=width,
         instants=tuple(ordered),

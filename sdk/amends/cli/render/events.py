@@ -96,7 +96,8 @@ class EventPrinter:
             return
         before = self._last_errors.setdefault(call.saga_id, {})
         key = (call.step, call.direction.value)
-        known, before[key] = before.get(key), error + call.exception
+        known = before.get(key)
+        before[key] = error + call.exception
         if error and before[key] == known:
             yield _call_line(call, "  same error")
             return

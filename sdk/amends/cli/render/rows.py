@@ -16,7 +16,8 @@ OPTIONAL_COLUMNS = ("STARTED", "DURATION", "DEFINITION", "PROGRESS")
 """A narrow terminal drops these columns, in this order."""
 UUID_LENGTH = 36
 BAR_CELLS = 10
-BLOCKS, PLAIN_BLOCKS = ("█", "░"), ("#", ".")
+BLOCKS = ("█", "░")
+PLAIN_BLOCKS = ("#", ".")
 
 
 def saga_rows(
@@ -64,10 +65,13 @@ def _cells(saga: Saga, output: Console) -> list[Text]:
 def progress(saga: Saga, output: Console) -> Text:
     """Render the finished steps of a running saga, or the remaining compensations of a rollback."""
     if saga.state == Saga.STATE_RUNNING and saga.step_count:
-        done, total, style = saga.succeeded_step_count, saga.step_count, BUSY
+        done = saga.succeeded_step_count
+        total = saga.step_count
+        style = BUSY
         label = f"{done}/{total}"
     elif saga.state in (Saga.STATE_COMPENSATING, Saga.STATE_COMPENSATION_FAILED):
-        owed, style = saga.compensations_owed, BACKWARD
+        owed = saga.compensations_owed
+        style = BACKWARD
         total = max(saga.succeeded_step_count, owed)
         done = total - owed
         label = f"{owed} to undo"

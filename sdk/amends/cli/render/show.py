@@ -38,7 +38,11 @@ PIPE_WIDTH = 1_000
 ALIGNED_NAME = 32
 """A longer step name does not widen the column of the others."""
 
-GOOD, BUSY, BACKWARD, BAD, QUIET = "green", "cyan", "yellow", "bold red", "dim"
+GOOD = "green"
+BUSY = "cyan"
+BACKWARD = "yellow"
+BAD = "bold red"
+QUIET = "dim"
 STATE_STYLES = {
     "RUNNING": BUSY,
     "COMMITTED": GOOD,
@@ -97,7 +101,8 @@ def columns(titles: Sequence[str], rows: Sequence[Sequence[Text]], *, may_break:
             max(cell.cell_len for cell in cells if cell.cell_len <= longest) for cells in zip(*table, strict=True)
         ]
     for row in table:
-        line, start = Text(), 0
+        line = Text()
+        start = 0
         for cell, width in zip(row, widths, strict=True):
             if cell and line and line.cell_len + 2 > start:
                 yield line
@@ -111,7 +116,8 @@ def columns(titles: Sequence[str], rows: Sequence[Sequence[Text]], *, may_break:
 
 def saga_tree(saga: Saga, summary: Summary | None = None, *, trace_url: str = "") -> Tree:
     """Render a saga with its intents in ledger order. `trace_url` has the placeholder {trace_id}."""
-    tree, summary = Tree(_headline(saga), guide_style=QUIET), summary or summarize(saga)
+    tree = Tree(_headline(saga), guide_style=QUIET)
+    summary = summary or summarize(saga)
     for line in (*_link_lines(saga), *_queue_line(saga), *_lock_lines(saga), *_notes(saga)):
         tree.add(line)
     if trace_id := trace_id_of(saga):

@@ -37,7 +37,8 @@ from amends.cli.render.show import (
 from amends.v1.saga_pb2 import DeadLetter, Direction, Intent, Saga
 
 RECONNECTING = "the coordinator is unavailable; reconnecting ..."
-MAX_WIDTH, WIDTH_IN_A_PIPE = 200, 100
+MAX_WIDTH = 200
+WIDTH_IN_A_PIPE = 100
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +54,9 @@ class TerminalView:
 
     def __init__(self, live: Live, display: Display) -> None:
         self._display = display
-        self._live, self._output, self._in_outage = live, live.console, False
+        self._live = live
+        self._output = live.console
+        self._in_outage = False
         self._body: RenderableType = Text()
         self.final: RenderableType | None = None
 
@@ -65,7 +68,8 @@ class TerminalView:
         self._draw()
 
     def show_saga(self, saga: Saga) -> None:
-        self._body, self.final = SagaDetail(saga, self._display, reserved_lines=1), SagaDetail(saga, self._display)
+        self._body = SagaDetail(saga, self._display, reserved_lines=1)
+        self.final = SagaDetail(saga, self._display)
         self._draw()
 
     def show_list(self, sagas: list[Saga], *, shows_progress_time: bool) -> None:
@@ -87,7 +91,8 @@ class PipeView:
     """
 
     def __init__(self, output: Console, display: Display) -> None:
-        self._output, self._display = output, display
+        self._output = output
+        self._display = display
         self._fold_sizes: dict[str, int] = {}
         self._previous: Saga | None = None
         self._write_counts: dict[str, int] = {}
@@ -107,7 +112,8 @@ class PipeView:
         self._previous = saga
 
     def _has_grown(self, fold: Fold, *, has_moved: bool) -> bool:
-        size, known = len(fold.intents), self._fold_sizes.get(fold.id, 0)
+        size = len(fold.intents)
+        known = self._fold_sizes.get(fold.id, 0)
         if has_grown := size >= 2 * known or (has_moved and size != known):
             self._fold_sizes[fold.id] = size
         return has_grown
@@ -121,7 +127,8 @@ class PipeView:
 @contextmanager
 def open_view(display: Display | None = None, *, redraw: bool) -> Generator[TerminalView | PipeView]:
     """Open the view that suits standard output. Without `redraw`, a terminal is treated like a pipe."""
-    output, display = console(), display or Display()
+    output = console()
+    display = display or Display()
     if not (redraw and output.is_terminal):
         yield PipeView(output, display)
         return
@@ -143,7 +150,9 @@ class SagaDetail:
     """
 
     def __init__(self, saga: Saga, display: Display | None = None, *, reserved_lines: int | None = None) -> None:
-        self._saga, self._display, self._reserved_lines = saga, display or Display(), reserved_lines
+        self._saga = saga
+        self._display = display or Display()
+        self._reserved_lines = reserved_lines
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
         summary = summarize(self._saga, self._display.expand)
@@ -161,7 +170,8 @@ class SagaDetail:
             yield tree.label
             lines = bars.lines(room - 1)
         for line in lines:
-            line.no_wrap, line.overflow = True, "ellipsis" if console.is_terminal else "ignore"
+            line.no_wrap = True
+            line.overflow = "ellipsis" if console.is_terminal else "ignore"
             yield line
 
 
