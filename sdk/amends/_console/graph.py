@@ -45,12 +45,12 @@ class Node:
 def step_states(saga: Saga) -> dict[str, str]:
     """Return the state of each started step. A compensation overrides its action."""
     states = {
-        each.step: "COMPENSATED" if each.resolution == RESOLUTION_UNDONE_BY_HAND else intent_state(each)
-        for each in saga.intents
-        if each.direction == DIRECTION_ACTION
+        intent.step: "COMPENSATED" if intent.resolution == RESOLUTION_UNDONE_BY_HAND else intent_state(intent)
+        for intent in saga.intents
+        if intent.direction == DIRECTION_ACTION
     }
-    undos = (each for each in saga.intents if each.direction == DIRECTION_COMPENSATION)
-    return states | {each.step: _UNDO_STATES.get(each.state, "COMPENSATING") for each in undos}
+    undos = (intent for intent in saga.intents if intent.direction == DIRECTION_COMPENSATION)
+    return states | {intent.step: _UNDO_STATES.get(intent.state, "COMPENSATING") for intent in undos}
 
 
 def _client_steps(saga: Saga, states: dict[str, str]) -> dict[str, Node]:
@@ -83,10 +83,10 @@ def layout(definition: SagaDefinition, saga: Saga) -> dict[str, Node]:
             column = max((nodes[name].column + 1 for name in after), default=0)
             kind = role or label(_kind(step))
             state = states.get(step.name, "NOT_STARTED" if saga.saga_id else "")
-            if items := [each for name, each in states.items() if name.startswith(f"{step.name}.")]:
+            if items := [state for name, state in states.items() if name.startswith(f"{step.name}.")]:
                 # An item has no intent until it starts, so only a finished fan-out has a known size.
                 kind = f"{kind} × {len(items):,}" if state == "SUCCEEDED" else f"{kind}: {len(items):,} started"
-                state = next((each for each in _URGENT_FIRST if each in items), state)
+                state = next((state for state in _URGENT_FIRST if state in items), state)
             nodes[step.name] = Node(step.name, kind, state, column, top + used[column], after)
             used[column] += 1
     return nodes

@@ -50,7 +50,9 @@ def environment() -> Environment:
         trim_blocks=True,
         lstrip_blocks=True,
     )
-    filters: dict[str, Any] = {each.__name__: each for each in (word, label, relative, pretty, duration, instant)}
+    filters: dict[str, Any] = {
+        function.__name__: function for function in (word, label, relative, pretty, duration, instant)
+    }
     filters |= {"cut_middle": cut_middle, "some_of": some_of, "letter_examples": letter_examples}
     filters |= {"awaits_locks": awaits_locks, "unheld_label": unheld_label, "waiters_label": waiters_label}
     filters["pivot_advice"] = pivot_advice

@@ -183,7 +183,7 @@ class BulkRun(PacedRun):
             if any(_is_unfiltered(group, request) for group in page.groups):
                 raise OutdatedCoordinatorError("this coordinator ignores dead-letter filters; upgrade it first")
             until_us = until_us or max((micros(group.newest_open_time) for group in groups), default=0)
-            letters = [each for each in page.dead_letters if not until_us or micros(each.open_time) <= until_us]
+            letters = [letter for letter in page.dead_letters if not until_us or micros(letter.open_time) <= until_us]
             for letter in letters:
                 self._by_saga.setdefault(letter.saga_id, []).append(letter.dead_letter_id)
             self.progress.total += len(letters)

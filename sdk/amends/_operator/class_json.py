@@ -59,7 +59,7 @@ def proto_json(value: Json, kind: Descriptor, path: str = "") -> Json:
     elif not form or shape is not dict:
         return value
     fields = _by_key(kind)
-    aliases = {alias: each.name for each in kind.fields for alias in (field_rule(each) or PayloadField()).aliases}
+    aliases = {alias: field.name for field in kind.fields for alias in (field_rule(field) or PayloadField()).aliases}
     named = {aliases.get(key, key): item for key, item in value.items()}
     if len(named) < len(value):
         raise InvalidFieldError(path, "a field is given under two of its names")
@@ -207,13 +207,13 @@ def _check_member(value: Json, field: FieldDescriptor, path: str) -> None:
         except ValueError as error:
             raise InvalidFieldError(path, str(error)) from error
     if kind is not None and payload_form(kind) not in (0, UNION) and not is_repeated(field) and value is not None:
-        for each in kind.fields:
-            keys = value.keys() & {each.name, each.json_name}
+        for member in kind.fields:
+            keys = value.keys() & {member.name, member.json_name}
             if keys:
-                _check_member(value[keys.pop()], each, f"{path}.{each.name}")
-            elif not (field_rule(each) or PayloadField()).default_kind:
-                raise InvalidFieldError(f"{path}.{each.name}", "the field is required")
+                _check_member(value[keys.pop()], member, f"{path}.{member.name}")
+            elif not (field_rule(member) or PayloadField()).default_kind:
+                raise InvalidFieldError(f"{path}.{member.name}", "the field is required")
 
 
 def _by_key(kind: Descriptor) -> dict[str, FieldDescriptor]:
-    return {each.name: each for each in kind.fields} | {each.json_name: each for each in kind.fields}
+    return {field.name: field for field in kind.fields} | {field.json_name: field for field in kind.fields}

@@ -101,7 +101,7 @@ def parse_json(
 def _declared_names(kind: Descriptor | None, keys: Sequence[str]) -> Iterator[str]:
     """Spell a path of JSON keys as the proto or class does."""
     for key in keys:
-        field = next((each for each in kind.fields if key in (each.json_name, each.name)), None) if kind else None
+        field = next((field for field in kind.fields if key in (field.json_name, field.name)), None) if kind else None
         kind = value_field(field).message_type if field else None
         yield field.name if field else key
 
@@ -183,13 +183,13 @@ def _check_time(text: str, kind: Descriptor, path: str) -> str:
 
 
 def _check_fields(value: Json, kind: Descriptor, pool: DescriptorPool, parent: str) -> Json:
-    fields = {f"[{each.full_name}]": each for each in kind.file.pool.FindAllExtensions(kind)}
-    fields |= {each.name: each for each in kind.fields} | {each.json_name: each for each in kind.fields}
+    fields = {f"[{extension.full_name}]": extension for extension in kind.file.pool.FindAllExtensions(kind)}
+    fields |= {field.name: field for field in kind.fields} | {field.json_name: field for field in kind.fields}
     seen: dict[int, str] = {}
     checked: dict[str, Json] = {}
     for key, item in value.items():
         if (field := fields.get(key)) is None:
-            known = ", ".join(each.name for each in kind.fields) or "no fields"
+            known = ", ".join(field.name for field in kind.fields) or "no fields"
             raise InvalidFieldError(f"{parent}.{key}", f"unknown field; {kind.full_name} has {known}")
         if seen.setdefault(field.number, key) != key:
             raise InvalidFieldError(f"{parent}.{key}", f"already given as {seen[field.number]}")
@@ -242,7 +242,7 @@ def _check_scalar(value: Json, field: FieldDescriptor, path: str) -> Json:
 
 def _check_enum(value: Json, kind: EnumDescriptor, path: str) -> Json:
     """Accept a name in any case and without the enum's prefix, such as "best-effort", if only one value fits it."""
-    names = [each.name for each in kind.values]
+    names = [member.name for member in kind.values]
     if value in names or re.fullmatch(r"-?\d+(\.0)?", str(value)):
         return value
     given = _letters(value) if isinstance(value, str) and not value.startswith("-") else ""

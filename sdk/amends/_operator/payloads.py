@@ -44,8 +44,8 @@ def step_definitions(saga: Saga) -> dict[str, tuple[str, str]]:
     """Return the name and version of the definition that has each started step's types."""
     declared = (saga.definition_name, saga.definition_version)
     return {
-        each.step: ("client::step", each.template_version) if each.template_version else declared
-        for each in saga.intents
+        intent.step: ("client::step", intent.template_version) if intent.template_version else declared
+        for intent in saga.intents
     }
 
 
@@ -181,9 +181,12 @@ class SagaEncoder:
         steps = step_definitions(saga) if saga.client_driven else {}
         templates = {key: await self._pool(*key) for key in set(steps.values())}
         pools = {step: templates[key] for step, key in steps.items()}
-        nested = [_pop_payloads(each, ("request", "response"), pools.get(each.step, pool)) for each in bare.intents]
+        nested = [
+            _pop_payloads(intent, ("request", "response"), pools.get(intent.step, pool)) for intent in bare.intents
+        ]
         nested += (
-            _pop_payloads(each, ("compensation_request",), pools.get(each.step, pool)) for each in bare.dead_letters
+            _pop_payloads(letter, ("compensation_request",), pools.get(letter.step, pool))
+            for letter in bare.dead_letters
         )
         result = json_format.MessageToDict(bare) | own
         for row, payloads in zip((*result.get("intents", []), *result.get("deadLetters", [])), nested, strict=True):

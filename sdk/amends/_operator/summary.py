@@ -62,7 +62,7 @@ class Fold:
     @property
     def method(self) -> str:
         """The method of all calls, or "" if they have none or several."""
-        methods = {each.method for each in self.intents}
+        methods = {intent.method for intent in self.intents}
         return methods.pop() if len(methods) == 1 else ""
 
     @property
@@ -74,8 +74,8 @@ class Fold:
     @property
     def retries(self) -> str:
         """The retries in words, or "" if there were none."""
-        retried = sum(each.attempt_count > 1 for each in self.intents)
-        attempts = sum(each.attempt_count for each in self.intents)
+        retried = sum(intent.attempt_count > 1 for intent in self.intents)
+        attempts = sum(intent.attempt_count for intent in self.intents)
         return f"{retried:,} retried, {attempts:,} attempts in all" if retried else ""
 
 
@@ -110,7 +110,7 @@ def summarize(saga: Saga, expand: Sequence[str] = ()) -> Summary:
         rows = _folded(saga, expanded, detailed=True)
     if sum(isinstance(row, Fold) or row.step not in expanded for row in rows) > MAX_ROWS:
         rows = _folded(saga, expanded, detailed=False)
-    folded = {(each.step, each.direction) for row in rows if isinstance(row, Fold) for each in row.intents}
+    folded = {(intent.step, intent.direction) for row in rows if isinstance(row, Fold) for intent in row.intents}
     letters: list[DeadLetter] = []
     newer = Counter[tuple[str, int]]()
     others = Counter[tuple[bool, int]]()
@@ -131,22 +131,22 @@ def summarize(saga: Saga, expand: Sequence[str] = ()) -> Summary:
 
 def excerpt(saga: Saga, intents: Sequence[Intent]) -> Summary:
     """Show only `intents`. Their attempts are all shown if they belong to one step."""
-    keys = {(each.step, each.direction) for each in intents}
-    steps = frozenset(each.step for each in intents)
-    letters = tuple(each for each in saga.dead_letters if (each.step, each.direction) in keys)
+    keys = {(intent.step, intent.direction) for intent in intents}
+    steps = frozenset(intent.step for intent in intents)
+    letters = tuple(letter for letter in saga.dead_letters if (letter.step, letter.direction) in keys)
     return Summary(tuple(intents), letters, steps if len(steps) == 1 else frozenset())
 
 
 def selected_steps(saga: Saga, patterns: Iterable[str]) -> frozenset[str]:
     """Return the called steps that match a pattern, or lie in a range such as a fold's "first..last"."""
-    steps = list(dict.fromkeys(each.step for each in saga.intents))
+    steps = list(dict.fromkeys(intent.step for intent in saga.intents))
     found: set[str] = set()
     for pattern in map(clean, patterns):
         first, _, last = pattern.partition("..")
         if first in steps and last in steps:
             start, end = sorted((steps.index(first), steps.index(last)))
             found.update(steps[start : end + 1])
-        found.update(each for each in steps if _matches(each, [pattern]))
+        found.update(step for step in steps if _matches(step, [pattern]))
     return frozenset(found)
 
 
@@ -160,13 +160,13 @@ def may_select(definition: SagaDefinition, pattern: str) -> bool:
     literal = re.split(r"[*?\[]", pattern)[0]
     prefixes = (f"{step.name}." for step in steps if step.HasField("for_each"))
     return any(_matches(step.name, [pattern]) for step in steps) or any(
-        literal.startswith(each) or (literal != pattern and each.startswith(literal)) for each in prefixes
+        literal.startswith(prefix) or (literal != pattern and prefix.startswith(literal)) for prefix in prefixes
     )
 
 
 def _matches(step: str, patterns: Iterable[str]) -> bool:
     """Return whether a shell-style pattern matches the step, or the fan-out that it is an item of."""
-    return any(fnmatchcase(step, each) or step.partition(".")[0] == each for each in patterns)
+    return any(fnmatchcase(step, pattern) or step.partition(".")[0] == pattern for pattern in patterns)
 
 
 def has_failed(intent: Intent) -> bool:
@@ -196,7 +196,7 @@ def _wording(message: str) -> str:
 
 
 def _folded(saga: Saga, expanded: frozenset[str], *, detailed: bool) -> list[Intent | Fold]:
-    blocked = {(each.step, each.direction) for each in saga.dead_letters if not each.HasField("close_time")}
+    blocked = {(letter.step, letter.direction) for letter in saga.dead_letters if not letter.HasField("close_time")}
     groups = defaultdict[tuple[object, ...], list[int]](list)
     intents = list(saga.intents)
     cause = saga.failure.step

@@ -23,7 +23,9 @@ class PlainErrors(TyperGroup):
             if any("\ud800" <= char <= "\udfff" for char in argument):  # protobuf cannot encode these
                 ctx.fail(f"The argument '{cut(argument)}' is not valid UTF-8.")
         # A script or a list of ids that was saved on Windows leaves these in its arguments.
-        args = [each.removeprefix(BOM).removesuffix("\r") for each in (args[:-1] if args[-1:] == ["\r"] else args)]
+        args = [
+            argument.removeprefix(BOM).removesuffix("\r") for argument in (args[:-1] if args[-1:] == ["\r"] else args)
+        ]
         return super().parse_args(ctx, args)
 
     def invoke(self, ctx: Any) -> Any:

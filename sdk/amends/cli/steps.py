@@ -25,9 +25,9 @@ async def require_declared(api: Connection, saga: Saga, patterns: Sequence[str])
     request = GetSagaDefinitionRequest(name=saga.definition_name, version=saga.definition_version)
     with suppress(CoordinatorError):  # The caller may lack the grant. `require_calls` then decides at the end.
         definition = (await api.call(api.sagas.GetSagaDefinition, request)).definition
-        if unknown := [each for each in uncalled if not may_select(definition, each)]:
+        if unknown := [service for service in uncalled if not may_select(definition, service)]:
             raise CommandError(f"Invalid --step: definition {definition.name} has no step {cut(', '.join(unknown))}.")
 
 
 def _uncalled(saga: Saga, patterns: Sequence[str]) -> list[str]:
-    return [each for each in patterns if not selected_steps(saga, [each])]
+    return [pattern for pattern in patterns if not selected_steps(saga, [pattern])]

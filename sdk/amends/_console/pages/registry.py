@@ -59,10 +59,10 @@ async def audit_log(visit: Visit) -> Response:
 async def offline_participants(visit: Visit) -> list[str]:
     """Return the names of the self-registering participants that have no live instance."""
     return [
-        each.name
+        participant.name
         async for page in visit.api.pages(visit.api.registry.ListParticipants, ListParticipantsRequest())
-        for each in page.participants
-        if not each.instances and not each.HasField("connection")
+        for participant in page.participants
+        if not participant.instances and not participant.HasField("connection")
     ]
 
 

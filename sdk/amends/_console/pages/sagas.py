@@ -83,7 +83,7 @@ async def _current_step(visit: Visit, saga: Saga) -> str:
     if key not in cache and saga.state not in (Saga.STATE_COMMITTED, Saga.STATE_COMPENSATED):
         with suppress(CoordinatorError):  # one unreadable saga must not hide the list
             intents = (await visit.api.get(saga.saga_id)).intents
-            names = (each.step.partition(".")[0] for each in intents if each.state in OPEN_STATES)
+            names = (intent.step.partition(".")[0] for intent in intents if intent.state in OPEN_STATES)
             cache[key] = some_of(list(dict.fromkeys(names)))
     return cache.get(key, "")
 
@@ -105,8 +105,8 @@ async def saga_detail(visit: Visit) -> Response:
         nested_children(api, saga, summary, now),
     )
     events = timeline(saga, now, summary)
-    settled = {each.step for each in saga.intents if each.state not in OPEN_STATES}
-    pending = [each for each in saga.intents if each.state == Intent.STATE_PENDING]
+    settled = {intent.step for intent in saga.intents if intent.state not in OPEN_STATES}
+    pending = [intent for intent in saga.intents if intent.state == Intent.STATE_PENDING]
     return visit.render(
         "saga",
         saga=saga,
@@ -147,9 +147,9 @@ def _shown_calls(visit: Visit, saga: Saga) -> tuple[Summary, CallPage | None]:
         return summary, None
     if not (offset.isdecimal() and len(offset) < 10):
         raise CommandError("The offset must be a whole number.")
-    fold = next((each for each in summary.folds if each.id == show), None)
+    fold = next((fold for fold in summary.folds if fold.id == show), None)
     steps = selected_steps(saga, [show])
-    intents = [each for each in saga.intents if each.step in steps] if fold is None else fold.intents
+    intents = [intent for intent in saga.intents if intent.step in steps] if fold is None else fold.intents
     start = min(int(offset), max(0, len(intents) - 1))
     page = intents[start : start + CALLS_PER_PAGE]
     return excerpt(saga, page), CallPage(start, start + len(page), len(intents), max(0, start - CALLS_PER_PAGE))
@@ -164,7 +164,7 @@ def _reduced(saga: Saga, summary: Summary) -> Saga:
 
 def _positions(*timelines: Timeline) -> dict[int, float]:
     """Map each event's time to a percentage. Long gaps are capped, or a day's wait would hide every call."""
-    instants = sorted({moment for each in timelines for moment in each.instants()})
+    instants = sorted({moment for timeline in timelines for moment in timeline.instants()})
     gaps = {later: later - earlier for earlier, later in pairwise(instants)}
     cap = 10 * sorted(gaps.values())[(len(gaps) - 1) // 2] if gaps else 0
     offsets = {instants[0]: 0}
@@ -184,7 +184,7 @@ async def nested_children(api: Connection, parent: Saga, summary: Summary, now: 
 
     The cost is bounded however many children there are.
     """
-    calls = sorted((each for each in summary.intents if each.child_saga_id), key=has_failed, reverse=True)
+    calls = sorted((intent for intent in summary.intents if intent.child_saga_id), key=has_failed, reverse=True)
     children: dict[str, Child] = {}
     bytes_left = MAX_CHILD_BYTES
     for call in calls[:MAX_CHILDREN]:

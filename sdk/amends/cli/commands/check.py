@@ -91,26 +91,29 @@ def check(
     with nullcontext() if against is None else dry_import():  # A target's threads outlive its import.
         given = list(candidates(targets, described_types(descriptors, proto, include), services))
         found = checked_together(given, None if against is None else clean(against))
-        found = [replace(each, faults=each.unbuilt, explanation=None) if each.unbuilt else each for each in found]
+        found = [
+            replace(checked, faults=checked.unbuilt, explanation=None) if checked.unbuilt else checked
+            for checked in found
+        ]
         if against is not None:
             found = asyncio.run(with_lock_warnings(found, clean(against)))
-        report: dict[str, object] = {"definitions": [as_json(each) for each in found]}
+        report: dict[str, object] = {"definitions": [as_json(checked) for checked in found]}
         findings = None
-        has_code = not all(each.lower().endswith(".json") for each in targets)
+        has_code = not all(target.lower().endswith(".json") for target in targets)
         # A module that fails to import has a fault and no name. Its services would be reported as missing.
-        if against is not None and has_code and all(each.name for each in found):
+        if against is not None and has_code and all(checked.name for checked in found):
             findings = _incompatibilities(services or [], clean(against), participant)
             fields = Incompatibility.DESCRIPTOR.fields_by_name
-            report["findings"] = [{name: getattr(each, name) for name in fields} for each in findings]
+            report["findings"] = [{name: getattr(finding, name) for name in fields} for finding in findings]
     if as_data:
         typer.echo(dump_json(report))
     else:
         print_report(found, console())
         if findings is not None:
             typer.echo("\n".join(finding_lines(findings)) or "No unfinished saga needs anything that this code lacks.")
-    if any(each.source.lower().endswith(".json") and each.lacks_types for each in found):
+    if any(checked.source.lower().endswith(".json") and checked.lacks_types for checked in found):
         typer.echo("Types that a definition file doesn't carry come from --descriptors FILE or --proto FILE.", err=True)
-    raise typer.Exit(int(bool(findings) or any(each.faults or (strict and each.warnings) for each in found)))
+    raise typer.Exit(int(bool(findings) or any(checked.faults or (strict and checked.warnings) for checked in found)))
 
 
 def _incompatibilities(services: list[ServedService], address: str, participant: str) -> list[Incompatibility]:
@@ -120,7 +123,7 @@ def _incompatibilities(services: list[ServedService], address: str, participant:
             "Name the module that defines or imports the participant's services.",
             exit_code=USAGE,
         )
-    names = sorted({each.name for each in services})
+    names = sorted({service.name for service in services})
     files = descriptors_of(services)
     request = ListIncompatibilitiesRequest(
         name=participant, services=names, descriptors=files, payload_classes=payload_classes(files)
@@ -144,7 +147,7 @@ def _ask(address: str, request: ListIncompatibilitiesRequest, *, read_only: bool
 
 def checked_together(given: Sequence[Candidate], address: str | None) -> list[Checked]:
     """Validate candidates whose children may name another candidate, or else a definition at a coordinator."""
-    by_name = {each.name: each.definition for each in given if each.definition is not None}
+    by_name = {loaded.name: loaded.definition for loaded in given if loaded.definition is not None}
     registered: dict[tuple[str, str], SagaDefinition] = {}
 
     def link(definition: SagaDefinition, ancestors: frozenset[str]) -> None:
@@ -172,7 +175,7 @@ def checked_together(given: Sequence[Candidate], address: str | None) -> list[Ch
         link(named := deepcopy(by_name[name]), ancestors | {name})
         return named
 
-    return [_checked(each, link, registered) for each in given]
+    return [_checked(loaded, link, registered) for loaded in given]
 
 
 def _shrunk(copies: Copies, registered: Registered) -> Copies:
@@ -185,7 +188,7 @@ def _shrunk(copies: Copies, registered: Registered) -> Copies:
             shrunk.append((child, resolve(named, registered=registered)))
         except InvalidDefinitionError as error:
             raise DefinitionError(f"child saga {named.name!r}: {error}") from error
-        if sum(each.ByteSize() for _, each in shrunk) > CHILDREN_LIMIT_BYTES:
+        if sum(message.ByteSize() for _, message in shrunk) > CHILDREN_LIMIT_BYTES:
             raise DefinitionError(f"the children and their descriptors exceed {CHILDREN_LIMIT_BYTES} bytes")
     return shrunk
 

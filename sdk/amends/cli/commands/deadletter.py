@@ -190,7 +190,7 @@ def _response(coordinator: str, letter_id: str, argument: str) -> Any:
     """Parse --response as the response type of the parked action."""
     value, saga_id = read_payload(argument, "--response"), letter_id.partition("/")[0]  # saga ids contain no slash
     saga = call(coordinator, lambda api: api.sagas.GetSaga, GetSagaRequest(saga_id=saga_id)).saga
-    letter = next((each for each in saga.dead_letters if each.dead_letter_id == letter_id), None)
+    letter = next((letter for letter in saga.dead_letters if letter.dead_letter_id == letter_id), None)
     if letter is None:
         raise CommandError(f"saga {saga_id} has no dead letter {cut(letter_id, 256)}.", ADVICE["DEAD_LETTER_NOT_FOUND"])
 
@@ -211,10 +211,12 @@ def _group_lines(detailed: Iterable[pb.DeadLetterGroup]) -> Iterator[Text]:
     for group in by_cause(detailed):
         line = Text(f"{group.count:>5} ", BAD)
         line.append(f"of {cut(group.subject, 2 * LONGEST_NAME)}")
-        line.append("".join(f", {cut(each, LONGEST_NAME)}" for each in (group.status_code, group.error_reason) if each))
+        line.append(
+            "".join(f", {cut(detail, LONGEST_NAME)}" for detail in (group.status_code, group.error_reason) if detail)
+        )
         line.append(f"  {group.reason}  since {instant(group.oldest_time)}", QUIET)
         names = {"participant": group.participants, "step": group.steps, "definition": group.definitions}
-        line.append("".join(f"  {title} {escape(some_of(each))}" for title, each in names.items() if each))
+        line.append("".join(f"  {title} {escape(some_of(name))}" for title, name in names.items() if name))
         cause = group.reason.lower().replace("_", "-")
         filters = ["--method", as_filter(group.method), "--cause", cause, "--status", as_filter(group.status_code)]
         filters += ["--error-reason", as_filter(group.error_reason)]

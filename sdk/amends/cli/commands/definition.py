@@ -44,13 +44,13 @@ def apply(
 ) -> None:
     """Register definitions and make them the default versions. If one is invalid, none is registered."""
     found = checked_together(list(candidates(targets, described_types(descriptors, proto, include))), coordinator)
-    invalid = [each for each in found if each.faults]
+    invalid = [checked for checked in found if checked.faults]
     if invalid:
         print_report(invalid, console())
         typer.echo("nothing was registered", err=True)
         raise typer.Exit(1)
     _reject_duplicate_names(found)
-    for fault in (fault for each in found for fault in each.unbuilt):
+    for fault in (fault for checked in found for fault in checked.unbuilt):
         typer.echo(f"warning: {cut(fault.description, LONGEST_SENTENCE)}", err=True)
     asyncio.run(_register(found, coordinator))
 
@@ -58,11 +58,11 @@ def apply(
 def _reject_duplicate_names(found: Sequence[Checked]) -> None:
     """Reject different definitions with one name, because argument order would decide the default version."""
     first: dict[str, Checked] = {}
-    for each in found:
-        other = first.setdefault(each.name, each)
-        if other.version != each.version:
+    for checked in found:
+        other = first.setdefault(checked.name, checked)
+        if other.version != checked.version:
             raise CommandError(
-                f"{cut(other.source)} and {cut(each.source)} are both called {cut(each.name)!r} and differ.",
+                f"{cut(other.source)} and {cut(checked.source)} are both called {cut(checked.name)!r} and differ.",
                 "Select one with module:saga, or rename the other; nothing was registered.",
                 exit_code=USAGE,
             )
@@ -70,9 +70,9 @@ def _reject_duplicate_names(found: Sequence[Checked]) -> None:
 
 async def _register(found: Sequence[Checked], coordinator: str) -> None:
     async with connect(coordinator) as api:
-        for each in found:
-            before = await _default_version(api, each.name)
-            request = RegisterSagaDefinitionRequest(definition=each.definition, make_default=True)
+        for checked in found:
+            before = await _default_version(api, checked.name)
+            request = RegisterSagaDefinitionRequest(definition=checked.definition, make_default=True)
             stored = (await api.call(api.sagas.RegisterSagaDefinition, request)).definition
             change = "unchanged" if before == stored.version else f"changed, new sagas begin with it (before: {before})"
             typer.echo(f"{cut(stored.name)} {stored.version}: {change if before else 'new'}")
@@ -102,18 +102,22 @@ def list_definitions(
         request = ListSagaDefinitionsRequest(page_size=100)
         async with connect(coordinator) as api, aclosing(api.pages(api.sagas.ListSagaDefinitions, request)) as pages:
             async for page in pages:
-                found += [each for each in page.definitions if name in ("", each.name)]
+                found += [definition for definition in page.definitions if name in ("", definition.name)]
                 if len(found) > limit:
                     break
-            defaults = {key: await _default_version(api, key) for key in {each.name for each in found[:limit]}}
-            for each in found[:limit] if as_json else ():  # A list omits the descriptors, which literals need.
-                lookup = GetSagaDefinitionRequest(name=each.name, version=each.version)
-                each.CopyFrom((await api.call(api.sagas.GetSagaDefinition, lookup)).definition)
-        return [(each, each.version == defaults.get(each.name)) for each in found]
+            defaults = {
+                key: await _default_version(api, key) for key in {definition.name for definition in found[:limit]}
+            }
+            for definition in found[:limit] if as_json else ():  # A list omits the descriptors, which literals need.
+                lookup = GetSagaDefinitionRequest(name=definition.name, version=definition.version)
+                definition.CopyFrom((await api.call(api.sagas.GetSagaDefinition, lookup)).definition)
+        return [(definition, definition.version == defaults.get(definition.name)) for definition in found]
 
     rows = asyncio.run(fetch())
     if as_json:
-        definitions = [definition_json(each, for_list=True) | {"default": default} for each, default in rows[:limit]]
+        definitions = [
+            definition_json(definition, for_list=True) | {"default": default} for definition, default in rows[:limit]
+        ]
         typer.echo(dump_json({"definitions": definitions}))
     elif rows:
         print_lines(

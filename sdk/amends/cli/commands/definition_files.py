@@ -44,13 +44,13 @@ def described_types(
     sets = [_descriptor_set(path) for path in descriptors or ()]
     if protos:
         sets.append(_compiled(protos, include or [Path()]))
-    files = [file for each in sets for file in each.file]
+    files = [file for file_set in sets for file in file_set.file]
     by_name = {file.name: file for file in files}
     if any(file != by_name[file.name] for file in files):
         # Imported here, so that other commands start without loading the coordinator.
         from amends_coordinator.definitions.protobuf.type_index import TypeIndex
 
-        by_name = TypeIndex((), *(each.file for each in sets)).files
+        by_name = TypeIndex((), *(file_set.file for file_set in sets)).files
     return FileDescriptorSet(file=by_name.values())
 
 
@@ -101,7 +101,7 @@ def definition_json(definition: SagaDefinition, *, for_list: bool = False) -> di
 def _json_child_calls(fields: dict[str, Json]) -> list[dict[str, Json]]:
     """Return the calls that are sagas, in the order of `child_calls`. The parser reports malformed parts."""
     lists: list[Json] = [fields.get(name) for name in ("steps", "on_compensated", "onCompensated")]
-    steps = (step for each in lists if isinstance(each, list) for step in cast("Sequence[Json]", each))
+    steps = (step for steps in lists if isinstance(steps, list) for step in cast("Sequence[Json]", steps))
     calls = (_object(step).get(name) for step in steps for name in ("action", "compensation"))
     return [_object(call) for call in calls if isinstance(_object(call).get("saga"), dict)]
 

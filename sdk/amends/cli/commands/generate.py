@@ -243,7 +243,7 @@ def run_protoc(flags: Sequence[str], names: Sequence[str], includes: Sequence[Pa
             copy.write_bytes(source)
             command.append(f"-I{name}={copy}")
             originals[str(copy)] = str(file)
-        folders = [each.resolve() for each in includes]
+        folders = [include.resolve() for include in includes]
         for number, folder in enumerate(folders):
             if os.pathsep in str(folder) and os.name == "posix":  # protoc would split the path there
                 folders[number] = Path(scratch, f"folder-{number}")

@@ -90,7 +90,7 @@ def add(  # noqa: PLR0913, PLR0917 - one argument per option
     )
     request = RegisterParticipantRequest(
         name=name,
-        services=[clean(each) for each in service or ()],
+        services=[clean(service_name) for service_name in service or ()],
         connection=connection,
         descriptors=described_types(descriptors, proto, include) if descriptors or proto else None,
     )
@@ -98,8 +98,8 @@ def add(  # noqa: PLR0913, PLR0917 - one argument per option
         coordinator, lambda api: api.registry.RegisterParticipant, request, timeout_s=ADD_TIMEOUT_S
     ).participant
     typer.echo(f"participant {cut(known.name, LONGEST_NAME)} at {cut(known.connection.target)} serves:")
-    for each in known.services:
-        typer.echo(f"  {cut(each)}")
+    for service_name in known.services:
+        typer.echo(f"  {cut(service_name)}")
 
 
 @participant_commands.command("list")
@@ -117,7 +117,7 @@ def list_participants(
         typer.echo("no participants", err=True)
         return
     titles = ["PARTICIPANT", "ADDRESS", "CAPACITY", "LEASE", "SERVICES"]
-    print_lines(columns(titles, [cells for each in found for cells in _rows(each)]))
+    print_lines(columns(titles, [cells for participant in found for cells in _rows(participant)]))
 
 
 @participant_commands.command()
@@ -155,7 +155,7 @@ def _queue_row(queue: QueueStatistics) -> list[Text]:
 @participant_commands.command()
 def remove(name: Name, coordinator: Coordinator = DEFAULT_COORDINATOR) -> None:
     """Remove a static participant. Sagas that need it wait as if it were down."""
-    existed = any(each.name == name for each in asyncio.run(_fetch_all(coordinator)))
+    existed = any(participant.name == name for participant in asyncio.run(_fetch_all(coordinator)))
     call(coordinator, lambda api: api.registry.DeregisterParticipant, DeregisterParticipantRequest(name=name))
     if existed:
         typer.echo(f"participant {cut(name, LONGEST_NAME)} removed")
@@ -166,12 +166,12 @@ def remove(name: Name, coordinator: Coordinator = DEFAULT_COORDINATOR) -> None:
 async def _fetch_all(coordinator: str) -> list[Participant]:
     async with connect(coordinator) as api:
         pages = api.pages(api.registry.ListParticipants, ListParticipantsRequest(page_size=MAX_PAGE_SIZE))
-        return [each async for page in pages for each in page.participants]
+        return [participant async for page in pages for participant in page.participants]
 
 
 def _rows(participant: Participant) -> Iterator[list[Text]]:
     name = Text(cut(participant.name, LONGEST_NAME), "bold")
-    services = Text(", ".join(cut(each) for each in participant.services))
+    services = Text(", ".join(cut(service) for service in participant.services))
     if participant.HasField("connection"):
         connection = participant.connection
         kind = "static, over TLS" if connection.HasField("tls") else "static"

@@ -31,7 +31,7 @@ def converted_sources(names: Sequence[str], includes: Sequence[Path]) -> Iterato
             raise CommandError(f"Cannot read {file}: {error.strerror or error}") from error
         source = _converted(as_utf8(content), file)
         code = _STRING_OR_COMMENT.sub(lambda found: found["string"] or b" ", source)
-        pending += (each.decode(errors="replace") for each in _IMPORT.findall(code))
+        pending += (imported.decode(errors="replace") for imported in _IMPORT.findall(code))
         if source != content:
             yield name, file, source
 

@@ -219,12 +219,12 @@ def run_now(saga_id: SagaId, reason: Reason = "", coordinator: Coordinator = DEF
     before = call(coordinator, lambda api: api.sagas.GetSaga, GetSagaRequest(saga_id=saga_id)).saga
     request = RunSagaNowRequest(saga_id=saga_id, reason=reason, claimed_actor=login_name())
     saga = call(coordinator, lambda api: api.operator.RunSagaNow, request).saga
-    wait = wait_text(next((each for each in before.intents if each.waits_for), before))
+    wait = wait_text(next((intent for intent in before.intents if intent.waits_for), before))
     result = f"due now, but still {wait}" if wait else "due now"
-    sleeps = [each for each in before.intents if is_sleep(each) and each.state == each.STATE_WAITING]
+    sleeps = [intent for intent in before.intents if is_sleep(intent) and intent.state == intent.STATE_WAITING]
     if sleeps:
-        ends = (f"step {each.step} still sleeps until {instant(each.next_attempt_time)}" for each in sleeps)
-        has_calls = any(each.state == each.STATE_PENDING for each in before.intents)
+        ends = (f"step {sleep.step} still sleeps until {instant(sleep.next_attempt_time)}" for sleep in sleeps)
+        has_calls = any(intent.state == intent.STATE_PENDING for intent in before.intents)
         result = ", and ".join((result if has_calls else "no retries are scheduled", *ends))
     _report(saga, "no retries are scheduled" if saga.state == Saga.STATE_COMPENSATION_FAILED else result)
 

@@ -78,7 +78,9 @@ def candidates(
             yield Candidate(f"{place}{_line(error, place)}", "", None, str(error))
             continue
         if services is not None:
-            services += _services_in([module, *(each for key, each in list(sys.modules.items()) if key not in loaded)])
+            services += _services_in(
+                [module, *(module for key, module in list(sys.modules.items()) if key not in loaded)]
+            )
             if not (name or any(_at_module_level(module))):
                 continue
         for attribute, saga in _sagas(module, target, name):
@@ -90,12 +92,12 @@ def candidates(
 def _services_in(modules: Sequence[ModuleType]) -> list[ServedService]:
     """Return the services of each `Service` and servicer class at module level, except those of gRPC and amends."""
     found: list[ServedService] = []
-    for value in (each for module in modules for each in list(getattr(module, "__dict__", {}).values())):
+    for value in (value for module in modules for value in list(getattr(module, "__dict__", {}).values())):
         if type(value) is Service and value.steps:
             found += function_services([value])
         elif issubclass(type(value), type):
             found += services_of_class(cast("type", value))
-    return [each for each in found if not each.name.startswith(("grpc.", "amends."))]
+    return [service for service in found if not service.name.startswith(("grpc.", "amends."))]
 
 
 def _is_stream(place: str) -> bool:
@@ -117,7 +119,7 @@ def derived_protos(target: str) -> dict[str, str]:
             elif type(value) is Service:
                 files |= value.proto_files()
             elif issubclass(type(value), type):
-                files |= {path: text for each in services_in(value) for path, text in each.proto_files().items()}
+                files |= {path: text for service in services_in(value) for path, text in service.proto_files().items()}
     except BUILDER_ERRORS as error:
         raise CommandError(f"{place}{_line(error, place)}: {error}") from error
     return files

@@ -47,7 +47,7 @@ def create(  # noqa: PLR0913 - one option for each grant
     if saga_ids and not _split(saga_ids):
         raise CommandError("Invalid --saga-ids: the value is empty.", exit_code=USAGE)
     now = datetime.now(UTC).replace(microsecond=0)
-    roles = [each.lower() for each in _split(role)]
+    roles = [role_name.lower() for role_name in _split(role)]
     expires = now + read_duration("--expires-in", expires_in) if expires_in else None
     token = create_token(
         auth_file,

@@ -78,14 +78,16 @@ def as_json(checked: Checked) -> dict[str, Json]:
 
 
 def _listed(checked: Checked, faults: tuple[Violation, ...]) -> list[dict[str, str]]:
-    return [{"path": each.path, "step": checked.step_at(each.path), "description": each.description} for each in faults]
+    return [
+        {"path": fault.path, "step": checked.step_at(fault.path), "description": fault.description} for fault in faults
+    ]
 
 
 def print_report(found: Sequence[Checked], output: Console) -> None:
     """Explain each valid definition. The warnings and then the errors come last, where a terminal shows them."""
-    sections = [(each, _steps(each.explanation)) for each in found if each.explanation is not None]
-    sections += [(each, _findings(each)) for each in found if each.warnings]
-    sections += [(each, _findings(each)) for each in found if each.faults]
+    sections = [(checked, _steps(checked.explanation)) for checked in found if checked.explanation is not None]
+    sections += [(checked, _findings(checked)) for checked in found if checked.warnings]
+    sections += [(checked, _findings(checked)) for checked in found if checked.faults]
     for checked, lines in sections:
         for line in (*_headline(checked), *lines, Text()):
             output.print(line, soft_wrap=True)

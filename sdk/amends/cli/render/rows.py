@@ -26,12 +26,12 @@ def saga_rows(
     """Render a table. Progress bars appear only on a terminal. To fit `width`, names shrink and columns drop."""
     titles = list(TITLES)
     rows = [[*_cells(saga, output), _note(saga, shows_progress_time=shows_progress_time)] for saga in sagas]
-    if width is not None and _width([[Text(each) for each in titles], *rows]) > width:
+    if width is not None and _width([[Text(title) for title in titles], *rows]) > width:
         for row in rows:
             for index in (0, 1):  # the id and the definition
                 row[index].plain = cut_middle(row[index].plain, max(width // 3, UUID_LENGTH))
     for title in OPTIONAL_COLUMNS:
-        if width is None or _width([[Text(each) for each in titles], *rows]) <= width:
+        if width is None or _width([[Text(title) for title in titles], *rows]) <= width:
             break
         index = titles.index(title)
         del titles[index]

@@ -188,7 +188,7 @@ def _link_lines(saga: Saga) -> Iterator[Text]:
 
 
 def _queue_line(saga: Saga) -> Iterator[Text]:
-    if saga.waits_for and not any(each.waits_for for each in saga.intents):
+    if saga.waits_for and not any(intent.waits_for for intent in saga.intents):
         yield Text(wait_text(saga), BUSY)
 
 

@@ -226,7 +226,7 @@ def _fold(fold: Fold) -> Text:
     first = fold.intents[0]
     line = Text.assemble((cut(fold.name), "bold"), f"  {enum_word(Direction.DESCRIPTOR, first.direction).lower()}  ")
     line.append_text(state_text(intent_state(first))).append(f"  {fold.size}  {wait_text(first)}".rstrip())
-    return _line(max((each.update_time for each in fold.intents), key=micros), line)
+    return _line(max((intent.update_time for intent in fold.intents), key=micros), line)
 
 
 def _line(time: Timestamp, text: Text) -> Text:
