@@ -96,8 +96,12 @@ class CoordinatorError(AmendsError):
         what_to_do: str = "",
         retry_delay: timedelta | None = None,
     ) -> None:
-        self.message, self.reason, self.status_code = message, reason, status_code
-        self.fields, self.what_to_do, self.retry_delay = tuple(fields), what_to_do, retry_delay
+        self.message = message
+        self.reason = reason
+        self.status_code = status_code
+        self.fields = tuple(fields)
+        self.what_to_do = what_to_do
+        self.retry_delay = retry_delay
         # The coordinator truncates long messages, so append the fields that the message omits.
         omitted = [fault for fault in self.fields if fault.description not in message]
         lines = [f"{message} [{reason}]", *(f"  {fault.path}: {fault.description}" for fault in omitted)]
@@ -222,7 +226,8 @@ class NoStepResponseError(AmendsError):
 
     def __init__(self, saga_id: str, step: str, state: str, why: str) -> None:
         super().__init__(f"step {step!r} of saga {saga_id!r} has no response: {why}")
-        self.step, self.state = step, state
+        self.step = step
+        self.state = state
 
 
 class StepRejected(AmendsError):
@@ -238,8 +243,10 @@ class StepRejected(AmendsError):
 
     def __init__(self, failure: SagaFailure) -> None:
         super().__init__(failure)
-        self.step, self.reason = failure.step, failure.reason
-        self.status_code, self.message = failure.status_code, failure.message
+        self.step = failure.step
+        self.reason = failure.reason
+        self.status_code = failure.status_code
+        self.message = failure.message
         self.metadata = failure.metadata
 
 

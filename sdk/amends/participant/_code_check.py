@@ -53,7 +53,8 @@ def add_declared_sagas(request: ListIncompatibilitiesRequest) -> None:
     """
     files: list[FileDescriptor] = []
     for name, outputs in declared_outputs.copy().items():
-        saga, (output, *others) = request.sagas[name], outputs.copy()
+        saga = request.sagas[name]
+        output, *others = outputs.copy()
         if output is not None and not others and class_rules(kind := descriptor_of(output)) is not None:
             saga.output_type = kind.full_name
             files.append(kind.file)

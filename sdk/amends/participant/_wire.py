@@ -116,7 +116,8 @@ def masked(source: str, error: BaseException, *, participant: str = "") -> Refus
 
 def fit(text: str, trailers: Iterable[Pair]) -> tuple[str, Trailers]:
     """Shrink a handler's own message and trailers if they exceed the limit, keeping what the coordinator reads."""
-    pairs, dropped = list(trailers), list[Pair]()
+    pairs = list(trailers)
+    dropped = list[Pair]()
     if _size(text, pairs) > TRAILERS_LIMIT_BYTES:
         text = _cut_message(text)
         pairs = [(key, _cut_details(value, text) if key == headers.STATUS_DETAILS else value) for key, value in pairs]

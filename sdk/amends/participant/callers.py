@@ -24,7 +24,8 @@ class _CallerCheck:
             raise InvalidParticipantError("pass at least one certificate name, such as the coordinator's DNS name")
         for name in names:
             arguments.check_type("each name", name, str)
-        self._names, self._steps_only = frozenset(name.encode() for name in names), steps_only
+        self._names = frozenset(name.encode() for name in names)
+        self._steps_only = steps_only
 
     def _guard(self, handler: Handler | None, details: grpc.HandlerCallDetails) -> Handler | None:
         if handler is None or details.method.startswith("/grpc.health."):

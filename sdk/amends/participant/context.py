@@ -211,7 +211,9 @@ class StepContext:
             "".join(required)  # the cheapest check that all are text
         except TypeError:
             raise KeyError(_first_binary(said)) from None
-        self._metadata, self.remaining, self.state = said, remaining, CallState()
+        self._metadata = said
+        self.remaining = remaining
+        self.state = CallState()
         self._attempt = int(attempt)
         if self._attempt < 1:
             raise ValueError(f"{ATTEMPT} must be at least 1, got {self._attempt}")

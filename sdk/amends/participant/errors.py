@@ -89,7 +89,10 @@ class Rejected(NotDone):
             )
         super().__init__(message)
         # Untyped callers may pass an exception as the message. It must still arrive as a rejection.
-        self.message, self.reason, self.code, self.sealed = str(message), str(reason), code, sealed
+        self.message = str(message)
+        self.reason = str(reason)
+        self.code = code
+        self.sealed = sealed
         self.metadata = {str(key): str(value) for key, value in (metadata or {}).items()}
 
 
@@ -116,7 +119,8 @@ class TryLater(NotDone):
         if not isinstance(retry_after, timedelta | None):  # pyright: ignore[reportUnnecessaryIsInstance]
             raise TypeError(f"retry_after must be a timedelta, got {retry_after!r}")
         super().__init__(message)
-        self.message, self.retry_after = str(message), retry_after
+        self.message = str(message)
+        self.retry_after = retry_after
 
 
 class Contention(TryLater):
@@ -140,7 +144,8 @@ class WiringFault(NotDone):
             allowed = ", ".join(known.name for known in WIRING_CODES)
             raise ValueError(f"{code!r} is not the code of a wiring fault: use a grpc.StatusCode from {allowed}")
         super().__init__(message)
-        self.message, self.code = str(message), code
+        self.message = str(message)
+        self.code = code
 
 
 class OutcomeUnknownError(AmendsError):

@@ -148,7 +148,8 @@ class Announcer:
 
     async def stop(self) -> None:
         """Deregister the instance, giving up after one second. Safe to repeat."""
-        running, self._running = self._running, None
+        running = self._running
+        self._running = None
         if running is not None:
             await running.stop_renewing()
             await running.deregister()
@@ -249,7 +250,8 @@ class Registration:
         self.instance_id = request.instance.instance_id = new_instance_id()
         self.accepted = asyncio.Event()
         self._failure: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
-        self._request, self._coordinator = request, coordinator
+        self._request = request
+        self._coordinator = coordinator
         self._secure = uses_tls(coordinator, credentials)
         self._name = f"participant {request.name} at {request.instance.address}"
         self._channel = FailoverChannel(
@@ -356,7 +358,8 @@ class Registration:
         if (self._last_code, self._last_advice) != (error.code(), advice):
             cause = f"{error.code().name} {error.details()}; {advice}"
             log.warning("%s is not announced to %s: %sretrying", self._name, self._coordinator, cause)
-        self._last_code, self._last_advice = error.code(), advice
+        self._last_code = error.code()
+        self._last_advice = advice
 
     def _advice(self, error: grpc.aio.AioRpcError) -> str:
         if error_reason(error) == "JWKS_UNAVAILABLE":
@@ -371,7 +374,8 @@ class Registration:
         state = channel.get_state(try_to_connect=True)
         while state is not grpc.ChannelConnectivity.SHUTDOWN:
             await channel.wait_for_state_change(state)
-            before, state = state, channel.get_state(try_to_connect=True)
+            before = state
+            state = channel.get_state(try_to_connect=True)
             if before is grpc.ChannelConnectivity.READY:
                 self._disconnected.set()
 

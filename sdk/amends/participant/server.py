@@ -142,9 +142,12 @@ class ParticipantServer:
         arguments.check_credentials(credentials)
         if server_credentials is not None:
             arguments.check_type("server_credentials", server_credentials, grpc.ServerCredentials)
-        self._credentials, self._server_credentials = credentials, server_credentials
-        self._name, self._coordinator = name, coordinator
-        self._host, self._advertise = host, advertise or host
+        self._credentials = credentials
+        self._server_credentials = server_credentials
+        self._name = name
+        self._coordinator = coordinator
+        self._host = host
+        self._advertise = advertise or host
         self._requested_port = arguments.integer("port", port, 0, 65_535)
         self._capacity = arguments.integer("capacity", capacity, 0, arguments.MAX_CAPACITY)
         self._stop_grace_s = arguments.seconds("stop_grace_s", stop_grace_s)
@@ -154,7 +157,8 @@ class ParticipantServer:
         arguments.check_type("call_streams", call_streams, bool)
         if exception_details is not None:
             arguments.check_type("exception_details", exception_details, bool)
-        self._call_streams, self._exception_details = call_streams, exception_details
+        self._call_streams = call_streams
+        self._exception_details = exception_details
         self._services: dict[str, ServedService] = {}
         self._running: _Running | None = None
         self._thread_jobs: set[Future[Any]] = set()
@@ -231,7 +235,8 @@ class ParticipantServer:
         if self._running is not None:
             self._running.stop_requested.set()
         async with self._lifecycle_lock:
-            running, self._running = self._running, None
+            running = self._running
+            self._running = None
             if running is not None:
                 await self._stop(running)
 
@@ -248,7 +253,8 @@ class ParticipantServer:
         return self._running
 
     async def _start(self) -> _Running:
-        in_flight, health = CallsInFlight(), Health(self._services)
+        in_flight = CallsInFlight()
+        health = Health(self._services)
         details = self._exception_details
         calls = StepCalls(
             self._name, capacity=self._capacity, in_flight=in_flight, threads=self._threads, exception_details=details

@@ -36,7 +36,8 @@ class ServedCalls(grpc.GenericRpcHandler):
     """
 
     def __init__(self, calls: StepCalls, *, services: Iterable[ServedService], threads: HandlerThreads) -> None:
-        self._calls, self._threads = calls, threads
+        self._calls = calls
+        self._threads = threads
         self._services = tuple(services)
         self._methods: dict[str, ServedMethod] = {}
 
@@ -164,7 +165,8 @@ class _BoundedContext:
     def __init__(self, context: Context) -> None:
         self._context = context
         # Every call uses these, and `__getattr__` is slow.
-        self.time_remaining, self.code = context.time_remaining, context.code
+        self.time_remaining = context.time_remaining
+        self.code = context.code
         self.trailing_metadata = context.trailing_metadata
 
     def __getattr__(self, name: str) -> object:
@@ -188,7 +190,8 @@ class _PoolExecutor(Executor):
 
     def __init__(self, threads: HandlerThreads, context: ContextInThread) -> None:
         super().__init__(context)
-        self._threads, self._end = threads, context.end
+        self._threads = threads
+        self._end = context.end
 
     async def run(self, work: Coroutine[Any, Any, Verdict]) -> Verdict:
         try:

@@ -43,7 +43,8 @@ class ServedMethod:
 
 def served_method(path: str, behaviour: Callable[[Any, Any], object]) -> ServedMethod:
     """Describe the method at "/package.Service/Method". Raises `KeyError` if no imported `_pb2` module defines it."""
-    name, attached = path.removeprefix("/"), getattr(behaviour, "__dict__", {})
+    name = path.removeprefix("/")
+    attached = getattr(behaviour, "__dict__", {})
     request, response = attached.get("amends_messages") or _messages(name)
     servicer_or_function = getattr(behaviour, "__self__", behaviour)
     return ServedMethod(
@@ -72,7 +73,8 @@ class ReceivedRequest:
 
     def __init__(self, method: ServedMethod) -> None:
         self._method = method
-        self.sent, self.readable = b"", False
+        self.sent = b""
+        self.readable = False
 
     def read(self, sent: bytes) -> Message:
         """Parse the request."""
@@ -121,7 +123,8 @@ class Call:
         text = ""
         trailers: wire.Trailers = tuple(self.executor.context.trailing_metadata() or ())
         if isinstance(verdict, wire.Refusal):
-            text, trailers = verdict.text, (*trailers, *verdict.trailers)
+            text = verdict.text
+            trailers = (*trailers, *verdict.trailers)
         else:
             if verdict.abort_reason is not None:
                 trailers = (*trailers, (headers.ABORT, verdict.abort_reason))

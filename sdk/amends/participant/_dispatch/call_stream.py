@@ -82,7 +82,8 @@ class _Stream(ServerStream[_Result]):
 
     def __init__(self, context: Context, select: Continuation) -> None:
         super().__init__(context, capacity=CAPACITY)
-        self.context, self._select = context, select
+        self.context = context
+        self._select = select
         headers = pairs_of(context.invocation_metadata())
         self._inherited = tuple(header_of(pair) for pair in headers if pair[0] not in NOT_INHERITED)
         self._inherited_keys = frozenset(header.key for header in self._inherited)
@@ -105,11 +106,14 @@ class _Stream(ServerStream[_Result]):
         for call in frame.calls:
             if self._is_full():
                 await self._wait_for_capacity()
-            call_id, method, deadline_s = call.call_id, call.method, written_s + call.timeout_s
+            call_id = call.call_id
+            method = call.method
+            deadline_s = written_s + call.timeout_s
             if call_id in self._in_flight or not deadline_s < written_s + MAX_TIMEOUT_S:
                 raise DecodeError(f"call {call_id} is already running or has an invalid timeout")
             context = _StreamedContext(self._metadata(call.metadata), deadline_s=deadline_s)
-            context.stream, context.call_id = self, call_id
+            context.stream = self
+            context.call_id = call_id
             self._spawn(call_id, context.run(self._select, method, call.request), deadline_s, method)
             context.task = self._in_flight[call_id]
 
@@ -155,7 +159,8 @@ def _result_message(context: _StreamedContext, response: bytes) -> pb.CallResult
     trailers = {key: value if isinstance(value, bytes) else value.encode() for key, value in pairs}
     if context.error_code is None:
         return pb.CallResult(call_id=context.call_id, response=response, trailers=trailers)
-    code, message = context.failure_code().value[0], text.encode("utf-8", "replace").decode()
+    code = context.failure_code().value[0]
+    message = text.encode("utf-8", "replace").decode()
     return pb.CallResult(call_id=context.call_id, code=code, message=message, trailers=trailers)
 
 

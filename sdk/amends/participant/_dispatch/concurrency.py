@@ -47,7 +47,8 @@ class CallsInFlight:
         with self._lock:
             if self._calls:
                 return
-            waiting, self._waiting = self._waiting, []
+            waiting = self._waiting
+            self._waiting = []
         for idle in waiting:
             if idle.set_running_or_notify_cancel():
                 idle.set_result(None)
@@ -195,7 +196,8 @@ class HandlerThreads:
 
     def __init__(self, count: int, *, pool_class: Callable[..., Executor] = ThreadPool) -> None:
         self._new_pool = partial(pool_class, thread_name_prefix="amends-handler")
-        self._pool, self._free_count = self._new_pool(count), count
+        self._pool = self._new_pool(count)
+        self._free_count = count
         self._is_closed = False
 
     async def run(self, work: Coroutine[Any, Any, T], *, abandoned: Callable[[], None]) -> T:

@@ -54,7 +54,8 @@ class DeclaredBarrier:
     """Wraps the handlers of one service. `database` is the value of its `barrier=`."""
 
     def __init__(self, service: str, database: object) -> None:
-        self._service, self._database = service, database
+        self._service = service
+        self._database = database
         self.has_database = database is not False
         self._is_async: bool | None = None  # A function that makes sessions may not work before the first call.
         if not inspect.isroutine(database):
@@ -151,7 +152,8 @@ class DeclaredBarrier:
         step = served_step()
         if step is None or not lacks_response(step, both):
             return await behaviour(both, context)
-        state, reader = step.state, step.state.action_reader
+        state = step.state
+        reader = step.state.action_reader
         assert reader is not None
         if threaded and not reader.threaded:
             raise self._cannot_read(step.step)

@@ -76,7 +76,8 @@ def around_sync_call() -> Generator[None]:
 @asynccontextmanager
 async def around_async_call() -> AsyncGenerator[None]:
     """Wrap an async handler and its guard."""
-    call, token = object(), _in_async_call.set(True)
+    call = object()
+    token = _in_async_call.set(True)
     _async_calls.add(call)
     try:
         if _queue(lambda: _recycle_shared(own_calls=1)):
@@ -151,7 +152,8 @@ def _queue(work: Callable[[], None]) -> bool:
     from django.db.backends.signals import connection_created
 
     with _lock:
-        shared, others = list(_shared), list(_others)
+        shared = list(_shared)
+        others = list(_others)
     if not shared:
         connection_created.connect(_on_connection)
     for each in others:
@@ -199,7 +201,8 @@ def _recycle_shared(*, own_calls: int) -> None:
 
 
 def _close_if_unusable(connection: BaseDatabaseWrapper) -> None:
-    close_at, connection.close_at = connection.close_at, None
+    close_at = connection.close_at
+    connection.close_at = None
     try:
         connection.close_if_unusable_or_obsolete()
     finally:

@@ -45,8 +45,10 @@ class ExceptionReporter:
     def log(self, source: str, error: BaseException, suffix: str = "") -> None:
         """Log an exception. One that repeats a logged traceback gets a single line, with its own message."""
         if (now_s := time.monotonic()) > self._forget_s:
-            self._logged, self._forget_s = set(), now_s + TRACEBACK_INTERVAL_S
-        name, origin = type(error).__name__, hash((source, *_origin(error)))
+            self._logged = set()
+            self._forget_s = now_s + TRACEBACK_INTERVAL_S
+        name = type(error).__name__
+        origin = hash((source, *_origin(error)))
         if origin in self._logged:
             wire.log.error("%s raised %s again%s: %.500r", source, name, suffix, exception_message(error))
         else:

@@ -54,7 +54,8 @@ if TYPE_CHECKING:
     from amends.participant._dispatch.declared_barriers import Behaviour
     from amends.participant._dispatch.handler_contexts import HandlerContext
 
-REMEMBERED_REQUESTS, REMEMBERED_BYTES = 256, 8 << 20
+REMEMBERED_REQUESTS = 256
+REMEMBERED_BYTES = 8 << 20
 
 
 def service_handler(service: Service | object) -> grpc.GenericRpcHandler:
@@ -137,7 +138,8 @@ class ServiceHandler(grpc.ServiceRpcHandler):
     """Serves methods by their paths."""
 
     def __init__(self, name: str, handlers: dict[str, grpc.RpcMethodHandler[Any, Any]]) -> None:
-        self._name, self._handlers = name, handlers
+        self._name = name
+        self._handlers = handlers
 
     def service_name(self) -> str:
         return self._name
@@ -152,9 +154,11 @@ def _behaviours(step: FunctionStep[Any, Any], declared: DeclaredBarrier | None) 
     calls = _Calls(step, needs_row)
     returns_rows = (codec := codec_of(step.response)) is not None and codec.holds_rows
     behaviours: dict[str, Behaviour] = {}
-    do, undo = step.function, step.compensation_function
+    do = step.function
+    undo = step.compensation_function
     if step.is_transaction and declared is not None:
-        do, undo = declared.in_transaction(step, do), undo and declared.in_transaction(step, undo)
+        do = declared.in_transaction(step, do)
+        undo = undo and declared.in_transaction(step, undo)
         behaviours[LOOKUP] = declared.lookup(step)
     behaviours[""] = _adapt(do, calls.action, returns_rows=returns_rows)
     if step.lookup_function:
@@ -163,7 +167,8 @@ def _behaviours(step: FunctionStep[Any, Any], declared: DeclaredBarrier | None) 
         compensation = _adapt(undo, calls.compensation)
         if declared is None:
             stored = StoredResponses(step, _adapt(step.function, calls.replay), needs_row)
-            behaviours[""], behaviours[COMPENSATE] = stored.action(behaviours[""]), stored.compensation(compensation)
+            behaviours[""] = stored.action(behaviours[""])
+            behaviours[COMPENSATE] = stored.compensation(compensation)
         else:
             behaviours[COMPENSATE] = declared.compensation(step, compensation)
     for prefix, behaviour in behaviours.items():
@@ -185,7 +190,8 @@ class _Calls:
     """
 
     def __init__(self, step: FunctionStep[Any, Any], needs_row: Callable[[], bool]) -> None:
-        self._step, self._codec = step, codec_of(step.request)
+        self._step = step
+        self._codec = codec_of(step.request)
         self._accepted: dict[tuple[str, str, bytes], bytes] = {}
         self._lock = threading.Lock()
         self._needs_row = needs_row

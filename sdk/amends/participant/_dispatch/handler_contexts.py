@@ -47,8 +47,10 @@ class BufferedContext(grpc.ServicerContext, abc.ABC):
         """Fail the call with this status, even if the handler catches the exception."""
         if code is grpc.StatusCode.OK:
             log.error("a handler aborted with the code OK, which is sent as UNKNOWN")
-            code, details = grpc.StatusCode.UNKNOWN, ""
-        self._code, self._details = code, details
+            code = grpc.StatusCode.UNKNOWN
+            details = ""
+        self._code = code
+        self._details = details
         raise grpc.aio.AbortError(details)
 
     def abort_with_status(self, status: grpc.Status) -> NoReturn:
@@ -111,7 +113,8 @@ class ContextInThread(BufferedContext):
 
     def __init__(self, context: AioContext) -> None:
         super().__init__(context)
-        self._aio, self._loop = context, asyncio.get_running_loop()
+        self._aio = context
+        self._loop = asyncio.get_running_loop()
         self._active = True
         self._callbacks: list[Callable[[], None]] = []
 
@@ -135,7 +138,8 @@ class ContextInThread(BufferedContext):
     def end(self) -> None:
         """Mark the call as ended and run its callbacks. Call it on the loop; safe to repeat."""
         self._active = False
-        callbacks, self._callbacks = self._callbacks, []
+        callbacks = self._callbacks
+        self._callbacks = []
         for callback in callbacks:
             try:
                 callback()

@@ -70,7 +70,8 @@ class LateResults:
             run = self._pop(step)
         if run.verdict is None or step.attempt <= min(run.attempts):
             return None
-        unknown, shared = set((step.header(headers.UNKNOWN_ATTEMPTS) or "").split()), set(map(str, run.attempts))
+        unknown = set((step.header(headers.UNKNOWN_ATTEMPTS) or "").split())
+        shared = set(map(str, run.attempts))
         if not run.is_lost and unknown.isdisjoint(shared):
             return None  # The reply arrived, and this is the next poll or an operator's retry.
         if isinstance(run.verdict, Answer) or step.direction is not Direction.ACTION or not set() < unknown <= shared:

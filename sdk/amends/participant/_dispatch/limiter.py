@@ -50,7 +50,9 @@ class LimitReachedError(Exception):
 
     def __init__(self, name: str, delay_s: float, rate: float | None) -> None:
         super().__init__(name)
-        self.name, self.delay_s, self.rate = name, delay_s, rate
+        self.name = name
+        self.delay_s = delay_s
+        self.rate = rate
 
 
 @dataclass(eq=False, slots=True)
@@ -138,7 +140,8 @@ class Limiter:
     def _count_saga_wait(self, permit: Permit, change: int) -> None:
         """Count a handler once, however many sagas it waits for."""
         with self._lock:
-            before, permit.saga_waits = permit.saga_waits, permit.saga_waits + change
+            before = permit.saga_waits
+            permit.saga_waits = permit.saga_waits + change
             for usage in permit.threads if permit.is_held else ():
                 usage.saga_waits += bool(permit.saga_waits) - bool(before)
 
@@ -177,7 +180,8 @@ class Limiter:
 
     def _serve(self) -> None:
         """Start the waiting calls that fit, in order. Each method has its own queue, so a full one blocks no other."""
-        queues, wake_s = [each for each in self._queues.values() if each], math.inf
+        queues = [each for each in self._queues.values() if each]
+        wake_s = math.inf
         while queues:
             queues.sort(key=lambda each: next(iter(each)).rank)
             permit = next(iter(queues[0]))

@@ -77,7 +77,8 @@ class LocalContext(grpc.aio.ServicerContext[Any, Any], abc.ABC):
         """Discard the metadata, which a coordinator never reads."""
 
     async def abort(self, code: grpc.StatusCode, details: str = "", trailing_metadata: Any = ()) -> NoReturn:
-        self.error_code, self.message = code, details or self.message
+        self.error_code = code
+        self.message = details or self.message
         if trailing_metadata:
             self.set_trailing_metadata(trailing_metadata)
         raise grpc.aio.AbortError("Locally aborted.")
@@ -166,7 +167,8 @@ class UnaryContext(LocalContext, abc.ABC):
             handler: Any = await select(CallDetails(method, self.metadata))  # Any: the stubs describe sync handlers
             if handler is None or handler.unary_unary is None:
                 await self.abort(grpc.StatusCode.UNIMPLEMENTED, "Method not found!")
-            parse, serialize = handler.request_deserializer, handler.response_serializer
+            parse = handler.request_deserializer
+            serialize = handler.response_serializer
             response = await handler.unary_unary(request if parse is None else parse(request), self)
             if self.error_code is not None:
                 response = b""
@@ -177,7 +179,9 @@ class UnaryContext(LocalContext, abc.ABC):
             if not self._done:
                 wire.log.exception("a call of %s failed", method)
                 refusal = wire.masked(f"the call of {method}", error)
-                self.error_code, self.message, self.trailers = refusal.code, refusal.text, ()
+                self.error_code = refusal.code
+                self.message = refusal.text
+                self.trailers = ()
                 self._finish(b"")
         finally:
             self._ended()
@@ -230,12 +234,14 @@ class _SyncHandlersInThreads(grpc.aio.ServerInterceptor):
 
 
 async def _in_thread(behaviour: Callable[[Any, Any], Any], message: object, context: UnaryContext) -> Any:
-    buffered, response = ContextInThread(context), None
+    buffered = ContextInThread(context)
+    response = None
     try:
         with suppress(grpc.aio.AbortError):
             response = await asyncio.to_thread(behaviour, message, buffered)
     finally:
         buffered.end()
     context.set_code(buffered.code() or grpc.StatusCode.OK)
-    context.message, context.trailers = buffered.details(), buffered.trailing_metadata()
+    context.message = buffered.details()
+    context.trailers = buffered.trailing_metadata()
     return response

@@ -121,7 +121,8 @@ def _register(servicer: object, base: type, register: Register) -> ServedService
 
 
 def _check_handlers(servicer: object, base: type, service: ServedService) -> None:
-    owner, methods = type(servicer).__name__, service.descriptor.methods
+    owner = type(servicer).__name__
+    methods = service.descriptor.methods
     missing = [str(method.name) for method in methods if _is_inherited(servicer, base, str(method.name))]
     if missing:
         raise InvalidParticipantError(

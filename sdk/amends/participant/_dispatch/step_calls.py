@@ -103,10 +103,13 @@ class StepCalls:
         virtual_time: bool = False,
     ) -> None:
         arguments.check_type("participant", participant, str)
-        self.participant, self._capacity = participant, arguments.integer("capacity", capacity)
+        self.participant = participant
+        self._capacity = arguments.integer("capacity", capacity)
         self.exceptions = ExceptionReporter(participant, details=exception_details)
-        self._in_flight, self._keys = in_flight, KeyMemory()
-        self._limiter, self._late_results = Limiter(threads), LateResults()
+        self._in_flight = in_flight
+        self._keys = KeyMemory()
+        self._limiter = Limiter(threads)
+        self._late_results = LateResults()
         self._watchdog = Watchdog(is_enabled=not virtual_time)
         self._slow_methods: set[str] = set()
         self._guarded_methods: set[str] = set()
@@ -120,7 +123,8 @@ class StepCalls:
         """Run a call and return what to send."""
         self._in_flight.begin()
         try:
-            step, method = self._step(call), call.method
+            step = self._step(call)
+            method = call.method
             run = self._run_within_limits if method.sync or method.limits else self._run_timed
             if step is None:
                 return await run(call, None)
@@ -331,7 +335,8 @@ async def _run(call: Call, step: StepContext | None) -> Verdict:
 
 async def _run_handler(call: Call, step: StepContext | None) -> object:
     """Run the handler as in `step_context`, whose generator would cost more than this whole function."""
-    method, token = call.method, None
+    method = call.method
+    token = None
     if step is not None:
         token = CURRENT_STEP.set(step)
         if method.sync:

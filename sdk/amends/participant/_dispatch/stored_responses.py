@@ -72,10 +72,8 @@ def relies_on_row(step: FunctionStep[Any, Any]) -> bool:
 def servicer_relies_on_row(method: str, behaviour: Behaviour) -> bool:
     """Like `relies_on_row`, for a servicer's method whose annotation names its compensation or lookup."""
     servicer = getattr(inspect.unwrap(behaviour, stop=inspect.ismethod), "__self__", None)
-    service, options = (
-        method.partition("/")[0],
-        step_options(descriptor_pool.Default().FindMethodByName(method.replace("/", "."))),
-    )
+    service = method.partition("/")[0]
+    options = step_options(descriptor_pool.Default().FindMethodByName(method.replace("/", ".")))
 
     def uses(name: str, names: Mapping[str, Collection[str]]) -> bool:
         handler = getattr(servicer, name.removeprefix(f"{service}/"), None)
@@ -88,7 +86,9 @@ class StoredResponses:
     """Wraps the action and the compensation of one step. `replay` calls the action with a compensation's request."""
 
     def __init__(self, step: FunctionStep[Any, Any], replay: Behaviour, needs_row: Callable[[], bool]) -> None:
-        self._step, self._replay, self._needs_row = step, replay, needs_row
+        self._step = step
+        self._replay = replay
+        self._needs_row = needs_row
         self._has_warned = False
         self._lock = threading.Lock()
         self._readers: dict[object, ActionReader | None] = {}  # None: that call opened no barrier
@@ -132,7 +132,8 @@ class StoredResponses:
     ) -> Any:
         if self._may_replay(step):
             await self._replay_action(step, both, context)
-        state, never_ran = step.state, await self._read_action(step)
+        state = step.state
+        never_ran = await self._read_action(step)
         if not _has_found(step):
             state.restarts_with_action = self._needs_stored_action()
             try:
@@ -179,7 +180,8 @@ class StoredResponses:
             metadata.pop(name, None)
         replay = StepContext(metadata, step.remaining)
         state = replay.state
-        state.served, state.thread_id = step.state.served, step.state.thread_id
+        state.served = step.state.served
+        state.thread_id = step.state.thread_id
         state.restarts_with_action = state.forbids_remote_writes = state.marks_attached = True
         request = marked(_copy(both), step).action_request
         with suppress(Decided, NotDone, Exception), step_context(replay):  # The compensation runs in any case.

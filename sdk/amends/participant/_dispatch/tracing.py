@@ -66,7 +66,8 @@ class StepSpan:
     __slots__ = ("_context", "_is_own", "_method", "_span", "_token")
 
     def __init__(self, method: str, step: StepContext) -> None:
-        self._method, self._context = method, telemetry_context.get_current()
+        self._method = method
+        self._context = telemetry_context.get_current()
         self._span = _span_of_instrumentation(method, step)
         self._is_own = self._span is None
         if self._span is not None:
