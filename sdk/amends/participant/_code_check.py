@@ -67,7 +67,7 @@ def add_declared_sagas(request: ListIncompatibilitiesRequest) -> None:
 def finding_lines(findings: Iterable[Incompatibility]) -> list[str]:
     """Return one line for each reason, which starts with all the steps that it affects."""
     places: dict[str, list[str]] = {}
-    for each in findings:
-        place, _, reason = cut(each.description, 2_048).partition(": ")
+    for finding in findings:
+        place, _, reason = cut(finding.description, 2_048).partition(": ")
         places.setdefault(reason, []).append(place)
     return [f"{'; '.join(steps)}: {reason}" for reason, steps in places.items()]

@@ -135,7 +135,7 @@ def error_reason(error: grpc.aio.AioRpcError) -> str:
     info = error_details_pb2.ErrorInfo()
     with suppress(DecodeError):
         if isinstance(details, bytes) and any(
-            each.Unpack(info) for each in status_pb2.Status.FromString(details).details
+            detail.Unpack(info) for detail in status_pb2.Status.FromString(details).details
         ):
             return str(info.reason)
     return ""
@@ -160,7 +160,7 @@ def _cut_details(value: str | bytes, text: str) -> bytes:
         full = status_pb2.Status.FromString(value if isinstance(value, bytes) else value.encode())
     except DecodeError:
         return b""
-    kept = [each for each in full.details if each.TypeName() in {"google.rpc.ErrorInfo", "google.rpc.RetryInfo"}]
+    kept = [detail for detail in full.details if detail.TypeName() in {"google.rpc.ErrorInfo", "google.rpc.RetryInfo"}]
     return bytes(status_pb2.Status(code=full.code, message=text, details=kept).SerializeToString())
 
 

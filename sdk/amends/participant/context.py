@@ -84,7 +84,9 @@ class ActionTarget(StrEnum):
 
 
 _KINDS: Mapping[str, StepKind] = {kind.value: kind for kind in StepKind}
-_DIRECTIONS: Mapping[str, Direction] = {each.value: each for each in Direction} | {CONDITIONAL: Direction.COMPENSATION}
+_DIRECTIONS: Mapping[str, Direction] = {direction.value: direction for direction in Direction} | {
+    CONDITIONAL: Direction.COMPENSATION
+}
 _TARGETS: Mapping[str, ActionTarget] = {target.value: target for target in ActionTarget}
 
 

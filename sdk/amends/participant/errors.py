@@ -185,5 +185,5 @@ def _leaves(error: BaseException) -> Iterator[BaseException]:
         yield error
         return
     group = cast("BaseExceptionGroup[BaseException]", error)
-    for each in group.exceptions:
-        yield from _leaves(each)
+    for exception in group.exceptions:
+        yield from _leaves(exception)

@@ -98,7 +98,9 @@ class Announcer:
         self._has_capacity = capacity is not None
         capacity = arguments.integer("capacity", 0 if capacity is None else capacity, 0, arguments.MAX_CAPACITY)
         known = {
-            each.name: each.descriptor for servicer in arguments.items(servicers) for each in read_servicer(servicer)
+            served.name: served.descriptor
+            for servicer in arguments.items(servicers)
+            for served in read_servicer(servicer)
         }
         named = arguments.items(services)
         if descriptors is None:

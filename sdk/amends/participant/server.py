@@ -339,13 +339,13 @@ def require_services(name: str, services: Sized) -> None:
 
 def check_interceptors(interceptors: Sequence[object]) -> None:
     """Raise `InvalidParticipantError` for an interceptor that a `ParticipantServer` cannot use."""
-    for each in interceptors:
-        if not isinstance(each, grpc.aio.ServerInterceptor):  # gRPC's own error does not name the class
+    for interceptor in interceptors:
+        if not isinstance(interceptor, grpc.aio.ServerInterceptor):  # gRPC's own error does not name the class
             raise InvalidParticipantError(
-                f"{type(each).__name__} is not a grpc.aio.ServerInterceptor: subclass that and define an async "
+                f"{type(interceptor).__name__} is not a grpc.aio.ServerInterceptor: subclass that and define an async "
                 "intercept_service"
             )
-        if isinstance(each, StepInterceptor):
+        if isinstance(interceptor, StepInterceptor):
             raise InvalidParticipantError(
                 "ParticipantServer needs no StepInterceptor: use it only with your own grpc.aio server"
             )

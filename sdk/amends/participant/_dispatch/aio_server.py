@@ -46,7 +46,7 @@ class ServedCalls(grpc.GenericRpcHandler):
         path = handler_call_details.method
         method = self._methods.get(path)
         if method is None:
-            service = next((each for each in self._services if path.startswith(f"/{each.name}/")), None)
+            service = next((service for service in self._services if path.startswith(f"/{service.name}/")), None)
             if service is None:
                 return None
             handler = service.handlers.service(handler_call_details)

@@ -61,13 +61,13 @@ def around_sync_call() -> Generator[None]:
     _watch_if_needed(before)
     with _lock:
         _idle.difference_update(before)
-    held = [each for each in before if each.in_atomic_block]
-    _for_each([each for each in before if each not in held], _recycle)
+    held = [connection for connection in before if connection.in_atomic_block]
+    _for_each([connection for connection in before if connection not in held], _recycle)
     try:
         with django_pools.running_handler(django_pools.own_connections().copy):
             yield
     finally:
-        if after := [each for each in _own_connections() if each not in held]:
+        if after := [connection for connection in _own_connections() if connection not in held]:
             _for_each(after, _recycle)
             with _lock:
                 _idle.update(after)
@@ -130,11 +130,11 @@ def _watch_if_needed(connections: list[BaseDatabaseWrapper]) -> None:
 
 def _for_each(connections: list[BaseDatabaseWrapper], work: Callable[[BaseDatabaseWrapper], None]) -> None:
     """An error must not replace the reply of a call that has committed."""
-    for each in connections:
+    for connection in connections:
         try:
-            work(each)
+            work(connection)
         except Exception as error:  # noqa: BLE001 - any backend may raise anything
-            log.warning("cannot recycle the connection to Django's database %r: %r", each.alias, error)
+            log.warning("cannot recycle the connection to Django's database %r: %r", connection.alias, error)
 
 
 def _recycle(connection: BaseDatabaseWrapper) -> None:
@@ -156,11 +156,11 @@ def _queue(work: Callable[[], None]) -> bool:
         others = list(_others)
     if not shared:
         connection_created.connect(_on_connection)
-    for each in others:
-        if not each.in_atomic_block and each not in shared:
-            each.health_check_enabled |= each.errors_occurred
-            each.health_check_done = False
-    if shared and all(each.connection is None for each in (*shared, *others)):
+    for connection in others:
+        if not connection.in_atomic_block and connection not in shared:
+            connection.health_check_enabled |= connection.errors_occurred
+            connection.health_check_done = False
+    if shared and all(connection.connection is None for connection in (*shared, *others)):
         return False
     task = asyncio.create_task(sync_to_async(work)(), name="amends-django-connections")
     _tasks.add(task)
@@ -193,7 +193,7 @@ def _shared_connections() -> list[BaseDatabaseWrapper]:
     _watch_if_needed(found)
     with _lock:
         _shared.update(found)
-    return [each for each in found if not each.in_atomic_block]
+    return [connection for connection in found if not connection.in_atomic_block]
 
 
 def _recycle_shared(*, own_calls: int) -> None:

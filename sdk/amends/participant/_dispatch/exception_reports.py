@@ -72,7 +72,7 @@ class ExceptionReporter:
 def _origin(error: BaseException) -> tuple[object, ...]:
     """Return an exception's type and the places in its printed traceback, without messages, which often hold ids."""
     lines = "".join(traceback.format_exception(error)).splitlines()
-    return type(error), *(each for each in lines if each.lstrip(" |").startswith('File "') and _SDK not in each)
+    return type(error), *(line for line in lines if line.lstrip(" |").startswith('File "') and _SDK not in line)
 
 
 def _summary(error: BaseException) -> bytes:
@@ -84,5 +84,5 @@ def _summary(error: BaseException) -> bytes:
     headline = " ".join(f"{type(error).__name__}: {exception_message(error)}".split()).removesuffix(":")
     places = (f"at {frame.filename}:{frame.lineno} in {frame.name}" for frame in reversed(own[-FRAME_COUNT:]))
     return b"\n".join(
-        (wire.cut_utf8(headline, MESSAGE_LIMIT_BYTES), *(wire.cut_utf8(each, FRAME_LIMIT_BYTES) for each in places))
+        (wire.cut_utf8(headline, MESSAGE_LIMIT_BYTES), *(wire.cut_utf8(place, FRAME_LIMIT_BYTES) for place in places))
     )

@@ -69,16 +69,16 @@ def service_handler(service: Service | object) -> grpc.GenericRpcHandler:
     services, instance = ([service], None) if isinstance(service, Service) else (services_in(type(service)), service)
     if not services:
         raise InvalidParticipantError(f"expected a Service or an instance whose methods are steps, got {service!r}")
-    handlers = {path: handler for each in services for path, handler in _handlers(each, instance)}
-    for each in services:
-        each.is_served = True
+    handlers = {path: handler for added in services for path, handler in _handlers(added, instance)}
+    for added in services:
+        added.is_served = True
     return ServiceHandler(services[0].name, handlers)
 
 
 def services_in(cls: type) -> list[Service]:
     """Return the services that have steps among the methods of a class."""
-    members: list[Any] = [each for base in cls.__mro__ for each in vars(base).values()]
-    return list(dict.fromkeys(each.service for each in members if type(each) is MethodStep))
+    members: list[Any] = [attribute for base in cls.__mro__ for attribute in vars(base).values()]
+    return list(dict.fromkeys(member.service for member in members if type(member) is MethodStep))
 
 
 def _handlers(service: Service, instance: object) -> Iterator[tuple[str, grpc.RpcMethodHandler[Any, Any]]]:
@@ -93,7 +93,7 @@ def _handlers(service: Service, instance: object) -> Iterator[tuple[str, grpc.Rp
         for rpc in step.rpcs
     }
     behaviours[ANY_BUILDER_RPC] = partial(_build_any, service), ()
-    types = {each.name: (each.input_type, each.output_type) for each in served_methods(service)}
+    types = {method.name: (method.input_type, method.output_type) for method in served_methods(service)}
     types[ANY_BUILDER_RPC] = any_pb2.Any.DESCRIPTOR, any_pb2.Any.DESCRIPTOR
     for rpc, (behaviour, limits) in behaviours.items():
         request, response = messages = tuple(map(GetMessageClass, types[rpc]))
@@ -102,13 +102,13 @@ def _handlers(service: Service, instance: object) -> Iterator[tuple[str, grpc.Rp
         handler: grpc.RpcMethodHandler[Any, Any] = grpc.unary_unary_rpc_method_handler(
             behaviour, request_deserializer=request.FromString, response_serializer=response.SerializeToString
         )
-        yield from ((f"/{each.full_name}/{rpc}", handler) for each in service.descriptors)
+        yield from ((f"/{descriptor.full_name}/{rpc}", handler) for descriptor in service.descriptors)
 
 
 def _build_any(service: Service, payload: any_pb2.Any, _context: HandlerContext) -> Message:
     """Run the constructor of a payload's class. One that `Service.builds` has declared may have moved since."""
     name = payload.TypeName()
-    declared = next((built_class(each.function) for each in service.steps if each.name == builder_rpc(name)), None)
+    declared = next((built_class(step.function) for step in service.steps if step.name == builder_rpc(name)), None)
     if codec := codec_named(name) or codec_of(declared):
         message = codec.message.FromString(payload.value)
         if not _has_newer_fields(message):
@@ -119,7 +119,7 @@ def _build_any(service: Service, payload: any_pb2.Any, _context: HandlerContext)
 
 def _has_newer_fields(message: Message) -> bool:
     """Whether encoding the decoded message would drop the fields of a newer class, which later steps may read."""
-    return any(has_undeclared_field(each, marks_of(each)) for _, each in python_messages(message))
+    return any(has_undeclared_field(inner, marks_of(inner)) for _, inner in python_messages(message))
 
 
 def _bound(step: FunctionStep[Any, Any], instance: object) -> FunctionStep[Any, Any]:
@@ -321,7 +321,7 @@ def _finish(
 
 def _unfinished_work(result: object, unused: list[tuple[object, str]]) -> str:
     if type(result) in (list, tuple, set) and not unused:
-        problems = [_unfinished_work(each, []) for each in cast("Iterable[object]", result)]
+        problems = [_unfinished_work(element, []) for element in cast("Iterable[object]", result)]
         return next(filter(None, problems), "")
     for _, name in unused:
         return (

@@ -180,7 +180,7 @@ class Limiter:
 
     def _serve(self) -> None:
         """Start the waiting calls that fit, in order. Each method has its own queue, so a full one blocks no other."""
-        queues = [each for each in self._queues.values() if each]
+        queues = [queue for queue in self._queues.values() if queue]
         wake_s = math.inf
         while queues:
             queues.sort(key=lambda each: next(iter(each)).rank)
@@ -210,7 +210,7 @@ def _refuse_late_start(permit: Permit, ahead_count: int, wait_s: float) -> None:
 
 def _refuse_endless_wait(permit: Permit, methods: Iterable[str]) -> None:
     """Refuse a wait that could deadlock. It is refused without load too, so that the first test finds it."""
-    held = {each.limit.name for each in permit.declared if each.limit.concurrency < math.inf}
+    held = {usage.limit.name for usage in permit.declared if usage.limit.concurrency < math.inf}
     for method in methods if held else ():
         if shared := held & {method, method.partition("/")[0]}:
             raise UnsupportedRuntimeError(

@@ -54,7 +54,7 @@ def read_servicer(servicer: object) -> list[ServedService]:
         )
     served: dict[str, ServedService] = {}
     if services := services_in(type(servicer)):
-        served = {each.name: each for each in function_services(services, servicer)}
+        served = {service.name: service for service in function_services(services, servicer)}
     for base, register in _generated_bases(type(servicer)):
         service = _register(servicer, base, register)
         _check_handlers(servicer, base, service)
@@ -78,7 +78,11 @@ def services_of_class(cls: type) -> list[ServedService]:
 def function_services(services: Iterable[Service], servicer: object = None) -> list[ServedService]:
     """Return services with a servicer's handlers. To only describe them, leave it out: it may need a database."""
     handlers = ServiceHandler("", {}) if servicer is None else service_handler(servicer)
-    return [ServedService(descriptor=each, handlers=handlers) for service in services for each in service.descriptors]
+    return [
+        ServedService(descriptor=descriptor, handlers=handlers)
+        for service in services
+        for descriptor in service.descriptors
+    ]
 
 
 def descriptors_of(services: Iterable[ServedService]) -> descriptor_pb2.FileDescriptorSet:

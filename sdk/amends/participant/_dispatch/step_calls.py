@@ -474,7 +474,7 @@ def _context_rejection(context: HandlerContext, step: StepContext) -> Rejected |
 
 def _context_status(context: HandlerContext) -> wire.Refusal:
     number = _code(context)
-    code = next((each for each in grpc.StatusCode if each.value[0] == number), grpc.StatusCode.UNKNOWN)
+    code = next((code for code in grpc.StatusCode if code.value[0] == number), grpc.StatusCode.UNKNOWN)
     return wire.Refusal(code=code, text=context.details())
 
 
