@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 class AbortVerdict(Enum):
     """What an abort request does."""
 
-    MARK = "accepted, and the saga is marked for its driver"
+    MARK = "accepted, and the saga is marked for its executor"
     UNCHANGED = "accepted, but the saga was aborted before or rolls back already"
     REFUSED = "the saga is past its point of no return"
 

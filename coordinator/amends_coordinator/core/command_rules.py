@@ -1,6 +1,6 @@
 """Decides operator commands.
 
-A command never makes a call. It marks calls as due and the driver announces them, so any node can decide a command.
+A command never makes a call. It marks calls as due and the executor announces them, so any node can decide a command.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ def needs_lookup_first(saga: Saga, letter_id: DeadLetterId) -> bool:
 
 
 def decide_command(saga: Saga, command: Command) -> Decision:
-    """Decide a command. The decision has no effects and makes the saga due now, unless a delivery is not news.
+    """Decide a command. The decision has no instructions and makes the saga due now, unless a delivery is not news.
 
     The caller must write it only if `saga` is still the stored version.
 
@@ -95,7 +95,7 @@ def decide_command(saga: Saga, command: Command) -> Decision:
             _terminate(draft, command)
     restart_idle_timeout(draft)  # the client may have been waiting for the operator
     draft.mark_progress()
-    return replace(draft.finished(command.at.now), effects=())
+    return replace(draft.finished(command.at.now), instructions=())
 
 
 def _apply_reports(draft: Draft, command: ReportChildren) -> bool:

@@ -1,4 +1,4 @@
-"""Builds a `Decision` by collecting changed rows and effects."""
+"""Builds a `Decision` by collecting changed rows and instructions."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from msgspec.structs import replace
 from amends_coordinator.core.guards import REFUSALS
 from amends_coordinator.core.index.view import SagaView
 from amends_coordinator.core.model.decision import Decision, Records
-from amends_coordinator.core.model.effects import CALL_OF, Effect, Park
 from amends_coordinator.core.model.ids import DeadLetterId, Instant, Metadata, SagaId, StepName, item_name
+from amends_coordinator.core.model.instructions import CALL_OF, Instruction, Park
 from amends_coordinator.core.model.links import Links, derived_id
 from amends_coordinator.core.model.plan import ForEachPlan, Payloads, StepPlan
 from amends_coordinator.core.model.saga import (
@@ -113,7 +113,7 @@ class Draft(SagaView):
         self._before = saga
         self._announced: dict[IntentKey, Intent] = {}
         self._letters_changed: dict[DeadLetterId, DeadLetter] = {}
-        self._effects: list[Effect] = []
+        self._instructions: list[Instruction] = []
 
     @property
     def payloads(self) -> Payloads:
@@ -174,7 +174,7 @@ class Draft(SagaView):
         return self.put(intent, **changes)
 
     def announce(self, intent: Intent, deadline_time: Instant) -> None:
-        """Record the next attempt and add the effect that sends it."""
+        """Record the next attempt and add the instruction that sends it."""
         number = intent.attempt + 1
         if number == 1 or (intent.was_held and intent.attempts[-1].outcome is Outcome.NOT_SENT):
             self._progressed = True  # The time on hold is no stall.
@@ -188,7 +188,7 @@ class Draft(SagaView):
         row = self.put(intent, attempt=number, attempts=(*intent.attempts, attempt), next_attempt_time=None)
         if not intent.by_client:
             self._announced[intent.step, intent.direction] = row
-            self._effects.append(CALL_OF[intent.direction](intent.step, number, deadline_time))
+            self._instructions.append(CALL_OF[intent.direction](intent.step, number, deadline_time))
 
     def close_attempt(self, intent: Intent, answer: AttemptResult) -> Intent:
         """Record the outcome of the latest attempt."""
@@ -256,7 +256,7 @@ class Draft(SagaView):
             error_reason=error_reason,
         )
         self._put_dead_letter(letter)
-        self.effect(Park(letter))
+        self.instruct(Park(letter))
 
     def close_dead_letter(self, letter: DeadLetter) -> None:
         self._put_dead_letter(replace(letter, closed_time=self.at.now))
@@ -280,8 +280,8 @@ class Draft(SagaView):
         error_reason = intent.attempts[-1].reason if intent.attempts else ""
         self.open_dead_letter(intent.step, intent.direction, reason, intent.last_error, error_reason=error_reason)
 
-    def effect(self, effect: Effect) -> None:
-        self._effects.append(effect)
+    def instruct(self, instruction: Instruction) -> None:
+        self._instructions.append(instruction)
 
     def mark_progress(self) -> None:
         """Advance `progress_time` even if no state changes."""
@@ -292,7 +292,7 @@ class Draft(SagaView):
         saga = self.saga
         changed = self._changed
         if not (changed or self._letters_changed or self._steps or saga != self._before or due_time != saga.due_time):
-            return Decision(self._before, Records(), tuple(self._effects), changed=False)
+            return Decision(self._before, Records(), tuple(self._instructions), changed=False)
         now = max(self.at.now, saga.created_time)  # list queries and durations rely on this order
         progress_time = now if self._progressed else saga.progress_time
         if self.plan.sleeps:  # store `Saga.sleep_end_time`, or clear it
@@ -308,7 +308,7 @@ class Draft(SagaView):
         records = Records(
             tuple(changed.values()), letters, tuple(map(changed.__getitem__, self._announced)), self._steps
         )
-        return Decision(decided, records, tuple(self._effects), changed=True)
+        return Decision(decided, records, tuple(self._instructions), changed=True)
 
     def _sleep_end_time(self) -> Instant | None:
         """Return when the next sleep ends, if every step that has started and is not done is a sleep."""

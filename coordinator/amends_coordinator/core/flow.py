@@ -99,7 +99,7 @@ def stop_flow(draft: Draft) -> None:
 
 
 def record_signal(draft: Draft, signal: Signal) -> bool:
-    """Store a signal for the driver to act on. Return False if it is already stored, or if the step ignores it.
+    """Store a signal for the executor to act on. Return False if it is already stored, or if the step ignores it.
 
     Raises:
         CommandRefusedError: The step has another signal or can no longer use one.
@@ -129,7 +129,7 @@ def record_signal(draft: Draft, signal: Signal) -> bool:
 
 
 def _has_timed_out(draft: Draft, step: StepPlan, action: Intent, time: Instant) -> bool:
-    """The driver may notice a timeout much later. A timeout that only opens a dead letter leaves the wait open."""
+    """The executor may notice a timeout much later. A timeout that only opens a dead letter leaves the wait open."""
     is_late = action.wait_end_time is not None and action.wait_end_time <= time
     continues = isinstance(step.form, SignalPlan) and step.form.continues_on_timeout
     return is_late and (continues or step.best_effort or not draft.plan.is_forward_only(step.name))
@@ -223,7 +223,7 @@ def _advance_sleep(draft: Draft, sleep: SleepPlan, action: Intent) -> None:
 
 
 def _advance_wait(draft: Draft, step: StepPlan, signal: SignalPlan, action: Intent) -> Failure | None:
-    """A stored signal was in time, so it wins over the timeout, however late the driver sees it (S12)."""
+    """A stored signal was in time, so it wins over the timeout, however late the executor sees it (S12)."""
     if action.signal is not None:
         if signal.rejects is not None and signal.rejects(action.signal):
             return fail_step(draft, step, action, "SIGNAL_REJECTED", "the signal matches rejected_if")

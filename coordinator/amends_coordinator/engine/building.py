@@ -53,7 +53,7 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.saga import Saga
     from amends_coordinator.definitions.catalog import Catalog
     from amends_coordinator.definitions.compiled import CompiledDefinition
-    from amends_coordinator.engine.execution.context import DriverContext
+    from amends_coordinator.engine.execution.context import ExecutionContext
     from amends_coordinator.ports.clock import Ids
     from amends_coordinator.ports.engine import StartRequest
 
@@ -63,7 +63,7 @@ _REJECTED = Outcome.REJECTED, Outcome.REJECTED_SEALED
 class PayloadBuilder:
     """Has the payloads built that come from clients, or that pass between sagas or steps."""
 
-    def __init__(self, context: DriverContext, catalog: Catalog, ids: Ids) -> None:
+    def __init__(self, context: ExecutionContext, catalog: Catalog, ids: Ids) -> None:
         self._context = context
         self._catalog = catalog
         self._ids = ids
@@ -137,7 +137,7 @@ class PayloadBuilder:
 
 
 async def _build_payload(
-    context: DriverContext, family: Sequence[CompiledDefinition], request: BuildRequest, call_id: SagaId
+    context: ExecutionContext, family: Sequence[CompiledDefinition], request: BuildRequest, call_id: SagaId
 ) -> bytes | None:
     """Call a builder. `family` has the payload's definition, then the others whose services may build it.
 
@@ -184,7 +184,7 @@ async def _build_payload(
     raise BuilderUnavailableError(problem)
 
 
-async def _call_declared(context: DriverContext, definition: CompiledDefinition, call: CallRequest) -> AttemptResult:
+async def _call_declared(context: ExecutionContext, definition: CompiledDefinition, call: CallRequest) -> AttemptResult:
     """Call the method of `built_by`, at an instance whose class has the payload's fields."""
     method = definition.schema.method(call.method)
     stored = call.request
@@ -200,7 +200,7 @@ async def _call_declared(context: DriverContext, definition: CompiledDefinition,
 
 
 async def _ask_services(
-    context: DriverContext, family: Sequence[CompiledDefinition], kind: Descriptor, call: CallRequest
+    context: ExecutionContext, family: Sequence[CompiledDefinition], kind: Descriptor, call: CallRequest
 ) -> AttemptResult | None:
     """Return the answer of the first function service that has the class, or else of one that could not be asked."""
     files = {key: file for member in family for key, file in member.function_services.items()}
@@ -222,7 +222,7 @@ async def _ask_services(
     return failure
 
 
-def _addressed(context: DriverContext, call: CallRequest) -> tuple[CallRequest, AttemptResult | None]:
+def _addressed(context: ExecutionContext, call: CallRequest) -> tuple[CallRequest, AttemptResult | None]:
     """Return the call with its service's only participant, unless it names one, and its result if it is not sent."""
     names = [call.participant] if call.participant else context.directory.serving(service_of(call.method))
     if len(names) > 1:
@@ -234,7 +234,7 @@ def _addressed(context: DriverContext, call: CallRequest) -> tuple[CallRequest, 
     return call, None
 
 
-async def _call_in_turn(context: DriverContext, call: CallRequest) -> AttemptResult:
+async def _call_in_turn(context: ExecutionContext, call: CallRequest) -> AttemptResult:
     """Wait for a slot for at most the call's timeout. A client waits for the result, so the call precedes actions."""
     line = Line(call.participant, call.method, is_action=False, code_versions=call.code_versions)
     turn = asyncio.Event()

@@ -1,4 +1,4 @@
-"""Delivers the requests of a client-driven saga to its driver.
+"""Delivers the requests of a client-driven saga to its executor.
 
 The node that receives a request becomes the saga's owner, so nodes never forward requests. While another node has a
 call in flight, the request waits for that attempt to end.
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.client import ClientRequest
     from amends_coordinator.core.model.ids import SagaId, StepName
     from amends_coordinator.definitions.catalog import Catalog
-    from amends_coordinator.engine.execution.context import DriverContext
+    from amends_coordinator.engine.execution.context import ExecutionContext
     from amends_coordinator.engine.execution.supervisor import Supervisor
     from amends_coordinator.engine.watch import WatchHub
     from amends_coordinator.ports.clock import Ids
@@ -70,7 +70,7 @@ class ClientRunner:
     """Implements `ClientSagas`."""
 
     def __init__(
-        self, context: DriverContext, *, ids: Ids, catalog: Catalog, supervisor: Supervisor, watch_hub: WatchHub
+        self, context: ExecutionContext, *, ids: Ids, catalog: Catalog, supervisor: Supervisor, watch_hub: WatchHub
     ) -> None:
         self._context = context
         self._ids = ids
@@ -117,9 +117,9 @@ class ClientRunner:
             started = await self._context.ledger.start(new)
             if started.started:
                 self._context.telemetry.saga_started(started.stored.saga)
-                await self._supervisor.adopt(started.stored, is_admitted=False, effects=decision.effects)
-                if (driver := self._supervisor.driver(saga.id)) is not None:
-                    driver.expect_request()
+                await self._supervisor.adopt(started.stored, is_admitted=False, instructions=decision.instructions)
+                if (executor := self._supervisor.executor(saga.id)) is not None:
+                    executor.expect_request()
         finally:
             self._supervisor.end_insert(saga.id)
         if started.started or not _is_large(started.stored):
@@ -128,13 +128,17 @@ class ClientRunner:
         return _found(saga.id, await self._context.ledger.load_outline(saga.id))
 
     def loaded_definition_name(self, saga_id: SagaId) -> str | None:
-        driver = self._supervisor.driver(saga_id)
-        return None if driver is None else driver.stored.saga.plan.name
+        executor = self._supervisor.executor(saga_id)
+        return None if executor is None else executor.stored.saga.plan.name
 
     async def with_step(self, saga_id: SagaId, step: StepName) -> StoredSaga:
-        driver = self._supervisor.driver(saga_id)
-        if driver is not None and driver.stored.saga.client is not None and step in driver.stored.saga.plan.by_name:
-            return driver.stored
+        executor = self._supervisor.executor(saga_id)
+        if (
+            executor is not None
+            and executor.stored.saga.client is not None
+            and step in executor.stored.saga.plan.by_name
+        ):
+            return executor.stored
         return _client_driven(saga_id, await self._context.ledger.load_outline(saga_id))
 
     async def submit(self, saga_id: SagaId, request: ClientRequest) -> StoredSaga:
@@ -172,9 +176,11 @@ class ClientRunner:
         size_bytes = stored.saga.payload_bytes
         with self._watch_hub.subscribe(saga_id, until, reloads=True) as subscription:
             subscription.offer(stored)
-            if (driver := self._supervisor.driver(saga_id)) is not None and driver.stored.version > stored.version:
-                subscription.offer(driver.stored)
-            del stored, driver  # a saga that leaves memory must not stay there for this wait
+            if (
+                executor := self._supervisor.executor(saga_id)
+            ) is not None and executor.stored.version > stored.version:
+                subscription.offer(executor.stored)
+            del stored, executor  # a saga that leaves memory must not stay there for this wait
             await subscription.until(asyncio.get_running_loop().time() + timeout_s)
             if subscription.latest is not None:
                 return subscription.latest
@@ -186,13 +192,13 @@ class ClientRunner:
             self._loading.release(size_bytes)
 
     async def _deliver(self, saga_id: SagaId, request: ClientRequest, *, is_loaded: bool = False) -> StoredSaga | None:
-        """Return the saga once its driver has applied a request, or None if the request must be tried again."""
-        if (driver := self._supervisor.driver(saga_id)) is None:
+        """Return the saga once its executor has applied a request, or None if the request must be tried again."""
+        if (executor := self._supervisor.executor(saga_id)) is None:
             return None
-        saga = _client_driven(saga_id, driver.stored).saga
-        if self._context.memory.must_not_grow(driver.share) and not is_loaded and self._defers(request, saga):
+        saga = _client_driven(saga_id, executor.stored).saga
+        if self._context.memory.must_not_grow(executor.share) and not is_loaded and self._defers(request, saga):
             return None
-        return await driver.submit(request)
+        return await executor.submit(request)
 
     def _defers(self, request: ClientRequest, saga: Saga) -> bool:
         """Whether a request adds a large call that has not yet waited for `LONGEST_DEFERRAL_S`."""

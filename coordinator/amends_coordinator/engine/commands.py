@@ -1,4 +1,4 @@
-"""Executes operator commands: load the saga, decide, write with an audit entry, and notify the driver.
+"""Executes operator commands: load the saga, decide, write with an audit entry, and notify the executor.
 
 The write is conditional on the version that was loaded. On a conflict the command is decided again.
 """
@@ -46,7 +46,7 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.decision import Decision
     from amends_coordinator.core.model.ids import DeadLetterId, Instant, SagaId, StepName
     from amends_coordinator.core.model.saga import DeadLetter, Intent, Saga
-    from amends_coordinator.engine.execution.context import DriverContext
+    from amends_coordinator.engine.execution.context import ExecutionContext
     from amends_coordinator.ports.clock import Ids
     from amends_coordinator.ports.ledger import AbortResult
 
@@ -77,7 +77,7 @@ class CommandRequest:
 class CommandRunner:
     """Implements `SagaCommands`. `request_reload` is called for each saga that a command has written."""
 
-    def __init__(self, context: DriverContext, ids: Ids, *, request_reload: Callable[[SagaId], None]) -> None:
+    def __init__(self, context: ExecutionContext, ids: Ids, *, request_reload: Callable[[SagaId], None]) -> None:
         self._context = context
         self._ids = ids
         self._request_reload = request_reload
@@ -101,7 +101,7 @@ class CommandRunner:
         return answer.stored
 
     async def _abort_paused_children(self, saga_id: SagaId) -> None:
-        """A paused parent has no driver to pass an abort on, and after the release its children may run first."""
+        """A paused parent has no executor to pass an abort on, and after the release its children may run first."""
         if (stored := await self._context.ledger.load_outline(saga_id)) is None or stored.saga.state.ended:
             return
         for call in stored.saga.intents:
@@ -287,7 +287,7 @@ class CommandRunner:
         Raises:
             CommandRefusedError: The resolution is invalid anyway, so the lookup is skipped.
         """
-        # No driver would run the lookup of a paused saga.
+        # No executor would run the lookup of a paused saga.
         if stored.paused_time is not None or not needs_lookup_first(stored.saga, letter_id):
             return None
         decide_command(stored.saga, make_command())

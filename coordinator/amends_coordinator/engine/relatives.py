@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from amends_coordinator.definitions.catalog import Catalog
     from amends_coordinator.engine.building import PayloadBuilder
     from amends_coordinator.engine.commands import CommandRunner
-    from amends_coordinator.engine.execution.context import DriverContext
+    from amends_coordinator.engine.execution.context import ExecutionContext
     from amends_coordinator.ports.engine import SagaRunner
 
 _TEMPORARY = LedgerUnavailableError, UnreadableSagaError, SagaBusyError, StoppingError
@@ -62,7 +62,7 @@ class Relatives:
 
     def __init__(
         self,
-        context: DriverContext,
+        context: ExecutionContext,
         catalog: Catalog,
         runner: SagaRunner,
         commands: CommandRunner,

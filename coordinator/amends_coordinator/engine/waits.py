@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
     from amends_coordinator.core.model.saga import Intent, Saga
-    from amends_coordinator.engine.execution.context import DriverContext
+    from amends_coordinator.engine.execution.context import ExecutionContext
     from amends_coordinator.ports.ledger import Measures, StoredSaga
     from amends_coordinator.ports.ledger.holds import Hold
     from amends_coordinator.ports.ledger.lines import LineSummary, QueueSize
@@ -58,7 +58,7 @@ class Waits:
         is_current: The engine runs, and so keeps the holds and the summaries fresh.
     """
 
-    def __init__(self, context: DriverContext) -> None:
+    def __init__(self, context: ExecutionContext) -> None:
         self._context = context
         self._sources: tuple[Sequence[LineSummary], Sequence[LineSummary]] = ((), ())
         self._merged: dict[LineName, LineReport] = {}

@@ -4,7 +4,7 @@ A reader subscribes first and takes a snapshot second, so it misses no write. Th
 the supervisor can prove that its copy is current. From then on the reader accepts only higher versions. No read can
 therefore predate a write that was acknowledged before the read began.
 
-Drivers publish the sagas that this node runs. One shared query polls the versions of all other subscribed sagas.
+Executors publish the sagas that this node runs. One shared query polls the versions of all other subscribed sagas.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Callable
 
     from amends_coordinator.core.model.saga import Saga
-    from amends_coordinator.engine.execution.context import DriverContext
+    from amends_coordinator.engine.execution.context import ExecutionContext
     from amends_coordinator.engine.execution.supervisor import Supervisor
 
 POLL_INTERVAL_S = 0.2
@@ -141,7 +141,7 @@ class _Sent(NamedTuple):
 class WatchHub:
     """Delivers saga changes to this node's waiters and watchers."""
 
-    def __init__(self, context: DriverContext, supervisor: Supervisor) -> None:
+    def __init__(self, context: ExecutionContext, supervisor: Supervisor) -> None:
         self._context = context
         self._supervisor = supervisor
         self._subscriptions: _Table = {}

@@ -144,7 +144,7 @@ class ApiServer(grpc.GenericRpcHandler):
         if self._needs_start:
             self._needs_start = False
             for server in (self._server, *self._probes):
-                with untraced():  # handlers, and the drivers that they start, inherit this context
+                with untraced():  # handlers, and the executors that they start, inherit this context
                     await server.start()
                 self._guards.append(ShutdownGuard(server))
 

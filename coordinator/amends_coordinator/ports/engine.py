@@ -104,7 +104,7 @@ class BuildRequest(Struct, frozen=True, kw_only=True):
 
 
 class OtherSagas(Protocol):
-    """What a driver asks of its saga's children, parent, dead letter handler and builders. All is safe to repeat."""
+    """What an executor asks of its saga's children, parent, dead letter handler and builders. All is safe to repeat."""
 
     async def call(self, parent: Saga, call: Intent) -> AttemptResult:
         """Make sure that a call's child exists, abort it if the parent rolls back, and describe it."""
@@ -145,7 +145,7 @@ class ClientSagas(Protocol):
 
         Raises:
             CommandRefusedError: The saga does not accept the request.
-            SagaBusyError: This node could not start a driver for the saga, or has no memory for the request yet.
+            SagaBusyError: This node could not start an executor for the saga, or has no memory for the request yet.
         """
         ...
 

@@ -54,7 +54,7 @@ class Telemetry(Protocol):
         ...
 
     def driver_failed(self, saga_id: str, error: BaseException) -> None:
-        """A driver raised an exception and will be restarted."""
+        """An executor raised an exception and will be restarted."""
         ...
 
     def request_refused(self, method: str, reason: str) -> None:

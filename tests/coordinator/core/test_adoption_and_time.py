@@ -7,9 +7,9 @@ from msgspec.structs import replace
 
 from amends_coordinator.core.decide import decide
 from amends_coordinator.core.model.answer import AttemptResult
-from amends_coordinator.core.model.effects import CallAction, CallCompensation
 from amends_coordinator.core.model.events import Adopted, AttemptEnded, Started, Woken
 from amends_coordinator.core.model.ids import StepName
+from amends_coordinator.core.model.instructions import CallAction, CallCompensation
 from amends_coordinator.core.model.saga import IndexedIntents
 from amends_coordinator.core.model.states import Direction, Outcome, SagaState
 from tests.support.core.sagas import SECOND, at, pivot, read, retriable, retry, saga_of, step
@@ -291,9 +291,9 @@ def test_saga_started_after_its_deadline_makes_no_call() -> None:
 def test_saga_deadline_caps_actions_only_before_the_pivot() -> None:
     """S10."""
     first = decide(saga_of(step("reserve"), pivot("ship"), timeout_s=3), Started(at(0)))
-    assert first.effects[0] == CallAction(StepName("reserve"), 1, at(3).now)
+    assert first.instructions[0] == CallAction(StepName("reserve"), 1, at(3).now)
     second = decide(first.saga, AttemptEnded(at(1), StepName("reserve"), Direction.ACTION, 1, answer("OK")))
-    assert second.effects[0] == CallAction(StepName("ship"), 1, at(6).now)
+    assert second.instructions[0] == CallAction(StepName("ship"), 1, at(6).now)
 
 
 def test_compensation_gets_its_full_timeout() -> None:
@@ -303,7 +303,7 @@ def test_compensation_gets_its_full_timeout() -> None:
     third = decide(second.saga, AttemptEnded(at(4), StepName("pay"), Direction.ACTION, 1, answer("NOT_FOUND")))
     assert third.saga.failure is not None
     assert third.saga.failure.step == "pay"
-    assert third.effects[0] == CallCompensation(StepName("reserve"), 1, at(9).now)
+    assert third.instructions[0] == CallCompensation(StepName("reserve"), 1, at(9).now)
 
 
 def test_overdue_call_causes_no_busy_loop() -> None:

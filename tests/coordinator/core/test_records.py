@@ -6,9 +6,9 @@ import pytest
 from msgspec.structs import replace
 
 from amends_coordinator.core.decide import decide
-from amends_coordinator.core.model.effects import CallAction, CallCompensation, Finish, WakeAt
 from amends_coordinator.core.model.events import Adopted, AttemptEnded, BindingFailed, Started, Woken
 from amends_coordinator.core.model.ids import SagaId, StepName
+from amends_coordinator.core.model.instructions import CallAction, CallCompensation, Finish, WakeAt
 from amends_coordinator.core.model.saga import IndexedIntents, Saga, idempotency_key
 from amends_coordinator.core.model.states import Direction, IntentState, Outcome, SagaState
 from amends_coordinator.core.transitions import (
@@ -150,7 +150,7 @@ def test_binding_failure_merges_into_the_original_decision() -> None:
     pay = first.records.announced[0]
     second = decide(first.saga, BindingFailed(at(1), pay.step, pay.direction, "no such field"))
     both = first.followed_by(second)
-    assert [type(effect) for effect in both.effects] == [CallCompensation, WakeAt]
+    assert [type(instruction) for instruction in both.instructions] == [CallCompensation, WakeAt]
     assert [(row.step, row.direction, row.state) for row in both.records.intents] == [
         (RESERVE, Direction.ACTION, IntentState.SUCCEEDED),
         (pay.step, Direction.ACTION, IntentState.REJECTED),
@@ -164,9 +164,9 @@ def test_binding_failure_merges_into_the_original_decision() -> None:
 def test_effects_of_start_and_commit() -> None:
     """S1, S11, L1: a call sets a due time in case its driver dies."""
     first = decide(saga_of(step("reserve", budget=retry()), timeout_s=100), Started(at(0)))
-    assert first.effects == (CallAction(RESERVE, 1, at(5).now), WakeAt(at(10).now))
+    assert first.instructions == (CallAction(RESERVE, 1, at(5).now), WakeAt(at(10).now))
     last = decide(first.saga, AttemptEnded(at(1), RESERVE, Direction.ACTION, 1, answer("OK")))
-    assert last.effects == (Finish(SagaState.COMMITTED),)
+    assert last.instructions == (Finish(SagaState.COMMITTED),)
     assert last.saga.due_time is None
 
 
@@ -178,7 +178,7 @@ def test_early_wake_up_and_idle_adoption_write_nothing() -> None:
         decision = decide(waiting, event)
         assert not decision.changed
         assert decision.saga is waiting
-        assert decision.effects == (WakeAt(at(2).now),)
+        assert decision.instructions == (WakeAt(at(2).now),)
 
 
 def test_binding_failure_withdraws_sibling_calls() -> None:
@@ -190,7 +190,7 @@ def test_binding_failure_withdraws_sibling_calls() -> None:
     both = first.followed_by(decide(first.saga, failed))
     assert both.saga.state is SagaState.COMPENSATED
     assert both.records.announced == ()
-    assert [type(effect) for effect in both.effects] == [Finish]
+    assert [type(instruction) for instruction in both.instructions] == [Finish]
     assert [(row.state, row.attempt) for row in both.saga.intents] == [
         (IntentState.REJECTED, 0),
         (IntentState.DROPPED, 0),
@@ -209,6 +209,6 @@ def test_binding_failure_compensates_a_sibling_instead_of_retrying_it() -> None:
     both = first.followed_by(decide(first.saga, BindingFailed(at(2), pay.step, pay.direction, "no such field", beside)))
     undone = [(RESERVE, Direction.COMPENSATION), (StepName("book"), Direction.COMPENSATION)]
     assert sorted(row.key for row in both.records.announced) == sorted(undone)
-    assert [type(effect) for effect in both.effects] == [CallCompensation, CallCompensation, WakeAt]
+    assert [type(instruction) for instruction in both.instructions] == [CallCompensation, CallCompensation, WakeAt]
     (reserve,) = (row for row in both.saga.intents if row.key == (RESERVE, Direction.ACTION))
     assert (reserve.state, reserve.attempt, reserve.unsettled) == (IntentState.UNKNOWN, 1, True)

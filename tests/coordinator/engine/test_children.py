@@ -186,7 +186,7 @@ async def test_handler_is_called_once_although_its_node_dies_first(cluster):
 
 
 @in_cluster
-async def test_node_that_is_fenced_as_it_starts_a_child_reports_no_driver_failure(cluster):
+async def test_node_that_is_fenced_as_it_starts_a_child_reports_no_executor_failure(cluster):
     """S7."""
     first = await cluster.add(takes(1))
     await cluster.add()

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from amends import Retry
 from amends_coordinator.core.model.ids import NodeId, SagaId
 from amends_coordinator.core.model.states import Outcome, SagaState
-from amends_coordinator.engine.execution.driver import Driver
+from amends_coordinator.engine.execution.executor import Executor
 from amends_coordinator.ledger.memory.ledger import MemoryLedger
 from amends_coordinator.ports.engine import StartRequest
 from amends_coordinator.ports.ledger import LedgerUnavailableError, NodeFencedError
@@ -297,7 +297,7 @@ async def test_fenced_node_cancels_its_calls_and_stops() -> None:
 
 async def test_fencing_is_not_reported_as_a_driver_failure(monkeypatch) -> None:
     """S7: a driver's task may meet the fence after the driver has begun to stop."""
-    work = Driver._work
+    work = Executor._work
 
     async def fenced():
         raise NodeFencedError("fenced")
@@ -307,7 +307,7 @@ async def test_fencing_is_not_reported_as_a_driver_failure(monkeypatch) -> None:
             driver._tasks.spawn(fenced(), name)
         await work(driver)
 
-    monkeypatch.setattr(Driver, "_work", work_with_fenced_tasks)
+    monkeypatch.setattr(Executor, "_work", work_with_fenced_tasks)
     async with running_engine(MemoryLedger(), answer=lambda _: asyncio.Future()) as node:
         await node.start("s", "a")
         with pytest.raises(NodeFencedError):

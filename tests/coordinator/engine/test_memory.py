@@ -10,7 +10,7 @@ import pytest
 
 from amends_coordinator.core.model.ids import NodeId, SagaId
 from amends_coordinator.core.model.states import SagaState
-from amends_coordinator.engine.execution.driver import Driver
+from amends_coordinator.engine.execution.executor import Executor
 from amends_coordinator.ledger.memory.ledger import MemoryLedger
 from amends_coordinator.ports.engine import StoppingError
 from scenario.v1.scenario_pb2 import ScenarioInput
@@ -149,7 +149,7 @@ def saga_tasks() -> list[str]:
     return [name for name in names if name.startswith(("saga ", "call "))]
 
 
-async def test_ended_sagas_leak_no_drivers_or_tasks() -> None:
+async def test_ended_sagas_leak_no_executors_or_tasks() -> None:
 
     async def answer(request: CallRequest) -> AttemptResult:
         number = int(request.saga_id.removeprefix("s-"))
@@ -166,7 +166,7 @@ async def test_ended_sagas_leak_no_drivers_or_tasks() -> None:
         impatient.clear()
         await eventually(lambda: not saga_tasks(), what="tasks have ended")
         gc.collect()
-        assert not [each for each in gc.get_objects() if type(each) is Driver]
+        assert not [each for each in gc.get_objects() if type(each) is Executor]
 
 
 @pytest.mark.parametrize(("size", "asked"), [(10, 0), (100_000, 1)])

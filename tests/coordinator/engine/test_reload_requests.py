@@ -87,7 +87,7 @@ class DelayedStartLedger(MemoryLedger):
 
 
 @pytest.mark.parametrize("again", [False, True], ids=["", "although the start is repeated"])
-async def test_abort_during_the_insert_reaches_the_driver(*, again: bool) -> None:
+async def test_abort_during_the_insert_reaches_the_executor(*, again: bool) -> None:
     """S10."""
 
     async def answer(request: CallRequest) -> AttemptResult:
@@ -106,7 +106,7 @@ async def test_abort_during_the_insert_reaches_the_driver(*, again: bool) -> Non
             await node.end("s")
 
 
-async def test_abort_reaches_the_driver_after_the_client_disconnects() -> None:
+async def test_abort_reaches_the_executor_after_the_client_disconnects() -> None:
     """S10."""
     begun = asyncio.Event()
 

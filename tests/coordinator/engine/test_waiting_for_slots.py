@@ -346,20 +346,20 @@ async def test_only_a_waiting_retry_is_stalled(cluster):
 
 
 @in_cluster
-async def test_claim_that_overtakes_the_reply_to_an_insert_starts_no_second_driver(cluster):
+async def test_claim_that_overtakes_the_reply_to_an_insert_starts_no_second_executor(cluster):
     """A saga that waits is due at once, so a claim can find it. A second driver could keep its slot for ever."""
     node = await (mailroom := Mailroom(1)).join(cluster)
     await start(node, mail(), prefix="first")
     ledger, slow_s = node.engine._context.ledger, 5 * node.engine._context.settings.sweep_interval_s
-    insert, had_driver = ledger.start, []
+    insert, had_executor = ledger.start, []
 
     async def reply_late(new):
         started = await insert(new)
         await asyncio.sleep(slow_s)
-        had_driver.append(node.engine._supervisor.holds(new.saga.id))
+        had_executor.append(node.engine._supervisor.holds(new.saga.id))
         return started
 
     ledger.start = reply_late
     await start(node, mail(), prefix="late")
     await asyncio.sleep(10)
-    assert (had_driver, mailroom.received, node.participants.slots) == ([False], ["first000", "late000"], [])
+    assert (had_executor, mailroom.received, node.participants.slots) == ([False], ["first000", "late000"], [])

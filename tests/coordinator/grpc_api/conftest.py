@@ -20,7 +20,7 @@ from amends_coordinator.calls.tls import Secrets
 from amends_coordinator.core.model.ids import NodeId, SagaId
 from amends_coordinator.definitions.catalog import Catalog
 from amends_coordinator.engine.commands import CommandRunner
-from amends_coordinator.engine.execution.context import DriverContext
+from amends_coordinator.engine.execution.context import ExecutionContext
 from amends_coordinator.engine.execution.lease import Lease
 from amends_coordinator.engine.registry.registry import Registry
 from amends_coordinator.engine.registry.static_participants import StaticParticipants
@@ -103,7 +103,7 @@ async def served(tmp_path: Path) -> AsyncIterator[Served]:
     ledger, clock, catalog, node = FaultyLedger(), ManualClock(), Catalog(ledger_name="staging"), NodeId("n-1")
     await ledger.open(node, plans=catalog.plan)
     registry = Registry(ledger=ledger, clock=clock, telemetry=Telemetry(), lease_us=LEASE_US)
-    around = DriverContext(
+    around = ExecutionContext(
         ledger=ledger,
         participants=Participants(),
         directory=registry,

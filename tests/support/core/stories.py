@@ -48,15 +48,6 @@ from amends_coordinator.core.decide import decide
 from amends_coordinator.core.index.view import SagaView
 from amends_coordinator.core.model.answer import EXECUTED_TRAILER, SEALED_TRAILER, AttemptResult, classify
 from amends_coordinator.core.model.decision import Decision
-from amends_coordinator.core.model.effects import (
-    DIRECTION_OF,
-    CallAction,
-    CallCompensation,
-    CallLookup,
-    CancelCall,
-    Deliver,
-    IgnoreLateAnswer,
-)
 from amends_coordinator.core.model.events import (
     Adopted,
     AttemptEnded,
@@ -68,6 +59,15 @@ from amends_coordinator.core.model.events import (
     Woken,
 )
 from amends_coordinator.core.model.ids import DeadLetterId, SagaId, StepName
+from amends_coordinator.core.model.instructions import (
+    DIRECTION_OF,
+    CallAction,
+    CallCompensation,
+    CallLookup,
+    CancelCall,
+    Deliver,
+    IgnoreLateAnswer,
+)
 from amends_coordinator.core.model.links import ChildFacts
 from amends_coordinator.core.model.saga import DeadLetter, Intent, Saga
 from amends_coordinator.core.model.states import Direction, Outcome, Resolution
@@ -257,17 +257,17 @@ def _decided(before: Saga, decision: Decision) -> Iterator[str]:
 
 def _done(decision: Decision) -> Iterator[str]:
     late = False
-    for effect in decision.effects:
-        match effect:
+    for instruction in decision.instructions:
+        match instruction:
             case CallAction() | CallCompensation() | CallLookup():
-                direction = DIRECTION_OF[type(effect)]
-                call = decision.saga.intent(effect.step, direction)
+                direction = DIRECTION_OF[type(instruction)]
+                call = decision.saga.intent(instruction.step, direction)
                 target = f" to {call.child_id}" if call is not None and call.is_child else ""
-                yield f"call {effect.step} {direction.lower()} #{effect.attempt}{target}"
+                yield f"call {instruction.step} {direction.lower()} #{instruction.attempt}{target}"
             case Deliver():
                 yield "deliver"
             case CancelCall():
-                yield f"cancel {effect.step} {effect.direction.lower()}"
+                yield f"cancel {instruction.step} {instruction.direction.lower()}"
             case IgnoreLateAnswer():
                 late = True
                 yield "late answer dropped"

@@ -11,8 +11,8 @@ from msgspec import structs
 from amends_coordinator.core import decide, draft, flow, settle
 from amends_coordinator.core.draft import Draft
 from amends_coordinator.core.model.answer import AttemptResult
-from amends_coordinator.core.model.effects import CALL_OF, Effect, Finish
 from amends_coordinator.core.model.ids import Instant
+from amends_coordinator.core.model.instructions import CALL_OF, Finish, Instruction
 from amends_coordinator.core.model.plan import CallPlan, StepPlan
 from amends_coordinator.core.model.saga import Failure, Intent, Saga
 from amends_coordinator.core.model.states import Guarantee, Outcome, SagaState, StepKind
@@ -69,7 +69,7 @@ def call_without_record(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make a call without recording its intent."""
 
     def announce(self: Draft, intent: Intent, deadline_time: Instant) -> None:
-        self.effect(CALL_OF[intent.direction](intent.step, intent.attempt + 1, deadline_time))
+        self.instruct(CALL_OF[intent.direction](intent.step, intent.attempt + 1, deadline_time))
 
     monkeypatch.setattr(draft.Draft, "announce", announce)
 
@@ -79,15 +79,15 @@ def compensate_with_an_empty_id(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(CallPlan, "finds_unanswered_work", property(lambda _: True))
 
 
-def drop_finish_effect(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Emit no Finish effect for a compensated saga."""
-    original = Draft.effect
+def drop_finish(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Emit no Finish instruction for a compensated saga."""
+    original = Draft.instruct
 
-    def effect(self: Draft, effect: Effect) -> None:
-        if effect != Finish(SagaState.COMPENSATED):
-            original(self, effect)
+    def instruct(self: Draft, instruction: Instruction) -> None:
+        if instruction != Finish(SagaState.COMPENSATED):
+            original(self, instruction)
 
-    monkeypatch.setattr(Draft, "effect", effect)
+    monkeypatch.setattr(Draft, "instruct", instruct)
 
 
 def drop_due_time(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -119,7 +119,7 @@ PLANTED = (
     (trust_not_found, ONE_STEP, "S4"),
     (call_without_record, ONE_STEP, "S1"),
     (compensate_with_an_empty_id, replace(ONE_STEP, needs_response=True), "S4"),
-    (drop_finish_effect, ONE_STEP, "S11"),
+    (drop_finish, ONE_STEP, "S11"),
     (drop_due_time, ONE_STEP, "L1"),
     (accept_late_signals, replace(ONE_STEP, shape="W"), "S12"),
     (restart_timers, replace(ONE_STEP, shape="S"), "S12"),

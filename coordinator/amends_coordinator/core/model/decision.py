@@ -8,16 +8,16 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from amends_coordinator.core.model.client import AddedStep
-from amends_coordinator.core.model.effects import (
+from amends_coordinator.core.model.ids import StepName
+from amends_coordinator.core.model.instructions import (
     DIRECTION_OF,
     CallAction,
     CallCompensation,
     CallLookup,
-    Effect,
+    Instruction,
     Park,
     WakeAt,
 )
-from amends_coordinator.core.model.ids import StepName
 from amends_coordinator.core.model.saga import DeadLetter, Intent, Saga, key_of
 from amends_coordinator.core.model.states import Direction
 
@@ -35,11 +35,11 @@ class Records(Struct, frozen=True):
 
 
 class Decision(Struct, frozen=True):
-    """The updated saga, the records to make durable, and the effects to run afterwards."""
+    """The updated saga, the records to make durable, and the instructions to run afterwards."""
 
     saga: Saga
     records: Records
-    effects: tuple[Effect, ...]
+    instructions: tuple[Instruction, ...]
     changed: bool
     """Whether anything must be written."""
 
@@ -48,7 +48,7 @@ class Decision(Struct, frozen=True):
         intents = self.saga.intents.updated(dict(zip(map(key_of, announced), announced, strict=True)))
         changed = tuple(map(intents.by_key.__getitem__, map(key_of, self.records.intents)))
         records = replace(self.records, intents=changed, announced=tuple(announced))
-        return Decision(replace(self.saga, intents=intents), records, self.effects, self.changed)
+        return Decision(replace(self.saga, intents=intents), records, self.instructions, self.changed)
 
     def followed_by(self, second: Decision) -> Decision:
         """Merge in the decision that follows this one before it is written. `second` wins on conflicts."""
@@ -56,7 +56,9 @@ class Decision(Struct, frozen=True):
         rows = second.saga.intents.by_key
         announced = {intent.key: None for intent in (*self.records.announced, *second.records.announced)}
         reannounced = {intent.key for intent in second.records.announced}
-        kept = tuple(effect for effect in self.effects if not _is_overruled(effect, rows, reannounced))
+        kept = tuple(
+            instruction for instruction in self.instructions if not _is_overruled(instruction, rows, reannounced)
+        )
         return Decision(
             saga=second.saga,
             records=Records(
@@ -65,14 +67,16 @@ class Decision(Struct, frozen=True):
                 announced=tuple(rows[key] for key in announced if rows[key].in_flight),
                 steps=self.records.steps,
             ),
-            effects=(*kept, *second.effects),
+            instructions=(*kept, *second.instructions),
             changed=True,
         )
 
     def without_rows(self) -> Decision:
-        """Drop the changed rows and `Park` effects, so that each merge of a long chain need not copy them."""
+        """Drop the changed rows and `Park` instructions, so that each merge of a long chain need not copy them."""
         records = Records(announced=self.records.announced, steps=self.records.steps)
-        return replace(self, records=records, effects=tuple(e for e in self.effects if not isinstance(e, Park)))
+        return replace(
+            self, records=records, instructions=tuple(e for e in self.instructions if not isinstance(e, Park))
+        )
 
     def with_rows_of(self, earlier: Sequence[Decision]) -> Decision:
         """Put back what `without_rows` dropped from the earlier decisions of a chain."""
@@ -80,16 +84,23 @@ class Decision(Struct, frozen=True):
         rows = self.saga.intents.by_key
         keys = {intent.key: None for records in chain for intent in records.intents}
         letters = {letter.id: letter for records in chain for letter in records.dead_letters}
-        parks = (effect for decision in earlier for effect in decision.effects if isinstance(effect, Park))
+        parks = (
+            instruction
+            for decision in earlier
+            for instruction in decision.instructions
+            if isinstance(instruction, Park)
+        )
         records = replace(self.records, intents=tuple(rows[key] for key in keys), dead_letters=tuple(letters.values()))
-        return replace(self, records=records, effects=(*parks, *self.effects))
+        return replace(self, records=records, instructions=(*parks, *self.instructions))
 
 
 def _is_overruled(
-    effect: Effect, rows: Mapping[tuple[StepName, Direction], Intent], reannounced: Set[tuple[StepName, Direction]]
+    instruction: Instruction,
+    rows: Mapping[tuple[StepName, Direction], Intent],
+    reannounced: Set[tuple[StepName, Direction]],
 ) -> bool:
-    """Whether the second decision replaces or withdraws this effect."""
-    if isinstance(effect, CallAction | CallCompensation | CallLookup):
-        key = (effect.step, DIRECTION_OF[type(effect)])
+    """Whether the second decision replaces or withdraws this instruction."""
+    if isinstance(instruction, CallAction | CallCompensation | CallLookup):
+        key = (instruction.step, DIRECTION_OF[type(instruction)])
         return key in reannounced or not rows[key].in_flight
-    return isinstance(effect, WakeAt)
+    return isinstance(instruction, WakeAt)

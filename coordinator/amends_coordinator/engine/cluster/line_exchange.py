@@ -13,7 +13,7 @@ from amends_coordinator.ports.ledger import LedgerUnavailableError, NodeFencedEr
 from amends_coordinator.ports.ledger.lines import LineName, LineWait
 
 if TYPE_CHECKING:
-    from amends_coordinator.engine.execution.context import DriverContext
+    from amends_coordinator.engine.execution.context import ExecutionContext
 
 INTERVAL_S = 0.25
 
@@ -21,7 +21,7 @@ INTERVAL_S = 0.25
 class LineExchange:
     """One node's loop."""
 
-    def __init__(self, context: DriverContext) -> None:
+    def __init__(self, context: ExecutionContext) -> None:
         self._context = context
         self._is_published = False
 

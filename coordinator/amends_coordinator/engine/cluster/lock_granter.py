@@ -15,7 +15,7 @@ from amends_coordinator.ports.ledger import LedgerUnavailableError
 if TYPE_CHECKING:
     from amends_coordinator.core.model.saga import Saga
     from amends_coordinator.engine.cluster.sweeper import Sweeper
-    from amends_coordinator.engine.execution.context import DriverContext
+    from amends_coordinator.engine.execution.context import ExecutionContext
 
 UNHURRIED_INTERVAL_S = 0.05
 """The least time between two passes, unless a saga is likely to wait. Each pass costs a transaction."""
@@ -24,7 +24,7 @@ UNHURRIED_INTERVAL_S = 0.05
 class LockGranter:
     """One node's loop of grants."""
 
-    def __init__(self, context: DriverContext, sweeper: Sweeper) -> None:
+    def __init__(self, context: ExecutionContext, sweeper: Sweeper) -> None:
         self._clock = context.clock
         self._sweeper = sweeper
         self._wake = asyncio.Event()

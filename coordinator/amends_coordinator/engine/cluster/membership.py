@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from amends_coordinator.core.model.ids import Instant, NodeId
-    from amends_coordinator.engine.execution.context import DriverContext
+    from amends_coordinator.engine.execution.context import ExecutionContext
     from amends_coordinator.ports.ledger.cluster import ClusterView
 
 MAX_ROUND_LEASES = 0.4
@@ -39,7 +39,7 @@ MAX_ROUND_LEASES = 0.4
 class Membership:
     """One node's heartbeat loop. `on_orphans` is called when a node leaves, and while fenced nodes may own sagas."""
 
-    def __init__(self, context: DriverContext, *, on_orphans: Callable[[], None]) -> None:
+    def __init__(self, context: ExecutionContext, *, on_orphans: Callable[[], None]) -> None:
         self._context = context
         self._on_orphans = on_orphans
         self._next_heartbeat_s = float("-inf")

@@ -14,7 +14,7 @@ from amends_coordinator.ports.ledger import LedgerUnavailableError, NodeFencedEr
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from amends_coordinator.engine.execution.context import DriverContext
+    from amends_coordinator.engine.execution.context import ExecutionContext
 
 PURGE_BATCH_SIZE = 100
 """The commit dominates a batch's cost, so smaller batches would delay running sagas as long and more often."""
@@ -32,7 +32,7 @@ LONGEST_INTERVAL_S = 60.0
 class Retention:
     """One node's retention. `on_purge` receives the cutoff time of each batch that may have purged sagas."""
 
-    def __init__(self, context: DriverContext, *, on_purge: Callable[[Instant], None]) -> None:
+    def __init__(self, context: ExecutionContext, *, on_purge: Callable[[Instant], None]) -> None:
         self._context = context
         self._on_purge = on_purge
         self._keep_us = round(context.settings.retention_s * 1e6)

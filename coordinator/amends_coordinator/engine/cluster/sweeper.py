@@ -1,4 +1,4 @@
-"""Releases the sagas of fenced nodes and claims due sagas that have no driver.
+"""Releases the sagas of fenced nodes and claims due sagas that have no executor.
 
 The sweeper needs no traffic and survives ledger outages. When memory is full, sagas in the ledger go first: new sagas
 queue behind them until a sweep finds the backlog empty. A line with a backlog delays only its own sagas,
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Container
 
     from amends_coordinator.core.model.ids import Instant
-    from amends_coordinator.engine.execution.context import DriverContext
+    from amends_coordinator.engine.execution.context import ExecutionContext
     from amends_coordinator.engine.execution.supervisor import Supervisor
     from amends_coordinator.ports.ledger import Claimed, StoredSaga
 
@@ -44,7 +44,7 @@ class Sweeper:
         on_locks_pending: Called when a claim finds that locks may have to be granted.
     """
 
-    def __init__(self, context: DriverContext, supervisor: Supervisor) -> None:
+    def __init__(self, context: ExecutionContext, supervisor: Supervisor) -> None:
         self._context = context
         self._supervisor = supervisor
         self._wake = asyncio.Event()
@@ -168,7 +168,7 @@ class Sweeper:
             self._wake.set()
 
     async def _notice_commands(self) -> None:
-        """Wake the drivers whose sagas were changed through another node."""
+        """Wake the executors whose sagas were changed through another node."""
         if self._context.ledger.shared and len(self._supervisor):
             for saga_id, version in (await self._context.ledger.due_versions(self._context.clock.now())).items():
                 self._supervisor.request_reload_if_behind(saga_id, version)

@@ -13,19 +13,19 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from amends_coordinator.core.model.answer import AttemptResult
-from amends_coordinator.core.model.effects import DIRECTION_OF
 from amends_coordinator.core.model.events import AttemptEnded
+from amends_coordinator.core.model.instructions import DIRECTION_OF
 from amends_coordinator.core.model.states import Outcome
 from amends_coordinator.engine.execution.pauses import PAUSE_US
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from amends_coordinator.core.model.effects import Call
     from amends_coordinator.core.model.ids import Instant
+    from amends_coordinator.core.model.instructions import Call
     from amends_coordinator.core.model.saga import IntentKey, Saga
     from amends_coordinator.engine.execution.admission import Admission
-    from amends_coordinator.engine.execution.context import DriverContext
+    from amends_coordinator.engine.execution.context import ExecutionContext
     from amends_coordinator.engine.execution.saga_writer import SagaWriter
     from amends_coordinator.ports.engine import OtherSagas
 
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 class ActiveCall(Struct, eq=False):
     """A call that can be cancelled without ending its task, which may have other work."""
 
-    effect: Call
+    instruction: Call
     key: IntentKey
     task: asyncio.Task[None] | None
     has_begun: bool = False
@@ -45,7 +45,7 @@ class ActiveCalls:
 
     def __init__(
         self,
-        context: DriverContext,
+        context: ExecutionContext,
         relatives: OtherSagas,
         admission: Admission,
         on_ended: Callable[[AttemptEnded], None],
@@ -60,8 +60,8 @@ class ActiveCalls:
 
     def take_due(self, task: asyncio.Task[None] | None) -> ActiveCall:
         """Mark the first due call as running. Its task must pass it to `make`."""
-        effect = self.due.popleft()
-        call = ActiveCall(effect, (effect.step, DIRECTION_OF[type(effect)]), task)
+        instruction = self.due.popleft()
+        call = ActiveCall(instruction, (instruction.step, DIRECTION_OF[type(instruction)]), task)
         self.running[call.key] = call
         return call
 
@@ -69,7 +69,7 @@ class ActiveCalls:
         """Make one attempt. The saga is read from `writer` at each use, so that a slow call keeps no old version."""
         context = self._context
         admission = self._admission
-        effect = call.effect
+        instruction = call.instruction
         step, direction = call.key
         token = context.pauses.enter(now)
         interrupted = False
@@ -91,7 +91,7 @@ class ActiveCalls:
                 answer = await self._relatives.call(writer.stored.saga, intent)
             else:
                 answer, ticket, was_held = await admission.attempt(
-                    writer.stored.saga, intent, effect, now, writer.definition
+                    writer.stored.saga, intent, instruction, now, writer.definition
                 )
                 interrupted |= was_held
         except asyncio.CancelledError:
@@ -110,7 +110,7 @@ class ActiveCalls:
         at = context.event_context(end_time, interrupted)
         if ticket is not None and ticket.waiting_time is not None:
             at = admission.with_wait(at, ticket, answer, now)
-        self._on_ended(AttemptEnded(at, step, direction, effect.attempt, answer))
+        self._on_ended(AttemptEnded(at, step, direction, instruction.attempt, answer))
 
     async def _wait_until_ready(self, loaded_s: float) -> None:
         """Wait for code versions, cancelled calls and the lease."""
@@ -135,7 +135,9 @@ class ActiveCalls:
         for key in [key for key in self.running if not _is_in_flight(saga, key)]:
             self.cancel(key)
         self.due = deque(
-            effect for effect in self.due if _is_in_flight(saga, (effect.step, DIRECTION_OF[type(effect)]))
+            instruction
+            for instruction in self.due
+            if _is_in_flight(saga, (instruction.step, DIRECTION_OF[type(instruction)]))
         )
 
 

@@ -1,4 +1,4 @@
-"""Keeps the tasks of one loaded saga, so that none outlives its driver and no exception is lost."""
+"""Keeps the tasks of one loaded saga, so that none outlives its executor and no exception is lost."""
 
 from __future__ import annotations
 

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.saga import Saga
     from amends_coordinator.definitions.compiled import CompiledDefinition
     from amends_coordinator.engine.execution.admission import Admission
-    from amends_coordinator.engine.execution.context import DriverContext
+    from amends_coordinator.engine.execution.context import ExecutionContext
     from amends_coordinator.engine.execution.submissions import Submission
     from amends_coordinator.ports.engine import OtherSagas
 
@@ -40,7 +40,7 @@ _NOT_SENT = Outcome.NOT_SENT
 
 
 class SagaLostError(Exception):
-    """Another node owns the saga now. The driver must make no further call."""
+    """Another node owns the saga now. The executor must make no further call."""
 
 
 class SagaWriter:
@@ -58,7 +58,7 @@ class SagaWriter:
         self,
         stored: StoredSaga,
         definition: CompiledDefinition,
-        context: DriverContext,
+        context: ExecutionContext,
         relatives: OtherSagas,
         admission: Admission,
         *,

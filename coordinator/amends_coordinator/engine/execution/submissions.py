@@ -15,13 +15,13 @@ from amends_coordinator.ports.ledger import LedgerUnavailableError
 if TYPE_CHECKING:
     from amends_coordinator.core.model.client import ClientRequest
     from amends_coordinator.core.model.events import Event
-    from amends_coordinator.engine.execution.context import DriverContext
+    from amends_coordinator.engine.execution.context import ExecutionContext
     from amends_coordinator.engine.memory.pools import Share
     from amends_coordinator.ports.ledger import StoredSaga
 
 
 class Decider(Protocol):
-    """The part of `Driver` that serves a request."""
+    """The part of `Executor` that serves a request."""
 
     @property
     def stored(self) -> StoredSaga: ...
@@ -31,13 +31,13 @@ class Decider(Protocol):
 
 
 class Submission(Struct, frozen=True):
-    """A client's request that waits for the driver."""
+    """A client's request that waits for the executor."""
 
     request: ClientRequest
     result: asyncio.Future[StoredSaga | None]
 
     def abandon(self) -> None:
-        """Tell the client that the driver exited first."""
+        """Tell the client that the executor exited first."""
         if not self.result.done():
             self.result.set_result(None)
 
@@ -45,7 +45,7 @@ class Submission(Struct, frozen=True):
 class Submissions:
     """Decides a client's requests, and keeps its saga in memory for the next one.
 
-    The driver is passed to each call, because a reference cycle would keep it in memory after it exits.
+    The executor is passed to each call, because a reference cycle would keep it in memory after it exits.
 
     Attributes:
         expects_request: The saga's client is active, so the saga should stay in memory when it has no work.
@@ -54,16 +54,16 @@ class Submissions:
 
     __slots__ = ("_context", "_share", "evicted", "expects_request")
 
-    def __init__(self, context: DriverContext, share: Share) -> None:
+    def __init__(self, context: ExecutionContext, share: Share) -> None:
         self._context = context
         self._share = share
         self.expects_request = self.evicted = False
 
-    def lingers(self, driver: Decider) -> bool:
+    def lingers(self, executor: Decider) -> bool:
         """Return whether a saga without work stays in memory for its client."""
         if not self.expects_request:
             return False
-        is_kept = self._context.idle_sagas.keep(self._share, partial(self._release, driver))
+        is_kept = self._context.idle_sagas.keep(self._share, partial(self._release, executor))
         self.evicted = not is_kept
         return is_kept
 
@@ -72,7 +72,7 @@ class Submissions:
             self.expects_request = False
             self._context.idle_sagas.discard(self._share)
 
-    async def serve(self, driver: Decider, submission: Submission) -> None:
+    async def serve(self, executor: Decider, submission: Submission) -> None:
         """Decide a request and complete its future. Only the task that is deciding may call this."""
         result = submission.result
         stored = None
@@ -82,8 +82,8 @@ class Submissions:
         self.expects_request = True
         self.evicted = False
         try:
-            await self._decide(driver, submission.request)
-            stored = driver.stored
+            await self._decide(executor, submission.request)
+            stored = executor.stored
         except CommandRefusedError as refusal:
             if not result.done():
                 result.set_exception(refusal)
@@ -91,18 +91,18 @@ class Submissions:
             if not result.done():
                 result.set_result(stored)
 
-    async def _decide(self, driver: Decider, request: ClientRequest) -> None:
-        """Decide a request. If it writes nothing, check the version, because the driver's copy may be stale."""
+    async def _decide(self, executor: Decider, request: ClientRequest) -> None:
+        """Decide a request. If it writes nothing, check the version, because the executor's copy may be stale."""
         while True:
-            version = driver.stored.version
+            version = executor.stored.version
             try:
-                await driver.decide(ClientRequested(self._context.event_context(), request))
-                if driver.stored.version != version or await self._is_current(driver.stored):
+                await executor.decide(ClientRequested(self._context.event_context(), request))
+                if executor.stored.version != version or await self._is_current(executor.stored):
                     return
             except CommandRefusedError:
-                if driver.stored.version == version and await self._is_current(driver.stored):
+                if executor.stored.version == version and await self._is_current(executor.stored):
                     raise
-            await driver.catch_up()
+            await executor.catch_up()
 
     async def _is_current(self, stored: StoredSaga) -> bool:
         try:
@@ -110,7 +110,7 @@ class Submissions:
         except LedgerUnavailableError:
             return False
 
-    def _release(self, driver: Decider, evicted: bool, /) -> None:
+    def _release(self, executor: Decider, evicted: bool, /) -> None:
         self.expects_request = False
         self.evicted = evicted
-        driver.exit_if_idle()
+        executor.exit_if_idle()

@@ -1,6 +1,6 @@
 """Remembers the rows of large sagas that are getting commands, so that each command need not read them all again.
 
-A bulk repair sends one command per dead letter. The command, its driver and any conflict each load the saga. Every
+A bulk repair sends one command per dead letter. The command, its executor and any conflict each load the saga. Every
 write raises the saga's version, so a load that finds a remembered version in the saga's row knows the other rows too.
 """
 
@@ -24,7 +24,7 @@ MIN_INTENTS = 16
 KEEP_S = 10.0
 
 VERSIONS_KEPT = 16
-"""The driver may write a few more versions while a load is under way. Versions share their unchanged rows."""
+"""The executor may write a few more versions while a load is under way. Versions share their unchanged rows."""
 
 
 class RecentSagas:

@@ -31,7 +31,6 @@ from amends_coordinator.core.decide import OVERDUE_US, decide
 from amends_coordinator.core.index.view import SagaView
 from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.client import AddedStep, AddStep, Commit, Report, StepRole
-from amends_coordinator.core.model.effects import Deliver
 from amends_coordinator.core.model.events import (
     Adopted,
     AttemptEnded,
@@ -41,6 +40,7 @@ from amends_coordinator.core.model.events import (
     Started,
     Woken,
 )
+from amends_coordinator.core.model.instructions import Deliver
 from amends_coordinator.core.model.links import Links
 from amends_coordinator.core.model.saga import Saga
 from amends_coordinator.core.model.states import Outcome, Resolution, SagaState
@@ -239,7 +239,7 @@ def _decided(state, cause):
     """Decide as a driver does, which runs one delivery at a time."""
     decision = (decide_command if isinstance(cause, Command) else decide)(state.saga, cause)
     saga, delivery = decision.saga, None if isinstance(cause, Adopted | Delivered) else state.delivery
-    is_asked = Deliver() in decision.effects
+    is_asked = Deliver() in decision.instructions
     if is_asked and delivery is None:
         view = SagaView(saga)
         letter_ids = tuple(each.id for each in saga.dead_letters) if children.handler_of(saga) else ()

@@ -17,9 +17,9 @@ from amends_coordinator.core.abort import abort_failure, accept_abort
 from amends_coordinator.core.command_rules import decide_command
 from amends_coordinator.core.commands import ChildReport, Command, CommandRefusedError, Refusal, ReportChildren, Signal
 from amends_coordinator.core.decide import decide
-from amends_coordinator.core.model.effects import IgnoreLateAnswer
 from amends_coordinator.core.model.events import Adopted, AttemptEnded, BindingFailed, Event, Started, Woken
 from amends_coordinator.core.model.ids import Instant, SagaId, declared_name
+from amends_coordinator.core.model.instructions import IgnoreLateAnswer
 from amends_coordinator.core.model.saga import IndexedIntents, Intent, Saga
 from amends_coordinator.core.model.states import Direction, IntentState, Resolution, SagaState
 from amends_coordinator.core.transitions import IllegalTransitionError
@@ -298,7 +298,7 @@ class Graph:
             again = decide(saga, event)
             if again.changed:
                 self.broken.append(("S12: the same event counts twice", label))
-            elif isinstance(event, AttemptEnded) and not isinstance(again.effects[0], IgnoreLateAnswer):
+            elif isinstance(event, AttemptEnded) and not isinstance(again.instructions[0], IgnoreLateAnswer):
                 self.broken.append(("S12: a repeated answer is not reported as late", label))
 
     def _repeat_command(self, saga: Saga, command: Command, label: str) -> None:
@@ -369,7 +369,7 @@ class Graph:
         for number in numbers:
             late = AttemptEnded(NOW, step, direction, number, OK)
             decision = decide(saga, late)
-            if decision.changed or [type(effect) for effect in decision.effects] != [IgnoreLateAnswer]:
+            if decision.changed or [type(instruction) for instruction in decision.instructions] != [IgnoreLateAnswer]:
                 self.broken.append((f"S2: a late answer to attempt {number} was not dropped", describe(late)))
 
     def _require_illegal(self, saga: Saga, event: Event, violation: str) -> None:

@@ -13,8 +13,8 @@ from msgspec.structs import replace
 
 from amends_coordinator.core.decide import defer
 from amends_coordinator.core.model.answer import AttemptResult
-from amends_coordinator.core.model.effects import WakeAt
 from amends_coordinator.core.model.events import Adopted, AttemptEnded, DriverFailed, Woken
+from amends_coordinator.core.model.instructions import WakeAt
 from amends_coordinator.core.model.states import Direction, IntentState, Outcome
 from amends_coordinator.core.waiting import place_in_line
 
@@ -60,7 +60,7 @@ def _subsets(items):
 
 
 def wake_time(decision):
-    return next((effect.time for effect in decision.effects if isinstance(effect, WakeAt)), None)
+    return next((instruction.time for instruction in decision.instructions if isinstance(instruction, WakeAt)), None)
 
 
 def violations(before, event, decision, announcing=None):

@@ -11,7 +11,9 @@ from typing import TYPE_CHECKING
 
 from amends_coordinator.core.commands import RetryDeadLetter
 from amends_coordinator.core.model.barrier import KEY_REUSED
-from amends_coordinator.core.model.effects import (
+from amends_coordinator.core.model.events import Adopted, AttemptEnded, DriverFailed
+from amends_coordinator.core.model.ids import declared_name
+from amends_coordinator.core.model.instructions import (
     DIRECTION_OF,
     CallAction,
     CallCompensation,
@@ -21,8 +23,6 @@ from amends_coordinator.core.model.effects import (
     Park,
     WakeAt,
 )
-from amends_coordinator.core.model.events import Adopted, AttemptEnded, DriverFailed
-from amends_coordinator.core.model.ids import declared_name
 from amends_coordinator.core.model.links import LOST_OUTCOME
 from amends_coordinator.core.model.plan import ForEachPlan
 from amends_coordinator.core.model.states import (
@@ -42,9 +42,9 @@ if TYPE_CHECKING:
 
     from amends_coordinator.core.commands import Command
     from amends_coordinator.core.model.decision import Decision
-    from amends_coordinator.core.model.effects import Call
     from amends_coordinator.core.model.events import Event
     from amends_coordinator.core.model.ids import StepName
+    from amends_coordinator.core.model.instructions import Call
     from amends_coordinator.core.model.plan import StepPlan
     from amends_coordinator.core.model.saga import Intent, Saga
 
@@ -74,8 +74,8 @@ class Move:
 
     @property
     def calls(self) -> tuple[Call, ...]:
-        effects = self.decision.effects
-        return tuple(e for e in effects if isinstance(e, CallAction | CallCompensation | CallLookup))
+        instructions = self.decision.instructions
+        return tuple(e for e in instructions if isinstance(e, CallAction | CallCompensation | CallLookup))
 
     @property
     def defers_lookup(self) -> bool:
@@ -501,7 +501,11 @@ def in_flight_matches_calls(move: Move) -> Iterator[str]:
     """An intent is in flight exactly from its call until its answer, its cancellation or a crash."""
     expected = {intent.key for intent in move.before.intents if intent.in_flight and not _is_over(move, intent)}
     expected |= {(call.step, DIRECTION_OF[type(call)]) for call in move.calls}
-    expected -= {(effect.step, effect.direction) for effect in move.decision.effects if isinstance(effect, CancelCall)}
+    expected -= {
+        (instruction.step, instruction.direction)
+        for instruction in move.decision.instructions
+        if isinstance(instruction, CancelCall)
+    }
     if expected != {intent.key for intent in move.saga.intents if intent.in_flight}:
         yield "the in-flight intents differ from the in-flight calls"
 
@@ -548,19 +552,19 @@ def accepted_aborts_are_kept(move: Move) -> Iterator[str]:
         yield "the point of no return is passed after an accepted abort"
 
 
-def effects_match_changes(move: Move) -> Iterator[str]:
+def instructions_match_changes(move: Move) -> Iterator[str]:
     """Finish, Park and WakeAt are emitted exactly when the matching change is written."""
-    effects, saga, before = move.decision.effects, move.saga, move.before
+    instructions, saga, before = move.decision.instructions, move.saga, move.before
     ends = (SagaState.COMMITTED, SagaState.COMPENSATED, SagaState.COMPENSATION_FAILED)
     finishes = [saga.state] if saga.state in ends and saga.state is not before.state else []
-    if [effect.state for effect in effects if isinstance(effect, Finish)] != finishes:
-        yield f"emitted {effects}, but the saga went from {before.state} to {saga.state}"
+    if [instruction.state for instruction in instructions if isinstance(instruction, Finish)] != finishes:
+        yield f"emitted {instructions}, but the saga went from {before.state} to {saga.state}"
     opened = saga.dead_letters[len(before.dead_letters) :]
-    if tuple(effect.letter for effect in effects if isinstance(effect, Park)) != opened:
-        yield "the Park effects differ from the opened dead letters"
+    if tuple(instruction.letter for instruction in instructions if isinstance(instruction, Park)) != opened:
+        yield "the Park instructions differ from the opened dead letters"
     due = [] if saga.due_time is None or isinstance(move.cause, DriverFailed) else [saga.due_time]
     is_queued = any(saga.intent(*key).waiting for key in move.cause.at.queued)  # its turn wakes the saga
-    if not is_queued and [effect.time for effect in effects if isinstance(effect, WakeAt)] != due:
+    if not is_queued and [instruction.time for instruction in instructions if isinstance(instruction, WakeAt)] != due:
         yield "the saga is not woken at its due time"
 
 
@@ -604,8 +608,8 @@ def never_abandoned(move: Move) -> Iterator[str]:
 
 
 def commands_make_no_calls(move: Move) -> Iterator[str]:
-    """Any node may decide a command, so a command has no effects and leaves the saga due."""
-    if move.decision.effects or move.decision.records.announced:
+    """Any node may decide a command, so a command has no instructions and leaves the saga due."""
+    if move.decision.instructions or move.decision.records.announced:
         yield "a command makes calls"
     if move.saga.due_time is None:
         yield "the saga is not due after a command"
@@ -644,7 +648,7 @@ EVENT_CHECKS: tuple[tuple[str, Callable[[Move], Iterator[str]]], ...] = (
     ("S4", another_request_undoes_nothing),
     ("S5", undone_in_order),
     ("L1", nothing_is_held_back),
-    ("S11", effects_match_changes),
+    ("S11", instructions_match_changes),
     ("L1", in_flight_matches_calls),
     ("L1", ended_sagas_are_not_due),
     ("L1", unstarted_calls_are_bounded),

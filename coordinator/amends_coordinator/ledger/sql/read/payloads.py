@@ -2,7 +2,7 @@
 
 A database driver buffers a whole result, in a form that can be twice as large. The rows of a saga therefore come
 without their large payloads, which follow in small batches. A payload that this process already holds is shared
-instead of read: a command, a reader and the driver of one saga then have one copy between them.
+instead of read: a command, a reader and the executor of one saga then have one copy between them.
 """
 
 from __future__ import annotations

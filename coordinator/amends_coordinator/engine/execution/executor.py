@@ -1,4 +1,4 @@
-"""Runs one saga: decides its events in order, and starts the effects of each decision once it is durable.
+"""Runs one saga: decides its events in order, and starts the instructions of each decision once it is durable.
 
 Every event enters one queue: the end of a call, the timer, a command, a free slot or a client's request. Every task of
 the saga runs the same loop, `_work`: empty the queue, make the next call, and repeat. Only one task empties the queue
@@ -8,7 +8,7 @@ call, a delivery to another saga, or an event that arrives during a call.
 `Admission` gets each call a slot at its participant. A call holds a *ticket* until it is sent, and has its *turn* when
 it gets the slot that it waited for. `Submissions` serves a client's requests, and lets the saga *linger* for the next.
 
-A driver returns when its saga ends, has a long wait ahead, or must leave its place in memory to others. The sweeper
+An executor returns when its saga ends, has a long wait ahead, or must leave its place in memory to others. The sweeper
 loads the saga again when it is due.
 """
 
@@ -21,8 +21,8 @@ from typing import TYPE_CHECKING
 from amends_coordinator.core import guards
 from amends_coordinator.core.children import waits_for_children
 from amends_coordinator.core.index.view import SagaView
-from amends_coordinator.core.model.effects import Call, CancelCall, Deliver, IgnoreLateAnswer, WakeAt
 from amends_coordinator.core.model.events import Delivered, Event, Woken
+from amends_coordinator.core.model.instructions import Call, CancelCall, Deliver, IgnoreLateAnswer, WakeAt
 from amends_coordinator.engine.execution.active_calls import ActiveCall, ActiveCalls
 from amends_coordinator.engine.execution.saga_tasks import SagaTasks
 from amends_coordinator.engine.execution.saga_writer import SagaWriter
@@ -33,28 +33,28 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from amends_coordinator.core.model.client import ClientRequest
-    from amends_coordinator.core.model.effects import Effect
+    from amends_coordinator.core.model.instructions import Instruction
     from amends_coordinator.definitions.compiled import CompiledDefinition
     from amends_coordinator.engine.execution.admission import Admission
-    from amends_coordinator.engine.execution.context import DriverContext
+    from amends_coordinator.engine.execution.context import ExecutionContext
     from amends_coordinator.ports.engine import OtherSagas
     from amends_coordinator.ports.ledger import StoredSaga
 
 
-class Driver:
-    """One saga in memory. `on_write` receives each durable version that the driver writes or loads.
+class Executor:
+    """One saga in memory. `on_write` receives each durable version that the executor writes or loads.
 
-    No part keeps a reference to the driver after `run`, because a cycle would keep the saga in memory.
+    No part keeps a reference to the executor after `run`, because a cycle would keep the saga in memory.
 
     Attributes:
-        share: The saga's memory, which the driver keeps up to date.
+        share: The saga's memory, which the executor keeps up to date.
     """
 
     def __init__(
         self,
         stored: StoredSaga,
         definition: CompiledDefinition,
-        context: DriverContext,
+        context: ExecutionContext,
         relatives: OtherSagas,
         admission: Admission,
         on_write: Callable[[StoredSaga], None],
@@ -75,15 +75,15 @@ class Driver:
 
     @property
     def stored(self) -> StoredSaga:
-        """The last durable version known to this driver."""
+        """The last durable version known to this executor."""
         return self._writer.stored
 
-    async def run(self, first: Event | None, effects: tuple[Effect, ...] = ()) -> None:
+    async def run(self, first: Event | None, instructions: tuple[Instruction, ...] = ()) -> None:
         """Run the saga until it ends or goes idle.
 
         Args:
             first: The first event, or None for a saga that was inserted with its first decision.
-            effects: The effects of that decision.
+            instructions: The instructions of that decision.
 
         Raises:
             SagaLostError: Another node owns the saga.
@@ -91,7 +91,7 @@ class Driver:
         """
         async with self._tasks:
             try:
-                self._apply_effects(effects)
+                self._apply_instructions(instructions)
                 self._admission.on_turn = self._take_turn
                 if len(self._admission.tickets) > len(self._calls.due):  # a turn may have come during the insert
                     self._events.append(Woken(self._context.event_context()))
@@ -110,7 +110,7 @@ class Driver:
         self.exit_if_idle()
 
     def request_reload(self) -> None:
-        """Reload the saga after a command. If the driver is already exiting, the sweeper takes over."""
+        """Reload the saga after a command. If the executor is already exiting, the sweeper takes over."""
         self._enqueue(None, "reloads")
 
     def expect_request(self) -> None:
@@ -118,7 +118,7 @@ class Driver:
         self._submissions.expects_request = True
 
     async def submit(self, request: ClientRequest) -> StoredSaga | None:
-        """Decide a client's request and return the durable saga, or None if the driver exits first.
+        """Decide a client's request and return the durable saga, or None if the executor exits first.
 
         Raises:
             CommandRefusedError: The saga does not accept the request.
@@ -178,7 +178,7 @@ class Driver:
     def _spawn_due_calls(self) -> None:
         while self._calls.due:
             call = self._calls.take_due(None)
-            call.task = self._tasks.spawn(self._work(call), f"calls {call.effect.step}")
+            call.task = self._tasks.spawn(self._work(call), f"calls {call.instruction.step}")
 
     async def catch_up(self) -> None:
         """Reload the saga and start the calls that are due. Only the task that is deciding may call this."""
@@ -197,22 +197,22 @@ class Driver:
             self._timer.time = None
             if decision.saga.state is not before.state:
                 self._submissions.stop_lingering()
-        self._apply_effects(decision.effects)
+        self._apply_instructions(decision.instructions)
 
-    def _apply_effects(self, effects: tuple[Effect, ...]) -> None:
-        """Start the effects of a durable decision. `emit` has reported `Park` and `Finish`."""
-        for effect in effects:
-            if isinstance(effect, WakeAt):
-                self._timer.time = effect.time
-            elif isinstance(effect, Call):
-                self._calls.due.append(effect)
-            elif isinstance(effect, CancelCall):
-                self._calls.cancel((effect.step, effect.direction))
-            elif isinstance(effect, Deliver) and not self._is_delivering:
+    def _apply_instructions(self, instructions: tuple[Instruction, ...]) -> None:
+        """Start the instructions of a durable decision. `emit` has reported `Park` and `Finish`."""
+        for instruction in instructions:
+            if isinstance(instruction, WakeAt):
+                self._timer.time = instruction.time
+            elif isinstance(instruction, Call):
+                self._calls.due.append(instruction)
+            elif isinstance(instruction, CancelCall):
+                self._calls.cancel((instruction.step, instruction.direction))
+            elif isinstance(instruction, Deliver) and not self._is_delivering:
                 self._is_delivering = True
                 self._tasks.spawn(self._deliver(), "delivers")
-            elif isinstance(effect, IgnoreLateAnswer):
-                intent = self.stored.saga.intent(effect.step, effect.direction)
+            elif isinstance(instruction, IgnoreLateAnswer):
+                intent = self.stored.saga.intent(instruction.step, instruction.direction)
                 if intent is None or not intent.is_child:  # a child's report may come before its answer
                     self._context.telemetry.late_answer(self.stored.saga)
 

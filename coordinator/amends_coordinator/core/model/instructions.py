@@ -1,4 +1,4 @@
-"""Work that the engine does for a decision. No effect may run before the decision's records are durable (S1)."""
+"""Work that the engine does for a decision. No instruction may run before the decision's records are durable (S1)."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ class IgnoreLateAnswer(Struct, frozen=True):
 
 
 Call: TypeAlias = CallAction | CallCompensation | CallLookup
-Effect: TypeAlias = Call | CancelCall | WakeAt | Park | Finish | Deliver | IgnoreLateAnswer
+Instruction: TypeAlias = Call | CancelCall | WakeAt | Park | Finish | Deliver | IgnoreLateAnswer
 
 CALL_OF: dict[Direction, type[CallAction] | type[CallCompensation] | type[CallLookup]] = {
     Direction.ACTION: CallAction,

@@ -175,7 +175,7 @@ class DelayedClaimLedger(MemoryLedger):
         return found
 
 
-async def test_saga_claimed_during_stop_gets_no_driver() -> None:
+async def test_saga_claimed_during_stop_gets_no_executor() -> None:
     """L1."""
     released = asyncio.Event()
 

@@ -58,7 +58,7 @@ async def test_repeated_failures_open_one_dead_letter(monkeypatch: pytest.Monkey
         assert received.count("dead_letter_opened") == 1
 
 
-async def test_retry_restarts_the_driver_and_resets_its_failures(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_retry_restarts_the_executor_and_resets_its_failures(monkeypatch: pytest.MonkeyPatch) -> None:
     """L1."""
     monkeypatch.setattr(drivers, "INITIAL_BACKOFF_S", 0.001)
     mended = asyncio.Event()
@@ -116,7 +116,7 @@ def parallel_saga() -> StoredDefinition:
     return stored(saga)
 
 
-async def test_calls_end_before_the_driver_restarts(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_calls_end_before_the_executor_restarts(monkeypatch: pytest.MonkeyPatch) -> None:
     """S2, L2."""
     monkeypatch.setattr(drivers, "INITIAL_BACKOFF_S", 0.001)
     happened: list[str] = []
