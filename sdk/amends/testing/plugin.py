@@ -152,8 +152,10 @@ def _notes_of(item: pytest.Function, case: MatrixCase) -> Iterator[tuple[str, st
     omissions = item.config.stash[OMISSIONS]
     if omissions.get(case):
         yield NOT_RUN, f"{test}: {case.case.saga} {omissions[case]}"
-    if case in omissions and result.consistent and (missing := case.matrix.not_run()):
-        yield NOT_RUN, f"no case of {test} runs: {', '.join(missing)}"
+    if case in omissions and result.consistent:
+        yield from ((NOT_RUN, f"{test}: {limit}") for limit in case.matrix.limits_reached())
+        if missing := case.matrix.not_run():
+            yield NOT_RUN, f"no case of {test} runs: {', '.join(missing)}"
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

@@ -28,11 +28,10 @@ from amends._shared.inputs import clean
 from amends._shared.modules import is_existing_file, is_path, module_name, split_reference
 from amends.testing._matrix.advice import SHARED_DATABASE
 from amends.testing._matrix.matrix import NOT_RESET, AnyMatrix, is_matrix
+from amends.testing._matrix.selection import Selection
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
-
-    from amends.testing._matrix.cases import FaultCase
 
 SHOW_EVERY = 25
 
@@ -78,10 +77,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except (ImportError, LookupError, SyntaxError, TypeError) as error:
         sys.stderr.write(f"fault_matrix: {error}\n")
         return 2
+    selection = Selection(sample=options.sample)
     jobs = [
         Job(import_path, case.name, options.seed)
         for import_path in options.matrix
-        for case in named[import_path] or _cases_of(matrices[import_path], sample=options.sample)
+        for case in named[import_path] or selection.of(matrices[import_path].cases())
     ]
     begin_s = time.monotonic()
     results = list(zip(jobs, _with_progress(_run_jobs(jobs, options.workers), len(jobs)), strict=True))
@@ -89,6 +89,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     for import_path, matrix in () if options.case else matrices.items():
         if missing := matrix.not_run():
             _print(f"no case of {import_path} runs: {', '.join(missing)}")
+        for limit in matrix.limits_reached():
+            _print(f"note: {limit}")
         if options.sample:
             _print(f"the sample of {import_path} has {len(matrix.sample())} of its {len(matrix.cases())} cases")
     judged = [job for job, result in results if result.met or not result.consistent]
@@ -102,10 +104,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
     _print(f"fault_matrix: sagas={len(options.matrix)} cases={len(judged)} consistent={good}")
     # Earlier releases exit with 0 for a named case whose fault never fires, and scripts may rely on that.
     return 0 if good == len(judged) and (options.case or not untested) else 1
-
-
-def _cases_of(matrix: AnyMatrix, *, sample: bool) -> Sequence[FaultCase]:
-    return matrix.sample() if sample else matrix.cases()
 
 
 def _print_notes(results: Sequence[tuple[Job, JobResult]]) -> None:

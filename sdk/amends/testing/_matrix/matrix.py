@@ -278,6 +278,15 @@ class FaultMatrix(Generic[In, Out]):
         self.cases()
         return () if self._explorer is None else tuple(self._explorer.not_run())
 
+    def limits_reached(self) -> tuple[str, ...]:
+        """Describe each limit that stopped the search for paths. A `Scenario` can take a path that it left out."""
+        self.cases()
+        skipped_paths = {} if self._explorer is None else self._explorer.skipped_paths
+        return tuple(
+            f"the limit of {limit} leaves out paths such as {path}; a Scenario can test them"
+            for limit, path in skipped_paths.items()
+        )
+
     def run(self, case: FaultCase | str, *, seed: int = 0, verify_reset: bool = False) -> Result:
         """Run and check a case on virtual time. The same seed gives the same run.
 

@@ -8,7 +8,7 @@ Three rules bound the number of cases:
 
 * A scenario has cases for every step that it runs, but a rejection only for the steps that have none yet.
 * A method that already has every fault gets only those that its handler can tell apart.
-* `MAX_REJECTIONS` and `MAX_COMBINATIONS` limit the search.
+* `MAX_REJECTIONS` and `MAX_COMBINATIONS` limit the search. The reports say when either leaves out a path.
 """
 
 from __future__ import annotations
@@ -58,6 +58,9 @@ class Explorer:
     Args:
         recorder: Runs the saga.
         cases_for: Creates the cases of a recorded run.
+
+    Attributes:
+        skipped_paths: For each limit that the search has reached, the first path that it left out.
     """
 
     def __init__(self, recorder: Recorder, cases_for: Callable[[Record], Cases]) -> None:
@@ -68,6 +71,7 @@ class Explorer:
         self._ran: set[str] = set()
         self._covered: set[Hashable] = set()
         self._methods: set[Hashable] = set()
+        self.skipped_paths: dict[str, str] = {}
 
     def explore(self, baseline: FaultCase, listed: Iterable[FaultCase] | None = None) -> bool:
         """Add the cases of a scenario. Return False, and add only the baseline, if that fails.
@@ -125,19 +129,26 @@ class Explorer:
             cases = self._cases_for(record)
             for position, step in enumerate(record.steps[path.first :], path.first):
                 unseen = [each for each in record.all_steps if _identity(each) not in self._covered]
-                if not cases.may_branch_at(step, unseen) or (step not in new and combinations == MAX_COMBINATIONS):
+                if not cases.may_branch_at(step, unseen):
                     continue
-                combinations += step not in new
-                start, found = self._reject(path.start, step)
-                goes_on = len(self._recorder.record(start).steps) > position + 1
-                if goes_on and len(start.rejections) < MAX_REJECTIONS:
-                    paths.append((_Path(start, position + 1), found))
+                if len(path.start.rejections) == MAX_REJECTIONS:
+                    self._skip(path.start, step, f"{MAX_REJECTIONS} rejections on a path")
+                elif step not in new and combinations == MAX_COMBINATIONS:
+                    self._skip(path.start, step, f"{MAX_COMBINATIONS} combinations of rejections")
+                else:
+                    combinations += step not in new
+                    start, found = self._reject(path.start, step)
+                    if len(self._recorder.record(start).steps) > position + 1:
+                        paths.append((_Path(start, position + 1), found))
+
+    def _skip(self, start: FaultCase, step: AnyStep, limit: str) -> None:
+        parts = (start.saga, start.scenario, *start.rejections, _label(step))
+        self.skipped_paths.setdefault(limit, "/".join(filter(None, parts)))
 
     def _reject(self, start: FaultCase, step: AnyStep) -> tuple[FaultCase, list[AnyStep]]:
         """Extend a path by a rejection and add its cases. Return the path's start and its new steps."""
         setup, reject = start.setup, rejection_of(step)
-        label = f"{step.name}-{'rejected' if step.has_action else 'timed-out'}"
-        start = replace(start, rejections=(*start.rejections, label), setup=lambda: (*setup(), *reject()))
+        start = replace(start, rejections=(*start.rejections, _label(step)), setup=lambda: (*setup(), *reject()))
         record = self._recorder.record(start)
         if not record.is_usable:
             if not record.consistent:
@@ -178,6 +189,11 @@ class Explorer:
         if new and record.is_usable:
             start = replace(start, rejections=(*start.rejections, f"{start.step}-compensated"))
             self._add(self._placed(self._cases_for(record).following(new), start, record), record, new)
+
+
+def _label(step: AnyStep) -> str:
+    """Name the rejection of a step, or the timeout of a wait, in a path."""
+    return f"{step.name}-{'rejected' if step.has_action else 'timed-out'}"
 
 
 def _own_step(case: FaultCase) -> str:

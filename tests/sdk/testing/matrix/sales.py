@@ -4,7 +4,7 @@ from datetime import timedelta
 
 from amends import Saga
 from amends.testing import FaultMatrix
-from tests.support.faults.box_office import Order, Ticket, book, office
+from tests.support.faults.box_office import Order, Ticket, book, look, office
 
 TIMEOUT = timedelta(seconds=70)
 
@@ -13,6 +13,13 @@ sale = Saga("sale", input=Order, timeout=TIMEOUT)
 sale.step("seat", book(Ticket(sale.input.seat)))
 sale.step("wrap", book(Ticket("wrap")), when=sale.input.wants_wrapping)
 sale.pivot("pay", book(Ticket(sale.input.card)))
+
+# The optional steps have more combinations of rejections than a matrix tries in its search for a path to "wrap".
+with_extras = Saga("sale", input=Order, timeout=TIMEOUT)
+for extra in ("map", "menu", "parking", "hotel", "taxi"):
+    with_extras.read_only(extra, look(Ticket()), best_effort=True)
+with_extras.step("wrap", book(Ticket("wrap")), when=with_extras.input.wants_wrapping)
+with_extras.pivot("pay", book(Ticket("card")))
 
 
 def sales(*scenarios, **options):

@@ -21,7 +21,7 @@ from amends import (
 )
 from amends.testing import FaultMatrix, Scenario
 from amends.testing.runner import main
-from tests.sdk.testing.matrix.sales import TIMEOUT, sale, sales
+from tests.sdk.testing.matrix.sales import TIMEOUT, sale, sales, with_extras
 from tests.support.faults.box_office import BoxOffice, Order, Ticket, book, look, office, queue
 
 
@@ -168,6 +168,7 @@ class BaselineOnly(FaultMatrix):
 
 
 SALE = BaselineOnly(sale, input=Order(), world=office())
+EXTRAS = BaselineOnly(with_extras, input=Order(), world=office("card"))
 
 
 @pytest.mark.slow
@@ -201,9 +202,19 @@ def test_endless_fallbacks_have_a_bounded_number_of_cases():
                     continue
         return None
 
-    cases = FaultMatrix.client_driven(program, world=office("seat")).cases()
+    matrix = FaultMatrix.client_driven(program, world=office("seat"))
+    cases = matrix.cases()
     assert {case.step for case in cases} == {"", *(f"try_{number}" for number in range(5))}
     assert len(cases) < 250
+    (limit,) = matrix.limits_reached()
+    assert "4 rejections on a path" in limit
+    assert "/try_3-rejected/try_4-rejected;" in limit
+
+
+@pytest.mark.slow
+def test_limit_on_combinations_is_reported(capsys):
+    assert main([f"{__name__}:EXTRAS"]) == 0
+    assert "note: the limit of 12 combinations of rejections leaves out paths such as sale/" in capsys.readouterr().out
 
 
 @pytest.mark.slow
@@ -225,6 +236,7 @@ def test_declared_branch_after_a_failure_gets_faults(gate):
     good, undo = matrix(), f"branch/{gate}/standing/compensation/reply-lost"
     assert_pass(good, undo, f"branch/{gate}/standing-compensated/apologise/action/reply-lost")
     assert good.not_run() == ()
+    assert good.limits_reached() == ()
     assert all(case.rejections for case in good.cases() if case.step == "standing")
     assert "['seat'] are held" in findings(matrix(bug="queue-has-no-undo"), undo)
 

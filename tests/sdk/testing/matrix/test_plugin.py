@@ -154,6 +154,24 @@ def test_summary_has_unfired_faults_and_calls_that_no_case_runs(tmp_path: Path) 
     assert "no case of test_sale runs: wrap/action, wrap/compensation" in output
 
 
+MANY_PATHS = """
+import pytest
+from amends.testing import FaultMatrix
+from tests.sdk.testing.matrix.sales import with_extras
+from tests.support.faults.box_office import Order, office
+
+
+@pytest.mark.fault_matrix(FaultMatrix(with_extras, input=Order(), world=office("card")), every=1_000)
+def test_sale(fault_case):
+    fault_case.run()
+"""
+
+
+def test_summary_names_a_limit_that_leaves_out_paths(tmp_path: Path) -> None:
+    output = run_pytest(tmp_path, tests=MANY_PATHS)
+    assert "test_sale: the limit of 12 combinations of rejections leaves out paths" in output, output
+
+
 SKIPS_A_SLEEP = """
 import pytest
 from tests.sdk.testing.visits import ALONE
