@@ -7,7 +7,7 @@ The handler therefore gets its driver's own exception, and PostgreSQL aborts the
 from __future__ import annotations
 
 import re
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -19,7 +19,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Generator
 
 _STATEMENT = re.compile(
-    rf"""{STATEMENT_START}(?:WITH\b.*?\b)?(INSERT|UPDATE|DELETE|SELECT)\b(?:(?<=UPDATE)|.*?\b(?:INTO|FROM))\s+([\w"`.]+)""",
+    rf"{STATEMENT_START}(?:WITH\b.*?\b)?(?P<verb>SELECT|INSERT|UPDATE|DELETE|MERGE|REPLACE)\b"
+    r'(?:(?<=UPDATE)|.*?\b(?:INTO|FROM))\s+(?P<table>[\w"`.]+)',
     re.IGNORECASE | re.DOTALL,
 )
 _INTERNAL_TABLES = ("amends_", "pg_", "sqlite_")
@@ -53,19 +54,16 @@ def point_name(sql: str) -> str | None:
     found = _STATEMENT.match(sql)
     if found is None:
         return None
-    table = found[2].rpartition(".")[2].strip('"`')
-    return None if table.startswith(_INTERNAL_TABLES) else f"{found[1].upper()}:{table}"
+    table = found["table"].rpartition(".")[2].strip('"`')
+    return None if table.startswith(_INTERNAL_TABLES) else f"{found['verb'].upper()}:{table}"
 
 
 def _before_statement(listener: Callable[[Point], object], connection: Any, sql: str) -> None:
     name = point_name(sql)
     if name is None:
         return
-    try:
+    with suppress(_InjectedError):
         listener(Point(name, _FAILURES, is_statement=True))
-    except _InjectedError:
-        pass  # The real error comes outside this clause, so that it has no context.
-    else:
         return
     _run_failing_statement(connection)
 

@@ -205,6 +205,8 @@ def test_a_world_that_cannot_restart_after_a_crash_before_the_commit_is_reported
     [
         ('UPDATE "tenant_7"."hall" SET sold = 1', "UPDATE:hall"),
         ("insert or replace into hall values (1)", "INSERT:hall"),
+        ("REPLACE INTO hall VALUES (1)", "REPLACE:hall"),
+        ("MERGE INTO hall USING sale ON true WHEN MATCHED THEN UPDATE SET sold = 1", "MERGE:hall"),
         ("/* update the cache */ DELETE FROM `hall`", "DELETE:hall"),
         ("SELECT count(*)\nFROM (SELECT seat FROM hall) AS seats", "SELECT:hall"),
         ("WITH free AS (SELECT 1 FROM hall) UPDATE seat SET sold = 1", "SELECT:hall"),
