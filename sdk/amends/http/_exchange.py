@@ -23,7 +23,7 @@ from typing import Any, cast
 import httpx
 
 from amends._shared.failure_points import reach, suspend_if_interleaved
-from amends.http._failures import InjectedError, keyed_point_of
+from amends.http._failures import InjectedError, point_of
 from amends.http._libraries import classes, library_of
 
 ERROR_BODY_LIMIT_BYTES = 1 << 20
@@ -146,7 +146,7 @@ async def perform(client: httpx.Client | httpx.AsyncClient, exchange: Exchange) 
     With a sync client the coroutine blocks and never suspends.
     """
     try:
-        after_effect = reach(lambda: keyed_point_of(exchange.method, exchange.url, exchange.key, exchange.arguments))
+        after_effect = reach(lambda: point_of(exchange.method, exchange.url, exchange.key, exchange.arguments))
         if isinstance(client, classes("AsyncClient")):
             await suspend_if_interleaved()
             await _perform_async(cast("httpx.AsyncClient", copy.copy(client)), exchange)

@@ -45,23 +45,19 @@ _KEY_IN_USE = Failure(
 )
 
 
-def point_of(method: str, url: httpx.URL) -> Point:
+def point_of(method: str, url: httpx.URL, key: str | None, arguments: Mapping[str, Any]) -> Point:
     """Name a request by its method and route. Ids become `_`, because they may differ from run to run."""
     words = (
         each if len(each) <= _MAX_WORD_LENGTH and _ROUTE_WORD.fullmatch(each) else "_" for each in url.path.split("/")
     )
-    return Point(f"{method}:{'/'.join(words)}", _FAILURES_OF_READS if method in SAFE_METHODS else _FAILURES)
-
-
-def keyed_point_of(method: str, url: httpx.URL, key: str | None, arguments: Mapping[str, Any]) -> Point:
-    """Like `point_of`, with what the matrix needs to know about a request that has an idempotency key."""
-    point = point_of(method, url)
+    name = f"{method}:{'/'.join(words)}"
+    failures = _FAILURES_OF_READS if method in SAFE_METHODS else _FAILURES
     if key is None:
-        return point
+        return Point(name, failures)
     fields: dict[str, object] = {"url": url.raw_path}
-    for name in HTTPX_OPTIONS - {"auth"}:
-        fields.update(_fields(name, arguments.get(name)))
-    return Point(point.name, (*point.failures, _KEY_IN_USE), KeyedRequest(url.host, key, fields))
+    for option in HTTPX_OPTIONS - {"auth"}:
+        fields.update(_fields(option, arguments.get(option)))
+    return Point(name, (*failures, _KEY_IN_USE), KeyedRequest(url.host, key, fields))
 
 
 def _fields(path: str, value: object) -> Iterator[tuple[str, object]]:

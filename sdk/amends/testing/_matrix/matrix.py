@@ -238,7 +238,7 @@ class FaultMatrix(Generic[In, Out]):
         """
         if discover:
             return self._cases
-        if not self._listed_cases():
+        if not self._listed_cases:
             with suppress(Exception):  # The case raises it again, unless a fixture was missing.
                 return self._cases
         return self._cases_before_discovery()
@@ -258,7 +258,7 @@ class FaultMatrix(Generic[In, Out]):
         Raises:
             LookupError: No case has this name. The message lists the alternatives.
         """
-        found = {case.name: case for case in self._listed_cases()}
+        found = {case.name: case for case in self._listed_cases}
         if name == self._late_discovery.name:
             return self._late_discovery
         if name not in found:
@@ -339,7 +339,7 @@ class FaultMatrix(Generic[In, Out]):
 
     @cached_property
     def _cases(self) -> tuple[FaultCase, ...]:
-        listed = self._listed_cases()
+        listed = self._listed_cases
         try:
             if self._explore() or not listed:
                 return self._explored()
@@ -352,7 +352,7 @@ class FaultMatrix(Generic[In, Out]):
         return self._cases_before_discovery()
 
     def _cases_before_discovery(self) -> tuple[FaultCase, ...]:
-        return (*self._listed_cases(), *self._baselines()[1:], self._late_discovery)
+        return (*self._listed_cases, *self._baselines()[1:], self._late_discovery)
 
     @property
     def _late_discovery(self) -> FaultCase:
@@ -371,7 +371,7 @@ class FaultMatrix(Generic[In, Out]):
         is_explored = late.test and late.test == self._explored_for_test
         if not is_explored and self._explore():
             self._explored_for_test = late.test
-        listed = {case.name for case in self._listed_cases()}
+        listed = {case.name for case in self._listed_cases}
         baseline, *others = late.selection.of(self._explored())
         unlisted = [case for case in others if case.name not in listed]
         cases = [baseline, *unlisted[late.part :: late.part_count]]
@@ -390,7 +390,7 @@ class FaultMatrix(Generic[In, Out]):
         self._explorer = None
         self._explored_for_test = ""
         explorer, (own, *others) = Explorer(Recorder(self._record), self._cases_for), self._baselines()
-        passes = explorer.explore(own, self._listed_cases() or None)
+        passes = explorer.explore(own, self._listed_cases or None)
         for baseline in others:
             explorer.explore(baseline)
         self._explorer = explorer
@@ -404,12 +404,9 @@ class FaultMatrix(Generic[In, Out]):
         others = (baseline_of(self.saga.name, ends[each.expect], each.name) for each in self.scenarios)
         return [baseline_of(self.saga.name), *others]
 
+    @cached_property
     def _listed_cases(self) -> tuple[FaultCase, ...]:
         """The cases that need no run."""
-        return self._declared_cases
-
-    @cached_property
-    def _declared_cases(self) -> tuple[FaultCase, ...]:
         return cases_of(self.saga)
 
     def _cases_for(self, record: Record) -> Cases:
@@ -459,6 +456,7 @@ class _ProgramMatrix(FaultMatrix[Any, None]):
         self._program = program
         self._fixed_names: set[str] = set()
 
+    @cached_property
     def _listed_cases(self) -> tuple[FaultCase, ...]:
         return ()
 
@@ -492,6 +490,7 @@ class _ConcurrentMatrix(FaultMatrix[Any, None]):
     def cases(self, *, discover: bool = True) -> tuple[FaultCase, ...]:
         return self._sagas.cases()
 
+    @cached_property
     def _listed_cases(self) -> tuple[FaultCase, ...]:
         return self._sagas.cases()
 

@@ -176,7 +176,10 @@ class LeftUnknown(Injector):
 
 
 def _may_be_in_dependency(caller: _Caller) -> bool:
-    return any(not (visit.returned or visit.injected) for visit in caller.visits[-1:])
+    if not caller.visits:
+        return False
+    last = caller.visits[-1]
+    return not (last.returned or last.injected)
 
 
 def _lost(message: str) -> Answer:

@@ -86,11 +86,13 @@ def _sample_of(cases: Sequence[FaultCase]) -> list[FaultCase]:
     groups: defaultdict[Hashable, list[FaultCase]] = defaultdict(list)
     for case in cases:
         groups[_group_of(case)].append(case)
-    # The faults that run once take turns at the calls. The others run on the first path that has them.
-    return [
-        group[number % len(group)] if key == group[0].fault else group[0]
-        for number, (key, group) in enumerate(groups.items())
-    ]
+    sample: list[FaultCase] = []
+    for number, (key, group) in enumerate(groups.items()):
+        # The faults that run once take turns at the calls. The others run on the first path that has them.
+        runs_once = key == group[0].fault
+        index = number % len(group) if runs_once else 0
+        sample.append(group[index])
+    return sample
 
 
 def _group_of(case: FaultCase) -> Hashable:

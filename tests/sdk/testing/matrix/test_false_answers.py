@@ -112,6 +112,14 @@ def test_a_changed_request_warns_with_the_names_of_its_fields_and_no_value():
     assert "secret" not in warning
 
 
+def test_a_race_keeps_the_warnings_of_all_its_runs():
+    numbers = count()
+    matrix = matrix_of(lambda: {"json": {f"field{next(numbers)}": 1}})
+    result = matrix.run("sale/pay/action/duplicate-on-two-replicas")
+    assert result.consistent
+    assert len(result.warnings) > 1
+
+
 def test_headers_credentials_and_the_order_of_fields_may_change():
     numbers = count()
 

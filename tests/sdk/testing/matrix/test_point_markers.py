@@ -226,5 +226,6 @@ def test_invalid_arguments_are_refused(options, error, message):
 
 @pytest.mark.parametrize("path", ["ch_3MqL9x", "17", "0b9f0c1e-aaaa-bbbb-cccc-d9e1f0a2b3c4", "qXzRtYuIoP"])
 def test_http_point_is_named_without_ids(path):
-    point = point_of("POST", httpx.URL(f"https://pay.example:8443/v1/payment_intents/{path}/cancel?secret=1"))
+    url = httpx.URL(f"https://pay.example:8443/v1/payment_intents/{path}/cancel?secret=1")
+    point = point_of("POST", url, key=None, arguments={})
     assert point.name == "POST:/v1/payment_intents/_/cancel"
