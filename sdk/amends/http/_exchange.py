@@ -223,7 +223,9 @@ class _Body:
     """A response body that stops at the deadline. The body of an error also ends at a read error or the size limit."""
 
     def __init__(self, response: httpx.Response, ended: threading.Event) -> None:
-        self._stream, self._ended, self._size = response.stream, ended, 0
+        self._stream = response.stream
+        self._ended = ended
+        self._size = 0
         self._tolerated = () if response.is_success else (library_of(response).TransportError,)
 
     def __iter__(self) -> Iterator[bytes]:

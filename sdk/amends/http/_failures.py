@@ -26,7 +26,8 @@ class InjectedError(Exception):
 
     def __init__(self, *, error: httpx.TransportError | None = None, status: int | None = None) -> None:
         super().__init__(_MESSAGE)
-        self.error, self._status = error, status
+        self.error = error
+        self._status = status
 
     def response(self, library: Any, request: httpx.Request) -> httpx.Response | None:
         """Return the response, whose body is not JSON, as from a load balancer."""

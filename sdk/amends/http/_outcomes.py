@@ -119,14 +119,18 @@ class Classifier:
     """Applies the caller's description of an API to one exchange."""
 
     def __init__(self, what: str, direction: Direction, options: SendOptions, *, is_write: bool) -> None:
-        self._what, self._direction, self._options, self._is_write = what, direction, options, is_write
+        self._what = what
+        self._direction = direction
+        self._options = options
+        self._is_write = is_write
         self._hints: list[str] = []
 
     def classify(self, exchange: Exchange) -> Result:
         """Return the response of a success, or the exception that reports any other outcome."""
         if self._direction is Direction.ACTION and self._options.get("gone") is not None:
             _warn_once_of_gone(describe(exchange.method, exchange.url, None))
-        response, error = exchange.response, exchange.error
+        response = exchange.response
+        error = exchange.error
         if response is not None and not response.is_success:
             response = _with_body(response)
             return response if response.status_code in exchange.succeeded else self._failure(response)
@@ -144,7 +148,8 @@ class Classifier:
     def _success(self, response: httpx.Response, exchange: Exchange) -> Result:
         if response.status_code != HTTPStatus.ACCEPTED:
             return response
-        is_polled, hint = self._options.get("polled"), "pass succeeded={202} if that means success"
+        is_polled = self._options.get("polled")
+        hint = "pass succeeded={202} if that means success"
         if not is_polled:
             _warn_once_of_202(describe(exchange.method, exchange.url, None))
         if self._direction is Direction.COMPENSATION and not self._options.get("use_action_key"):
@@ -188,7 +193,8 @@ class Classifier:
         return "REJECTED" if answer else None
 
     def _rejection(self, response: httpx.Response, reason: str) -> HttpRejected:
-        is_lookup, stored = self._direction is Direction.LOOKUP, self._options.get("sealed") or ()
+        is_lookup = self._direction is Direction.LOOKUP
+        stored = self._options.get("sealed") or ()
         # The refusal of a read says nothing about the writes of an earlier attempt.
         sealed = (self._is_write or is_lookup) and (
             bool(self._ask("sealed", stored, response)) if callable(stored) else response.status_code in stored

@@ -163,7 +163,9 @@ class _EffectScope:
     """The block of a client-driven effect. Nothing retries it, so a request that did not run rejects it."""
 
     def __init__(self, effect: SagaEffect[Any]) -> None:
-        self._effect, self.direction, self.key_uuid = effect, Direction.ACTION, effect.key_uuid
+        self._effect = effect
+        self.direction = Direction.ACTION
+        self.key_uuid = effect.key_uuid
         with _lock:
             self.writes = _writes_of_effects.setdefault(effect, Writes(watch_of(effect)))
 
@@ -198,9 +200,13 @@ class _Call:
         self, client: httpx.AsyncClient | httpx.Client, method: str, url: httpx.URL | str, options: SendOptions
     ) -> None:
         url = str(url) if isinstance(url, classes("URL")) else url
-        self._client, self._method, self._given_url, self._options = client, method, url, options
+        self._client = client
+        self._method = method
+        self._given_url = url
+        self._options = options
         self._library = library_of(client)
-        effect, name = options.get("effect"), options.get("name")
+        effect = options.get("effect")
+        name = options.get("name")
         self._scope = _StepScope(options) if effect is None else _EffectScope(effect)
         self._scope.writes.request_began(in_effect=effect is not None)
         self._url = _absolute_url(client, url)
@@ -319,7 +325,8 @@ def _capped(library: Any, given: Any, limit_s: float | None) -> object:
     def cap(own_s: float | None, share: float = 1) -> float:
         return limit_s * share if own_s is None else min(own_s, limit_s * share)
 
-    connect_s, pool_s = cap(timeout.connect, CONNECT_SHARE), cap(timeout.pool, CONNECT_SHARE)
+    connect_s = cap(timeout.connect, CONNECT_SHARE)
+    pool_s = cap(timeout.pool, CONNECT_SHARE)
     return library.Timeout(connect=connect_s, pool=pool_s, read=cap(timeout.read), write=cap(timeout.write))
 
 

@@ -65,7 +65,8 @@ class Writes:
     """
 
     def __init__(self, watch: CallState | Watch, in_barrier: Callable[[], bool] = bool) -> None:
-        self.closed, self._in_barrier = False, in_barrier
+        self.closed = False
+        self._in_barrier = in_barrier
         # There is no record if the block itself imported `amends.http`. A new one reports that it has missed writes.
         self._database = (watch.database_writes or DatabaseWrites()) if watch.counts_database_writes else None
         self.unsent: tuple[BaseException, NotDone] | None = None

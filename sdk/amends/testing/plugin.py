@@ -192,7 +192,8 @@ def _case_of(item: pytest.Function) -> MatrixCase | None:
 
 
 def _replay_command(item: pytest.Function) -> str:
-    path, here = item.path, Path.cwd()
+    path = item.path
+    here = Path.cwd()
     file = path.relative_to(here) if path.is_relative_to(here) else path
     test = "::".join((str(file), *item.nodeid.split("::")[1:]))
     options = item.config.option

@@ -147,18 +147,23 @@ class CaseRunner:
     """
 
     def __init__(self, matrix: MatrixSpec, case: FaultCase, *, seed: int, timing: Timing | None = None) -> None:
-        self._matrix, self._case, self._seed, self._timing = matrix, case, seed, timing or Timing()
+        self._matrix = matrix
+        self._case = case
+        self._seed = seed
+        self._timing = timing or Timing()
         self._requests = KeyedRequests(matrix.key_conflicts, self.warn)
         self.script = Script(case.troubles(), self, matrix.saga, self._serve_waits, self._requests)
         self.started = asyncio.Event()
         self._active_environment: Environment | None = None
-        self._begin_s, self._saga_id = 0.0, matrix.saga_id
+        self._begin_s = 0.0
+        self._saga_id = matrix.saga_id
         self._delayed: list[Send] = []
         self._killed: list[asyncio.Future[None]] = []
         self._tasks: set[asyncio.Task[Any]] = set()
         self._abort_accepted: bool | None = None
         self._operator_rounds = 0
-        self._end, self._state = "did not end", ""
+        self._end = "did not end"
+        self._state = ""
         self._actions: dict[str, str] = {}
         self._resolved: set[tuple[str, str]] = set()
         self._findings: list[str] = []
@@ -213,7 +218,8 @@ class CaseRunner:
 
     async def run(self, environment: Environment, world: World) -> None:
         """Run and check the case. The environment must have `script` installed."""
-        self._active_environment, self._begin_s = environment, asyncio.get_running_loop().time()
+        self._active_environment = environment
+        self._begin_s = asyncio.get_running_loop().time()
         with self.script.points.watching(lambda text: environment.note(Noted(text))):
             await self._run(environment, world)
 
@@ -308,7 +314,8 @@ class CaseRunner:
         last = next((call for call in reversed(self.script.calls) if call.replies), None)
         if last is None or last.replies[-1] != "NOT_SENT":
             return False
-        step, waits_s = (self._matrix.saga.name, last.step), REAL_WAITS_S[self._operator_rounds - OPERATOR_ROUNDS :]
+        step = (self._matrix.saga.name, last.step)
+        waits_s = REAL_WAITS_S[self._operator_rounds - OPERATOR_ROUNDS :]
         if not waits_s:
             _waited_in_vain.add(step)
         if step in _waited_in_vain:
@@ -392,7 +399,8 @@ class CaseRunner:
 
     async def _rest(self) -> None:
         """Wait for late work. Stop early if only the coordinator is left, whose idle sweeps would dominate a case."""
-        loop, first_s = asyncio.get_running_loop(), min(self._timing.rest_s, SHORTEST_REST_S)
+        loop = asyncio.get_running_loop()
+        first_s = min(self._timing.rest_s, SHORTEST_REST_S)
         await asyncio.sleep(first_s)
         if not isinstance(loop, VirtualLoop) or loop.pacer.has_timers or not all(task.done() for task in self._tasks):
             await asyncio.sleep(self._timing.rest_s - first_s)
@@ -425,7 +433,8 @@ class CaseRunner:
 
     async def _check_relatives(self, root: saga_pb2.Saga) -> None:
         """Check the invariants of each descendant, and that every dead letter has called the nearest handler once."""
-        relatives, sagas = self.script.relatives.values(), [(self._matrix.saga, root)]
+        relatives = self.script.relatives.values()
+        sagas = [(self._matrix.saga, root)]
         for each in list(relatives):
             saga = await self._environment.client.get(each.saga_id)
             if saga.state not in ENDED and root.state in ENDED:
@@ -600,7 +609,9 @@ class Script:
         requests: KeyedRequests,
     ) -> None:
         self.injectors = tuple(injectors)
-        self._controls, self._saga, self._started = controls, saga, started
+        self._controls = controls
+        self._saga = saga
+        self._started = started
         self.relatives: dict[str, Relative] = {}
         self.states: dict[str, str] = {}
         self.calls: list[ObservedCall] = []
@@ -671,7 +682,8 @@ class Script:
 
     def calls_of(self, saga_id: str) -> list[ObservedCall]:
         """Return the attempts and the children of one saga, in start order and without its path."""
-        owner, path = saga_id if saga_id in self.relatives else "", self._path(saga_id)
+        owner = saga_id if saga_id in self.relatives else ""
+        path = self._path(saga_id)
         calls = (*self.calls, *(each.call for each in self.relatives.values() if each.call))
         own = (replace(call, step=call.step.removeprefix(path)) for call in calls if call.saga_id == owner)
         return sorted(own, key=lambda call: call.order)
@@ -728,16 +740,19 @@ class Script:
             self.relatives[site.saga_id] = replace(relative, begin_s=now_s, awaits_locks=site.awaits_locks)
         call = relative.call
         if call is not None and not call.outcome and site.state in EITHER:
-            call.outcome, call.end_order = SEALED if site.state == COMPENSATED else SUCCEEDED, self._next()
+            call.outcome = SEALED if site.state == COMPENSATED else SUCCEEDED
+            call.end_order = self._next()
             for injector in self.injectors if call.outcome == SUCCEEDED else ():
                 await injector.child_committed(self._controls, call.step, call.direction)
 
     def _new_relative(self, site: WriteSite, path: str) -> Relative:
-        now_s, parent = asyncio.get_running_loop().time(), self.relatives.get(site.parent_saga_id)
+        now_s = asyncio.get_running_loop().time()
+        parent = self.relatives.get(site.parent_saga_id)
         relative = Relative(saga_id=site.saga_id, parent_id=site.parent_saga_id, saga=None, path=path, begin_s=now_s)
         if site.parent_call is None:
             return relative
-        (name, direction), saga = site.parent_call, (parent and parent.saga) or self._saga
+        name, direction = site.parent_call
+        saga = (parent and parent.saga) or self._saga
         steps = {step.name: step for step in (*saga.steps, *saga.steps_once_compensated)}
         step = steps.get(name.partition(".")[0])  # A handler may start a saga that the matrix does not know.
         if step is None or (child := child_of(step, compensation=direction != ACTION)) is None:
@@ -748,7 +763,8 @@ class Script:
         )
         call.is_child = True
         if child.detached:
-            call.outcome, call.end_order = SUCCEEDED, self._next()
+            call.outcome = SUCCEEDED
+            call.end_order = self._next()
         return replace(relative, saga=child.saga, call=call)
 
     async def _answer(self, site: CallSite, send: Send) -> Answer:

@@ -29,8 +29,12 @@ AnyStep: TypeAlias = Step[Any, Any]
 AnySaga: TypeAlias = Saga[Any, Any]
 InjectorFactory: TypeAlias = "Callable[[], tuple[faults.Injector, ...]]"
 
-COMMITTED, COMPENSATED, COMPENSATION_FAILED = "COMMITTED", "COMPENSATED", "COMPENSATION_FAILED"
-FORWARD, BACK, EITHER = frozenset({COMMITTED}), frozenset({COMPENSATED}), frozenset({COMMITTED, COMPENSATED})
+COMMITTED = "COMMITTED"
+COMPENSATED = "COMPENSATED"
+COMPENSATION_FAILED = "COMPENSATION_FAILED"
+FORWARD = frozenset({COMMITTED})
+BACK = frozenset({COMPENSATED})
+EITHER = frozenset({COMMITTED, COMPENSATED})
 
 NO_FAULT = "no-fault"
 
@@ -158,7 +162,8 @@ class Cases:
     """The cases of one path through a saga. Without the record of a run, every step is assumed to succeed."""
 
     def __init__(self, saga: AnySaga, record: Record | None = None) -> None:
-        self._saga, self._record = saga, record
+        self._saga = saga
+        self._record = record
         self._end = COMMITTED if record is None else record.state
         self._ran = (*saga.steps, *saga.steps_once_compensated) if record is None else tuple(record.steps)
         forms = [step.options.form for step in saga.steps if self._can_roll_back(step)]
@@ -255,9 +260,11 @@ class Cases:
         self, step: AnyStep, direction: str, ends: frozenset[str], before: InjectorFactory
     ) -> Iterator[FaultCase]:
         """Yield the cases of a call that is a saga, then the child's own. During a rollback, all have these `ends`."""
-        child, target = child_of(step, compensation=direction == COMPENSATION), _target(step)
+        child = child_of(step, compensation=direction == COMPENSATION)
+        target = _target(step)
         assert child is not None
-        path, inner = path_of(target, direction), Cases(child.saga)
+        path = path_of(target, direction)
+        inner = Cases(child.saga)
         for fault in catalogue.AROUND_CHILD:
             yield self._case(step, direction, fault, ends, before=before)
         must_succeed = not (child.detached or step.options.best_effort) and (
@@ -337,7 +344,8 @@ class Cases:
             yield self._case(step, ACTION, catalogue.DUPLICATE_RACES_UNDO, BACK, before=rolled_back)
 
     def _compensations(self, step: AnyStep) -> Iterator[FaultCase]:
-        rolled_back, never_arrives = self._rollback_after(step), _never_arrives(step)
+        rolled_back = self._rollback_after(step)
+        never_arrives = _never_arrives(step)
         if child_of(step, compensation=True):
             yield from () if 0 in self._rejected(step) else self._child(step, COMPENSATION, BACK, rolled_back)
             return
@@ -352,7 +360,8 @@ class Cases:
             yield self._case(step, COMPENSATION, fault, EITHER, before=never_arrives, call="null-compensation")
 
     def _lookups(self, step: AnyStep) -> Iterator[FaultCase]:
-        never_answers, never_arrives = _never_answers(step), _never_arrives(step)
+        never_answers = _never_answers(step)
+        never_arrives = _never_arrives(step)
         for fault in (*catalogue.LOST, *catalogue.DUPLICATED, catalogue.DOWN, *catalogue.KILLED):
             yield self._case(step, LOOKUP, fault, EITHER, before=never_answers)
         for fault in (*catalogue.LOST, *catalogue.DUPLICATED, *catalogue.KILLED):

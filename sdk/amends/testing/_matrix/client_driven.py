@@ -102,7 +102,8 @@ class Recording(Fragment):
         self.built: dict[str, AnyStep] = {}
         self.points: dict[tuple[str, str], None] = {}
         self.effects: set[str] = set()
-        self.saga_id, self.resumes = "", False
+        self.saga_id = ""
+        self.resumes = False
         self._settled: list[AnyStep] = []
         self._handler_step: Step | None = None
 
@@ -124,7 +125,8 @@ class Recording(Fragment):
 
     def sent(self, request: Any) -> None:
         if isinstance(request, pb.OpenSagaRequest):
-            self.saga_id, self.resumes = request.saga_id, self.resumes or request.resume
+            self.saga_id = request.saga_id
+            self.resumes = self.resumes or request.resume
             self._handler_step = request.on_dead_letter if request.HasField("on_dead_letter") else self._handler_step
             self.timeout = request.timeout.ToTimedelta() or None
             return
@@ -169,7 +171,8 @@ class ProgramRunner(CaseRunner):
     def __init__(self, matrix: MatrixSpec, program: Program, case: FaultCase, *, seed: int) -> None:
         self.recording = Recording(matrix.saga.name)
         super().__init__(replace(matrix, saga=self.recording), case, seed=seed)
-        self._program, self._opened = program, asyncio.Event()
+        self._program = program
+        self._opened = asyncio.Event()
         self._runs: list[tuple[SagaClient, asyncio.Task[None]]] = []
         self._world: World | None = None
         self._error: BaseException | None = None  # of the latest run of the program
@@ -183,7 +186,8 @@ class ProgramRunner(CaseRunner):
 
     async def intercept(self, request: object, send: Callable[[], Awaitable[object]]) -> object:
         """Record one of the client's requests, and inject the faults around it."""
-        kind, step = REQUEST_NAMES.get(type(request)), getattr(request, "step", "")
+        kind = REQUEST_NAMES.get(type(request))
+        step = getattr(request, "step", "")
         if kind is None:
             return await send()
         if isinstance(request, pb.OpenSagaRequest):
@@ -236,7 +240,8 @@ class ProgramRunner(CaseRunner):
         for name in names:
             if name in self._names:
                 continue
-            position, self._names[name] = len(self._names), name
+            position = len(self._names)
+            self._names[name] = name
             if position >= len(known) or name in dict(known):
                 continue
             expected, method = known[position]
@@ -398,7 +403,8 @@ class ProgramCases(Cases):
             )
 
     def _crashes(self) -> Iterator[FaultCase]:
-        recording, usual = self._recording, FORWARD if self._end == COMMITTED else BACK | {self._end}
+        recording = self._recording
+        usual = FORWARD if self._end == COMMITTED else BACK | {self._end}
         called = [step for step in self._ran if step.has_action and not step.begins_once_compensated]
         by_coordinator = {step.name for step in called if not _returns_to_client(step)}
         # A second run cannot find the steps of the first if it names them differently.

@@ -96,7 +96,9 @@ class ConcurrentSagas:
         metadata: Mapping[str, str] | None,
         environment: Callable[[Rehearsal], Environment],
     ) -> None:
-        self._members, self._world, self._environment = members, world, environment
+        self._members = members
+        self._world = world
+        self._environment = environment
         sagas = [pair[0] for each in members if (pair := _pair(each)) is not None]
         self.name = name or (sagas[0].name if sagas else "saga")
         self._spec = MatrixSpec(
@@ -144,7 +146,8 @@ class ConcurrentSagas:
             if _has_locks(member):
                 firsts += [other for other in self._with_locks if other != number]
             for step, rollback in rollbacks.items():
-                last[number], after = rollback, f"-after-{step}" if len(rollbacks) > 1 else ""
+                last[number] = rollback
+                after = f"-after-{step}" if len(rollbacks) > 1 else ""
                 plan = _Plan({number: rollback}, Search(firsts=firsts, is_tried=_concerns_rollback))
                 story = f"{_saga_id(number)} rolls back while the others run"
                 plans.append((f"{_saga_id(number)}-rolls-back{after}", story, plan))
@@ -193,7 +196,8 @@ class ConcurrentSagas:
         )
 
     def _runner(self, number: int, case: FaultCase, seed: int) -> CaseRunner:
-        member, spec = self._members[number], replace(self._spec, saga_id=_saga_id(number))
+        member = self._members[number]
+        spec = replace(self._spec, saga_id=_saga_id(number))
         if (pair := _pair(member)) is None:
             program = partial(_run_program, cast("Program", member))
             return ProgramRunner(replace(spec, signals={}), program, case, seed=seed)
@@ -270,7 +274,8 @@ class _Together:
             raise DefinitionError(
                 f"{type(world).__name__} needs `async def check_all(self, ends)` for concurrent sagas"
             )
-        shares, tasks = [_Share(world) for _ in self._runners], list[asyncio.Task[None]]()
+        shares = [_Share(world) for _ in self._runners]
+        tasks = list[asyncio.Task[None]]()
         lanes = self._scheduler.open([runner.saga_id for runner in self._runners])
         for lane, share in zip(lanes, shares, strict=True):
             with lane.entered():

@@ -89,7 +89,8 @@ class DiscoveredCall:
 
         An injector must find its step through `Injector.at`, which the runner changes for a generated step name.
         """
-        setup, usual = self.typical.setup, self.typical.ends
+        setup = self.typical.setup
+        usual = self.typical.ends
         ends = usual if ends is None else ends | (usual & {COMPENSATION_FAILED})
         return replace(self.typical, fault=fault, story=story, ends=ends, troubles=lambda: (*injectors(), *setup()))
 

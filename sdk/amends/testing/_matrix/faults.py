@@ -24,7 +24,9 @@ if TYPE_CHECKING:
     Send: TypeAlias = Callable[[], Awaitable[Answer]]
 
 
-ACTION, COMPENSATION, LOOKUP = "action", "compensation", "lookup"
+ACTION = "action"
+COMPENSATION = "compensation"
+LOOKUP = "lookup"
 
 INJECTED_REASON = "FAULT_MATRIX"
 """The reason of an injected rejection."""
@@ -352,7 +354,8 @@ class TimeoutDuring(_CallInjector):
 
     async def inject(self, controls: Controls, site: CallSite, send: Send) -> Answer:
         now_s = asyncio.get_running_loop().time()
-        self._since_s, left_s = min(self._since_s, now_s), controls.deadline_s - now_s
+        self._since_s = min(self._since_s, now_s)
+        left_s = controls.deadline_s - now_s
         if left_s > self.MARGIN_S:
             return await _down(self._since_s, controls.deadline_s)
         answer = await send()

@@ -17,7 +17,11 @@ if TYPE_CHECKING:
     from amends._definition.steps import Step
     from amends.testing._matrix.point_faults import Visit
 
-SUCCEEDED, REJECTED, SEALED, UNKNOWN, NOT_SENT = "SUCCEEDED", "REJECTED", "REJECTED_SEALED", "UNKNOWN", "NOT_SENT"
+SUCCEEDED = "SUCCEEDED"
+REJECTED = "REJECTED"
+SEALED = "REJECTED_SEALED"
+UNKNOWN = "UNKNOWN"
+NOT_SENT = "NOT_SENT"
 REJECTIONS = frozenset({REJECTED, SEALED})
 _SETTLES_AN_UNDO = REJECTIONS | {SUCCEEDED}
 
@@ -139,7 +143,8 @@ def _skipped_means_no_call(seen: History) -> Iterator[str]:
 
 
 def _may_have_happened(seen: History, step: str) -> bool:
-    actions, lookups = seen.of(step, ACTION), seen.of(step, LOOKUP)
+    actions = seen.of(step, ACTION)
+    lookups = seen.of(step, LOOKUP)
     outcomes = {call.outcome for call in (*actions, *lookups)}
     if SUCCEEDED in outcomes:
         return True
@@ -160,7 +165,8 @@ def _newest_first(seen: History) -> Iterator[str]:
     begun = {step.name: seen.of(step.name, COMPENSATION) for step in seen.saga.steps}
     for step in seen.saga.steps:
         for earlier in ancestors_of(step.after):
-            undos, older = begun[step.name], begun[earlier]
+            undos = begun[step.name]
+            older = begun[earlier]
             if undos and older and older[0].order < undos[0].order:
                 yield f"{earlier} was undone before {step.name}, which depends on it"
             yield from (

@@ -110,7 +110,8 @@ class FaultMatrix(Generic[In, Out]):
         self.input = input
         self.world = world
         self.forbid = traits_of(forbid)
-        self.signals, self.metadata = dict(signals or {}), metadata
+        self.signals = dict(signals or {})
+        self.metadata = metadata
         self.scenarios = tuple(scenarios)
         self._explorer: Explorer | None = None
         self._explored_for_test = ""
@@ -389,7 +390,8 @@ class FaultMatrix(Generic[In, Out]):
         """Find the cases of every scenario. Return whether the matrix's own input passes without a fault."""
         self._explorer = None
         self._explored_for_test = ""
-        explorer, (own, *others) = Explorer(Recorder(self._record), self._cases_for), self._baselines()
+        explorer = Explorer(Recorder(self._record), self._cases_for)
+        own, *others = self._baselines()
         passes = explorer.explore(own, self._listed_cases or None)
         for baseline in others:
             explorer.explore(baseline)
@@ -539,7 +541,11 @@ class MatrixCase:
         verify_reset: bool = False,
     ) -> None:
         self._verify_reset = verify_reset
-        self.matrix, self.case, self.seed, self.replay, self._unmet = matrix, case, seed, replay, unmet
+        self.matrix = matrix
+        self.case = case
+        self.seed = seed
+        self.replay = replay
+        self._unmet = unmet
         self.was_run = False
         self.result: Result | None = None
 

@@ -64,7 +64,8 @@ class Explorer:
     """
 
     def __init__(self, recorder: Recorder, cases_for: Callable[[Record], Cases]) -> None:
-        self._recorder, self._cases_for = recorder, cases_for
+        self._recorder = recorder
+        self._cases_for = cases_for
         self._cases: dict[str, FaultCase] = {}
         self._own_steps: set[str] | None = None
         self._steps: dict[str, AnyStep] = {}
@@ -88,7 +89,8 @@ class Explorer:
         self._cases[baseline.name] = baseline
         if not record.consistent:
             return False
-        cases, start = self._cases_for(record), replace(baseline, known_steps=record.known_steps)
+        cases = self._cases_for(record)
+        start = replace(baseline, known_steps=record.known_steps)
         self._add(self._placed(cases.all(), start, record) if listed is None else listed, record, cases.steps())
         self._follow_rejections(_Path(replace(start, ends=start.ends | EITHER)))
         if listed is not None:
@@ -122,7 +124,8 @@ class Explorer:
     def _follow_rejections(self, root: _Path) -> None:
         """Reject each step in turn, breadth first, and add the cases of the steps that this leads to."""
         record = self._recorder.record(root.start)
-        paths, combinations = deque([(root, record.steps)]), 0
+        paths = deque([(root, record.steps)])
+        combinations = 0
         while paths:
             path, new = paths.popleft()
             record = self._recorder.record(path.start)
@@ -147,14 +150,16 @@ class Explorer:
 
     def _reject(self, start: FaultCase, step: AnyStep) -> tuple[FaultCase, list[AnyStep]]:
         """Extend a path by a rejection and add its cases. Return the path's start and its new steps."""
-        setup, reject = start.setup, rejection_of(step)
+        setup = start.setup
+        reject = rejection_of(step)
         start = replace(start, rejections=(*start.rejections, _label(step)), setup=lambda: (*setup(), *reject()))
         record = self._recorder.record(start)
         if not record.is_usable:
             if not record.consistent:
                 self._cases[start.name] = replace(start, troubles=start.setup)
             return start, []
-        start, cases = replace(start, known_steps=record.known_steps), self._cases_for(record)
+        start = replace(start, known_steps=record.known_steps)
+        cases = self._cases_for(record)
         new = [each for each in cases.steps() if _identity(each) not in self._covered]
         baseline = [_on_path(cases.baseline(), start)] if new or not record.consistent else []
         self._add([*baseline, *self._placed(cases.following(new), start, record)], record, new)

@@ -46,7 +46,8 @@ class Call(Protocol):
 
 def point_cases(call: Call) -> Iterator[FaultCase]:
     """Yield the cases at the points of one call. Correct code may turn any of these failures into a rejection."""
-    kind, points = call.typical.call, _by_point(call.visits)
+    kind = call.typical.call
+    points = _by_point(call.visits)
     specs = [spec for visits in points.values() for spec in _specs(visits, kind)]
     for spec in specs:
         yield _case(call, spec)
@@ -87,7 +88,9 @@ def _error_path_cases(call: Call, first: PointSpec, known: set[str], branches: s
 
 def _fallback_cases(call: Call, first: PointSpec) -> Iterator[FaultCase]:
     """Retry and compensate a call that has succeeded although `first` failed."""
-    step, direction, failed = call.typical.step, call.typical.direction, call.after(_injectors(call, first))
+    step = call.typical.step
+    direction = call.typical.direction
+    failed = call.after(_injectors(call, first))
 
     def then(target: Call, fault: str, story: str, injectors: InjectorFactory) -> FaultCase:
         return target.case(f"{_name(first)}-then-{fault}", f"{_story(first)}; then {story}", injectors, EITHER)
@@ -134,7 +137,8 @@ def _cases_of_unknown(action: Call, specs: Sequence[PointSpec]) -> Iterator[Faul
 
 def _specs(visits: Sequence[Visit], kind: str) -> Iterator[PointSpec]:
     """Yield the faults at one point. The calls that do most of a saga's work get every combination."""
-    is_action, is_main = kind in (ACTION, CLIENT), kind in (ACTION, CLIENT, COMPENSATION)
+    is_action = kind in (ACTION, CLIENT)
+    is_main = kind in (ACTION, CLIENT, COMPENSATION)
     for number in sorted({1, min(2, len(visits)), len(visits)}):
         visit = visits[number - 1]
         for index, failure in enumerate(visit.point.failures):
@@ -172,12 +176,14 @@ def _injectors(call: Call, spec: PointSpec) -> InjectorFactory:
 
 def _case(call: Call, spec: PointSpec, first: PointSpec | None = None) -> FaultCase:
     specs = (spec,) if first is None else (first, spec)
-    name, story = "-then-".join(map(_name, specs)), "; then ".join(map(_story, specs))
+    name = "-then-".join(map(_name, specs))
+    story = "; then ".join(map(_story, specs))
     return call.case(name, story, _injectors(call, spec), EITHER)
 
 
 def _name(spec: PointSpec) -> str:
-    number, always = f".{spec.number}" if spec.number > 1 else "", "always-" if spec.persistent else ""
+    number = f".{spec.number}" if spec.number > 1 else ""
+    always = "always-" if spec.persistent else ""
     return f"{always}{spec.failure}-{'after' if spec.after else 'before'}-{spec.point}{number}"
 
 

@@ -247,7 +247,8 @@ class PointWatcher:
     def _reach(self, point: Point) -> AfterEffect | None:
         if self._is_over():
             return None
-        own, point = _caller.get(), replace(point, name=_NOT_IN_NAMES.sub("-", point.name))
+        own = _caller.get()
+        point = replace(point, name=_NOT_IN_NAMES.sub("-", point.name))
         with self._lock:
             callers = self._callers(own)
             has_crashed = own is not None and own.has_crashed and own in self._running

@@ -102,7 +102,8 @@ def run_scheduled(run: Callable[[], Result], scheduler: Scheduler) -> Result:
 
 def _schedules(search: Search, runs: Sequence[Scheduler], seed: int) -> Iterator[Schedule]:
     """Yield the schedules. The caller appends each run to `runs` before it takes the next schedule."""
-    can_overlap, seeded_runs = False, SEEDED_RUNS
+    can_overlap = False
+    seeded_runs = SEEDED_RUNS
     for first in search.firsts:
         yield Schedule(first)
         lanes = runs[-1].lanes
@@ -111,7 +112,8 @@ def _schedules(search: Search, runs: Sequence[Scheduler], seed: int) -> Iterator
         can_overlap |= len(lanes[first].points) > 1
         points = [point for point in _first_and_last(lanes[first].points[1:]) if search.is_tried(point)]
         if search.share_key and all(any(point.guarded for point in lane.points) for lane in lanes):
-            points, seeded_runs = [point for point in points if not point.guarded], 0
+            points = [point for point in points if not point.guarded]
+            seeded_runs = 0
         kept = random.Random(seed).sample(points, min(len(points), MOST_SWITCHES))
         locked: set[str] = set()  # calls whose barrier transaction stops the other lanes until the call ends
         for point in points:

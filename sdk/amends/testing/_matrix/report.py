@@ -19,7 +19,8 @@ if TYPE_CHECKING:
 
     from amends.testing._matrix.cases import FaultCase
 
-FIRST_LINES, LAST_LINES = 40, 20
+FIRST_LINES = 40
+LAST_LINES = 20
 
 LONGEST_ATTEMPT = 12
 """The most lines of one attempt whose repeats are folded."""
@@ -148,7 +149,8 @@ def _shortened(timeline: str) -> str:
 
 def _folded(lines: Sequence[str]) -> Iterator[str]:
     """Keep the first and the last of four or more blocks that differ only in their times and attempt numbers."""
-    events, start = [_TIME_AND_ATTEMPT.sub("", line) for line in lines], 0
+    events = [_TIME_AND_ATTEMPT.sub("", line) for line in lines]
+    start = 0
     while start < len(lines):
         repeats = ((size, _repeat_count(events, start, size)) for size in range(1, LONGEST_ATTEMPT + 1))
         size, count = next(((size, count) for size, count in repeats if count >= 4), (1, 1))
@@ -175,5 +177,6 @@ def _count(number: int) -> str:
 
 
 def _relative(file: str) -> str:
-    path, here = Path(file), Path.cwd()
+    path = Path(file)
+    here = Path.cwd()
     return str(path.relative_to(here) if path.is_relative_to(here) else path)

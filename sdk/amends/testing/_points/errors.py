@@ -45,7 +45,8 @@ class PointErrors:
     """
 
     def __init__(self, error: Errors, error_before: Errors) -> None:
-        self._any_time, self._before = _listed("error", error), _listed("error_before", error_before)
+        self._any_time = _listed("error", error)
+        self._before = _listed("error_before", error_before)
         if not (self._any_time or self._before):
             raise ValueError("a failure point needs at least one error in error= or error_before=")
 

@@ -101,7 +101,8 @@ class FailurePoint:
     """The context manager and decorator that `failure_point` returns."""
 
     def __init__(self, name: str, errors: PointErrors) -> None:
-        self._name, self._errors = name, errors
+        self._name = name
+        self._errors = errors
 
     def __call__(self, function: F) -> F:
         """Make each call of a function this point."""

@@ -39,8 +39,11 @@ class LoopWatch:
     """
 
     def __init__(self, iterations: Callable[[], int], *, patience_s: float, error: Callable[[str], Exception]) -> None:
-        self._iterations, self._patience_s, self._error = iterations, patience_s, error
-        self._thread, self._thread_id = threading.current_thread(), threading.get_ident()
+        self._iterations = iterations
+        self._patience_s = patience_s
+        self._error = error
+        self._thread = threading.current_thread()
+        self._thread_id = threading.get_ident()
         self._older = frozenset(threading.enumerate())
         self._iteration = -1
         self._position: tuple[FrameType, int] | None = None
@@ -75,9 +78,12 @@ class LoopWatch:
     def _watch(self) -> None:
         while not self._closed.wait(LOOK_AGAIN_S):
             if self._iteration != (iteration := self._iterations()):
-                self._iteration, self._iteration_since_s, self._position = iteration, time.monotonic(), None
+                self._iteration = iteration
+                self._iteration_since_s = time.monotonic()
+                self._position = None
             elif report := self._blockage():
-                is_first, self._report = not self._report, self._report or report
+                is_first = not self._report
+                self._report = self._report or report
                 self._iteration_since_s = self._position_since_s = time.monotonic()
                 if self._can_interrupt:
                     signal.pthread_kill(self._thread_id, signal.SIGURG)
@@ -86,7 +92,8 @@ class LoopWatch:
 
     def _blockage(self) -> str:
         """Describe the call that blocks the loop, once it has lasted too long."""
-        others, now_s = thread_frames(), time.monotonic()
+        others = thread_frames()
+        now_s = time.monotonic()
         frame = others.pop(self._thread, None)
         if frame is None or any(module_of(each).startswith(DEBUGGERS) for each in callers(frame)):
             self._iteration_since_s = now_s
@@ -94,7 +101,8 @@ class LoopWatch:
         working = (thread for thread, each in others.items() if not waits_for_lock(each))
         may_be_released = any(thread not in self._older or is_in_pool(others[thread]) for thread in working)
         if self._position != (frame, frame.f_lasti) or may_be_released or not waits_for_lock(frame):
-            self._position, self._position_since_s = (frame, frame.f_lasti), now_s
+            self._position = (frame, frame.f_lasti)
+            self._position_since_s = now_s
         # After the first report, the run has failed and only needs to end.
         is_deadlock = now_s - self._position_since_s > (LOOK_AGAIN_S if self._report else LOCK_WAIT_S)
         if not is_deadlock and now_s - self._iteration_since_s <= self._patience_s:

@@ -103,7 +103,8 @@ class Threads:
                 return
         else:
             # Threads wake each other. Two equal passes prove that all were blocked at the same moment.
-            before, frames = states, thread_frames()
+            before = states
+            frames = thread_frames()
             states = {thread: _state(thread, frame) for thread, frame in frames.items()}
             activity.running.update(each for each, state in states.items() if not state or state != before.get(each))
             self._settled = {} if activity.running else dict(states)
@@ -219,7 +220,8 @@ class Descriptors:
     """Observes the sockets and pipes that a loop watches."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, selector: selectors.BaseSelector) -> None:
-        self._loop, self._watched = loop, selector.get_map()
+        self._loop = loop
+        self._watched = selector.get_map()
         self._own = frozenset(key.fd for key in self._watched.values())
         self._transports = WeakKeyDictionary[asyncio.BaseTransport, int]()
         self._writers: dict[int, asyncio.Task[Any]] = {}

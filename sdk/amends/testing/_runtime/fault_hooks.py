@@ -56,7 +56,11 @@ class JournalingHooks(CoordinatorHooks):
         written: Callable[[], None],
         died: Callable[[str], None],
     ) -> None:
-        self._fault, self._note, self._later, self._written, self._died = fault, note, later, written, died
+        self._fault = fault
+        self._note = note
+        self._later = later
+        self._written = written
+        self._died = died
         self.is_dead = False
         self.leaves_calls_behind = False
 

@@ -49,7 +49,9 @@ class InProcessServer:
         begin: Callable[[], Awaitable[None]],
         interceptors: Sequence[grpc.aio.ServerInterceptor] = (),
     ) -> None:
-        self._name, self._begin, self._select = name, begin, intercepted(serve, interceptors)
+        self._name = name
+        self._begin = begin
+        self._select = intercepted(serve, interceptors)
         self._running: dict[asyncio.Task[Any], None] = {}
         self.is_coordinator = False
 
@@ -223,7 +225,10 @@ class UnaryCall:
         timeout_s: float | None,
         deserialize: Callable[[bytes], Any] | None,
     ) -> None:
-        self._task, self._context, self._timeout_s, self._deserialize = task, context, timeout_s, deserialize
+        self._task = task
+        self._context = context
+        self._timeout_s = timeout_s
+        self._deserialize = deserialize
 
     def __await__(self) -> Generator[Any, None, Any]:
         return self._response().__await__()
@@ -255,7 +260,9 @@ class StreamCall:
     def __init__(
         self, task: asyncio.Task[None], context: InProcessContext, deserialize: Callable[[bytes], Any] | None
     ) -> None:
-        self._task, self._context, self._deserialize = task, context, deserialize
+        self._task = task
+        self._context = context
+        self._deserialize = deserialize
 
     async def read(self) -> Any:
         """The next message, or `grpc.aio.EOF`."""

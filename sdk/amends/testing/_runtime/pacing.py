@@ -191,7 +191,8 @@ class Pacer:
         if call not in (None, self.main) and not is_own_wait:
             self._handed_over[future] = time.monotonic()
         if is_held:
-            self._held[future], self._held_calls[future] = None, call
+            self._held[future] = None
+            self._held_calls[future] = call
         elif call is not None and call.task is task:
             call.future = future
             if call is self.main:
@@ -302,7 +303,8 @@ class Pacer:
     def woken(self, events: Iterable[tuple[selectors.SelectorKey, int]] = ()) -> None:
         """Record that external work or a turn has woken the loop."""
         self.descriptors.answered(events)
-        self._pause, self._is_quiet = None, False
+        self._pause = None
+        self._is_quiet = False
 
     def answered(self) -> None:
         """Record that a wait for listeners was not in vain."""

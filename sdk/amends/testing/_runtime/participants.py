@@ -54,7 +54,8 @@ class Participant:
         interceptors: Sequence[grpc.aio.ServerInterceptor] = (),
         second_replica: Sequence[object] | None = None,
     ) -> None:
-        self.name, self._interceptors = name, interceptors
+        self.name = name
+        self._interceptors = interceptors
         self._given = [(servicer, service) for servicer in servicers for service in read_servicer(servicer)]
         self._services = [service for _, service in self._given]
         self._threads = HandlerThreads(THREADS, pool_class=DaemonPool)

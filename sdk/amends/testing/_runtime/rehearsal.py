@@ -161,7 +161,9 @@ class Rehearsal:
         self._loop = loop
         self._fault: Fault = NoFault() if fault is None else fault
         self._settings = {**SETTINGS, **(settings or {})}
-        before, second, begin_call = interceptors or {}, second_replicas or {}, partial(begin_handler, loop.turn)
+        before = interceptors or {}
+        second = second_replicas or {}
+        begin_call = partial(begin_handler, loop.turn)
         self._participants = {
             name: Participant(
                 name, servicers, begin=begin_call, interceptors=before.get(name, ()), second_replica=second.get(name)
@@ -294,7 +296,8 @@ class Rehearsal:
             restart_after: The delay before a replacement resumes the sagas. Defaults to the lease duration.
             orphans: What happens to handlers that are still running.
         """
-        killed, self._incarnation = self._incarnation, None
+        killed = self._incarnation
+        self._incarnation = None
         if killed is None:
             return
         killed.coordinator.kill()
@@ -484,8 +487,10 @@ class RehearsedClient(SagaClient):
     ) -> None:
         super().__init__(TARGET, unavailable_timeout=UNAVAILABLE_TIMEOUT)
         self._timeouts = replace(self._timeouts, long_poll_s=MAX_WAIT_S)
-        self._in_process_channel, self._new_saga_id = channel, new_saga_id
-        self._warn, self._thread = warn, threading.current_thread()
+        self._in_process_channel = channel
+        self._new_saga_id = new_saga_id
+        self._warn = warn
+        self._thread = threading.current_thread()
 
     def _connection(self) -> Transport:
         if threading.current_thread() is not self._thread:

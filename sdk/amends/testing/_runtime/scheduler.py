@@ -68,18 +68,23 @@ class Lane:
     """
 
     def __init__(self, scheduler: Scheduler, number: int, name: str, *, on_second_replica: bool) -> None:
-        self.scheduler, self.number, self.name, self.on_second_replica = scheduler, number, name, on_second_replica
+        self.scheduler = scheduler
+        self.number = number
+        self.name = name
+        self.on_second_replica = on_second_replica
         self.points: list[Point] = []
         self.visits = Counter[tuple[str, "Place"]]()
         self.sleepers: set[object] = set()
         self.waiters: list[Callable[[], object]] = []
-        self.starting, self.call_name = 0, "the program"
+        self.starting = 0
+        self.call_name = "the program"
         self.stalled = self.finished = self.made_wait = False
 
     @contextmanager
     def entered(self) -> Generator[None]:
         """Assign the block to this lane, with the tasks and handlers that it starts."""
-        token, marked = current_lane.set(self), is_interleaved.set(True)
+        token = current_lane.set(self)
+        marked = is_interleaved.set(True)
         try:
             yield
         finally:
@@ -117,7 +122,9 @@ class Scheduler:
     """
 
     def __init__(self, schedule: Schedule) -> None:
-        self._schedule, self.has_second_replica, self.replicas_differ = schedule, True, False
+        self._schedule = schedule
+        self.has_second_replica = True
+        self.replicas_differ = False
         self.only_second_replica = False
         self.uses_sqlite = False
         self.lanes: list[Lane] = []
@@ -128,7 +135,8 @@ class Scheduler:
         self._progress = 0
         self._sleep_left_s = SLEEP_S
         self._note: Callable[[str], None] = lambda _: None
-        self._changed, self._closed = asyncio.Event(), threading.Event()
+        self._changed = asyncio.Event()
+        self._closed = threading.Event()
 
     @contextmanager
     def serving(self, turn: Callable[[], Awaitable[None]], note: Callable[[str], None]) -> Generator[None]:
@@ -138,7 +146,8 @@ class Scheduler:
             turn: Returns when the loop is idle.
             note: Adds a line to the timeline.
         """
-        self._loop, self._note = asyncio.get_running_loop(), note
+        self._loop = asyncio.get_running_loop()
+        self._note = note
         watcher = asyncio.create_task(self._watch_loop(turn), name="scheduler")
         thread = threading.Thread(target=self._watch_real_time, name=WATCHDOG, daemon=True)
         thread.start()
@@ -155,7 +164,8 @@ class Scheduler:
 
     def open(self, names: Sequence[str]) -> Sequence[Lane]:
         """Create the lanes, once."""
-        has_second, only_second = self.has_second_replica, self.only_second_replica
+        has_second = self.has_second_replica
+        only_second = self.only_second_replica
         self.lanes = [
             Lane(self, number, name, on_second_replica=has_second and (only_second or number % 2 == 1))
             for number, name in enumerate(names)
@@ -259,7 +269,9 @@ class Scheduler:
         paused = [each for each in self._others(lane) if each.waiters]
         if paused:
             other = min(paused, key=lambda each: each.stalled)
-            lane.stalled, other.stalled, other.made_wait = True, False, True
+            lane.stalled = True
+            other.stalled = False
+            other.made_wait = True
             self._note(f"{lane.name} waits, so {other.name} continues")
             self._run(other)
 
@@ -296,12 +308,17 @@ class Scheduler:
                     self._stall(lane)
 
     def _watch_real_time(self) -> None:
-        progress, cpu_s, rounds = self._progress, time.process_time(), 0
+        progress = self._progress
+        cpu_s = time.process_time()
+        rounds = 0
         while not self._closed.wait(BLOCKED_S / 4):
             with self._lock:
-                lane, rounds = self._running, rounds + 1
+                lane = self._running
+                rounds = rounds + 1
                 if progress != self._progress or lane is None or self.transactions.blocks_loop(lane.number):
-                    progress, cpu_s, rounds = self._progress, time.process_time(), 0
+                    progress = self._progress
+                    cpu_s = time.process_time()
+                    rounds = 0
                 elif rounds % 4 == 0:
                     is_idle = time.process_time() - cpu_s < BLOCKED_S / 20
                     if self.transactions.is_blocked(lane.number, default=is_idle) or rounds >= 4 * BUSY_ROUNDS:

@@ -53,8 +53,10 @@ _active: set[object] = set()
 @contextmanager
 def reporting_points() -> Generator[None]:
     """Report the points of tasks and threads that start inside the block. Enter it on the event loop."""
-    loop, token = asyncio.get_running_loop(), object()
-    factory, profile = loop.get_task_factory(), threading.getprofile()
+    loop = asyncio.get_running_loop()
+    token = object()
+    factory = loop.get_task_factory()
+    profile = threading.getprofile()
 
     def create_task(loop: asyncio.AbstractEventLoop, coroutine: Any, /, **options: Any) -> asyncio.Future[Any]:
         context = options.get("context")
@@ -77,7 +79,8 @@ class _LaneCoroutine(Coroutine[Any, Any, Any]):
     """Wraps a task's coroutine, and holds it at a suspension while its lane is paused."""
 
     def __init__(self, inner: Coroutine[Any, Any, Any], lane: Lane) -> None:
-        self._inner, self._lane = inner, lane
+        self._inner = inner
+        self._lane = lane
         self._place: Place = ()
         self._callee: Callable[[], object] = object  # a weak reference to the library call that last suspended
         self._continues = False
@@ -89,7 +92,9 @@ class _LaneCoroutine(Coroutine[Any, Any, Any]):
         return self._inner.__await__()
 
     def send(self, value: Any) -> Any:
-        lane, place, self._place = self._lane, self._place, ()
+        lane = self._lane
+        place = self._place
+        self._place = ()
         lane.sleepers.discard(self)
         if place and (resumed := lane.scheduler.pause_task(lane, place, continues=self._continues)) is not None:
             return next(resumed.__await__())
@@ -143,7 +148,8 @@ def _profile(frame: FrameType, event: str, function: Any) -> None:
 
 
 def _python_call(frame: FrameType) -> None:
-    arguments, name = frame.f_locals, frame.f_code.co_name
+    arguments = frame.f_locals
+    name = frame.f_code.co_name
     owner = arguments.get("self")
     if name == "connect":
         if _package(frame).startswith("psycopg") and (lane := current_lane.get()) is not None:
@@ -157,7 +163,8 @@ def _python_call(frame: FrameType) -> None:
 
 
 def _c_call(frame: FrameType, function: Any) -> None:
-    name, owner = function.__name__, _owner(function)
+    name = function.__name__
+    owner = _owner(function)
     if name in STATEMENTS:
         if owner in SYNC_DRIVERS:
             _statement(frame, name, function.__self__, blocks=True)

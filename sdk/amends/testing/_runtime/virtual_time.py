@@ -185,7 +185,8 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     """
 
     def __init__(self, *, seed: int = 0, patience_s: float = PATIENCE_S, longest: timedelta | None = None) -> None:
-        self.seed, self.iterations = seed, 0
+        self.seed = seed
+        self.iterations = 0
         self._patience_s = patience_s
         self._longest_us = (LONGEST if longest is None else longest) // timedelta(microseconds=1)
         self._has_fixed_duration = longest is not None
@@ -357,7 +358,8 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         left_s = self._moved_at_s + self._patience_s - time.monotonic()
         if left_s <= 0:
             self._moved_at_s = time.monotonic()
-            waited_s, self._patience_s = self._patience_s, min(self._patience_s, CLEAN_UP_S)
+            waited_s = self._patience_s
+            self._patience_s = min(self._patience_s, CLEAN_UP_S)
             raise StuckError(
                 f"virtual time was paused at {self.time():.6f} s for {waited_s:g} real seconds by work that did not "
                 f"finish. If the wait is deliberate, wrap it in `held()`.\n{format_waits(self)}"
@@ -380,7 +382,8 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         self._now_us += max(1, math.ceil(delay_s * MICROS - 1e-3))
         self._moved_at_s = time.monotonic()
         if self._now_us > self._longest_us:
-            too_long, self._longest_us = timedelta(microseconds=self._longest_us), sys.maxsize
+            too_long = timedelta(microseconds=self._longest_us)
+            self._longest_us = sys.maxsize
             raise StuckError(
                 f"the run exceeded {too_long} of virtual time. "
                 f"If that is expected, call run(..., longest=...).\n{format_waits(self)}"
