@@ -124,7 +124,7 @@ class Exchange:
         elif event.endswith(".receive_response_headers.complete") and self.written:
             # A wrapper that retries discards this response. HTTP/1.1 reports four values, and HTTP/2 two.
             head = info["return_value"]
-            status = next(each for each in head if isinstance(each, int))
+            status = next(part for part in head if isinstance(part, int))
             if not httpx.codes.is_success(status):
                 self.response = self.library.Response(status, headers=head[-1], request=self._request)
 

@@ -40,7 +40,7 @@ _FAILURES = (
     Failure("ConnectError", lambda: InjectedError(error=httpx.ConnectError(_MESSAGE)), may_follow_effect=False),
     Failure("404", lambda: InjectedError(status=HTTPStatus.NOT_FOUND), may_follow_effect=False, suggests_absence=True),
 )
-_FAILURES_OF_READS = tuple(replace(each, may_follow_effect=False) for each in _FAILURES)
+_FAILURES_OF_READS = tuple(replace(failure, may_follow_effect=False) for failure in _FAILURES)
 _KEY_IN_USE = Failure(
     "409", lambda: InjectedError(status=HTTPStatus.CONFLICT), may_follow_effect=False, means_key_in_use=True
 )
@@ -49,7 +49,8 @@ _KEY_IN_USE = Failure(
 def point_of(method: str, url: httpx.URL, key: str | None, arguments: Mapping[str, Any]) -> Point:
     """Name a request by its method and route. Ids become `_`, because they may differ from run to run."""
     words = (
-        each if len(each) <= _MAX_WORD_LENGTH and _ROUTE_WORD.fullmatch(each) else "_" for each in url.path.split("/")
+        segment if len(segment) <= _MAX_WORD_LENGTH and _ROUTE_WORD.fullmatch(segment) else "_"
+        for segment in url.path.split("/")
     )
     name = f"{method}:{'/'.join(words)}"
     failures = _FAILURES_OF_READS if method in SAFE_METHODS else _FAILURES

@@ -220,7 +220,7 @@ class _Call:
                 key = self._scope.key_uuid
                 self._key = key if name is None else str(uuid.uuid5(uuid.UUID(key), name))
             # A repr, because the caller may change the body's objects before the next call.
-            content = repr([method, self._url, *(options.get(each) for each in sorted(HTTPX_OPTIONS - {"auth"}))])
+            content = repr([method, self._url, *(options.get(option) for option in sorted(HTTPX_OPTIONS - {"auth"}))])
             self._write = Write(self._what, self._key, hash(content))
             self._scope.writes.add(self._write)
 

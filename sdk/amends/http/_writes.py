@@ -119,7 +119,7 @@ class Writes:
 
     def first_sent(self) -> str | None:
         """See `RemoteWrites`."""
-        return next((each.what for each in self._writes if each.state is not State.NOT_DONE), None)
+        return next((write.what for write in self._writes if write.state is not State.NOT_DONE), None)
 
     def doubt(self, refusal: NotDone) -> HttpOutcomeUnknownError | None:
         """Return the error that replaces a refusal, if any write may have had an effect."""
@@ -163,7 +163,7 @@ class Writes:
         Database writes are judged here and not in `send`, because the refusal may roll their transaction back.
         """
         if error is None:
-            running = next((each for each in self._writes if each.state is State.RUNNING), None)
+            running = next((write for write in self._writes if write.state is State.RUNNING), None)
             if running is not None:
                 return HttpOutcomeUnknownError(f"the handler returned without awaiting {running.what}")
         if self.unsent is not None and error is self.unsent[0]:
@@ -188,7 +188,7 @@ class Writes:
         database = self._database
         if database is not None and (database.has_running_work or (database.may_commit and not self._in_barrier())):
             return False
-        return all(each.state in {State.SUCCEEDED, State.NOT_DONE} for each in self._writes)
+        return all(write.state in {State.SUCCEEDED, State.NOT_DONE} for write in self._writes)
 
 
 def _unknown(refusal: NotDone, why: str) -> HttpOutcomeUnknownError:

@@ -178,9 +178,9 @@ class CaseRunner:
     def deadline_s(self) -> float:
         """See `faults.Controls`."""
         path = "".join(self._case.step.rpartition("~")[:2])
-        for each in reversed(self.script.relatives.values()):
-            if each.path == path and each.saga is not None:
-                return each.begin_s + timeout_of(each.saga).total_seconds()
+        for relative in reversed(self.script.relatives.values()):
+            if relative.path == path and relative.saga is not None:
+                return relative.begin_s + timeout_of(relative.saga).total_seconds()
         return self._begin_s + timeout_of(self._matrix.saga).total_seconds()
 
     @property
@@ -305,7 +305,7 @@ class CaseRunner:
     async def _letters_of_relatives(self, *, has_ended: bool) -> list[saga_pb2.DeadLetter]:
         """Return their open dead letters. Once the saga has ended, first wait for those that outlive it."""
         found: dict[str, saga_pb2.Saga] = {}
-        while saga_id := next((each for each in self.script.relatives if each not in found), None):
+        while saga_id := next((relative for relative in self.script.relatives if relative not in found), None):
             found[saga_id] = await (self._environment.settled if has_ended else self._environment.client.get)(saga_id)
         return [letter for saga in found.values() for letter in _open(saga)]
 
@@ -435,19 +435,19 @@ class CaseRunner:
         """Check the invariants of each descendant, and that every dead letter has called the nearest handler once."""
         relatives = self.script.relatives.values()
         sagas = [(self._matrix.saga, root)]
-        for each in list(relatives):
-            saga = await self._environment.client.get(each.saga_id)
+        for relative in list(relatives):
+            saga = await self._environment.client.get(relative.saga_id)
             if saga.state not in ENDED and root.state in ENDED:
-                self.add_finding(f"L1: {each.saga_id} is {state_text(saga)} and never ends")
-            if each.saga is not None:
-                sagas.append((each.saga, saga))
-                for violation in violations(self._history(each.saga, saga)):
-                    self.add_finding(f"{each.saga_id}: {violation}")
+                self.add_finding(f"L1: {relative.saga_id} is {state_text(saga)} and never ends")
+            if relative.saga is not None:
+                sagas.append((relative.saga, saga))
+                for violation in violations(self._history(relative.saga, saga)):
+                    self.add_finding(f"{relative.saga_id}: {violation}")
         handled: set[str] = set()
         for builder, saga in sagas:  # a parent comes before its children
             if builder.definition().HasField("on_dead_letter") or saga.parent_saga_id in handled:
                 handled.add(saga.saga_id)
-            count = sum(each.parent_id == saga.saga_id and each.saga is None for each in relatives)
+            count = sum(relative.parent_id == saga.saga_id and relative.saga is None for relative in relatives)
             if saga.saga_id in handled and count != len(saga.dead_letters):
                 self.add_finding(f"{saga.saga_id} has {len(saga.dead_letters)} dead letters and sent {count} notices")
 
@@ -509,7 +509,11 @@ class CaseRunner:
 
     async def _deliver_signal(self, step: str, send: Callable[[], Awaitable[bool]]) -> None:
         """Send a signal when its step begins to wait, or as the case's fault says."""
-        found = (each for each in self.script.injectors if isinstance(each, SignalFault) and each.targets(step, ACTION))
+        found = (
+            injector
+            for injector in self.script.injectors
+            if isinstance(injector, SignalFault) and injector.targets(step, ACTION)
+        )
         fault = next(found, None)
         delivery = None if fault is None else fault.delivery
         if delivery is not Delivery.EARLY:
@@ -684,7 +688,7 @@ class Script:
         """Return the attempts and the children of one saga, in start order and without its path."""
         owner = saga_id if saga_id in self.relatives else ""
         path = self._path(saga_id)
-        calls = (*self.calls, *(each.call for each in self.relatives.values() if each.call))
+        calls = (*self.calls, *(relative.call for relative in self.relatives.values() if relative.call))
         own = (replace(call, step=call.step.removeprefix(path)) for call in calls if call.saga_id == owner)
         return sorted(own, key=lambda call: call.order)
 

@@ -79,7 +79,7 @@ class FaultCase:
     @property
     def direction(self) -> str:
         """The direction of the affected call: "action", "compensation" or "lookup"."""
-        return next((each for each in (COMPENSATION, LOOKUP) if each in self.call), ACTION)
+        return next((direction for direction in (COMPENSATION, LOOKUP) if direction in self.call), ACTION)
 
     @property
     def name(self) -> str:
@@ -167,7 +167,7 @@ class Cases:
         self._end = COMMITTED if record is None else record.state
         self._ran = (*saga.steps, *saga.steps_once_compensated) if record is None else tuple(record.steps)
         forms = [step.options.form for step in saga.steps if self._can_roll_back(step)]
-        spare = timeout_of(saga) - sum((each.sleep.ToTimedelta() for each in forms), timedelta())
+        spare = timeout_of(saga) - sum((form.sleep.ToTimedelta() for form in forms), timedelta())
         self._short_timeout = spare.total_seconds() < SHORT_TIMEOUT_S
 
     def baseline(self) -> FaultCase:
@@ -199,11 +199,11 @@ class Cases:
             return False
         if step.options.best_effort or step.continues_on_timeout:
             return bool(unseen)
-        return self._can_reject(step) and any(each.begins_once_compensated for each in unseen)
+        return self._can_reject(step) and any(unseen_step.begins_once_compensated for unseen_step in unseen)
 
     def _of_step(self, step: AnyStep) -> Iterator[FaultCase]:
         # A rejection whose reply is lost may prove nothing. The saga then rolls back instead of going on.
-        in_doubt = any(self._rejected(each) and _may_overlap(each, step) for each in self._ran)
+        in_doubt = any(self._rejected(other) and _may_overlap(other, step) for other in self._ran)
         for case in self._by_form(step):
             if self._end != COMMITTED:
                 yield replace(case, ends=BACK | {self._end})
@@ -376,14 +376,14 @@ class Cases:
 
     def any_rollback(self) -> InjectorFactory | None:
         """Return the faults that force the earliest rollback, or None if no step can be rejected."""
-        refusing = [each for each in self._ran if self._can_reject(each)]
-        refusing = [each for each in refusing if self._surely_runs(each)] or refusing
+        refusing = [step for step in self._ran if self._can_reject(step)]
+        refusing = [other for other in refusing if self._surely_runs(other)] or refusing
         return rejection_of(refusing[0]) if refusing else None
 
     def _rolled_back(self, step: AnyStep) -> InjectorFactory:
         """Force a rollback after `step`: the last dependent step that can reject does, or `step` soft-aborts."""
-        later = [each for each in self._ran if step.name in ancestors_of(each.after) and self._can_reject(each)]
-        refusing = [each for each in later if self._surely_runs(each)]
+        later = [other for other in self._ran if step.name in ancestors_of(other.after) and self._can_reject(other)]
+        refusing = [other for other in later if self._surely_runs(other)]
         if not step.has_action:
             refusing = refusing or later
         abort = faults.AbortAtCommit if child_of(step) else faults.SoftAbort
@@ -409,7 +409,7 @@ class Cases:
         """Whether the saga can still roll back when this step is called."""
         if step.begins_once_compensated or step.kind is StepKind.RETRIABLE:
             return False
-        passed = {each.name for each in self._saga.steps if each.kind in (StepKind.PIVOT, StepKind.RETRIABLE)}
+        passed = {other.name for other in self._saga.steps if other.kind in (StepKind.PIVOT, StepKind.RETRIABLE)}
         return not passed & ancestors_of(step.after)
 
     def _survives(self, step: AnyStep, fault: FaultKind) -> bool:
@@ -418,7 +418,7 @@ class Cases:
         Losing the write of an intent also loses the results of the preceding steps, which share that write.
         """
         concerned = (step, *step.after) if fault is catalogue.KILLED_BEFORE_INTENT else (step,)
-        return all(self._outlasts_faults(each) for each in concerned)
+        return all(self._outlasts_faults(other) for other in concerned)
 
     def _outlasts_faults(self, step: AnyStep) -> bool:
         """Whether this step is sure to retry until a transient fault ends."""

@@ -64,12 +64,12 @@ def members_of(sagas: object, inputs: Sequence[object] | None) -> tuple[Member, 
     given: object = sagas if inputs is None else inputs
     if not isinstance(given, list | tuple) or len(items := cast("Sequence[object]", given)) < 2:
         raise DefinitionError(f"a concurrent matrix needs a list of at least two inputs or sagas, got {given!r}")
-    members = items if inputs is None else [(saga, each) for each in items]
-    for each in members:
-        is_program = callable(each) and not issubclass(type(each), Saga)
-        pair = cast("tuple[object, ...]", each) if issubclass(type(each), tuple) else ()
+    members = items if inputs is None else [(saga, item) for item in items]
+    for member in members:
+        is_program = callable(member) and not issubclass(type(member), Saga)
+        pair = cast("tuple[object, ...]", member) if issubclass(type(member), tuple) else ()
         if not (is_program or (len(pair) == 2 and isinstance(pair[0], Saga))):
-            raise DefinitionError(f"expected a (saga, input) pair or a client-driven program, got {each!r}")
+            raise DefinitionError(f"expected a (saga, input) pair or a client-driven program, got {member!r}")
     return cast("tuple[Member, ...]", tuple(members))
 
 
@@ -99,7 +99,7 @@ class ConcurrentSagas:
         self._members = members
         self._world = world
         self._environment = environment
-        sagas = [pair[0] for each in members if (pair := _pair(each)) is not None]
+        sagas = [pair[0] for member in members if (pair := _pair(member)) is not None]
         self.name = name or (sagas[0].name if sagas else "saga")
         self._spec = MatrixSpec(
             Recording(self.name), None, cast("WorldMaker", world), traits_of(forbid), signals, metadata
@@ -189,7 +189,10 @@ class ConcurrentSagas:
             results[0][1],
             case=case,
             end="; ".join(f"{saga_id} {result.end}" for saga_id, result in results),
-            findings=(*(f"{saga_id}: {each}" for saga_id, result in results for each in result.findings), *findings),
+            findings=(
+                *(f"{saga_id}: {finding}" for saga_id, result in results for finding in result.findings),
+                *findings,
+            ),
             met=all(result.met for _, result in results),
             warnings=(*(text for _, result in results for text in result.warnings), *warnings),
             notes=(ONE_WRITER,) if scheduler.uses_sqlite else (),

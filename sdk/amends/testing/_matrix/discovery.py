@@ -41,7 +41,7 @@ class Recorder:
 
     def record(self, case: FaultCase) -> Record:
         """Return the record of a run of this case without its own fault."""
-        key = (case.scenario, *(each.identity for each in case.setup()))
+        key = (case.scenario, *(part.identity for part in case.setup()))
         if key not in self._records:
             self._records[key] = self._run(replace(case, troubles=case.setup))
         return self._records[key]

@@ -56,8 +56,8 @@ def below(path: str, make: Callable[[], tuple[Injector, ...]]) -> Callable[[], t
 
     def aimed() -> tuple[Injector, ...]:
         injectors = make()
-        for each in injectors:
-            each.at = (path + each.at[0], each.at[1])
+        for injector in injectors:
+            injector.at = (path + injector.at[0], injector.at[1])
         return injectors
 
     return aimed
@@ -65,15 +65,19 @@ def below(path: str, make: Callable[[], tuple[Injector, ...]]) -> Callable[[], t
 
 def with_path(site: WriteSite, path: str) -> WriteSite:
     """Return a write with its steps named as a case names them."""
-    return replace(site, changes=tuple(replace(each, step=path + each.step) for each in site.changes)) if path else site
+    return (
+        replace(site, changes=tuple(replace(change, step=path + change.step) for change in site.changes))
+        if path
+        else site
+    )
 
 
 def signal_steps(saga: Saga[Any, Any]) -> Iterator[tuple[str, Step[Any, Any]]]:
     """Yield the waits of a saga and its descendants by their keys in `signals=`, such as "shipment.delivered"."""
-    for each in (family := [saga]):  # the list grows
-        for step in (*each.steps, *each.steps_once_compensated):
+    for member in (family := [saga]):  # the list grows
+        for step in (*member.steps, *member.steps_once_compensated):
             if step.options.signal_class:
-                yield step.name if each is saga else f"{each.name}.{step.name}", step
+                yield step.name if member is saga else f"{member.name}.{step.name}", step
             for child in filter(None, (call.method.child for call in calls_of(step))):
                 if child.saga not in family:
                     family.append(child.saga)

@@ -392,8 +392,8 @@ class _WriteInjector(Injector, ABC):
     def _matches(self, site: WriteSite) -> bool:
         announced = self._moment in _ANNOUNCED
         return any(
-            (each.step, each.direction) == self.at and announced is (each.state == "PENDING" and each.begins)
-            for each in site.changes
+            (change.step, change.direction) == self.at and announced is (change.state == "PENDING" and change.begins)
+            for change in site.changes
         ) and self.fires(*self.at)
 
     async def before_write(self, controls: Controls, site: WriteSite) -> None:

@@ -176,7 +176,9 @@ def _newest_first(seen: History) -> Iterator[str]:
 
 def _children_end_first(seen: History) -> Iterator[str]:
     for step in seen.saga.steps:
-        children = [call for each in (ACTION, COMPENSATION) for call in seen.of(step.name, each) if call.is_child]
+        children = [
+            call for direction in (ACTION, COMPENSATION) for call in seen.of(step.name, direction) if call.is_child
+        ]
         undos = [call for name in sorted(ancestors_of(step.after)) for call in seen.of(name, COMPENSATION)]
         for child, undo in product(children, undos):
             if child.order < undo.order < (child.end_order or math.inf):

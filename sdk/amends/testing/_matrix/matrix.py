@@ -118,7 +118,7 @@ class FaultMatrix(Generic[In, Out]):
         for number, scenario in enumerate(self.scenarios):
             if type(scenario) is not Scenario:
                 raise DefinitionError(f"scenarios= takes Scenario objects, got {type(scenario).__name__}")
-            if any(each.name == scenario.name for each in self.scenarios[:number]):
+            if any(other.name == scenario.name for other in self.scenarios[:number]):
                 raise DefinitionError(f"two scenarios are named {scenario.name!r}")
             self._check_scenario(scenario)
         waits = dict(signal_steps(saga))
@@ -265,7 +265,7 @@ class FaultMatrix(Generic[In, Out]):
         if name not in found:
             found = {case.name: case for case in self.cases()}
         if name not in found:
-            near = [each for each in found if each.split("/")[:2] == name.split("/")[:2]]
+            near = [other for other in found if other.split("/")[:2] == name.split("/")[:2]]
             raise LookupError(
                 f"the matrix of {self.saga.name!r} has no case {name!r}; it has: {', '.join(near or found)}"
             )
@@ -333,7 +333,7 @@ class FaultMatrix(Generic[In, Out]):
             result = run_with_races(found, lambda: run_once(found), seed=seed)
         if not result.consistent and (runs > 1 or isinstance(found, LateCases)):
             # A world that a fixture resets holds the data of this case's earlier runs. `no-fault` has its own test.
-            baseline = next(each for each in self._baselines() if each.scenario == found.scenario)
+            baseline = next(baseline for baseline in self._baselines() if baseline.scenario == found.scenario)
             if not run_once(baseline).consistent:
                 return replace(result, case=found, findings=(), met=False, skip_reason=NOT_RESET)
         return result
@@ -403,7 +403,7 @@ class FaultMatrix(Generic[In, Out]):
 
     def _baselines(self) -> list[FaultCase]:
         ends = {Committed: COMMITTED, Compensated: COMPENSATED, CompensationFailed: COMPENSATION_FAILED}
-        others = (baseline_of(self.saga.name, ends[each.expect], each.name) for each in self.scenarios)
+        others = (baseline_of(self.saga.name, ends[scenario.expect], scenario.name) for scenario in self.scenarios)
         return [baseline_of(self.saga.name), *others]
 
     @cached_property
@@ -424,7 +424,7 @@ class FaultMatrix(Generic[In, Out]):
             )
 
     def _scenario(self, case: FaultCase) -> Scenario[Any] | None:
-        return next((each for each in self.scenarios if each.name == case.scenario), None)
+        return next((scenario for scenario in self.scenarios if scenario.name == case.scenario), None)
 
     def _spec(self, case: FaultCase) -> MatrixSpec:
         spec = MatrixSpec(self.saga, self.input, self.world, self.forbid, self.signals, self.metadata)
@@ -466,7 +466,7 @@ class _ProgramMatrix(FaultMatrix[Any, None]):
         return ProgramCases(record)
 
     def _check_scenario(self, scenario: Scenario[Any]) -> None:
-        if any(each is not None for each in (scenario.input, scenario.signals, scenario.metadata)):
+        if any(option is not None for option in (scenario.input, scenario.signals, scenario.metadata)):
             raise DefinitionError(
                 f"scenario {scenario.name!r}: a client-driven saga has no input, signals or metadata; "
                 "pass program= or world="

@@ -109,17 +109,17 @@ class Explorer:
         calls = calls_of(self.cases(), self._recorder)
 
         def is_called(step: str, direction: str) -> bool:
-            aimed = (each for each in calls if _own_step(each.typical) == step)
-            return any(each.attempts for each in aimed if _own_direction(each.typical) == direction)
+            aimed = (call for call in calls if _own_step(call.typical) == step)
+            return any(case.attempts for case in aimed if _own_direction(case.typical) == direction)
 
         for name, step in self._steps.items():
             if name not in self._ran and not is_called(name, ACTION):
                 yield f"{name}/{ACTION}"
             if step.kind is StepKind.COMPENSATABLE and not is_called(name, COMPENSATION):
                 yield f"{name}/{COMPENSATION}"
-        inner = [each for each in calls if "~" in each.typical.step and each.typical.call in (ACTION, COMPENSATION)]
-        ran = {(each.typical.step, each.typical.call) for each in inner if each.attempts}
-        yield from sorted(map("/".join, {(each.typical.step, each.typical.call) for each in inner} - ran))
+        inner = [call for call in calls if "~" in call.typical.step and call.typical.call in (ACTION, COMPENSATION)]
+        ran = {(case.typical.step, case.typical.call) for case in inner if case.attempts}
+        yield from sorted(map("/".join, {(case.typical.step, case.typical.call) for case in inner} - ran))
 
     def _follow_rejections(self, root: _Path) -> None:
         """Reject each step in turn, breadth first, and add the cases of the steps that this leads to."""
@@ -131,7 +131,7 @@ class Explorer:
             record = self._recorder.record(path.start)
             cases = self._cases_for(record)
             for position, step in enumerate(record.steps[path.first :], path.first):
-                unseen = [each for each in record.all_steps if _identity(each) not in self._covered]
+                unseen = [step for step in record.all_steps if _identity(step) not in self._covered]
                 if not cases.may_branch_at(step, unseen):
                     continue
                 if len(path.start.rejections) == MAX_REJECTIONS:
@@ -160,7 +160,7 @@ class Explorer:
             return start, []
         start = replace(start, known_steps=record.known_steps)
         cases = self._cases_for(record)
-        new = [each for each in cases.steps() if _identity(each) not in self._covered]
+        new = [step_cases for step_cases in cases.steps() if _identity(step_cases) not in self._covered]
         baseline = [_on_path(cases.baseline(), start)] if new or not record.consistent else []
         self._add([*baseline, *self._placed(cases.following(new), start, record)], record, new)
         return start, new
@@ -225,7 +225,7 @@ def _on_path(case: FaultCase, start: FaultCase) -> FaultCase:
 def _calls(step: AnyStep) -> Hashable:
     """Identify the handlers that a step calls."""
     calls = (step.action if step.has_action else None, step.compensation, step.lookup)
-    return (step.kind, *(each and each.call.method.full_name for each in calls))
+    return (step.kind, *(call and call.call.method.full_name for call in calls))
 
 
 def _identity(step: AnyStep) -> Hashable:

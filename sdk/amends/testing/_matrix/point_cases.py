@@ -72,18 +72,18 @@ def _error_path_cases(call: Call, first: PointSpec, known: set[str], branches: s
     firsts = [first]
     if len(_by_point(attempts[:1]).get(first.point, ())) > first.number:
         firsts.append(replace(first, persistent=True))
-    for each in firsts:
-        failed = call.after(_injectors(call, each))
+    for first_visit in firsts:
+        failed = call.after(_injectors(call, first_visit))
         found = {name: visits[:1] for name, visits in _by_point(failed.visits).items() if name not in known}
         known = known | set(found)
         for visits in found.values():
             for spec in _specs(visits, ""):
-                yield _case(failed, spec, first=each)
+                yield _case(failed, spec, first=first_visit)
         succeeded = [SUCCEEDED in attempt.replies for attempt in failed.attempts]
         branch = tuple((visit.point.name, visit.returned) for visits in failed.visits for visit in visits)
         if any(succeeded if found else succeeded[:1]) and branch not in branches:
             branches.add(branch)
-            yield from _fallback_cases(call, each)
+            yield from _fallback_cases(call, first_visit)
 
 
 def _fallback_cases(call: Call, first: PointSpec) -> Iterator[FaultCase]:

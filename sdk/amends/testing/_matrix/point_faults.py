@@ -197,7 +197,7 @@ class PointWatcher:
     def __init__(self, injectors: Sequence[Injector], is_over: Callable[[], bool], requests: KeyedRequests) -> None:
         self._requests = requests
         self.errors: list[BaseException] = []
-        self._faults = [each for each in injectors if isinstance(each, PointFault)]
+        self._faults = [injector for injector in injectors if isinstance(injector, PointFault)]
         self._is_over = is_over
         self.program_visits: list[Visit] = []
         self._has_saga: Callable[[], bool] = bool
@@ -241,7 +241,7 @@ class PointWatcher:
     def _callers(self, own: _Caller | None) -> list[_Caller]:
         if own is not None and own in self._running:
             return [own] if own.at != PROGRAM or self._has_saga() else []
-        handlers = [each for each in self._running if each.at != PROGRAM]
+        handlers = [visit for visit in self._running if visit.at != PROGRAM]
         return handlers or ([own] if own is not None else self._running[-1:] if self._has_saga() else [])
 
     def _reach(self, point: Point) -> AfterEffect | None:

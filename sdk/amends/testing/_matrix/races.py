@@ -65,7 +65,7 @@ class Search:
 
 def race_of(case: FaultCase) -> Race | None:
     """Return the injector that makes two of a case's requests race, if it has one."""
-    return next((each for each in case.troubles() if isinstance(each, Race)), None)
+    return next((trouble for trouble in case.troubles() if isinstance(trouble, Race)), None)
 
 
 def run_with_races(case: FaultCase, run: Callable[[], Result], *, seed: int) -> Result:

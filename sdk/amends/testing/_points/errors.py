@@ -64,9 +64,9 @@ class PointErrors:
 
 def _listed(argument: str, errors: object) -> tuple[Error, ...]:
     found = tuple(cast("Sequence[object]", errors)) if isinstance(errors, (list, tuple, set, frozenset)) else (errors,)
-    for each in found:
-        if not (isinstance(each, Exception) or (isinstance(each, type) and issubclass(each, Exception))):
-            raise TypeError(f"{argument}= takes an exception class or instance, or a list of them, got {each!r}")
+    for error in found:
+        if not (isinstance(error, Exception) or (isinstance(error, type) and issubclass(error, Exception))):
+            raise TypeError(f"{argument}= takes an exception class or instance, or a list of them, got {error!r}")
     return cast("tuple[Error, ...]", tuple(sorted(found, key=repr)) if isinstance(errors, (set, frozenset)) else found)
 
 

@@ -59,7 +59,7 @@ class Wrapping:
     @property
     def leads_to_point(self) -> bool:
         """Whether `methods` names something below this object."""
-        return any(each.startswith(".".join((*self.path, ""))) for each in self.methods or ())
+        return any(method.startswith(".".join((*self.path, ""))) for method in self.methods or ())
 
     def reach(self) -> AfterEffect | None:
         """Report a call of this object."""
@@ -213,14 +213,16 @@ def _has_calls(value: object) -> bool:
     if callable(value):
         return True
     if isinstance(value, SimpleNamespace):
-        return any(isinstance(each, SimpleNamespace) or _has_calls(each) for each in vars(value).values())
+        return any(
+            isinstance(attribute, SimpleNamespace) or _has_calls(attribute) for attribute in vars(value).values()
+        )
     if isinstance(value, ModuleType):
         return not _is_standard(value.__name__)
     if _has_methods(type(value), _is_method_or_property):
         return True
     # A namespace without methods, such as the `chat` of `client.chat.completions.create`.
     children = () if _is_data(type(value)) else getattr(value, "__dict__", {}).values()
-    return any(inspect.isroutine(each) or _has_methods(_type_of(each), inspect.isroutine) for each in children)
+    return any(inspect.isroutine(child) or _has_methods(_type_of(child), inspect.isroutine) for child in children)
 
 
 def _is_method_or_property(member: object) -> bool:

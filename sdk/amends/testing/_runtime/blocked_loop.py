@@ -95,10 +95,10 @@ class LoopWatch:
         others = thread_frames()
         now_s = time.monotonic()
         frame = others.pop(self._thread, None)
-        if frame is None or any(module_of(each).startswith(DEBUGGERS) for each in callers(frame)):
+        if frame is None or any(module_of(caller).startswith(DEBUGGERS) for caller in callers(frame)):
             self._iteration_since_s = now_s
             return ""
-        working = (thread for thread, each in others.items() if not waits_for_lock(each))
+        working = (thread for thread, frame in others.items() if not waits_for_lock(frame))
         may_be_released = any(thread not in self._older or is_in_pool(others[thread]) for thread in working)
         if self._position != (frame, frame.f_lasti) or may_be_released or not waits_for_lock(frame):
             self._position = (frame, frame.f_lasti)

@@ -21,8 +21,10 @@ class DaemonPool(ThreadPool):
         """See `concurrent.futures.Executor`. The wait ends early if the remaining threads all wait for a lock."""
         super().shutdown(wait=False, cancel_futures=cancel_futures)
         end_s = time.monotonic() + LONGEST_SHUTDOWN_S
-        while wait and (alive := [each for each in self._workers if each.is_alive()]) and time.monotonic() < end_s:
+        while (
+            wait and (alive := [worker for worker in self._workers if worker.is_alive()]) and time.monotonic() < end_s
+        ):
             alive[0].join(0.1)
             frames = thread_frames()
-            if alive[0] in frames and all(waits_for_lock(frames[each]) for each in alive if each in frames):
+            if alive[0] in frames and all(waits_for_lock(frames[ident]) for ident in alive if ident in frames):
                 return

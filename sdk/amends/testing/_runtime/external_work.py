@@ -83,7 +83,7 @@ class Threads:
     @property
     def has_workers(self) -> bool:
         """Whether a thread has been seen to wait for a job."""
-        return any(each.is_alive() for each in self._workers)
+        return any(worker.is_alive() for worker in self._workers)
 
     def observe(self, activity: Activity, is_awaited: Callable[[], bool]) -> None:
         """Add the threads to `activity`.
@@ -106,7 +106,9 @@ class Threads:
             before = states
             frames = thread_frames()
             states = {thread: _state(thread, frame) for thread, frame in frames.items()}
-            activity.running.update(each for each, state in states.items() if not state or state != before.get(each))
+            activity.running.update(
+                thread for thread, state in states.items() if not state or state != before.get(thread)
+            )
             self._settled = {} if activity.running else dict(states)
         for thread, frame in frames.items():
             self._classify(thread, frame, activity, is_awaited)
@@ -117,7 +119,7 @@ class Threads:
     ) -> None:
         wait = _wait_at(frame.f_code, frame.f_lasti)
         is_running = thread in activity.running
-        wants_job = wait is _Wait.QUEUE or any(module_of(each) == "queue" for each in callers(frame)[1:2])
+        wants_job = wait is _Wait.QUEUE or any(module_of(caller) == "queue" for caller in callers(frame)[1:2])
         if wants_job and not is_running:
             self._workers.add(thread)
         if wait is _Wait.TIMED and wants_job and not is_in_pool(frame):
@@ -160,7 +162,7 @@ def _is_starting_thread(frame: FrameType) -> bool:
     """`Thread.start` waits for the new thread, which cannot be observed before it has run."""
     if module_of(frame) != "threading":
         return False
-    return any(each.f_code.co_name == "start" and module_of(each) == "threading" for each in callers(frame)[:3])
+    return any(caller.f_code.co_name == "start" and module_of(caller) == "threading" for caller in callers(frame)[:3])
 
 
 def waits_for_lock(frame: FrameType) -> bool:
@@ -170,7 +172,7 @@ def waits_for_lock(frame: FrameType) -> bool:
 
 def is_in_pool(frame: FrameType) -> bool:
     """Whether a frame runs in a thread pool."""
-    return any(module_of(each) in POOL_MODULES for each in callers(frame))
+    return any(module_of(caller) in POOL_MODULES for caller in callers(frame))
 
 
 def _has_lost_callers(frame: FrameType) -> bool:
@@ -191,19 +193,21 @@ def _wait_at(code: CodeType, offset: int) -> _Wait:
     """
     if code is threading.Thread.join.__code__:  # Before Python 3.13, it calls `lock.acquire(block, timeout)`.
         return _Wait.TIMED
-    done = [each for each in dis.get_instructions(code) if each.offset <= offset]
+    done = [instruction for instruction in dis.get_instructions(code) if instruction.offset <= offset]
     if done and done[-1].opname == "BEFORE_WITH":
         return _Wait.LOCK
     has_timeout = False
-    for each in reversed(done):
-        if each.opname in ("LOAD_METHOD", "LOAD_ATTR", "LOAD_SPECIAL"):
-            wait = _BLOCKING_METHODS.get(each.argrepr if each.opname == "LOAD_SPECIAL" else each.argval, _Wait.OTHER)
+    for instruction in reversed(done):
+        if instruction.opname in ("LOAD_METHOD", "LOAD_ATTR", "LOAD_SPECIAL"):
+            wait = _BLOCKING_METHODS.get(
+                instruction.argrepr if instruction.opname == "LOAD_SPECIAL" else instruction.argval, _Wait.OTHER
+            )
             return _Wait.TIMED if has_timeout and wait is not _Wait.OTHER else wait
-        if each.opname == "LOAD_CONST" and (each.argval is True or isinstance(each.argval, tuple)):
+        if instruction.opname == "LOAD_CONST" and (instruction.argval is True or isinstance(instruction.argval, tuple)):
             continue  # block=True, or the names of keyword arguments
-        if each.opname.startswith(("LOAD_FAST", "LOAD_CONST", "LOAD_SMALL_INT")):
+        if instruction.opname.startswith(("LOAD_FAST", "LOAD_CONST", "LOAD_SMALL_INT")):
             has_timeout = True
-        elif each.opname not in _CALL_PARTS:
+        elif instruction.opname not in _CALL_PARTS:
             break
     return _Wait.OTHER
 
@@ -264,9 +268,9 @@ class Descriptors:
             return
         keys = [key for key in self._watched.values() if key.fd not in self._own]
         sockets = {key.fd: found for key in keys if (found := _socket(key.fd)) is not None}
-        servers = {_port(each.local) for each in sockets.values() if each.is_server}
-        addresses = {each.local for each in sockets.values() if each.local}
-        followed = {descriptor for each, descriptor in self._transports.items() if not each.is_closing()}
+        servers = {_port(open_socket.local) for open_socket in sockets.values() if open_socket.is_server}
+        addresses = {open_socket.local for open_socket in sockets.values() if open_socket.local}
+        followed = {descriptor for transport, descriptor in self._transports.items() if not transport.is_closing()}
         for key in keys:
             found = sockets.get(key.fd)
             if key.fd in self.grpc:

@@ -156,7 +156,7 @@ def _write_site(write: LedgerWrite) -> WriteSite:
         for intent in write.intents
         if not intent.waits_for
     )
-    queued = (each for each in write.intents if each.waits_for)
+    queued = (intent for intent in write.intents if intent.waits_for)
     parent = write.saga.links and write.saga.links.parent
     return WriteSite(
         saga_id=write.saga.id,
@@ -165,6 +165,8 @@ def _write_site(write: LedgerWrite) -> WriteSite:
         verb=write.verb,
         parent_saga_id=parent.saga_id if parent else "",
         parent_call=(parent.step, Direction(parent.direction.value.lower())) if parent and parent.step else None,
-        queued=tuple(f"{each.step}/{each.direction.value.lower()} waits for {each.waits_for}" for each in queued),
+        queued=tuple(
+            f"{intent.step}/{intent.direction.value.lower()} waits for {intent.waits_for}" for intent in queued
+        ),
         awaits_locks=awaits_locks(write.saga),
     )

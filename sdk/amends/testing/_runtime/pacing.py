@@ -232,8 +232,8 @@ class Pacer:
         """Record that a handler starts. Sleeps of other tasks that began earlier are not on its behalf."""
         if not self.calls:
             self._timers = [
-                _Timer(each.handle, each.span, each.call, each.is_timeout, is_periodic=True)
-                for each in self._live_timers()
+                _Timer(timer.handle, timer.span, timer.call, timer.is_timeout, is_periodic=True)
+                for timer in self._live_timers()
             ]
         self.calls.append(call)
         self._has_served = True
@@ -268,7 +268,7 @@ class Pacer:
 
     def _has_timer_fired(self) -> bool:
         now_s = self._loop.time() + 1e-6
-        return len(self._timers) > FEW_TIMERS or any(each.span.end_s <= now_s for each in self._timers)
+        return len(self._timers) > FEW_TIMERS or any(timer.span.end_s <= now_s for timer in self._timers)
 
     def _observe(self, *, has_turns: bool) -> bool:
         activity = self.activity = Activity()
@@ -283,7 +283,7 @@ class Pacer:
             self._find_services(activity, self._pause, has_turns=has_turns)
         activity.demote(self._services)
         activity.running -= self._spinning - activity.pending
-        activity.listeners = {each for each in activity.listeners if not self._is_mute(each)}
+        activity.listeners = {listener for listener in activity.listeners if not self._is_mute(listener)}
         if not (activity.pending or activity.running):
             self._pause = None
         elif self._pause is None:
@@ -327,8 +327,8 @@ class Pacer:
             return False
         timers = self._live_timers()
         spans = [call.span for call in self.calls if call.span is not None]
-        limit_s = min((each.begin_s + DEADLINE_SHARE * (each.end_s - each.begin_s) for each in spans), default=math.inf)
-        timeout_s = min((each.span.end_s for each in timers if each.is_timeout and each.call), default=math.inf)
+        limit_s = min((span.begin_s + DEADLINE_SHARE * (span.end_s - span.begin_s) for span in spans), default=math.inf)
+        timeout_s = min((timer.span.end_s for timer in timers if timer.is_timeout and timer.call), default=math.inf)
         for timer in timers:
             end_s = timer.span.end_s
             if not (timer.is_timeout or timer.is_periodic):
@@ -337,7 +337,7 @@ class Pacer:
                 continue
             else:
                 silence_s = TIMEOUT_SILENCE_S if timer.is_timeout or end_s >= timeout_s else BACKGROUND_SILENCE_S
-            is_only_waiting = not silence_s and not any(each.real_s > 0 for each in self._paced(when_s))
+            is_only_waiting = not silence_s and not any(timer.real_s > 0 for timer in self._paced(when_s))
             if is_only_waiting or (pause.silent_s >= max(silence_s, end_s - pause.begin_s)):
                 return True
         return False
@@ -349,8 +349,8 @@ class Pacer:
         if not (self.calls or self.activity.listeners):
             return 0.0
         paced = list(self._paced(when_s))
-        real_s = max((each.real_s for each in paced), default=0.0)
-        if real_s <= 0 and any(each.is_deadline for each in paced):
+        real_s = max((timer.real_s for timer in paced), default=0.0)
+        if real_s <= 0 and any(timer.is_deadline for timer in paced):
             self._mute |= self.activity.listeners
         return real_s
 
@@ -371,7 +371,7 @@ class Pacer:
 
     def is_deadlocked(self, call: Call) -> bool:
         """Whether a handler waits for a future that no timer and no pending work will complete."""
-        sleeps = (each for each in self._live_timers() if not each.is_timeout and each.call is not self.main)
+        sleeps = (timer for timer in self._live_timers() if not timer.is_timeout and timer.call is not self.main)
         is_held = call in self._held_calls.values()
         return call.awaits_own_future and not (is_held or self.activity.pending or any(sleeps))
 
@@ -383,7 +383,7 @@ class Pacer:
 
     def _live_timers(self) -> list[_Timer]:
         now_s = self._loop.time()
-        self._timers = [each for each in self._timers if each.span.end_s > now_s and not each.handle.cancelled()]
+        self._timers = [timer for timer in self._timers if timer.span.end_s > now_s and not timer.handle.cancelled()]
         return self._timers
 
     def _is_awaited(self) -> bool:
@@ -397,7 +397,7 @@ class Pacer:
         if self._has_served and module_of(frames[-1]) not in _PRIMITIVES and not self.main.awaits_own_future:
             return True
         modules = (module_of(frame) for frame in reversed(frames))
-        return next((each for each in modules if not each.startswith("asyncio.")), "").startswith(_OWN_PACKAGES)
+        return next((module for module in modules if not module.startswith("asyncio.")), "").startswith(_OWN_PACKAGES)
 
     def _has_been_silent(self, real_s: float) -> bool:
         return self._pause is not None and not self.activity.running and self._pause.silent_s >= real_s
@@ -437,7 +437,7 @@ class Pacer:
         return _unanswered_s.get(source, 0.0) >= BACKGROUND_SILENCE_S
 
     def _older_listeners(self) -> Iterator[threading.Thread]:
-        return (each for each in self._threads.older if each in self.activity.listeners)
+        return (thread for thread in self._threads.older if thread in self.activity.listeners)
 
     def _paced(self, when_s: float) -> Iterator[_Paced]:
         """Yield the timeouts of the calls that may be waiting for something in real time."""
@@ -447,10 +447,10 @@ class Pacer:
                 continue
             if call is self.main and self._is_main_idle():
                 continue
-            timers = [each for each in self._live_timers() if each.call is call]
-            if not call.is_polling and any(not each.is_timeout for each in timers):
+            timers = [timer for timer in self._live_timers() if timer.call is call]
+            if not call.is_polling and any(not timer.is_timeout for timer in timers):
                 continue
-            spans = [each.span for each in timers if each.is_timeout]
+            spans = [timer.span for timer in timers if timer.is_timeout]
             if call.span is not None and (call is not self.main or call.awaits_own_future):
                 spans.append(call.span)
             for span in spans:

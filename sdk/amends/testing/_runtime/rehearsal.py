@@ -382,7 +382,7 @@ class Rehearsal:
 
     def _check_coordinator(self) -> None:
         """Raise if the coordinator stopped and will not be replaced."""
-        gone = next((each.what for each in self.journal if isinstance(each.what, CoordinatorFailed)), None)
+        gone = next((entry.what for entry in self.journal if isinstance(entry.what, CoordinatorFailed)), None)
         if gone is not None and not gone.saga_id:
             raise CoordinatorFailedError(f"{gone}\n{self.timeline()}")
 
@@ -446,7 +446,9 @@ def is_settled(store: MemoryStore, saga_id: str) -> bool:
     saga = record.stored.saga
     if saga.dead_letters and (saga.plan.on_dead_letter or (saga.links and saga.links.handler)):
         has_started_all = saga.links is not None and saga.links.notified == len(saga.dead_letters)
-        if not (has_started_all and all(is_settled(store, each) for each in _handler_sagas(store, saga_id))):
+        if not (
+            has_started_all and all(is_settled(store, handler_id) for handler_id in _handler_sagas(store, saga_id))
+        ):
             return False
     calls = [intent for intent in saga.intents if intent.awaits_child] if saga.plan.child_call_count else []
     if not all(call.last_error and not call.in_flight and _is_blocked(store, call.child_id) for call in calls):
@@ -471,7 +473,7 @@ def _is_blocked(store: MemoryStore, child_id: str) -> bool:
 def _handler_sagas(store: MemoryStore, saga_id: str) -> list[str]:
     sagas = (record.stored.saga for record in store.records.values())
     parents = ((saga.id, saga.links and saga.links.parent) for saga in sagas)
-    return [each for each, parent in parents if parent and parent.saga_id == saga_id and not parent.step]
+    return [child_id for child_id, parent in parents if parent and parent.saga_id == saga_id and not parent.step]
 
 
 TARGET = "rehearsal:7070"

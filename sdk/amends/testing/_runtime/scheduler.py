@@ -198,7 +198,7 @@ class Scheduler:
 
     async def begin(self, lane: Lane, turn: Callable[[], Awaitable[None]]) -> None:
         """Wait for a handler's turn, unless another lane's thread or socket may keep the loop from becoming idle."""
-        if any(each.stalled or (each.waiters and each.points[-1].place) for each in self.lanes):
+        if any(other.stalled or (other.waiters and other.points[-1].place) for other in self.lanes):
             return
         lane.starting += 1
         try:
@@ -219,8 +219,8 @@ class Scheduler:
         with self._lock:
             self.transactions.forget(lane.number)
             self._sleep_left_s = SLEEP_S
-            for each in self.lanes:
-                each.stalled = False
+            for other in self.lanes:
+                other.stalled = False
             self.moved()
 
     def finish(self, lane: Lane) -> None:
@@ -260,13 +260,13 @@ class Scheduler:
 
     def _others(self, lane: Lane) -> list[Lane]:
         others = (*self.lanes[lane.number + 1 :], *self.lanes[: lane.number])
-        return [each for each in others if not each.finished]
+        return [other for other in others if not other.finished]
 
     def _after(self, lane: Lane) -> Lane | None:
-        return next((each for each in self._others(lane) if not each.stalled), None)
+        return next((other for other in self._others(lane) if not other.stalled), None)
 
     def _stall(self, lane: Lane) -> None:
-        paused = [each for each in self._others(lane) if each.waiters]
+        paused = [other for other in self._others(lane) if other.waiters]
         if paused:
             other = min(paused, key=lambda each: each.stalled)
             lane.stalled = True

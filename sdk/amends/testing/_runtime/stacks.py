@@ -52,13 +52,15 @@ def _without_gc() -> Generator[None]:
 
 def thread_frames() -> dict[threading.Thread, FrameType]:
     """Return the innermost frame of every other thread, except watchdogs."""
-    others = [each for each in threading.enumerate() if each.name != WATCHDOG and each.ident != threading.get_ident()]
+    others = [
+        thread for thread in threading.enumerate() if thread.name != WATCHDOG and thread.ident != threading.get_ident()
+    ]
     if not others:
         return {}
     with _without_gc():
         frames = sys._current_frames()  # noqa: SLF001  # pyright: ignore[reportPrivateUsage] - documented
     frames.pop(threading.get_ident(), None)  # this frame would refer to itself
-    return {each: frames[each.ident] for each in others if each.ident in frames}
+    return {thread: frames[thread.ident] for thread in others if thread.ident in frames}
 
 
 def callers(frame: FrameType | None) -> list[FrameType]:

@@ -122,7 +122,7 @@ class _LaneCoroutine(Coroutine[Any, Any, Any]):
         chain = list(_awaiting(self._inner))
         frames = [frame for _, frame in chain]
         self._place = _place(frames)
-        callees = [each for (_, caller), (each, _) in pairwise(chain) if (_line(caller),) == self._place[-1:]]
+        callees = [frame for (_, caller), (frame, _) in pairwise(chain) if (_line(caller),) == self._place[-1:]]
         self._continues = bool(callees) and self._callee() is callees[-1]
         self._callee = ref(callees[-1]) if callees else object
         if awaited is not None and frames and frames[-1].f_code is asyncio.sleep.__code__:
@@ -201,7 +201,7 @@ def _pause(lane: Lane | None, frame: FrameType, *, sleeps: bool = False) -> None
     if lane is None or lane.finished or running_loop() is not None:
         return
     frames = list(_calling(frame))[::-1]
-    if all(each.f_code.co_name != "<module>" for each in frames):  # an import happens only in the first run
+    if all(outer.f_code.co_name != "<module>" for outer in frames):  # an import happens only in the first run
         lane.scheduler.pause_thread(lane, _place(frames) or IN_SDK, sleeps=sleeps)
 
 
