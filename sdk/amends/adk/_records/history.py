@@ -26,12 +26,13 @@ RUNNING = "running"
 
 def active_events(events: Sequence[Event]) -> list[Event]:
     """Drop the events that `Runner.rewind_async` has undone."""
-    first: dict[str, int] = {}
+    first_numbers: dict[str, int] = {}
     kept: list[tuple[int, Event]] = []
     for number, event in enumerate(events):
-        first.setdefault(event.invocation_id, number)
+        first_numbers.setdefault(event.invocation_id, number)
         if target := event.actions.rewind_before_invocation_id:
-            kept = [entry for entry in kept if entry[0] < first.get(target, number)]
+            undone_from = first_numbers.get(target, number)
+            kept = [(position, earlier) for position, earlier in kept if position < undone_from]
         else:
             kept.append((number, event))
     return [event for _, event in kept]
@@ -64,7 +65,8 @@ def is_sequence(node: object) -> bool:
 
 def ancestors(agent: BaseAgent) -> Iterable[BaseAgent]:
     while (parent := agent.parent_agent) is not None:
-        if not isinstance(agent := parent, Link):
+        agent = parent
+        if not isinstance(agent, Link):
             yield agent
 
 
@@ -77,12 +79,16 @@ def descendants(agents: Iterable[BaseAgent]) -> Iterable[BaseAgent]:
 
 def writes(event: Event, key: str) -> bool:
     metadata = event.custom_metadata or {}
-    return key in (*event.actions.state_delta, *metadata.get(TEMPORARY, ())) and key not in metadata.get(RESTORED, ())
+    is_changed = key in event.actions.state_delta or key in metadata.get(TEMPORARY, ())
+    return is_changed and key not in metadata.get(RESTORED, ())
+
+
+def parts_of(content: types.Content | None) -> list[types.Part]:
+    return (content.parts or []) if content else []
 
 
 def text_of(event: Event) -> str:
-    parts = (event.content.parts or []) if event.content else []
-    return "".join(part.text for part in parts if part.text and not part.thought)
+    return "".join(part.text for part in parts_of(event.content) if part.text and not part.thought)
 
 
 @dataclass(slots=True, eq=False)
@@ -132,42 +138,45 @@ def tool_calls(events: Sequence[Event]) -> list[ToolCall]:
         for response in event.get_function_responses():
             _respond(by_id.get(response.id, []), response, event, calls)
         for call in event.get_function_calls():
-            calls.append(added := ToolCall(event, call))
+            added = ToolCall(event, call)
+            calls.append(added)
             if added.is_question:
-                same_branch = [
-                    target for target in by_id.get(target_id(call), []) if target.event.branch == event.branch
-                ]
+                targets = by_id.get(target_id(call), [])
+                same_branch = [target for target in targets if target.event.branch == event.branch]
                 added.target = same_branch[-1] if same_branch else None
             if added.target is not None:
                 added.target.blocked = True
                 added.target.request = None
             by_id.setdefault(call.id, []).append(added)
     last_in_scope = {event.isolation_scope: event for event in events if event.isolation_scope and event.content}
-    for other in calls:
-        segments = (other.event.branch or "").split(".")
-        callers = (by_id.get(segment.rpartition(ID_MARK)[2]) for segment in segments if ID_MARK in segment)
-        other.caller = next((found[-1] for found in callers if found), None)
-        if not other.responded and (last := last_in_scope.get(other.call.id or "")):
-            other.chats = last.author != USER and not last.get_function_calls() and not last.get_function_responses()
+    for tool_call in calls:
+        segments = (tool_call.event.branch or "").split(".")
+        caller_ids = (segment.rpartition(ID_MARK)[2] for segment in segments if ID_MARK in segment)
+        tool_call.caller = next((by_id[call_id][-1] for call_id in caller_ids if call_id in by_id), None)
+        last = last_in_scope.get(tool_call.call.id or "")
+        if last and not tool_call.responded:
+            tool_call.chats = last.author != USER and not (last.get_function_calls() or last.get_function_responses())
     return calls
 
 
 def _respond(candidates: list[ToolCall], response: types.FunctionResponse, event: Event, calls: list[ToolCall]) -> None:
+    """Apply a response to the call that it is for. `candidates` are the calls with its id, oldest first."""
     if event.author == USER:  # The user answers only questions. A node reports a task's result under this name too.
         asked = [candidate for candidate in candidates if candidate.is_question or event.node_info.path]
         waiting = [call for call in asked if call.is_question and call.answer is None] or asked
         if waiting and not response.will_continue:
-            waiting[-1].responded = True
-            waiting[-1].answer = waiting[-1].answer or response
+            question = waiting[-1]
+            question.responded = True
+            question.answer = question.answer or response
     elif same_branch := [candidate for candidate in candidates if candidate.event.branch == event.branch]:
-        own = [call for call in same_branch if call.event.author == event.author]
-        found = (own or same_branch)[-1]
-        actions = event.actions
-        found.responded = True
-        found.blocked = response.id in (*actions.requested_tool_confirmations, *actions.requested_auth_configs)
-        questions = [call for call in calls if call.target is found]
-        found.blocked |= any(question.answer is None for question in questions)
-        found.request = response if response.id in actions.requested_tool_confirmations and not questions else None
+        same_author = [call for call in same_branch if call.event.author == event.author]
+        matched = (same_author or same_branch)[-1]
+        asks_confirmation = response.id in event.actions.requested_tool_confirmations
+        asks_credential = response.id in event.actions.requested_auth_configs
+        questions = [call for call in calls if call.target is matched]
+        matched.responded = True
+        matched.blocked = asks_confirmation or asks_credential or any(question.answer is None for question in questions)
+        matched.request = response if asks_confirmation and not questions else None
 
 
 @dataclass(slots=True)
@@ -189,28 +198,29 @@ class Record:
 
 def records(events: Iterable[Event], author: str) -> list[Record]:
     """List the sagas of the sequence named `author`. A run ends on the branch and at the node where it started."""
-    found: dict[str, Record] = {}
+    by_id: dict[str, Record] = {}
     latest: dict[tuple[str, str | None], Record] = {}
-    for event in (event for event in events if event.author == author):
+    for event in events:
+        if event.author != author:
+            continue
         delta = event.actions.state_delta
         place = (event.invocation_id, event.branch)
         metadata = event.custom_metadata or {}
+        is_running = delta.get("saga_status") == RUNNING and "saga_id" in delta
         # A later event can repeat the status, but only a start clears `saga_abort`.
-        if (
-            delta.get("saga_status") == RUNNING
-            and "saga_id" in delta
-            and ("saga_abort" in delta or delta["saga_id"] not in found)
-        ):
-            latest[place] = found[delta["saga_id"]] = Record(delta["saga_id"], event)
+        if is_running and ("saga_abort" in delta or delta["saga_id"] not in by_id):
+            started = Record(delta["saga_id"], event)
+            latest[place] = started
+            by_id[started.saga_id] = started
         # Earlier releases did not repeat the id beside the outcome.
-        record = found.get(delta.get("saga_id", "")) or latest.get(place)
+        record = by_id.get(delta.get("saga_id", "")) or latest.get(place)
         if record is not None and delta.get("saga_status", RUNNING) != RUNNING:
             record.decision = record.decision or event
             record.report = event
             record.ended = event.actions.agent_state is None and CONTINUES not in metadata
-        for saga_id in found.keys() & set(metadata.get(CLOSED, ())):
-            found[saga_id].ended = True
-    return list(found.values())
+        for saga_id in by_id.keys() & set(metadata.get(CLOSED, ())):
+            by_id[saga_id].ended = True
+    return list(by_id.values())
 
 
 @dataclass(slots=True)
@@ -263,18 +273,18 @@ class Progress:
         if event.actions.escalate:
             self.exits |= {ancestor.name for ancestor in ancestors(agent) if is_loop(ancestor)}
         if event.actions.end_of_agent:
-            self.ends[agent.name] += REPEATED not in (event.custom_metadata or {})
+            is_repeat = REPEATED in (event.custom_metadata or {})
+            self.ends[agent.name] += 0 if is_repeat else 1
             self.states.pop(agent.name, None)
             self.exits.discard(agent.name)
             self.returning.discard(agent.name)
             if getattr(agent, "mode", None) in (None, "chat"):
-                senders = takewhile(lambda each: isinstance(each, LlmAgent), ancestors(agent))
+                senders = takewhile(lambda ancestor: isinstance(ancestor, LlmAgent), ancestors(agent))
                 self.returning |= {sender.name for sender in senders if sender.name in self.states}
         elif event.actions.agent_state is not None:
             self.states[agent.name] = event.actions.agent_state
-            for descendant in descendants(
-                agent.sub_agents
-            ):  # They start afresh, for example in a loop's next iteration.
+            # The agents below start afresh, for example in a loop's next iteration.
+            for descendant in descendants(agent.sub_agents):
                 self.states.pop(descendant.name, None)
                 self.returning.discard(descendant.name)
                 del self.ends[descendant.name]
@@ -284,15 +294,18 @@ class Progress:
 
 def progress_in(events: Sequence[Event], agents: Mapping[str, BaseAgent]) -> Progress:
     progress = Progress()
-    for event in (event for event in events if event.author in agents):
+    for event in events:
+        if event.author not in agents:
+            continue
         progress.add(event, agents[event.author])
         for name in agents.keys() & _sequences_above(agents[event.author]):  # They record no state at their start.
             progress.states.setdefault(name, {})
     progress.ends.update(progress.returning)
     # Earlier releases let ADK end an agent that still waited.
     waiting = [agents.get(call.owner) for call in tool_calls(events) if call.is_open or call.is_unused]
-    for name in {member.name for agent in waiting if agent for member in (agent, *ancestors(agent))}:
-        del progress.ends[name]
+    for agent in filter(None, waiting):
+        for member in (agent, *ancestors(agent)):
+            del progress.ends[member.name]
     return progress
 
 

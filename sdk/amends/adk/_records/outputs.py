@@ -31,7 +31,10 @@ class UnknownValueError(InvalidInputError):
 def output_delta(key: str, result: Result, state: Container[str]) -> dict[str, Any]:
     """Return the state change that stores a response under an `output_key`."""
     source = result.step if holds_secrets(result.response) else None
-    return {key: to_json(result.response), **({key + SOURCE: source} if source or key + SOURCE in state else {})}
+    delta = {key: to_json(result.response)}
+    if source or key + SOURCE in state:  # None clears the source of an earlier response.
+        delta[key + SOURCE] = source
+    return delta
 
 
 def with_secrets(key: str, value: Any, source: str | None, responses: Mapping[str, object]) -> tuple[Any, list[object]]:
@@ -44,11 +47,18 @@ def with_secrets(key: str, value: Any, source: str | None, responses: Mapping[st
     if source and to_json(responses[source]) == value:
         return to_json(responses[source], sensitive=True), [responses[source]]
     equal = [response for response in responses.values() if value and to_json(response) == value]
-    if len({canonical(equal_value) for equal_value in equal}) + bool(source) > 1:
+    candidate_count = len({canonical(response) for response in equal})
+    if source:
+        candidate_count += 1
+    if candidate_count > 1:
         raise UnknownValueError(key, "its sensitive fields could come from more than one response")
     if source:
-        return _merged(key, value, to_json(responses[source]), to_json(responses[source], sensitive=True)), []
-    return to_json(equal[0], sensitive=True) if equal else value, equal
+        public = to_json(responses[source])
+        whole = to_json(responses[source], sensitive=True)
+        return _merged(key, value, public, whole), []
+    if equal:
+        return to_json(equal[0], sensitive=True), equal
+    return value, []
 
 
 def _merged(key: str, edited: Any, public: Any, whole: Any) -> Any:
@@ -61,7 +71,7 @@ def _merged(key: str, edited: Any, public: Any, whole: Any) -> Any:
         raise UnknownValueError(key, "a list that holds sensitive fields was changed")
     changed = cast("dict[str, Any]", edited)
     full = cast("dict[str, Any]", whole)
-    return {name: content for name, content in full.items() if name not in public} | {
-        name: _merged(key, content, public[name], full[name]) if name in public else content
-        for name, content in changed.items()
-    }
+    merged = {name: content for name, content in full.items() if name not in public}
+    for name, content in changed.items():
+        merged[name] = _merged(key, content, public[name], full[name]) if name in public else content
+    return merged

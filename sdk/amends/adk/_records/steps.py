@@ -38,6 +38,10 @@ if TYPE_CHECKING:
     from amends._definition.methods import MethodLike
 
 _NAME = re.compile(r"(?P<tool>.+)_(?P<value>[a-z2-7]{8})(?P<written>[a-z2-7]{8})(?P<call>[st][a-z2-7]{6})")
+_VALUE_PART = slice(-23, -15)
+"""Where a step's name has the digest of the validated request."""
+_WRITTEN_PART = slice(-15, -7)
+"""Where a step's name has the digest of the arguments as the model wrote them."""
 _SUFFIX = re.compile(r"_([a-z2-7]{16}[st][a-z2-7]{6}|[0-9a-f]{20}|[0-9]+)$")
 """Follows the tool in a step's name: the digests of this release or an earlier one, or the user's own number."""
 _SLUG_LENGTH = 40
@@ -71,7 +75,8 @@ def stage_digest(*parts: str | int) -> str:
 
 def call_of(step: str) -> str:
     """Return the digest of the call that added a step, or "" if no tool or stage of this release added it."""
-    return found["call"] if (found := _NAME.fullmatch(step)) else ""
+    match = _NAME.fullmatch(step)
+    return match["call"] if match else ""
 
 
 def tool_of(step: str) -> str:
@@ -121,7 +126,7 @@ class Action:
 
     def check_compensation(self) -> None:
         declared = step_options(self.method.descriptor).compensation
-        if not (declared or any(map(self.options.get, ("compensation", "undo", "read_only")))):
+        if not (declared or any(self.options.get(option) for option in ("compensation", "undo", "read_only"))):
             raise DefinitionError(
                 f"{self.method.full_name} has no compensation: declare one, pass read_only=True, or run it last with "
                 "the pivot=, then= or after_commit= of SagaSequence"
@@ -162,7 +167,9 @@ class Result:
 
 
 def _value(request: Request, message: Message) -> str:
-    key = request.action.arguments.key(message, request.written if request.final is None else request.final)
+    """Return the digest of a validated request."""
+    arguments = request.written if request.final is None else request.final
+    key = request.action.arguments.key(message, arguments)
     return _short(request.agent, request.action.name, key)
 
 
@@ -187,14 +194,17 @@ class Steps:
 
     def number(self, request: Request) -> int:
         """Count the equal calls that came before this one and share its identity."""
-        key = (request.call, self._written(request))
-        self._counts[key] += request.delegated
-        return max(self._counts[key] - 1, 0)
+        return self._count(request, self._written(request))
 
     def follow_up_number(self, request: Request) -> int:
         """Count the stage's earlier runs in the same tool call. A follow-up's id omits the input, so this does too."""
-        key = (request.call, request.agent)
-        self._counts[key] += request.delegated
+        return self._count(request, request.agent)
+
+    def _count(self, request: Request, group: str) -> int:
+        """Return how many requests of a group came earlier in the same call. Only delegated requests count."""
+        key = (request.call, group)
+        if request.delegated:
+            self._counts[key] += 1
         return max(self._counts[key] - 1, 0)
 
     async def run(self, request: Request, *, is_approved: bool = True) -> Result | None:
@@ -204,36 +214,46 @@ class Steps:
             InvalidInputError: From `request.build`. Nothing ran.
         """
         prefix = f"{slug(request.action.name)}_"
-        first = self._written(request)
+        written_digest = self._written(request)
         ending = self._written(request, self.number(request)) + request.call
         for name in self._requests:
             if name.startswith(prefix) and name.endswith(ending):
                 return Result(name, await self._send(request, name))
-        is_as_written = not request.repeatable and request.final == request.written
-        if is_as_written and (result := await self._repeat(request, partial(self._ran_as_written, request))):
-            return result
+        if not request.repeatable and request.final == request.written:
+            result = await self._repeat(request, partial(self._ran_as_written, request))
+            if result:
+                return result
         message = request.build()
         value = _value(request, message)
-
-        def is_equal(name: str) -> bool:
-            return name[-23:-15] == value if call_of(name) else self._is_released(request, name, message)
-
-        def is_repeat(name: str) -> bool:
-            """A callback's values make equal arguments mean other work only in another turn."""
-            return name[-15:-7] == first and call_of(name) in request.turn
-
-        for matches in () if request.repeatable else (is_equal, is_repeat):
-            if result := await self._repeat(request, matches):
+        if not request.repeatable:
+            result = await self._repeat_validated(request, message, value, written_digest)
+            if result:
                 return result
         if not is_approved:
             return None
-        self._requests[name := prefix + value + ending] = pack(message, "request")
-        self._changed |= {name} if request.final != request.written else set()
+        name = prefix + value + ending
+        self._requests[name] = pack(message, "request")
+        if request.final != request.written:
+            self._changed.add(name)
         return Result(name, await self._send(request, name))
+
+    async def _repeat_validated(self, request: Request, message: Message, value: str, written: str) -> Result | None:
+        """Return the result of a step that matches a request by either of its digests, `value` first."""
+
+        def is_equal(name: str) -> bool:
+            if call_of(name):
+                return name[_VALUE_PART] == value
+            return self._is_released(request, name, message)
+
+        def is_repeat(name: str) -> bool:
+            """A callback's values make equal arguments mean other work only in another turn."""
+            return name[_WRITTEN_PART] == written and call_of(name) in request.turn
+
+        return await self._repeat(request, is_equal) or await self._repeat(request, is_repeat)
 
     def _ran_as_written(self, request: Request, name: str) -> bool:
         """Return whether a step had the same arguments from the model, and no callback has changed them."""
-        if name[-15:-7] != self._written(request) or name in self._changed:
+        if name[_WRITTEN_PART] != self._written(request) or name in self._changed:
             return False
         if name not in self.inherited or not request.has_callbacks:
             return True
@@ -244,25 +264,25 @@ class Steps:
         tool = slug(request.action.name)
         names = [name for name in names if name.rpartition("_")[0] == tool and name not in self._rejected]
         value = _value(request, request.build()) if names else ""
-        return next((name for name in names if name[-23:-15] == value and name in self._requests), "")
+        return next((name for name in names if name[_VALUE_PART] == value and name in self._requests), "")
 
     def find_as_written(self, request: Request, names: list[str]) -> str:
         """Return the first of these steps that had the same input before validation and was not rejected, or ""."""
         names = [name for name in names if call_of(name) and name not in self._rejected]
-        return next((name for name in names if name[-15:-7] == self._written(request)), "")
+        return next((name for name in names if name[_WRITTEN_PART] == self._written(request)), "")
 
     def changed_by_callback(self, request: Request) -> str:
         """Return an earlier run's step from which only a callback's values set a request apart, or "".
 
         Once this run has repeated such a step, those values are known not to be generated.
         """
-        first = self._written(request)
-        names = [name for name in self.inherited if call_of(name) and name[-15:-7] == first]
+        written_digest = self._written(request)
+        names = [name for name in self.inherited if call_of(name) and name[_WRITTEN_PART] == written_digest]
         names = [name for name in names if name not in self._rejected]
         if request.final == request.written or self.find_equal(request, names):
             return ""
         is_settled = any(name in self._responses or call_of(name) in request.turn for name in names)
-        return "" if is_settled else next(iter(names), "")
+        return names[0] if names and not is_settled else ""
 
     def succeeded(self) -> list[str]:
         """Return the names of the steps that have a response, oldest first."""
@@ -275,9 +295,12 @@ class Steps:
             return False  # Those steps decide, through `is_step_of`.
         succeeded = set(self.succeeded())
         reads = succeeded & self._claims.read_only
-        # An effect has no method, so no later step replaces it.
-        last = {self.inherited.get(step, Intent()).method or step: step for step in steps if step not in reads}
-        return bool(last) and succeeded.issuperset(last.values())
+        last_by_method: dict[str, str] = {}
+        for step in steps:
+            if step not in reads:
+                method = self.inherited.get(step, Intent()).method
+                last_by_method[method or step] = step  # An effect has no method, so no later step replaces it.
+        return bool(last_by_method) and succeeded.issuperset(last_by_method.values())
 
     def step_of(self, request: Request) -> str:
         """Return the step that an earlier run has added for this call, or ""."""
@@ -286,14 +309,13 @@ class Steps:
     def responses(self) -> dict[str, object]:
         """Return the responses whose type this process knows, by `Result.step`."""
         recorded = {name: intent for name, intent in self.inherited.items() if intent.state in _DONE and call_of(name)}
-        found: dict[str, object] = {}
+        unpacked: dict[str, object] = {}
         for name, intent in (recorded | self.follow_ups).items():
             if name not in self._responses and intent.method in _RESPONSE_TYPES and intent.HasField("response"):
                 with suppress(AmendsError):  # The class has changed. Only a step that needs this response fails.
-                    found[name] = unpack(
-                        intent.response, _RESPONSE_TYPES[intent.method], f"the response of {intent.step!r}"
-                    )
-        return found | self._responses
+                    response_type = _RESPONSE_TYPES[intent.method]
+                    unpacked[name] = unpack(intent.response, response_type, f"the response of {intent.step!r}")
+        return unpacked | self._responses
 
     def unclaimed(self, recorded: Saga | None = None) -> list[str]:
         """Return the steps of earlier runs that may have an effect, and that this run has not kept or requested."""
@@ -310,6 +332,7 @@ class Steps:
         self._claims.recorder = recorder
 
     def _written(self, request: Request, number: int = 0) -> str:
+        """Return the digest of the input before validation. `number` sets equal calls with one identity apart."""
         return _short(request.agent, request.action.name, canonical(request.written), number)
 
     async def _repeat(self, request: Request, matches: Callable[[str], bool]) -> Result | None:
@@ -317,7 +340,8 @@ class Steps:
         tool = slug(request.action.name)
         while True:
             names = (name for name in self._requests if name.rpartition("_")[0] == tool and name not in self._rejected)
-            if (name := next(filter(matches, names), None)) is None:
+            name = next(filter(matches, names), None)
+            if name is None:
                 return None
             try:
                 return await self.reuse(request, name)
@@ -326,9 +350,11 @@ class Steps:
 
     def _is_released(self, request: Request, name: str, message: Message) -> bool:
         """Return whether an earlier release, which named a step after its whole request, ran an equal request."""
-        if name.rpartition("_")[2] != digest(request.agent, request.action.name, self._requests[name].value):
+        _, _, suffix = name.rpartition("_")
+        if suffix != digest(request.agent, request.action.name, self._requests[name].value):
             return False
-        detach(unmarked := type(message).FromString(message.SerializeToString()))  # as that release encoded it
+        unmarked = type(message).FromString(message.SerializeToString())
+        detach(unmarked)  # as that release encoded it
         key = request.action.arguments.key
         return key(unmarked, request.written) == key(self._recorded(request, name), request.written)
 
@@ -350,8 +376,8 @@ class Steps:
         old = leaves(self._recorded(request, name))
         new = leaves(request.build())
         changed = [path for path in old | new if old.get(path) != new.get(path)]
-        second = leaves(again()) if changed else new
-        return [(old.get(path), new.get(path)) for path in changed if new.get(path) == second.get(path)]
+        rebuilt = leaves(again()) if changed else new
+        return [(old.get(path), new.get(path)) for path in changed if new.get(path) == rebuilt.get(path)]
 
     async def reuse(self, request: Request, name: str) -> Result:
         return Result(name, await self._send(request, name), repeated=True)
