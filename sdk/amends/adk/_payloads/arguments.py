@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from pydantic_core import core_schema
 
 _FENCE = re.compile(r"\s*```\w*\s(.*)```\s*", re.DOTALL)
-_PARSE_ERROR = re.compile(r"Failed to parse (\w+) field|(\w+).*?: Failed to parse", re.DOTALL)
+_PARSE_ERROR = re.compile(r"Failed to parse (?P<field>\w+) field|(?P<path>\w+).*?: Failed to parse", re.DOTALL)
 """Finds the request's field in protobuf's error. `prepared` puts the path of a nested message first."""
 
 
@@ -67,10 +67,10 @@ class Arguments:
             is_wrapped = self._wrapped and arguments.__class__ is dict and arguments.keys() <= {"value"}
             content = arguments.get("value") if is_wrapped else arguments
             if self._adapter is None:
-                return json_format.ParseDict(
-                    for_fields(content, self.message.DESCRIPTOR.fields_by_name), self.message()
-                )
-            return to_message(self._request, _validate(self._adapter, prepared(content, self._request, "")))
+                content = for_fields(content, self.message.DESCRIPTOR.fields_by_name)
+                return json_format.ParseDict(content, self.message())
+            validated = _validate(self._adapter, prepared(content, self._request, path=""))
+            return to_message(self._request, validated)
         except ValidationError as error:
             raise InvalidInputError(problems_in(error, self._sensitive_fields())) from None
         except WrongMessageError as error:
@@ -86,15 +86,16 @@ class Arguments:
         declared = codec.kind.fields if codec and names else ()
         names |= {field.name for field in declared if any(map(reads_others, field.functions))}
         aliases = (alias for field in declared if field.name in names for alias in field.aliases)
-        return {*names, *aliases, *(field.json_name for field in fields if field.name in names)}
+        json_names = (field.json_name for field in fields if field.name in names)
+        return {*names, *aliases, *json_names}
 
     def _describe(self, error: Exception) -> str:
         """The text may become the saga's abort reason. Protobuf's parser and validators quote the values."""
         sensitive = self._sensitive_fields()
         if sensitive and isinstance(error, TypeError):
             return without_values(error)
-        found = _PARSE_ERROR.match(str(error))
-        name = found and (found[1] or found[2])
+        match = _PARSE_ERROR.match(str(error))
+        name = (match["field"] or match["path"]) if match else None
         return f"{name}: invalid value ({HIDDEN})" if name in sensitive else str(error)
 
     def key(self, message: Message, written: object) -> str:
@@ -117,7 +118,8 @@ class Arguments:
         value = from_message(self._request, message)
         try:
             if self._fields is not None:
-                message = to_message(self._request, as_shown(value, shown, only_generated=holds_secrets(value)))
+                restored = as_shown(value, shown, only_generated=holds_secrets(value))
+                message = to_message(self._request, restored)
             elif not holds_secrets(value):
                 message = self.parse(shown)
         except (ValueError, TypeError, PydanticUserError, AmendsError):
@@ -140,7 +142,8 @@ class Arguments:
 
 def without_fence(text: str) -> str:
     """Remove the Markdown code fence that a model may put around JSON."""
-    return fenced[1] if (fenced := _FENCE.fullmatch(text)) else text
+    fenced = _FENCE.fullmatch(text)
+    return fenced[1] if fenced else text
 
 
 def problems_in(error: ValidationError, sensitive: Collection[str] = (), *, is_secret: bool = False) -> str:
@@ -148,10 +151,12 @@ def problems_in(error: ValidationError, sensitive: Collection[str] = (), *, is_s
     problems: list[str] = []
     for detail in error.errors():
         place = detail["loc"]
-        if is_secret or (sensitive and (not place or place[0] in sensitive)):  # The rest may be a dict's key.
-            problems.append(f"{place[0] if place else ''}: {without_input(detail)}")
+        field = place[0] if place else ""
+        if is_secret or (sensitive and (not place or field in sensitive)):  # The rest may be a dict's key.
+            problems.append(f"{field}: {without_input(detail)}")
         else:
-            problems.append(f"{'.'.join(map(str, place))}: {detail['msg']}")
+            path = ".".join(map(str, place))
+            problems.append(f"{path}: {detail['msg']}")
     return "; ".join(problem.removeprefix(": ") for problem in problems)
 
 
@@ -187,6 +192,7 @@ class _Schema(GenerateJsonSchema):
 
 def _without_secrets(schema: JsonSchemaValue, cls: type) -> JsonSchemaValue:
     for field in fields_of(cls) or ():
-        for key in (field.key, field.name) if field.is_hidden else ():
-            schema.get("properties", {}).get(key, {}).pop("default", None)
+        if field.is_hidden:
+            for key in (field.key, field.name):
+                schema.get("properties", {}).get(key, {}).pop("default", None)
     return schema

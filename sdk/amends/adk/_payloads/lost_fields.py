@@ -49,32 +49,40 @@ class Hidden:
 
 
 def hidden_in(responses: Iterable[object]) -> list[Hidden]:
-    return [
-        found for response in responses for found in _left_out(to_json(response), to_json(response, sensitive=True))
-    ]
+    hidden: list[Hidden] = []
+    for response in responses:
+        hidden += _left_out(public=to_json(response), whole=to_json(response, sensitive=True))
+    return hidden
 
 
 def _left_out(public: Any, whole: Any) -> Iterator[Hidden]:
-    if public.__class__ is whole.__class__ is dict:
+    if public.__class__ is dict and whole.__class__ is dict:
         for name, value in whole.items():
-            if public.get(name).__class__ is value.__class__ is str and public[name] != value:
-                yield Hidden(name, frozenset(public), value, public[name])
+            shown = public.get(name)
+            if shown.__class__ is str and value.__class__ is str and shown != value:
+                yield Hidden(name, frozenset(public), value, mask=shown)
             elif name in public:
-                yield from _left_out(public[name], value)
+                yield from _left_out(shown, value)
             elif value:
                 yield Hidden(name, frozenset(public), value)
-    elif public.__class__ is whole.__class__ is list:
-        for pair in zip(public, whole, strict=False):
-            yield from _left_out(*pair)
+    elif public.__class__ is list and whole.__class__ is list:
+        for shown, value in zip(public, whole, strict=False):
+            yield from _left_out(shown, value)
 
 
 def check_request(kind: type[object], request: Message, inputs: Iterable[object], hidden: list[Hidden]) -> None:
     """Raise `LostFieldError` if the request leaves a field unset that one of its `inputs` has lost."""
-    copies = [mapping for value in inputs for mapping in _dicts(value)] if hidden else []
+    if not hidden:
+        return
+    copies = [mapping for value in inputs for mapping in _dicts(value)]
     lost = [field for field in hidden if any(map(field.is_lost_in, copies))]
-    for name, value, may_be_default in _fields(from_message(kind, request)) if lost else ():
+    if not lost:
+        return
+    for name, value, may_be_default in _fields(from_message(kind, request)):
+        # A default that equals the sensitive value loses nothing.
         is_unset = may_be_default and not any(value and (field.name, field.value) == (name, value) for field in hidden)
-        if any(field.name == name and (is_unset if field.mask is None else value == field.mask) for field in lost):
+        masks = (field.mask for field in lost if field.name == name)
+        if any(is_unset if mask is None else value == mask for mask in masks):
             raise LostFieldError(
                 f"{kind.__name__} would lose the sensitive field {name!r}, which a copy of a response or a plan does "
                 "not hold: read it from the original output_key with a stage, pivot= or then=, or set it in the copy"
@@ -99,7 +107,8 @@ def _fields(value: Any) -> Iterator[tuple[str, object, bool]]:
         yield from ((name, None, True) for name in value.DESCRIPTOR.fields_by_name if name not in given)
         parts = list(given.values())
     for field in fields_of(value.__class__) or ():
-        parts.append(part := getattr(value, field.name, None))
+        part = getattr(value, field.name, None)
+        parts.append(part)
         is_default = part == field.default or (not part and not field.is_required and hasattr(part, "__len__"))
         for name in (field.name, field.key):
             yield name, to_json(part, sensitive=True), is_default or field.is_generated

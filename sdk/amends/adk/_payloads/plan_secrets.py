@@ -43,18 +43,22 @@ def declares_secret(schema: Any) -> bool:
 
 def excluded_in(schema: Any) -> list[Hidden]:
     """Return the fields, at any depth, that every plan of a type loses. `left_out_of` finds those that only some do."""
-    found: list[Hidden] = []
+    hidden: list[Hidden] = []
     for cls in _classes(schema):
         infos = {name: _field_infos(cls, name) for name in _field_names(cls)}
-        names = {name for name, field_infos in infos.items() if any(info.exclude for info in field_infos)}
-        fixed = (name for name in names if all(info.default_factory in (None, list, dict) for info in infos[name]))
-        found += [Hidden(name, frozenset(infos.keys() - names)) for name in fixed]
-    return found
+        excluded = {name for name, field_infos in infos.items() if any(info.exclude for info in field_infos)}
+        for name in excluded:
+            is_generated = any(info.default_factory not in (None, list, dict) for info in infos[name])
+            if not is_generated:
+                hidden.append(Hidden(name, visible=frozenset(infos.keys() - excluded)))
+    return hidden
 
 
 def left_out_of(schema: Any, text: str) -> list[Hidden]:
     """Return the fields whose values a plan loses, as with `exclude_if`. A generated value is no loss."""
-    return _left_out(plan_dump(schema, text), plan_dump(schema, text)) if may_exclude(schema) else []
+    if not may_exclude(schema):
+        return []
+    return _left_out(dump=plan_dump(schema, text), again=plan_dump(schema, text))
 
 
 def _left_out(dump: Any, again: Any) -> list[Hidden]:
@@ -64,8 +68,10 @@ def _left_out(dump: Any, again: Any) -> list[Hidden]:
         return []
     visible = {key: content for key, content in dump.items() if not isinstance(key, Excluded)}
     lost = (key for key in dump.keys() - visible.keys() if dump[key] is not None and dump[key] == again.get(key))
-    below = (found for key, content in visible.items() for found in _left_out(content, again.get(key)))
-    return [*(Hidden(str(key), frozenset(map(str, visible))) for key in sorted(lost)), *below]
+    hidden = [Hidden(str(key), frozenset(map(str, visible))) for key in sorted(lost)]
+    for key, content in visible.items():
+        hidden += _left_out(content, again.get(key))
+    return hidden
 
 
 def may_exclude(schema: Any) -> bool:
@@ -82,6 +88,7 @@ def _field_names(cls: type) -> list[str]:
 
 
 def _classes(schema: Any) -> list[type]:
+    """Return the classes that a type names at any depth: in its arguments, its fields and its aliases."""
     hints = [schema]
     for hint in hints:  # The list grows.
         fields: dict[str, Any] = getattr(hint, "__pydantic_fields__", {})
@@ -90,7 +97,8 @@ def _classes(schema: Any) -> list[type]:
             with suppress(NameError):
                 parts += get_type_hints(cast("Any", hint)).values()
         hints += (part for part in parts if part is not None and part not in hints)
-    return [cls for hint in hints if isinstance(cls := get_origin(hint) or hint, type)]
+    origins = (get_origin(hint) or hint for hint in hints)
+    return [origin for origin in origins if isinstance(origin, type)]
 
 
 def plan_dump(schema: Any, text: str) -> Any:
@@ -103,6 +111,7 @@ def plan_dump(schema: Any, text: str) -> Any:
 
 
 def _with_excluded(value: Any, dump: Any) -> Any:
+    """Add to a value's dump the fields that it has left out, under `Excluded` keys."""
     if isinstance(value, RootModel):
         return _with_excluded(cast("Any", value).root, dump)
     if dump.__class__ in (list, tuple) and value.__class__ in (list, tuple) and len(dump) == len(value):
@@ -115,7 +124,9 @@ def _with_excluded(value: Any, dump: Any) -> Any:
     for name in _field_names(value.__class__):
         infos = _field_infos(value.__class__, name)
         part = getattr(value, name, None)
-        if key := next((key for key in (name, *(info.serialization_alias for info in infos)) if key in dump), None):
+        possible_keys = [name, *(info.serialization_alias for info in infos)]
+        key = next((key for key in possible_keys if key in dump), None)
+        if key:
             whole[key] = _with_excluded(part, dump[key])
         elif any(info.exclude or getattr(info, "exclude_if", None) for info in infos):
             whole[Excluded(name)] = _with_excluded(part, TypeAdapter[Any](Any).dump_python(part))
@@ -138,11 +149,12 @@ def unmasked(stored: Any, dump: Any, again: Any) -> Any:
         return dump if stored == _MASK and dump == again else stored
     if stored.__class__ is dict and dump.__class__ is dict and again.__class__ is dict:
         keys = {str(key): key for key in dump}  # JSON has only text keys.
+        restored: dict[Any, Any] = {}
+        for key, content in stored.items():
+            dump_key = keys.get(str(key))
+            restored[key] = unmasked(content, dump.get(dump_key), again.get(dump_key))
         excluded = (key for key in dump if isinstance(key, Excluded) and key not in stored)
-        return {
-            key: unmasked(content, dump.get(name := keys.get(str(key))), again.get(name))
-            for key, content in stored.items()
-        } | {key: dump[key] for key in excluded if dump[key] == again.get(key)}
+        return restored | {key: dump[key] for key in excluded if dump[key] == again.get(key)}
     if stored.__class__ in (list, tuple) and dump.__class__ in (list, tuple) and _is_unchanged(stored, dump, again):
         return list(map(unmasked, stored, dump, again))
     return stored
@@ -164,5 +176,6 @@ def _is_unchanged(stored: Any, dump: Any, again: Any) -> bool:
 
 def _scalars(value: Any) -> list[object]:
     if value.__class__ in (dict, list, tuple, set, frozenset):
-        return [scalar for part in (value.values() if value.__class__ is dict else value) for scalar in _scalars(part)]
+        parts = value.values() if value.__class__ is dict else value
+        return [scalar for part in parts for scalar in _scalars(part)]
     return [value]

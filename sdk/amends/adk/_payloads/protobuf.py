@@ -44,7 +44,8 @@ def message_json(message: Message, *, sensitive: bool) -> Any:
 def _redacted(content: Any, message: Descriptor) -> Any:
     pool: Any = descriptor_pool.Default()
     if message.full_name == "google.protobuf.Any" and content:
-        packed: Descriptor = pool.FindMessageTypeByName(content["@type"].rpartition("/")[2])
+        _, _, type_name = content["@type"].rpartition("/")
+        packed: Descriptor = pool.FindMessageTypeByName(type_name)
         if packed.full_name == message.full_name:
             return {**content, "value": _redacted(content["value"], packed)}
         return _redacted(content, packed)
@@ -52,9 +53,12 @@ def _redacted(content: Any, message: Descriptor) -> Any:
         return content
     kept: Json = {}
     for name, value in cast("Json", content).items():
-        field = pool.FindExtensionByName(name[1:-1]) if name.startswith("[") else message.fields_by_name.get(name)
-        if field is None or not field.GetOptions().debug_redact:
-            kept[name] = value if field is None else _redacted_field(value, field)
+        is_extension = name.startswith("[")  # JSON names an extension "[full.name]".
+        field = pool.FindExtensionByName(name[1:-1]) if is_extension else message.fields_by_name.get(name)
+        if field is None:
+            kept[name] = value
+        elif not field.GetOptions().debug_redact:
+            kept[name] = _redacted_field(value, field)
     return kept
 
 
@@ -76,16 +80,16 @@ def message_schema(message: Descriptor, parents: tuple[Descriptor, ...] = ()) ->
 
 
 def _field_schema(field: FieldDescriptor, parents: tuple[Descriptor, ...]) -> Json:
-    one: Json = {"type": _SCALARS.get(field.cpp_type, "integer")}
+    element: Json = {"type": _SCALARS.get(field.cpp_type, "integer")}
     if (message := field.message_type) is not None:
         if message.GetOptions().map_entry:
             return {"type": "object", "additionalProperties": _field_schema(message.fields_by_name["value"], parents)}
-        one = message_schema(message, parents)
+        element = message_schema(message, parents)
     elif field.enum_type is not None:
-        one = {"type": "string", "enum": [value.name for value in field.enum_type.values]}
+        element = {"type": "string", "enum": [value.name for value in field.enum_type.values]}
     elif field.type == field.TYPE_BYTES:
-        one["description"] = "Base64"
-    return {"type": "array", "items": one} if is_repeated(field) else one
+        element["description"] = "Base64"
+    return {"type": "array", "items": element} if is_repeated(field) else element
 
 
 def leaves(value: Any, path: tuple[object, ...] = ()) -> dict[tuple[object, ...], object]:
@@ -98,4 +102,7 @@ def leaves(value: Any, path: tuple[object, ...] = ()) -> dict[tuple[object, ...]
         parts = [(field.full_name, content) for field, content in value.ListFields()]
     else:
         parts = list(container.items() if hasattr(container, "items") else enumerate[Any](container))
-    return {path: ""} | {key: leaf for name, part in parts for key, leaf in leaves(part, (*path, name)).items()}
+    by_path: dict[tuple[object, ...], object] = {path: ""}
+    for name, part in parts:
+        by_path |= leaves(part, (*path, name))
+    return by_path

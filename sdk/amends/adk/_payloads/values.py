@@ -84,25 +84,29 @@ class PayloadField:
 
 def fields_of(cls: object) -> tuple[PayloadField, ...] | None:
     """Return the fields of a dataclass or a Pydantic model, or None for anything else."""
-    return _fields(codec) if (codec := codec_of(cls)) else None
+    codec = codec_of(cls)
+    return _fields(codec) if codec else None
 
 
 @cache
 def _fields(codec: Codec) -> tuple[PayloadField, ...]:
     cls = codec.kind.cls
-    found = list[PayloadField]()
+    fields = list[PayloadField]()
     decorators = getattr(cls, "__pydantic_decorators__", None)
-    serialized = (
-        {name for serializer in decorators.field_serializers.values() for name in serializer.info.fields}
-        if decorators
-        else set[str]()
-    )
-    serialized |= {"*"} if decorators and decorators.model_serializers else set()
+    serialized = set[str]()
+    if decorators:
+        for serializer in decorators.field_serializers.values():
+            serialized.update(serializer.info.fields)
+        if decorators.model_serializers:
+            serialized.add("*")  # Pydantic's name for every field
     for field in codec.kind.fields:
         marks = marks_of(cls, field.name, field.hint)
         infos = [mark for mark in marks if isinstance(mark, FieldInfo)]
         is_marked = field.redacted or any(info.exclude or not info.repr for info in infos)
-        found.append(
+        exclusion_tests = (getattr(info, "exclude_if", None) for info in infos)
+        has_serializer_mark = any(isinstance(mark, PlainSerializer | WrapSerializer) for mark in marks)
+        has_serializer_method = field.name in serialized or "*" in serialized
+        fields.append(
             PayloadField(
                 field.name,
                 field.alias or field.name,
@@ -111,12 +115,11 @@ def _fields(codec: Codec) -> tuple[PayloadField, ...]:
                 is_required=not field.has_default,
                 is_generated=field.varies or field.factory not in (None, dict, *_COLLECTIONS),
                 default=field.default,
-                exclude_if=tuple(filter(None, (getattr(info, "exclude_if", None) for info in infos))),
-                has_serializer=bool(serialized & {field.name, "*"})
-                or any(isinstance(mark, PlainSerializer | WrapSerializer) for mark in marks),
+                exclude_if=tuple(filter(None, exclusion_tests)),
+                has_serializer=has_serializer_method or has_serializer_mark,
             )
         )
-    return tuple(found)
+    return tuple(fields)
 
 
 def marks_of(cls: type, name: str, hint: Any) -> list[object]:
@@ -129,11 +132,22 @@ def marks_of(cls: type, name: str, hint: Any) -> list[object]:
 
 
 def _metadata(hint: Any, aliases: tuple[object, ...] = ()) -> list[object]:
+    """Return the `Annotated` metadata at any depth. `aliases` are the hints around this one, and end a recursion."""
     if get_origin(hint) is Annotated:
-        return [*get_args(hint)[1:], *_metadata(get_args(hint)[0], aliases)]
-    inner = getattr(hint, "__supertype__", None) or getattr(hint, "__value__", None)
-    parts = () if hint in aliases else (*get_args(hint), *filter(None, [inner]))
+        annotated, *marks = get_args(hint)
+        return [*marks, *_metadata(annotated, aliases)]
+    inner = _aliased(hint)
+    if hint in aliases:
+        return []
+    parts = list(get_args(hint))
+    if inner:
+        parts.append(inner)
     return [mark for part in parts for mark in _metadata(part, (*aliases, hint))]
+
+
+def _aliased(hint: Any) -> Any:
+    """Return the type behind a `NewType` or a `type` alias, or None."""
+    return getattr(hint, "__supertype__", None) or getattr(hint, "__value__", None)
 
 
 def holds_secrets(value: object) -> bool:
@@ -148,7 +162,8 @@ def secrets_in(value: object) -> set[str]:
 
 def _texts(content: Any) -> set[str]:
     if content.__class__ in (dict, list):
-        return {text for part in (content.values() if content.__class__ is dict else content) for text in _texts(part)}
+        parts = content.values() if content.__class__ is dict else content
+        return {text for part in parts for text in _texts(part)}
     return {str(content)} if content.__class__ in (str, int) else set()
 
 
@@ -162,28 +177,30 @@ def to_json(value: object, *, sensitive: bool = False) -> Any:
 
 def chosen_json(value: object, written: object) -> Any:
     """Like `to_json` with `sensitive`, but without the generated defaults of the fields that `written` omits."""
-    return _dump(value, Any, True, written)
+    return _dump(value, Any, sensitive=True, written=written)
 
 
 def canonical(content: object) -> str:
     """Return equal text for equal JSON. A model may write 1 as 1.0, and keys in any order."""
 
     def number(text: str) -> float:
-        return int(value) if (value := float(text)).is_integer() else value
+        value = float(text)
+        return int(value) if value.is_integer() else value
 
     text = json.dumps(content, default=lambda value: to_json(value, sensitive=True), skipkeys=True)
     return json.dumps(json.loads(text, parse_float=number), sort_keys=True)
 
 
 def _dump(value: Any, hint: Any, sensitive: bool, written: Any) -> Any:
+    """Convert a value of the type `hint`. `written` is the input at the same place, or `_UNKNOWN` to keep defaults."""
     if isinstance(value, Message):
         return message_json(value, sensitive=sensitive)
     if (fields := fields_of(value.__class__)) is not None:
         return _dump_fields(value, fields, sensitive, written)
     if _is_subclass(value.__class__, Mapping):
         items = value.items()
-        keys = {key: str(_dump(key, int, True, _UNKNOWN)) for key, _ in items}
-        return {keys[key]: _dump(part, hint, sensitive, _part(written, keys[key])) for key, part in items}
+        json_keys = {key: str(_dump(key, int, sensitive=True, written=_UNKNOWN)) for key, _ in items}
+        return {json_keys[key]: _dump(part, hint, sensitive, _part(written, json_keys[key])) for key, part in items}
     if isinstance(value, _COLLECTIONS):
         elements = enumerate(cast("list[Any]", value))
         dumped = [_dump(element, hint, sensitive, _part(written, number)) for number, element in elements]
@@ -194,22 +211,29 @@ def _dump(value: Any, hint: Any, sensitive: bool, written: Any) -> Any:
 def _dump_fields(value: Any, fields: tuple[PayloadField, ...], sensitive: bool, written: Any) -> Any:
     content: dict[str, Any] = {}
     for field in fields:
-        given = field.given_in(cast("Any", written)) if isinstance(written, Mapping) else None
-        is_chosen = written is _UNKNOWN or not field.is_generated or (given and _part(written, given) != field.default)
+        written_key = field.given_in(cast("Any", written)) if isinstance(written, Mapping) else None
+        is_chosen = (
+            written is _UNKNOWN
+            or not field.is_generated
+            or (written_key and _part(written, written_key) != field.default)
+        )
         part = getattr(value, field.name, None)
-        if is_chosen and (sensitive or not (field.is_hidden or any(test(part) for test in field.exclude_if))):
-            content[field.key] = _dump(part, field.hint, sensitive, _part(written, given))
-            if field.has_serializer and not sensitive:
-                content |= _serialized(value, field, content.pop(field.key))
+        if not is_chosen:
+            continue
+        if not sensitive and (field.is_hidden or any(excludes(part) for excludes in field.exclude_if)):
+            continue
+        content[field.key] = _dump(part, field.hint, sensitive, _part(written, written_key))
+        if field.has_serializer and not sensitive:
+            plain = content.pop(field.key)
+            content |= _serialized(value, field, plain)
     return content
 
 
 def _serialized(value: Any, field: PayloadField, plain: Any) -> dict[str, Any]:
     """Return a field's plain JSON if its serializer loses nothing, else the serializer's text, or nothing."""
     try:
-        shown = TypeAdapter(value.__class__).dump_python(value, mode="json", include={field.name}, by_alias=False)[
-            field.name
-        ]
+        dump = TypeAdapter(value.__class__).dump_python(value, mode="json", include={field.name}, by_alias=False)
+        shown = dump[field.name]
     except (ValueError, LookupError, TypeError, PydanticUserError):
         return {}
     with suppress(ValueError, PydanticUserError):
@@ -226,11 +250,14 @@ def _read_back(content: Any, hint: Any) -> Any:
 
 def as_shown(value: Any, shown: Any, *, only_generated: bool, hint: Any = Any) -> Any:
     """Copy a payload, and give its fields the values that they have in `shown`, an earlier result of `to_json`."""
-    if canonical(_dump(value, hint, False, _UNKNOWN)) == canonical(shown):
+    if canonical(_dump(value, hint, sensitive=False, written=_UNKNOWN)) == canonical(shown):
         return value
-    if (fields := fields_of(value.__class__)) is not None and shown.__class__ is dict:
+    fields = fields_of(value.__class__)
+    if fields is not None and shown.__class__ is dict:
         value = copy(value)
-        for field in (candidate for candidate in fields if candidate.key in shown):
+        for field in fields:
+            if field.key not in shown:
+                continue
             is_fixed = only_generated and not field.is_generated
             part = as_shown(getattr(value, field.name), shown[field.key], only_generated=is_fixed, hint=field.hint)
             object.__setattr__(value, field.name, part)
@@ -246,11 +273,12 @@ def _dump_scalar(value: Any, hint: Any, sensitive: bool) -> Any:
     if isinstance(value, Enum):
         return _dump(value.value, int, sensitive, _UNKNOWN)
     if isinstance(value, _SECRETS):
-        return _dump(value.get_secret_value(), hint, True, _UNKNOWN) if sensitive else None
+        return _dump(value.get_secret_value(), hint, sensitive=True, written=_UNKNOWN) if sensitive else None
     if isinstance(value, bytes | bytearray):
         return base64.b64encode(value).decode()
     if isinstance(value, int) and abs(value) >= _EXACT_LIMIT and not sensitive:
-        return {INT: str(value)} if any(leaf in (Any, object, str) for leaf in _leaves(hint)) else str(value)
+        may_be_text = any(leaf in (Any, object, str) for leaf in _leaves(hint))
+        return {INT: str(value)} if may_be_text else str(value)
     if isinstance(value, float) and not math.isfinite(value):
         return str(value)
     if sensitive and isinstance(value, Iterator):  # Pydantic would consume a file or a generator in the state.
@@ -284,17 +312,20 @@ def prepared(content: Any, hint: Any, path: str) -> Any:
         return next((member for member in cls if member.value != content and to_json(member) == content), content)
     if is_object:
         hints = {key: field.hint for field in fields_of(cls) or () for key in (field.name, field.key)}
-        other = arguments[-1] if arguments else Any
+        value_hint = arguments[-1] if arguments else Any
         content = for_fields(content, hints or content)
-        return _each({key: (part, hints.get(key, other)) for key, part in content.items()}, path)
+        parts = {key: (part, hints.get(key, value_hint)) for key, part in content.items()}
+        return _prepared_parts(parts, path)
     if is_array:
         is_fixed = cls is tuple and ... not in arguments and len(arguments) == len(content)
-        kinds = arguments if is_fixed else [arguments[0] if arguments else Any] * len(content)
-        return list(_each(dict(enumerate(zip(content, kinds, strict=True))), path).values())
+        element_hint = arguments[0] if arguments else Any
+        element_hints = arguments if is_fixed else [element_hint] * len(content)
+        by_index = dict(enumerate(zip(content, element_hints, strict=True)))
+        return list(_prepared_parts(by_index, path).values())
     return _prepared_scalar(content, cls, path)
 
 
-def _each(parts: Mapping[Any, tuple[Any, Any]], path: str) -> dict[Any, Any]:
+def _prepared_parts(parts: Mapping[Any, tuple[Any, Any]], path: str) -> dict[Any, Any]:
     return {key: prepared(content, hint, f"{path}.{key}".lstrip(".")) for key, (content, hint) in parts.items()}
 
 
@@ -312,7 +343,9 @@ def _prepared_scalar(content: Any, cls: Any, path: str) -> Any:
 
 
 def _from_base64(text: str) -> bytes:
-    return base64.b64decode(text.replace("-", "+").replace("_", "/") + "=" * (-len(text) % 4), validate=True)
+    standard = text.replace("-", "+").replace("_", "/")  # from the URL-safe alphabet
+    padding = "=" * (-len(text) % 4)
+    return base64.b64decode(standard + padding, validate=True)
 
 
 def _converted(convert: Any, content: object, path: str, expected: str) -> Any:
@@ -347,7 +380,7 @@ def _options(hint: Any) -> list[Any]:
         return [option for argument in arguments for option in _options(argument)]
     if hint is JsonValue:
         return [Any]
-    inner = None if origin else getattr(hint, "__supertype__", None) or getattr(hint, "__value__", None)
+    inner = None if origin else _aliased(hint)
     return [hint] if inner is None else _options(inner)
 
 
@@ -371,17 +404,22 @@ def _choose(content: Any, options: list[Any]) -> Any:
     is_array = isinstance(content, list)
 
     def fit(option: Any) -> int:
+        """Score a member from 0 to 4. A class whose `Literal` fields allow the content beats a plain container."""
         cls = get_origin(option) or option
-        if is_object and (fields := fields_of(option)):
+        fields = fields_of(option) if is_object else None
+        if fields:
             given = [(field, content[key]) for field in fields if (key := field.given_in(content))]
-            tags = (_is_choice(value, field.hint) for field, value in given)
-            is_whole = len(given) == len(content) and all(
-                field.given_in(content) for field in fields if field.is_required
-            )
-            return 1 + is_whole + 2 * all(tags)
+            required = (field for field in fields if field.is_required)
+            is_whole = len(given) == len(content) and all(field.given_in(content) for field in required)
+            if all(_is_choice(value, field.hint) for field, value in given):
+                return 4 if is_whole else 3
+            return 2 if is_whole else 1
         if is_object or is_array:
-            return 2 * _is_subclass(cls, (Mapping, Message) if is_object else (*_COLLECTIONS, MutableSequence, Set))
-        return 2 if cls is content.__class__ else option is not NoneType
+            containers = (Mapping, Message) if is_object else (*_COLLECTIONS, MutableSequence, Set)
+            return 2 if _is_subclass(cls, containers) else 0
+        if cls is content.__class__:
+            return 2
+        return 0 if option is NoneType else 1
 
     return max(options, key=fit)
 
