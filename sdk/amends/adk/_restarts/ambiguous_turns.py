@@ -58,8 +58,9 @@ class Turns:
         """Note the input of a turn that starts."""
         fitting = [number for number, turn_input in enumerate(recorded) if given.fits(turn_input)]
         self.is_from_top |= not self.inputs and 0 in fitting
-        self.is_alike |= len(fitting) > 1 or given.given in self.inputs or (is_kept and 0 in fitting)
-        self.is_alike |= any(number < self.matched for number in fitting)
+        is_given_again = given.given in self.inputs
+        is_out_of_order = any(number < self.matched for number in fitting)
+        self.is_alike |= len(fitting) > 1 or is_given_again or is_out_of_order or (is_kept and 0 in fitting)
         others = [turn_input for turn_input in (*recorded, *self.inputs) if not given.fits(turn_input)]
         self.is_numbered |= any(map(given.fits_without_positions, others))
         self.matched = min(fitting, default=self.matched)
@@ -90,23 +91,24 @@ class Doubts:
 
     def problems(self) -> Iterator[tuple[str, bool]]:
         """Yield each doubt with its fix, and whether it rolls the saga back. Otherwise the commit is unproven."""
-        yield from ((problem, False) for problem in self._lost_results())
-        for name, each in self.of.items():
-            start = f"{each.parent} started again, and {name}"
-            is_unclear = each.is_alike or each.is_numbered
-            if each.is_varying:
-                yield f"{start} built another request than in its earlier turn: {_SAME_REQUEST}", each.is_alike
+        for problem in self._lost_results():
+            yield problem, False
+        for name, turns in self.of.items():
+            start = f"{turns.parent} started again, and {name}"
+            is_unclear = turns.is_alike or turns.is_numbered
+            if turns.is_varying:
+                yield f"{start} built another request than in its earlier turn: {_SAME_REQUEST}", turns.is_alike
             if name in self._reruns.reordered and is_unclear:
                 yield f"{start} repeats the work of a turn that was skipped as finished: {SAME_ITEMS}", True
-            if each.is_counted and name in self._reruns.equal_work:
+            if turns.is_counted and name in self._reruns.equal_work:
                 yield f"{start} ran an earlier turn's request again: {ADVICE}", False
-            if each.is_declared and each.has_diverged:
+            if turns.is_declared and turns.has_diverged:
                 yield f"{start} took fewer turns than before: {SAME_ITEMS}", True
-            elif each.is_declared:
-                if each.is_assumed and is_unclear and self._loop_has_steps(each.parent):
+            elif turns.is_declared:
+                if turns.is_assumed and is_unclear and self._loop_has_steps(turns.parent):
                     yield f"{start} skipped a turn whose item only code knows: {_SHOW_ITEM}", False
-            elif each.is_assumed or name in self._reruns.reused:
-                is_likely = name in self._reruns.equal_work and (is_unclear or each.has_diverged)
+            elif turns.is_assumed or name in self._reruns.reused:
+                is_likely = name in self._reruns.equal_work and (is_unclear or turns.has_diverged)
                 yield f"{start} {MAY_BE_DUE}", is_likely
 
     def _lost_results(self) -> Iterator[str]:

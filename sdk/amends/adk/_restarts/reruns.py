@@ -20,10 +20,16 @@ if TYPE_CHECKING:
 
     from google.adk.events import Event
 
-CODE, MODEL, STEP_NAME, PROGRESS = "c:", "m:", "s:", "p:"
-"""The prefixes of facts."""
-_JUDGED, _REUSED = "judged", "reused"
-"""Facts about a rerun itself: it began when no turn was unfinished, and it reused a step or an answer."""
+# The prefixes of facts. Each has two characters.
+CODE = "c:"
+MODEL = "m:"
+STEP_NAME = "s:"
+PROGRESS = "p:"
+
+_JUDGED = "judged"
+"""A fact about a rerun itself: it began when no turn was unfinished."""
+_REUSED = "reused"
+"""A fact about a rerun itself: it reused a step or an answer."""
 ADVICE = (
     'use SagaSequence(resume="rerun"), and either start from the top '
     "or yield an agent_state after each turn and continue from it"
@@ -98,7 +104,8 @@ class Reruns:
         for name, facts in metadata.get(FACTS, {}).items():
             self._current[name] += facts
             self._trusted |= {fact: name for fact in facts if fact.startswith(PROGRESS)}
-        if (text := text_of(event)) and not event.get_function_calls():
+        text = text_of(event)
+        if text and not event.get_function_calls():
             self._answers[event.author].add(text)
             for name, facts in self._current.items():
                 self._earlier[name].update(facts)
@@ -125,10 +132,12 @@ class Reruns:
         """Store the new facts of the turns around an event, and whether it ends a turn that only repeated another."""
         metadata = dict[str, object]()
         name = event.author
-        if facts := {agent: found for agent in agents if (found := self._unrecorded.pop(agent, None))}:
-            metadata[FACTS] = facts
-        if event.actions.end_of_agent and (rerun := self.active.pop(name, None)) and self.is_judged(rerun):
-            if self.is_new(rerun):
+        new_facts = {agent: facts for agent in agents if (facts := self._unrecorded.pop(agent, None))}
+        if new_facts:
+            metadata[FACTS] = new_facts
+        ended_rerun = self.active.pop(name, None) if event.actions.end_of_agent else None
+        if ended_rerun and self.is_judged(ended_rerun):
+            if self.is_new(ended_rerun):
                 self.left[name] = 0
             else:
                 metadata[REPEATED] = True
@@ -140,7 +149,8 @@ class Reruns:
         if metadata:
             event.custom_metadata = {**(event.custom_metadata or {}), **metadata}
         if event.actions.end_of_agent:
-            if (work := _work(self._current[name])) and work <= self._unchecked.get(name, set()):
+            work = _work(self._current[name])
+            if work and work <= self._unchecked.get(name, set()):
                 self.reordered.add(name)
             self._end(event)
 
@@ -149,30 +159,35 @@ class Reruns:
         finished = self._finished[event.author]
         self.progress.pop(event.author, None)
         if REPEATED not in (event.custom_metadata or {}):
-            if _work(fact for fact in facts if fact not in finished) & _work(finished):
+            new_work = _work(fact for fact in facts if fact not in finished)
+            if new_work & _work(finished):
                 self.equal_work.add(event.author)
             finished |= dict.fromkeys(facts)
 
     def note_answer(self, agents: Iterable[str], agent: str, text: str) -> None:
         """Note a model's text that code may act on. `agents` are the turns around it."""
-        facts = (one for name in agents for one in self._current[name] if one not in self._earlier[name])
-        is_asked_again = not self._continuing and not any(fact.startswith(CODE) for fact in facts)
+        new_facts = (fact for name in agents for fact in self._current[name] if fact not in self._earlier[name])
+        is_asked_again = not self._continuing and not any(fact.startswith(CODE) for fact in new_facts)
         if is_asked_again and self._answers[agent] and text not in self._answers[agent]:
             self.chose_again = agent
 
     def check_progress(self, parent: str, changes: Iterable[tuple[str, str]]) -> str:
         """Return a reason if a custom agent repeats a state change that was taken for a sign of its progress."""
-        if agent := next(filter(None, (self._trusted.get(fact(PROGRESS, parent, *change)) for change in changes)), ""):
-            return _reason(Rerun(agent, parent, []), "has added a step")
+        for key, value in changes:
+            if agent := self._trusted.get(fact(PROGRESS, parent, key, value)):
+                return _reason(Rerun(agent, parent, reusable=[]), "has added a step")
         return ""
 
     def begin(self, agent: str, parent: str, *, is_unfinished: bool, is_declared: bool) -> None:
         """Start a rerun. One that continues an ordinary unfinished turn is not judged, and repeats no turn."""
-        rerun = self.active[agent] = Rerun(agent, parent, self.finished_steps(agent), is_declared)
+        rerun = Rerun(agent, parent, self.finished_steps(agent), is_declared)
+        self.active[agent] = rerun
         if not is_unfinished:
             self.add([agent], _JUDGED)
-        self.left[agent] -= self.is_judged(rerun)
-        self._reusing |= {parent} if _REUSED in self._current[agent] else set()
+        # Every rerun leaves a key in `left`, because callers test whether it is empty.
+        self.left[agent] -= 1 if self.is_judged(rerun) else 0
+        if _REUSED in self._current[agent]:
+            self._reusing.add(parent)
 
     def cancel(self, agent: str) -> None:
         """Drop a turn that has had no event."""
@@ -199,14 +214,16 @@ class Reruns:
     def _first_change(self, agent: str) -> str:
         """Return the source of the first difference from the finished turns. Earlier releases recorded no facts."""
         known = self._finished[agent]
-        changes = (fact[:2] for fact in self._current[agent] if known and fact not in known)
-        return next((change for change in changes if change in (CODE, MODEL)), "")
+        prefixes = (fact[:2] for fact in self._current[agent] if known and fact not in known)
+        return next((prefix for prefix in prefixes if prefix in (CODE, MODEL)), "")
 
     def is_new(self, rerun: Rerun) -> bool:
+        """Return whether a rerun is a new turn. Once one is, so is each later rerun under the same parent."""
         change = self._first_change(rerun.agent)
         known = self._finished[rerun.agent]
         has_new_step = any(fact.startswith(STEP_NAME) and fact not in known for fact in self._current[rerun.agent])
-        if (change == CODE or (change == MODEL and has_new_step)) and not (self.chose_again or rerun.is_declared):
+        has_diverged = change == CODE or (change == MODEL and has_new_step)
+        if has_diverged and not (self.chose_again or rerun.is_declared):
             self._continuing.add(rerun.parent)
         return rerun.parent in self._continuing
 
@@ -217,7 +234,9 @@ class Reruns:
 
     def reuse(self, agents: Iterable[str], step: str, *, may_be_due: bool) -> str:
         """Note a reused step. Return a reason to roll back if an unfinished turn may need that effect again."""
-        for rerun in (rerun for rerun in self.around(agents) if step in rerun.reusable):
+        for rerun in self.around(agents):
+            if step not in rerun.reusable:
+                continue
             if may_be_due and not self.is_judged(rerun):
                 return _reason(rerun, f"repeats the request of step {step}")
             rerun.reusable.remove(step)
@@ -227,8 +246,10 @@ class Reruns:
 
     def check_approved(self, agents: Iterable[str], step: str) -> str:
         """Return a reason if an approved tool of an unfinished turn repeats a finished one. It would ask forever."""
-        reruns = (rerun for rerun in self.around(agents) if step in rerun.reusable and not self.is_judged(rerun))
-        return next((_reason(rerun, f"uses an approval to repeat step {step}") for rerun in reruns), "")
+        for rerun in self.around(agents):
+            if step in rerun.reusable and not self.is_judged(rerun):
+                return _reason(rerun, f"uses an approval to repeat step {step}")
+        return ""
 
     def skip_unchecked(self, agent: str) -> None:
         """Note that a turn is skipped although code could have given it another item."""
@@ -240,8 +261,10 @@ class Reruns:
 
     def repeating(self, agents: Iterable[str], call: str) -> Rerun | None:
         """Return a rerun that is not known to be new, if a finished turn has the fact of this call."""
-        reruns = (rerun for rerun in self.around(agents) if self.is_judged(rerun) and not self.is_new(rerun))
-        return next((rerun for rerun in reruns if call in self._finished[rerun.agent]), None)
+        for rerun in self.around(agents):
+            if self.is_judged(rerun) and not self.is_new(rerun) and call in self._finished[rerun.agent]:
+                return rerun
+        return None
 
     def judge(self, agents: Sequence[str], step: str, *, is_refused: bool, trusts_model: bool) -> str:
         """Return a reason to roll back in place of a new effect.
@@ -249,8 +272,8 @@ class Reruns:
         With `is_refused`, even a new turn may not have it. With `trusts_model`, a model's call can begin a new turn.
         """
         for rerun in filter(self.is_judged, self.around(agents)):
-            is_shown = trusts_model or rerun.parent in self._continuing or self._first_change(rerun.agent) == CODE
-            if is_refused or not (is_shown and self.is_new(rerun)) or rerun.parent in self._reusing:
+            may_be_new = trusts_model or rerun.parent in self._continuing or self._first_change(rerun.agent) == CODE
+            if is_refused or not (may_be_new and self.is_new(rerun)) or rerun.parent in self._reusing:
                 return _reason(rerun, f"requests the new step {step}")
         return ""
 
@@ -265,7 +288,7 @@ class Reruns:
 def _work(facts: Iterable[str]) -> set[str]:
     """Return the steps among these facts, without the part of each name that identifies the call."""
     steps = (fact for fact in facts if fact.startswith(STEP_NAME))
-    return {step[:-15] if call_of(step) else step for step in steps}
+    return {step[:-15] if call_of(step) else step for step in steps}  # 8 for the written arguments, 7 for the call
 
 
 def _reason(rerun: Rerun, problem: str) -> str:

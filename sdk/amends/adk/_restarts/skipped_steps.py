@@ -39,8 +39,9 @@ Path = tuple[tuple[str, bool], ...]
 _UNSTORED = object()
 """Stands for the value of a `temp:` key, which no session stores."""
 _NO_TURN = -1
-_AGENT_STATE, _SESSION_STATE = -1, -2
-"""Points in a custom agent's record, beside the numbers of its sub-agents' turns: its latest write of each kind."""
+# Points in a custom agent's record, beside the numbers of its sub-agents' turns: its latest write of each kind.
+_AGENT_STATE = -1
+_SESSION_STATE = -2
 
 
 class _Choice(NamedTuple):
@@ -129,122 +130,139 @@ class Restarts:
     ) -> None:
         """Read the earlier runs. `steps` are all their steps, oldest first, and `effects` those with an effect."""
         self._steps = steps
-        outer = len(path_of(sequence)) - 1
-        self.paths = {member.name: path_of(member)[outer:] for member in (sequence, *descendants(agents))}
+        sequence_depth = len(path_of(sequence)) - 1
+        self.paths = {member.name: path_of(member)[sequence_depth:] for member in (sequence, *descendants(agents))}
         self.loaded = {event.id for event in events}
-        callers: dict[str | None, Path] = {}
+        call_paths: dict[str | None, Path] = {}
         for position, event in enumerate(events):
             metadata = event.custom_metadata or {}
             self._dropped |= metadata.get(keys.DROPPED, {})
             self.assumptions |= dict.fromkeys(metadata.get(keys.ASSUMED, ()), True)
             recorded: Path = tuple((name, custom) for name, custom in metadata.get(keys.PATH, ()))
-            self.paths = {name: recorded[: number + 1] for number, (name, _) in enumerate(recorded)} | self.paths
-            own = recorded or self.paths.get(event.author)
+            recorded_paths = {name: recorded[: number + 1] for number, (name, _) in enumerate(recorded)}
+            self.paths = recorded_paths | self.paths
+            author_path = recorded or self.paths.get(event.author)
             # The events of a tool's node record no path. Its steps belong to the turn of the model that called it.
-            if not (
-                path := own
-                or next((caller for call, caller in callers.items() if is_under_call(event.branch, call)), ())
-            ):
+            caller_paths = (path for call_id, path in call_paths.items() if is_under_call(event.branch, call_id))
+            path = author_path or next(caller_paths, ())
+            if not path:
                 continue
-            callers |= dict.fromkeys((call.id for call in event.get_function_calls()), path)
+            call_paths |= {call.id: path for call in event.get_function_calls()}
             calls = {call_digest(event.id, call.id) for call in event.get_function_calls()}
-            added = [name for name in effects if name == metadata.get(keys.STEP) or (calls and call_of(name) in calls)]
+            stage_step = metadata.get(keys.STEP)
+            added = [name for name in effects if name == stage_step or (calls and call_of(name) in calls)]
             listed: dict[str, str] = event.actions.state_delta.get(keys.OWN_STEPS, {})
             self.received.update(metadata.get(keys.RECEIVED, ()), listed)
-            for name, owner in (dict.fromkeys(added, "") | listed | metadata.get(keys.RECEIVED, {})).items():
+            owners: dict[str, str] = dict.fromkeys(added, "") | listed | metadata.get(keys.RECEIVED, {})
+            is_receipt = keys.RECEIVED in metadata
+            for name, owner in owners.items():
                 if name in effects:
-                    self._add(
-                        name, position, self.paths.get(owner, path), owner, is_finished=keys.RECEIVED not in metadata
-                    )
-            if own and keys.RECEIVED not in metadata:
+                    self._add(name, position, self.paths.get(owner, path), owner, is_finished=not is_receipt)
+            if author_path and not is_receipt:
                 self._track(event, position, path)
                 self.close(event)
 
     def add_unlisted(self, names: Iterable[str]) -> None:
         """Add steps that an earlier release left without a record of the code that requested them."""
         for name in names:
-            self._earlier.setdefault(name, _Earlier(0, (), {_Choice("")}))
+            self._earlier.setdefault(name, _Earlier(position=0, path=(), choices={_Choice(by="")}))
 
     def _add(self, name: str, position: int, path: Path, owner: str, *, is_finished: bool) -> None:
-        own = {_Choice(owner)} if owner or not is_finished else set[_Choice]()
-        choices = {_Choice(by, child, self._ends[child]) for by, child in _pairs(path)}
-        found = self._earlier.setdefault(name, _Earlier(position, path, choices | own))
-        if not own:  # The tool or the callback that requested the step has returned.
-            found.choices = {choice for choice in found.choices if choice.child}
+        owner_choices = {_Choice(owner)} if owner or not is_finished else set[_Choice]()
+        turn_choices = {_Choice(by, child, self._ends[child]) for by, child in _pairs(path)}
+        earlier = self._earlier.setdefault(name, _Earlier(position, path, turn_choices | owner_choices))
+        if not owner_choices:  # The tool or the callback that requested the step has returned.
+            earlier.choices = {choice for choice in earlier.choices if choice.child}
 
     def _track(self, event: Event, position: int, path: Path) -> None:
         """Count an event of an earlier run in the turns of the agents that lead to its author."""
         author = event.author
         actions = event.actions
+        metadata = event.custom_metadata or {}
+        is_custom_by_name = dict(path)
         self._load_turns(event, path)
         self.reruns.load(event)
-        for name in (name for name, custom in path if custom and changes_in(event)):
-            self._known[name, _SESSION_STATE] = self._known_at(event, name)
-        if dict(path).get(author):
+        self._load_state_change(event, path)
+        if is_custom_by_name.get(author):
             self.inputs.load(event)
-        elif author in dict(path):
+        elif author in is_custom_by_name:
             self._unfinished.setdefault(author, position)
             self._to_continue.add(author)
-        self._to_continue -= {author} if actions.end_of_agent else set()
-        is_last = keys.STEP in (event.custom_metadata or {}) or (text_of(event) and not event.get_function_calls())
+        if actions.end_of_agent:
+            self._to_continue.discard(author)
+        is_last = keys.STEP in metadata or (text_of(event) and not event.get_function_calls())
         if actions.end_of_agent or is_last:
             self._unfinished.pop(author, None)
-        if keys.REPEATED in (event.custom_metadata or {}):
-            self._turns.get(author, {}).pop(self._ends[author], None)
-            self._staged.get(author, {}).pop(self._ends[author], None)
-            self._outputs.get(author, {}).pop(self._ends[author], None)
-            self.events.get(author, {}).pop(self._ends[author], None)
-        else:
-            self._ends[author] += bool(actions.end_of_agent)
-        if actions.agent_state is not None:  # As in `Progress`, the agents below start afresh.
-            below = {name for name, agent_path in self.paths.items() if name != author and author in dict(agent_path)}
-            self._to_continue -= below
-            self._known = {key: known for key, known in self._known.items() if key[0] not in below}
-            if dict(path).get(author):
+        if keys.REPEATED in metadata:
+            self._forget_turn(author, self._ends[author])
+        elif actions.end_of_agent:
+            self._ends[author] += 1
+        if actions.agent_state is not None:
+            self._forget_below(author)
+            if is_custom_by_name.get(author):
                 self._known[author, _AGENT_STATE] = self._known_at(event, author)
-            parents = {author, *below}
-            self.sent = [
-                sent_event
-                for sent_event in self.sent
-                if parents.isdisjoint(self.custom_callers(sent_event.author)[-1:])
-            ]
-            for name in below:
-                del self._ends[name]
-                self._unfinished.pop(name, None)
-                self._turns.pop(name, None)
-                self._staged.pop(name, None)
-                self._outputs.pop(name, None)
-                self.events.pop(name, None)
-                self.reruns.forget(name)
-            for earlier in self._earlier.values():
-                earlier.choices = {
-                    one._replace(turn=_NO_TURN) if one.child in below else one for one in earlier.choices
-                }
+
+    def _load_state_change(self, event: Event, path: Path) -> None:
+        """Make an event that changes the state the latest write of each custom agent around it."""
+        for name, custom in path:
+            if custom and changes_in(event):
+                self._known[name, _SESSION_STATE] = self._known_at(event, name)
+
+    def _forget_turn(self, agent: str, number: int) -> None:
+        self._turns.get(agent, {}).pop(number, None)
+        self._staged.get(agent, {}).pop(number, None)
+        self._outputs.get(agent, {}).pop(number, None)
+        self.events.get(agent, {}).pop(number, None)
+
+    def _forget_below(self, agent: str) -> None:
+        """Drop the turns below an agent that has recorded its position. As in `Progress`, they start afresh."""
+        below = {name for name, path in self.paths.items() if name != agent and agent in dict(path)}
+        self._to_continue -= below
+        self._known = {(name, point): steps for (name, point), steps in self._known.items() if name not in below}
+        parents = {agent, *below}
+        # Only a stage's nearest custom agent counts.
+        self.sent = [event for event in self.sent if parents.isdisjoint(self.custom_callers(event.author)[-1:])]
+        for name in below:
+            del self._ends[name]
+            self._unfinished.pop(name, None)
+            self._turns.pop(name, None)
+            self._staged.pop(name, None)
+            self._outputs.pop(name, None)
+            self.events.pop(name, None)
+            self.reruns.forget(name)
+        for earlier in self._earlier.values():
+            earlier.choices = {
+                choice._replace(turn=_NO_TURN) if choice.child in below else choice for choice in earlier.choices
+            }
 
     def _load_turns(self, event: Event, path: Path) -> None:
         """Read what an event says about the inputs, the stages and the outputs of the turns around it."""
         metadata = event.custom_metadata or {}
         for name, digests in metadata.get(keys.INPUTS, {}).items():
-            if (number := self._ends[name]) not in self._turns.setdefault(name, {}):
-                self._turns[name][number] = digests
+            number = self._ends[name]
+            turns = self._turns.setdefault(name, {})
+            if number not in turns:
+                turns[number] = digests
                 self._known[name, number] = self._known_at(event, self._next_turn(name).by)
-        if keys.STEP in metadata and (children := custom_children(path)):
+        children = custom_children(path)
+        if keys.STEP in metadata and children:
             self.sent.append(event)
             for name in children:
                 self._staged.setdefault(name, {}).setdefault(self._ends[name], []).append(event)
-        changes = {
-            key: value
-            for key, value in event.actions.state_delta.items()
-            if key != keys.OWN_STEPS and writes(event, key)
-        }
-        changes = {key: _UNSTORED for key in metadata.get(keys.TEMPORARY, ()) if key != keys.LOOP_EXIT} | changes
-        for name in filter(self._turns.get, custom_children(path)):  # An `after_agent_callback` writes after the end.
-            self._outputs.setdefault(name, {}).setdefault(max(self._turns[name]), {}).update(changes)
-            self.events.setdefault(name, {}).setdefault(max(self._turns[name]), []).append(event)
+        delta = event.actions.state_delta
+        stored = {key: value for key, value in delta.items() if key != keys.OWN_STEPS and writes(event, key)}
+        unstored = {key: _UNSTORED for key in metadata.get(keys.TEMPORARY, ()) if key != keys.LOOP_EXIT}
+        changes = unstored | stored
+        for name in children:
+            if self._turns.get(name):
+                latest = max(self._turns[name])  # An `after_agent_callback` writes after the end.
+                self._outputs.setdefault(name, {}).setdefault(latest, {}).update(changes)
+                self.events.setdefault(name, {}).setdefault(latest, []).append(event)
         if keys.SUPPLIED in metadata:
             self.supplied.update(dict(path))
 
     def _known_at(self, event: Event, agent: str) -> list[str]:
+        """Return the steps at or below an agent that the event's run had claimed by then."""
         unclaimed = (event.custom_metadata or {}).get(keys.UNCLAIMED, ())
         return [
             name for name, earlier in self._earlier.items() if agent in dict(earlier.path) and name not in unclaimed
@@ -252,9 +270,12 @@ class Restarts:
 
     def continue_at(self, agent: str, point: int = _AGENT_STATE) -> None:
         """Claim the steps before a sub-agent's recorded turn, or before a custom agent's latest write."""
-        outer = self.custom_callers(agent)[: -1 if point >= 0 else None]
+        outer = self.custom_callers(agent)
+        if point >= 0:  # The point is a turn, so the agent's parent is the one that continues.
+            outer = outer[:-1]
         for name in self._known.get((agent, point), ()):
-            self._earlier[name].choices = {choice for choice in self._earlier[name].choices if choice.by in outer}
+            earlier = self._earlier[name]
+            earlier.choices = {choice for choice in earlier.choices if choice.by in outer}
 
     def rejoin(self, agent: str) -> None:
         """Note that a custom agent has reached the point where it stopped.
@@ -278,21 +299,27 @@ class Restarts:
         def is_closed(choice: _Choice, step: _Earlier) -> bool:
             if event is None:
                 return True
-            path = dict(self.paths.get(choice.by, step.path))
-            if event.actions.end_of_agent or event.author not in path:
-                return event.author in path
-            return event.actions.agent_state is not None and event.author != choice.by and not path[event.author]
+            is_custom_by_name = dict(self.paths.get(choice.by, step.path))
+            if event.author not in is_custom_by_name:
+                return False
+            if event.actions.end_of_agent:
+                return True
+            is_built_in_above = event.author != choice.by and not is_custom_by_name[event.author]
+            return is_built_in_above and event.actions.agent_state is not None
 
         skipped = list[str]()
         reason = ""
         for name, step in self._earlier.items():
             closed = {choice for choice in step.choices if is_closed(choice, step)}
             step.choices -= closed
-            skipped += [name] if closed else []
+            if closed:
+                skipped.append(name)
             for by, child, turn in sorted(closed):
                 if child in self._unfinished and turn == self._ends[child]:
                     reason = f"{by} started again and left {child} unfinished"
-        return skipped, reason and f"{reason}. It skipped: {', '.join(skipped)}"
+        if reason:
+            reason = f"{reason}. It skipped: {', '.join(skipped)}"
+        return skipped, reason
 
     def custom_callers(self, agent: str) -> list[str]:
         """Return the custom agents that lead to an agent, outermost first."""
@@ -300,9 +327,9 @@ class Restarts:
 
     def is_on_the_way(self, agent: str) -> bool:
         """Return whether an agent's parent has yet to reach another sub-agent that it left unfinished."""
-        by = self._next_turn(agent).by
-        paths = (dict(self.paths[name]) for name in self._to_continue)
-        return any(by in path and agent not in path for path in paths)
+        parent = self._next_turn(agent).by
+        unreached_paths = (dict(self.paths[name]) for name in self._to_continue)
+        return any(parent in path and agent not in path for path in unreached_paths)
 
     def turns_of(self, agent: str) -> tuple[dict[int, Digests], int]:
         """Return the inputs of an agent's recorded turns, and how many finished ones this run has not reached.
@@ -315,8 +342,8 @@ class Restarts:
 
     def inputs_of(self, agent: str) -> list[Digests]:
         """Return the inputs of an agent's recorded turns, without that of an interrupted rerun."""
-        last = self._ends[agent] if agent in self.reruns.interrupted else None
-        return [turn for number, turn in self._turns.get(agent, {}).items() if number != last]
+        interrupted = self._ends[agent] if agent in self.reruns.interrupted else None
+        return [turn for number, turn in self._turns.get(agent, {}).items() if number != interrupted]
 
     def stages_in(self, agent: str, number: int) -> list[Event]:
         """Return the events of the stages in a recorded turn, numbered as in `turns_of`."""
@@ -338,7 +365,9 @@ class Restarts:
 
     def pass_turns(self, agent: str, count: int) -> None:
         """Leave finished turns unclaimed."""
-        self._entries[agent] = max(self._entries[agent], min(self._entries[agent] + count, self._ends[agent]))
+        entries = self._entries[agent]
+        target = min(entries + count, self._ends[agent])
+        self._entries[agent] = max(entries, target)
 
     def _next_turn(self, agent: str) -> _Choice:
         by = next((by for by, child in _pairs(self.paths[agent]) if child == agent), "")
@@ -354,31 +383,39 @@ class Restarts:
             self._to_continue.discard(agent)
         for earlier in self._earlier.values():
             earlier.choices.discard(choice)
-        began = [position for name, position in self._unfinished.items() if agent in dict(self.paths[name])]
-        if not (began and choice.by and choice.turn == self._ends[agent]):
+        unfinished_starts = [position for name, position in self._unfinished.items() if agent in dict(self.paths[name])]
+        if not (unfinished_starts and choice.by and choice.turn == self._ends[agent]):
             return ""
 
         def is_later(step: str) -> bool:
-            return step not in self._earlier or self._earlier[step].position > min(began)
+            return step not in self._earlier or self._earlier[step].position > min(unfinished_starts)
 
         return self._detour(choice, is_later)
 
     def request(self, name: str, path: Path, owner: str) -> str:
         """Note a step that `owner` requests. Return a reason if code comes back to it from another branch."""
         self.keep(name)
-        choices = [_Choice(by, child) for by, child in _pairs(path)] + [_Choice(owner)] * bool(owner)
+        choices = [_Choice(by, child) for by, child in _pairs(path)]
+        if owner:
+            choices.append(_Choice(owner))
         reason = ""
-        for choice in choices if name in self._steps[-1:] and name not in self._earlier else ():  # It was interrupted.
-            self.rejoin(choice.by)
+        was_interrupted = name in self._steps[-1:] and name not in self._earlier
+        if was_interrupted:
+            for choice in choices:
+                self.rejoin(choice.by)
         if name in self._steps:
             before = self._steps[: self._steps.index(name) + 1]
-            reason = next(
-                filter(None, (self._detour(choice, lambda step: step not in before) for choice in choices)), ""
-            )
-        elif not dict(self.paths.get(owner, ())).get(owner, True) and owner in self._unfinished:
+            detours = (self._detour(choice, is_later=lambda step: step not in before) for choice in choices)
+            reason = next(filter(None, detours), "")
+        elif self._is_built_in(owner) and owner in self._unfinished:
             reason = self._reason(owner)  # The agent of this `before_agent_callback` is about to continue.
         self._requested += [(choice, name) for choice in choices]
         return reason
+
+    def _is_built_in(self, name: str) -> bool:
+        """Return whether a name belongs to a known agent that is not custom."""
+        is_custom_by_name = dict(self.paths.get(name, ()))
+        return name in is_custom_by_name and not is_custom_by_name[name]
 
     def keep(self, name: str) -> None:
         if name in self._earlier:
@@ -396,7 +433,7 @@ class Restarts:
         return None if before == self._dropped[agent] else self._dropped[agent]
 
     def skipped_by(self, by: str) -> list[str]:
-        return [name for name, earlier in self._earlier.items() if any(one.by == by for one in earlier.choices)]
+        return [name for name, earlier in self._earlier.items() if any(choice.by == by for choice in earlier.choices)]
 
     def _detour(self, choice: _Choice, is_later: Callable[[str], bool]) -> str:
         """Return a reason if code has skipped a step and requested a later one before it returned to this choice."""
@@ -408,6 +445,7 @@ class Restarts:
         return self._reason(choice.by, is_later) if any(map(is_later, others)) else ""
 
     def _reason(self, by: str, is_later: Callable[[str], bool] = lambda _: False) -> str:
+        """Return a reason if `by` has skipped a step for which `is_later` is false."""
         steps = [name for name in self.skipped_by(by) if not is_later(name)]
         who = by if by in self.paths else "a tool"
         return f"{who} started again and took another branch. It skipped: {', '.join(steps)}" if steps else ""

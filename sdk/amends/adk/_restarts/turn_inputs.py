@@ -50,17 +50,21 @@ class Input:
     def as_recorded(self, recorded: Collection[Digests]) -> Input | None:
         """Replace the new values, such as a time, by those of a recorded turn, if the other values identify one."""
         keys = self.new_keys(recorded)
-        others = Input(self.whole, {key: value for key, value in self.given.items() if key not in keys})
-        fitting = list(filter(others.fits, recorded))
-        if not (keys and len(recorded) > len(fitting) == 1 and fitting[0].keys() >= set(keys)):
+        known_part = Input(self.whole, {key: value for key, value in self.given.items() if key not in keys})
+        fitting = [turn for turn in recorded if known_part.fits(turn)]
+        is_identified = len(fitting) == 1 and len(recorded) > 1
+        if not (keys and is_identified):
             return None
-        old = {key: fitting[0][key] for key in keys}
+        [turn] = fitting
+        if any(key not in turn for key in keys):
+            return None
+        old = {key: turn[key] for key in keys}
         return Input(self.whole | old, self.given | old)
 
     def fits_without_positions(self, other: Digests) -> bool:
         """Return whether another turn got everything that this run has given, except for small numbers."""
-        given = ((key, _pattern(value)) for key, value in self.given.items())
-        return all(not pattern or pattern == _pattern(other.get(key, "")) for key, pattern in given)
+        patterns = ((key, _pattern(value)) for key, value in self.given.items())
+        return all(not pattern or pattern == _pattern(other.get(key, "")) for key, pattern in patterns)
 
 
 class Inputs:
@@ -89,9 +93,11 @@ class Inputs:
 
     def observe(self, event: Event) -> None:
         """Read a custom agent's event of this run."""
-        self._written[event.author] |= (changes := changes_in(event))
+        changes = changes_in(event)
+        self._written[event.author] |= changes
         self._changes[event.author] |= changes.items()
-        self._texts[event.author] += filter(None, [text_of(event)])
+        if text := text_of(event):
+            self._texts[event.author].append(text)
 
     def start(self, agent: str, session: Session) -> None:
         """Note that a custom agent starts."""
@@ -110,8 +116,8 @@ class Inputs:
 
     def earlier_keys(self) -> list[str]:
         """Return the state keys that custom agents wrote in earlier runs and not in this one."""
-        keys = (earlier.keys() - self._written[name].keys() for name, earlier in self._earlier.items())
-        return [key.removeprefix("state:") for group in keys for key in group]
+        keys_by_agent = (earlier.keys() - self._written[name].keys() for name, earlier in self._earlier.items())
+        return [key.removeprefix("state:") for keys in keys_by_agent for key in keys]
 
     def take(self, agent: BaseAgent, callers: Sequence[str], session: Session) -> Input:
         """Return the input of the turn that starts now. `callers` are the custom agents above it, outermost first."""
@@ -121,22 +127,27 @@ class Inputs:
         for name in callers:
             earlier |= self._earlier[name]
             given |= self._written[name]
-            texts += self._texts[name][self._heard[name].get(agent.name, 0) :]
+            heard_count = self._heard[name].get(agent.name, 0)
+            texts += self._texts[name][heard_count:]
             self._heard[name][agent.name] = len(self._texts[name])
         given |= _without_event(session, self._initial.get(callers[0], {}), callers, self.replayed)
-        given |= {"text": _input_digest(texts)} if texts else {}
+        if texts:
+            given["text"] = _input_digest(texts)
         # Only ADK calls an instruction function, because a call can have effects.
         instructions = (getattr(descendant, "instruction", None) for descendant in descendants([agent]))
-        given["instruction"] = _input_digest(
-            [instruction for instruction in instructions if isinstance(instruction, str)]
-        )
+        constant_instructions = [instruction for instruction in instructions if isinstance(instruction, str)]
+        given["instruction"] = _input_digest(constant_instructions)
         return Input(earlier | given, given)
 
 
 def changes_in(event: Event) -> Digests:
-    others = {OWN_STEPS, *(event.custom_metadata or {}).get(RESTORED, ())}
-    changes = event.actions.state_delta.items()
-    return {f"state:{key}": _input_digest(value) for key, value in changes if key not in others and key[:5] != "temp:"}
+    """Return the digests of the stored state changes that an event's author has made itself."""
+    adapter_keys = {OWN_STEPS, *(event.custom_metadata or {}).get(RESTORED, ())}
+    return {
+        f"state:{key}": _input_digest(value)
+        for key, value in event.actions.state_delta.items()
+        if key not in adapter_keys and not key.startswith("temp:")
+    }
 
 
 def _without_event(
@@ -144,8 +155,8 @@ def _without_event(
 ) -> Digests:
     """Return the state changes that no event holds: direct assignments, and the `temp:` keys of `callers`."""
     stored = {key: value for event in session.events for key, value in event.actions.state_delta.items()}
-    events = (event for event in session.events if event.author not in callers)
-    foreign = {key for event in events for key in (event.custom_metadata or {}).get(TEMPORARY, ())}
+    foreign_events = (event for event in session.events if event.author not in callers)
+    foreign = {key for event in foreign_events for key in (event.custom_metadata or {}).get(TEMPORARY, ())}
     foreign |= {key for key, value in replayed.items() if session.state.get(key) is value}
     # ADK itself assigns the credential from a user's answer, and only that run has it.
     foreign |= {key for key, value in session.state.items() if isinstance(value, AuthCredential)}
@@ -165,7 +176,8 @@ def _input_digest(value: object) -> str:
     """Return a value's digest, a colon, and the digest of its pattern: what is left without positions, if anything."""
     text = value_text(value)
     pattern = _POSITION.sub("", json.dumps(json.loads(text), ensure_ascii=False))  # Escapes contain digits.
-    return f"{digest(text)}:{pattern and digest(pattern)[:8]}"
+    pattern_digest = digest(pattern)[:8] if pattern else ""
+    return f"{digest(text)}:{pattern_digest}"
 
 
 def _pattern(input_digest: str) -> str:
