@@ -44,19 +44,21 @@ def answered_events(run: Run, context: Context) -> list[Event]:
     events = [
         event for event in run.history.events() if event.author == USER or is_within(event.branch, context.branch)
     ]
-    own = [number for number, event in enumerate(events) if (event.author, event.branch) == (name, context.branch)]
+    positions = [
+        number for number, event in enumerate(events) if event.author == name and event.branch == context.branch
+    ]
     if not is_call_branch(context.branch):  # A sub-agent has a branch for each call, with one turn.
-        own = [*takewhile(lambda number: not events[number].actions.end_of_agent, reversed(own))][::-1]
-    remarks = {remark for number in own for remark in (events[number].custom_metadata or {}).get(REMARKS, ())}
-    for number in reversed(own):
+        since_end = takewhile(lambda number: not events[number].actions.end_of_agent, reversed(positions))
+        positions = sorted(since_end)
+    remarks = set[str]()
+    for number in positions:
+        remarks.update((events[number].custom_metadata or {}).get(REMARKS, ()))
+    for number in reversed(positions):
         event = events[number]
-        before = events[own[0] : number]
-        is_text = event.id in run.restarts.loaded and text_of(event) and not event.get_function_calls()
-        if (
-            is_text
-            and event.id not in remarks
-            and not any(call.is_open or call.is_unused for call in tool_calls(before))
-        ):
+        before = events[positions[0] : number]
+        is_earlier_text = event.id in run.restarts.loaded and text_of(event) and not event.get_function_calls()
+        is_answer = is_earlier_text and event.id not in remarks
+        if is_answer and not any(call.is_open or call.is_unused for call in tool_calls(before)):
             return before
     return []
 
@@ -87,8 +89,8 @@ def _has_ended_in_node(run: Run, turn: Turn) -> bool:
     if isinstance(turn.agent, LlmAgent) and node_name(path) == name:
         return False  # ADK continues a model that is itself the node.
     events = [event for event in run.history.events() if event.node_info.path == path]
-    failed = max((number for number, event in enumerate(events) if event.error_code), default=0)
-    earlier = (event for number, event in enumerate(events) if number < failed or event.id in run.restarts.loaded)
+    last_error = max((number for number, event in enumerate(events) if event.error_code), default=0)
+    earlier = (event for number, event in enumerate(events) if number < last_error or event.id in run.restarts.loaded)
     return any(_ends(event, name) for event in earlier)
 
 
@@ -100,7 +102,10 @@ def _has_ended_every_transfer(run: Run, agent: str) -> bool:
         for event in events
         if agent in (event.actions.transfer_to_agent, (event.custom_metadata or {}).get(TRANSFER))
     }
-    return 0 < len(transfers) <= len({event.id for event in events if _ends(event, agent)} & run.restarts.loaded)
+    if not transfers:
+        return False
+    earlier_ends = {event.id for event in events if _ends(event, agent)} & run.restarts.loaded
+    return len(transfers) <= len(earlier_ends)
 
 
 def _ends(event: Event, agent: str) -> bool:

@@ -58,14 +58,15 @@ def is_attached(run: Run, agent: BaseAgent) -> bool:
 
 def _callers(run: Run, agent: BaseAgent) -> tuple[BaseAgent, ...]:
     """Return the agents that run an agent. ADK knows no parent of one that a custom agent holds in a field."""
-    parents = tuple(reversed(list(ancestors(agent))))
+    parents = tuple(ancestors(agent))[::-1]
     running = _RUNNING.get()
-    names = [parent.name for parent in parents]
-    if run.sequence.name in names:
-        return parents[names.index(run.sequence.name) :]
-    root = [*names, agent.name][0]
-    names = [running_agent.name for running_agent in running]
-    running = running[: names.index(root)] if root in names else running
+    parent_names = [parent.name for parent in parents]
+    if run.sequence.name in parent_names:
+        return parents[parent_names.index(run.sequence.name) :]
+    root = parent_names[0] if parents else agent.name
+    running_names = [running_agent.name for running_agent in running]
+    if root in running_names:
+        running = running[: running_names.index(root)]
     while running and not is_custom(running[-1]):  # A callback has skipped it, so its end was not reported.
         running = running[:-1]
     return (*running, *parents)
@@ -99,24 +100,33 @@ def model_called() -> None:
 def agent_ended(run: Run, agent: BaseAgent, actions: EventActions) -> None:
     parent = next(iter(ancestors(agent)), None)
     if DELEGATE.get() is None:
-        _RUNNING.set(callers := _callers(run, agent))
-        parent = callers[-1] if callers else parent
+        callers = _callers(run, agent)
+        _RUNNING.set(callers)
+        if callers:
+            parent = callers[-1]
     if agent.after_agent_callback:
         _OWNER.set((None, actions))
     else:
-        _OWNER.set((None if isinstance(parent, LlmAgent) else parent, None))
+        owner = None if isinstance(parent, LlmAgent) else parent
+        _OWNER.set((owner, None))
 
 
 def _requester() -> str:
     """Return the name of the agent, or the digest of the tool call, whose own code is running."""
     delegate = DELEGATE.get()
-    agent = _OWNER.get()[0] or next(filter(is_custom, _RUNNING.get()[-1:]), None)
-    return delegate.call if delegate else agent.name if agent else ""
+    agent, _ = _OWNER.get()
+    running = _RUNNING.get()
+    if agent is None and running and is_custom(running[-1]):
+        agent = running[-1]
+    if delegate:
+        return delegate.call
+    return agent.name if agent else ""
 
 
 def _add_tool_step(run: Run, name: str) -> None:
     """Add a step to the `TOOL_STEPS` of each running required tool that it is named after."""
-    if call_of(name) or (delegate := DELEGATE.get()) is None:
+    delegate = DELEGATE.get()
+    if call_of(name) or delegate is None:
         return
     for call, tool in delegate.required.items():
         if is_named_after(tool, name):
@@ -128,34 +138,61 @@ def step_requested(run: Run, name: str) -> None:
     """Refuse a step of code that has started again and has visibly chosen differently."""
     reruns = run.restarts.reruns
     turns = open_turns(run)
+    is_own_step = not call_of(name)  # It comes from `current_saga()`, not from a tool or a stage.
     has_effect = name not in run.steps.read_only
     is_new = has_effect and name not in run.requested and name not in run.steps.inherited
     run.requested.add(name)
     _add_tool_step(run, name)
     detour = ""
     if has_effect or not reruns.around(turns):  # A rerun reads again, and that is no other branch.
-        detour = run.restarts.request(name, _path(_RUNNING.get()), "" if call_of(name) else _requester())
+        owner = _requester() if is_own_step else ""
+        detour = run.restarts.request(name, _path(_RUNNING.get()), owner)
     if has_effect:
-        reruns.add(turns, STEP_NAME + name, *[fact(CODE, "step", name)] * (not call_of(name)))
-    for turn in () if call_of(name) else run.turns.values():
+        reruns.add(turns, STEP_NAME + name)
+    if is_own_step:
+        _note_own_step(run, name, turns, has_effect=has_effect)
+    reason = _judge_new_step(run, name, turns) if is_new else ""
+    if has_effect:
+        reruns.trust_progress(turns)
+    delegate = DELEGATE.get()
+    if is_own_step and delegate and delegate.is_confirmed:
+        reason = reason or reruns.check_approved(turns, name)
+    if has_effect and not reason:
+        _assume_passed_steps_done(run, name, turns)
+    if not reason and not run.is_strict:
+        reason = detour
+    if reason:
+        run.failure = run.failure or reason
+        raise AmendsError(reason)
+
+
+def _note_own_step(run: Run, name: str, turns: list[str], *, has_effect: bool) -> None:
+    """Note that the user's code has added a step to the turns of these agents."""
+    if has_effect:
+        run.restarts.reruns.add(turns, fact(CODE, "step", name))
+    for turn in run.turns.values():
         turn.is_supplied |= turn.agent.name in turns
+
+
+def _judge_new_step(run: Run, name: str, turns: list[str]) -> str:
+    """Return a reason if the turns of these agents may not add a step with an effect."""
     # A stage's request may differ only by a time, so its parent must declare that it continues midway.
-    needs_claim = run.is_strict or call_of(name).startswith("s")
+    is_stage_step = call_of(name).startswith("s")
+    needs_claim = run.is_strict or is_stage_step
     is_kept = not run.restarts.kept.isdisjoint(turns)
     # Earlier releases let a model take its next item. Before an unfinished sub-agent, that is a second choice.
     trusts_model = not (needs_claim or is_kept or any(map(run.restarts.is_on_the_way, turns)))
     is_refused = needs_claim and not is_kept
-    reason = reruns.judge(turns, name, is_refused=is_refused, trusts_model=trusts_model) if is_new else ""
-    reason = reason or (run.repeated_turn() if is_new else "")
-    reruns.trust_progress(turns if has_effect else ())
-    if not call_of(name) and (delegate := DELEGATE.get()) and delegate.is_confirmed:
-        reason = reason or reruns.check_approved(turns, name)
-    for rerun in filter(reruns.is_judged, reruns.around(turns) if has_effect and not reason else ()):
+    reason = run.restarts.reruns.judge(turns, name, is_refused=is_refused, trusts_model=trusts_model)
+    return reason or run.repeated_turn()
+
+
+def _assume_passed_steps_done(run: Run, name: str, turns: list[str]) -> None:
+    """If a step belongs to a rerun that is a new turn, assume that the finished turns' other steps are done."""
+    reruns = run.restarts.reruns
+    for rerun in filter(reruns.is_judged, reruns.around(turns)):
         if rerun.agent not in run.restarts.kept and name not in rerun.reusable and reruns.is_new(rerun):
             _assume_done(run, [step for step in rerun.reusable if step not in run.requested])
-    if reason := reason or ("" if run.is_strict else detour):
-        run.failure = run.failure or reason
-        raise AmendsError(reason)
 
 
 def step_claimed(run: Run, name: str) -> None:
@@ -179,7 +216,8 @@ def step_claimed(run: Run, name: str) -> None:
 async def record_result(run: Run, name: str) -> None:
     """Store that the running code is about to get a step's result."""
     delegate = DELEGATE.get()
-    is_forgotten = delegate and delegate.events and _OWNER.get()[0] is None  # An `AgentTool`'s model chose the step.
+    agent, _ = _OWNER.get()
+    is_forgotten = delegate and delegate.events and agent is None  # An `AgentTool`'s model chose the step.
     if call_of(name) or is_forgotten or name in run.restarts.received or run.live:
         return
     try:
@@ -239,11 +277,11 @@ def hide_records(run: Run) -> None:
     Those of a parallel sequence stay, because it may have yet to read them.
     """
     events = run.ctx.session.events
-    own = (run.sequence.name, run.whole.first.branch)
+    sequence_place = (run.sequence.name, run.whole.first.branch)
     events[:] = [
         event
         for event in events
-        if (event.author, event.branch) != own or {RECEIVED, DROPPED}.isdisjoint(event.custom_metadata or {})
+        if (event.author, event.branch) != sequence_place or {RECEIVED, DROPPED}.isdisjoint(event.custom_metadata or {})
     ]
 
 
@@ -269,8 +307,14 @@ async def judge_skipped(run: Run, event: Event | None) -> None:
     if unrecorded := [text for text, is_recorded in assumptions.items() if not is_recorded]:
         event.custom_metadata = {**(event.custom_metadata or {}), ASSUMED: unrecorded}
         assumptions |= dict.fromkeys(unrecorded, True)
-    for name, agent_path in run.restarts.paths.items() if event.actions.agent_state is not None else ():
-        if event.author in dict(agent_path[:-1]):  # The agents below start afresh.
+    if event.actions.agent_state is not None:
+        _forget_below(run, event.author)
+
+
+def _forget_below(run: Run, agent: str) -> None:
+    """Let the agents below one that has recorded its position start afresh."""
+    for name, path in run.restarts.paths.items():
+        if agent in dict(path[:-1]):
             run.restarts.reruns.forget(name)
             run.restarts.doubts.of.pop(name, None)
 
@@ -307,33 +351,39 @@ def record_steps(run: Run, event: Event) -> None:
     paths = run.restarts.paths
     if event.author in paths and run.sequence.find_agent(event.author) is None:
         event.custom_metadata = {**(event.custom_metadata or {}), PATH: paths[event.author]}
-    is_checkpoint = actions.agent_state is not None or bool(actions.end_of_agent)
-    has_progress = is_checkpoint or bool(actions.state_delta)
+    changes_state = bool(actions.state_delta)  # Read it first, because `_add` changes the state too.
     for name, requester in list(run.unrecorded.items()):
         agent = _owner(requester, event)
         if name in actions.state_delta.get(OWN_STEPS, ()):
             del run.unrecorded[name]
-        elif (
-            agent is None
-            or isinstance(agent, LlmAgent)
-            or (event.author == agent.name and has_progress)
-            or (is_checkpoint and event.author in dict(paths.get(agent.name, ())))
-        ):
+        elif _completes_step(run, event, agent, changes_state=changes_state):
             _add(actions, name, agent)
             del run.unrecorded[name]
 
 
+def _completes_step(run: Run, event: Event, owner: BaseAgent | None, *, changes_state: bool) -> bool:
+    """Return whether an event completes a step that `owner` has requested."""
+    if owner is None or isinstance(owner, LlmAgent):
+        return True
+    actions = event.actions
+    is_checkpoint = actions.agent_state is not None or bool(actions.end_of_agent)
+    if event.author == owner.name and (is_checkpoint or changes_state):
+        return True
+    return is_checkpoint and event.author in dict(run.restarts.paths.get(owner.name, ()))
+
+
 def _record_inputs(run: Run, event: Event) -> None:
     inputs = run.restarts.inputs
-    path = dict(run.restarts.paths.get(event.author, ()))
-    if path.get(event.author):
+    is_custom_by_name = dict(run.restarts.paths.get(event.author, ()))
+    if is_custom_by_name.get(event.author):
         inputs.observe(event)
-    if begun := {name: inputs.unrecorded.pop(name) for name in path if name in inputs.unrecorded}:
+    begun = {name: inputs.unrecorded.pop(name) for name in is_custom_by_name if name in inputs.unrecorded}
+    if begun:
         event.custom_metadata = {**(event.custom_metadata or {}), INPUTS: begun}
     if event.actions.end_of_agent:
         run.progress.states.pop(event.author, None)
     if not run.is_decided:
-        run.restarts.reruns.record(event, custom_children(tuple(path.items())))
+        run.restarts.reruns.record(event, custom_children(tuple(is_custom_by_name.items())))
     is_point = begun or event.actions.state_delta or event.actions.agent_state is not None
     if is_point and (unclaimed := run.restarts.unclaimed()):
         event.custom_metadata = {**(event.custom_metadata or {}), UNCLAIMED: unclaimed}
@@ -342,7 +392,10 @@ def _record_inputs(run: Run, event: Event) -> None:
 def _owner(requester: Requester, event: Event) -> BaseAgent | None:
     """Return a step's agent. A custom agent may have left its sub-agent early: only that one's event rules it out."""
     custom = next(filter(is_custom, reversed(requester.running)), None)
-    if custom is None or (custom is not requester.running[-1] and event.author == requester.running[-1].name):
+    if custom is None:
+        return requester.owner
+    innermost = requester.running[-1]
+    if custom is not innermost and event.author == innermost.name:
         return requester.owner
     return custom
 
@@ -351,11 +404,13 @@ def load_tool_steps(run: Run) -> None:
     """Read the `TOOL_STEPS` of earlier runs. Earlier releases recorded only the steps that succeeded."""
     events = run.history.events()
     tools = {call_digest(event.id, call.id): call.name or "" for event in events for call in event.get_function_calls()}
-    for metadata in (event.custom_metadata or {} for event in events):
+    for event in events:
+        metadata = event.custom_metadata or {}
         for step, call in metadata.get(RECEIVED, {}).items():
             if call in tools and is_named_after(tools[call], step):
-                named = [step for step in run.steps.inherited if is_named_after(tools[call], step)]
-                run.tool_steps.setdefault(call, [tools[call], *named])
+                tool = tools[call]
+                named = [name for name in run.steps.inherited if is_named_after(tool, name)]
+                run.tool_steps.setdefault(call, [tool, *named])
         run.tool_steps |= metadata.get(TOOL_STEPS, {})
 
 
@@ -364,4 +419,5 @@ def recorded_steps(run: Run) -> set[str]:
 
 
 def _add(actions: EventActions, name: str, owner: BaseAgent | None) -> None:
-    actions.state_delta[OWN_STEPS] = {**actions.state_delta.get(OWN_STEPS, {}), name: owner.name if owner else ""}
+    listed = actions.state_delta.get(OWN_STEPS, {})
+    actions.state_delta[OWN_STEPS] = {**listed, name: owner.name if owner else ""}

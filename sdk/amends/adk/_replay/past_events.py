@@ -19,7 +19,7 @@ from amends.adk._replay.own_steps import assume
 from amends.adk._run import CURRENT, Run
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator
+    from collections.abc import AsyncGenerator, Iterator
 
     from google.adk.agents.invocation_context import InvocationContext
     from google.adk.events import Event
@@ -38,12 +38,14 @@ def with_past_events(agent: BaseAgent, events: AsyncGenerator[Event]) -> AsyncGe
 async def _with_past(run: Run, agent: str, events: AsyncGenerator[Event]) -> AsyncGenerator[Event]:
     """Yield the copies before the turn's first event, or in place of the marker of a skipped turn."""
     async with aclosing(events):
-        past = run.restarts.past_events[agent] = list["Event"]()  # The plugin fills it when the agent starts.
+        past = list["Event"]()
+        run.restarts.past_events[agent] = past  # The plugin fills it when the agent starts.
         first = await anext(events, None)
         shown = {event.id for event in past}
         for event in past:
             yield event
-        if first and first.id not in shown and not (past and isinstance(first.content, Skipped)):
+        is_replaced_marker = first and past and isinstance(first.content, Skipped)
+        if first and first.id not in shown and not is_replaced_marker:
             yield first
         async for event in events:
             if event.id not in shown:  # A custom agent further down gets copies too.
@@ -52,15 +54,16 @@ async def _with_past(run: Run, agent: str, events: AsyncGenerator[Event]) -> Asy
 
 def repeat_events(run: Run, agent: BaseAgent, ctx: InvocationContext, number: int, *, is_finished: bool) -> None:
     """Queue a recorded turn's events for the agent's parent. Turns are numbered as in `turns_of`."""
-    own = _own_events(run, agent, ctx, number)
+    recorded = _own_events(run, agent, ctx, number)
     past = run.restarts.past_events.pop(agent.name, None)
     if past is not None:
-        past += filter(None, map(_copy, _without_replaced(run, own, is_finished=is_finished)))
-    answers = [event for event in own if event.author == agent.name and event.content]
+        past += _copies(_without_replaced(run, recorded, is_finished=is_finished))
+    authored = [event for event in recorded if event.author == agent.name and event.content]
     has_answered = any(
-        text_of(answer) or answer.actions.transfer_to_agent or answer.is_final_response() for answer in answers
+        text_of(event) or event.actions.transfer_to_agent or event.is_final_response() for event in authored
     )
-    if own and (past is None or (is_finished and isinstance(agent, LlmAgent) and not has_answered)):
+    lacks_answer = is_finished and isinstance(agent, LlmAgent) and not has_answered
+    if recorded and (past is None or lacks_answer):
         advice = "call its run_async, and yield each of its events"
         assume(run, f"code started again, and {agent.name} could not repeat the events of its turn: {advice}")
 
@@ -68,13 +71,13 @@ def repeat_events(run: Run, agent: BaseAgent, ctx: InvocationContext, number: in
 def has_results(run: Run, agent: BaseAgent, ctx: InvocationContext, number: int) -> bool:
     """Return whether an unfinished turn has given its parent a text or a result that ADK does not yield again."""
     events = _without_replaced(run, _own_events(run, agent, ctx, number), is_finished=False)
-    asked = {name for event in events for name in event.long_running_tool_ids or ()}
-    return any(
-        text_of(event)
-        or any(one.id not in asked for one in event.get_function_responses())
-        or (STEP in (event.custom_metadata or {}) and event.actions.state_delta)
-        for event in filter(None, map(_copy, events))
-    )
+    question_ids = {call_id for event in events for call_id in event.long_running_tool_ids or ()}
+    for event in _copies(events):
+        if text_of(event) or any(response.id not in question_ids for response in event.get_function_responses()):
+            return True
+        if STEP in (event.custom_metadata or {}) and event.actions.state_delta:
+            return True
+    return False
 
 
 def _own_events(run: Run, agent: BaseAgent, ctx: InvocationContext, number: int) -> list[Event]:
@@ -98,10 +101,17 @@ def _without_replaced(run: Run, events: list[Event], *, is_finished: bool) -> li
             is_cut = not later.actions.end_of_agent and event.id not in (later.custom_metadata or {}).get(REMARKS, ())
         else:
             is_cut = not is_finished and event.author in run.progress.states
-        kept += [] if is_cut and ANSWER in (event.custom_metadata or {}) else [event]
+        is_replaced = is_cut and ANSWER in (event.custom_metadata or {})
+        if not is_replaced:
+            kept.append(event)
         if event.content or event.actions.end_of_agent:
             following[event.author] = event
     return kept[::-1]
+
+
+def _copies(events: list[Event]) -> Iterator[Event]:
+    """Copy each event that has something left after `_copy`."""
+    return filter(None, map(_copy, events))
 
 
 def _copy(event: Event) -> Event | None:

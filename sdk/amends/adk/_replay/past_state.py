@@ -39,7 +39,8 @@ async def replay(run: Run, agent: str, written: Mapping[str, Any]) -> None:
             if not _may_repeat(run, agent, last, written):
                 continue
             run.restarts.doubts.overwritten.setdefault(key, (agent, last.branch))
-        state[key] = replayed[key] = deepcopy(value)
+        replayed[key] = deepcopy(value)
+        state[key] = replayed[key]
     await restore(run, agent, written)
 
 
@@ -51,7 +52,8 @@ async def restore(run: Run, agent: str, written: Mapping[str, Any]) -> None:
     for key, value in written.items():
         if value_digest(state.get(key)) == value_digest(value):
             continue
-        if (last := _last_change(run, key)) and _is_repeated(run, last, key):
+        last = _last_change(run, key)
+        if last and _is_repeated(run, last, key):
             doubts.overwritten.setdefault(key, (agent, last.branch))
             run.restarts.inputs.replayed.pop(key, None)
             restored[key] = deepcopy(value)
@@ -73,30 +75,31 @@ def _is_repeated(run: Run, change: Event, key: str) -> bool:
     if change.id in run.restarts.loaded:
         return False
     earlier = (write for write in _writes(run, key) if write.id in run.restarts.loaded)
-    return change.author == run.sequence.name or any(_write(event, key) == _write(change, key) for event in earlier)
+    if change.author == run.sequence.name:
+        return True
+    return any(_author_and_digest(event, key) == _author_and_digest(change, key) for event in earlier)
 
 
 def check_overwritten(run: Run, branch: str | None) -> None:
     """Note each key that showed an agent's value, if restarted code has not repeated the changes that came after it."""
     restarts = run.restarts
     doubts = run.restarts.doubts
-    for key, (agent, own_branch) in list(doubts.overwritten.items()):
-        if is_parallel(own_branch, branch):
+    for key, (agent, written_branch) in list(doubts.overwritten.items()):
+        if is_parallel(written_branch, branch):
             continue
         del doubts.overwritten[key]
         reached = doubts.of.keys() - set(restarts.custom_callers(agent))
-        others = (
-            writer for writer in _unrepeated(run, agent, key) if not any(run.is_below(writer, one) for one in reached)
-        )
-        doubts.lost_outputs |= {(author, key) for author in others}
+        for writer in _unrepeated(run, agent, key):
+            if not any(run.is_below(writer, name) for name in reached):
+                doubts.lost_outputs.add((writer, key))
 
 
 def _unrepeated(run: Run, agent: str, key: str) -> set[str]:
     """Return who has changed a key since an agent first wrote it, with a value that this run has not written."""
     events = _writes(run, key)
-    repeated = {_write(event, key) for event in events if event.id not in run.restarts.loaded}
-    later = dropwhile(lambda each: not run.is_below(each.author, agent), events)
-    return {event.author for event in later if _write(event, key) not in repeated}
+    repeated = {_author_and_digest(event, key) for event in events if event.id not in run.restarts.loaded}
+    later = dropwhile(lambda event: not run.is_below(event.author, agent), events)
+    return {event.author for event in later if _author_and_digest(event, key) not in repeated}
 
 
 def end_replay(run: Run, branch: str | None = None) -> None:
@@ -106,7 +109,10 @@ def end_replay(run: Run, branch: str | None = None) -> None:
     state = run.ctx.session.state
     for key in list(replayed):
         last = _last_change(run, key)
-        if last and not is_parallel(last.branch, branch) and state.get(key) is replayed.pop(key):
+        if last is None or is_parallel(last.branch, branch):
+            continue
+        shown = replayed.pop(key)
+        if state.get(key) is shown:
             state[key] = last.actions.state_delta[key]
 
 
@@ -114,10 +120,11 @@ def _writes(run: Run, key: str) -> list[Event]:
     return [event for event in run.history.events() if writes(event, key)]
 
 
-def _write(event: Event, key: str) -> tuple[str, str]:
+def _author_and_digest(event: Event, key: str) -> tuple[str, str]:
     return event.author, value_digest(event.actions.state_delta.get(key))
 
 
 def _last_change(run: Run, key: str) -> Event | None:
-    events = () if key.startswith("temp:") else reversed(run.history.events())
-    return next((event for event in events if key in event.actions.state_delta), None)
+    if key.startswith("temp:"):
+        return None
+    return next((event for event in reversed(run.history.events()) if key in event.actions.state_delta), None)

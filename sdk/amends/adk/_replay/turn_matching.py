@@ -14,7 +14,7 @@ from google.adk.tools.base_tool import BaseTool
 from google.genai import types
 
 from amends.adk._internals import CONFIRMATION, CREDENTIAL, EXIT_LOOP, is_custom, is_parallel_agent
-from amends.adk._records.history import descendants
+from amends.adk._records.history import descendants, parts_of
 from amends.adk._records.keys import FACTS
 from amends.adk._replay.own_steps import assume, open_turns
 from amends.adk._replay.past_events import has_results, repeat_events
@@ -54,12 +54,15 @@ async def match_turn(run: Run, agent: BaseAgent, ctx: InvocationContext) -> tupl
     if not (callers := restarts.custom_callers(name)):
         return False, ""
     given = restarts.inputs.take(agent, callers, run.ctx.session)
-    if not restarts.paths[name][-2][1]:  # A built-in parent records its own position.
+    _, is_parent_custom = restarts.paths[name][-2]
+    if not is_parent_custom:  # A built-in parent records its own position.
         return False, ""
-    given = _ignore_new_values(run, name, given, callers[-1])
-    reruns.add(custom_children(restarts.paths[name]), *(fact(CODE, name, *item) for item in given.given.items()))
+    parent = callers[-1]
+    given = _ignore_new_values(run, name, given, parent)
+    input_facts = [fact(CODE, name, key, value) for key, value in given.given.items()]
+    reruns.add(custom_children(restarts.paths[name]), *input_facts)
     turns = restarts.doubts.of[name]
-    turns.parent = callers[-1]
+    turns.parent = parent
     turns.is_declared = _is_declared(run, name)
     turns.add(given, restarts.inputs_of(name), is_kept=name in restarts.kept)
     if not run.ctx.is_resumable:
@@ -70,9 +73,9 @@ async def match_turn(run: Run, agent: BaseAgent, ctx: InvocationContext) -> tupl
     if run.is_decided:
         return await _match_after_outcome(run, agent, ctx, given)
     if reruns.left[name] > 0:
-        _rerun(run, agent, callers[-1])
+        _rerun(run, agent, parent)
         return False, ""
-    return await _match(run, agent, ctx, given, callers[-1])
+    return await _match(run, agent, ctx, given, parent)
 
 
 def _ignore_new_values(run: Run, agent: str, given: Input, parent: str) -> Input:
@@ -86,10 +89,20 @@ def _ignore_new_values(run: Run, agent: str, given: Input, parent: str) -> Input
 
 
 def _other_input(run: Run, parent: str, agent: str, given: Input) -> str:
-    keys = given.new_keys(run.restarts.turns_of(agent)[0].values())
-    names = ", ".join(f"state key {key.partition(':')[2]!r}" if ":" in key else f"its {key}" for key in keys)
+    """Return the reason for an input that no finished turn had."""
+    turns, _ = run.restarts.turns_of(agent)
+    names = ", ".join(_describe_key(key) for key in given.new_keys(turns.values()))
     problem = f"{parent} started again and gave {agent} other input than in its finished turns"
-    return f"{problem}{names and f' ({names})'}: {_SAME_INPUT if run.is_strict else ADVICE}"
+    if names:
+        problem += f" ({names})"
+    advice = _SAME_INPUT if run.is_strict else ADVICE
+    return f"{problem}: {advice}"
+
+
+def _describe_key(key: str) -> str:
+    """Name a key of an input, which is "state:KEY", "text" or "instruction"."""
+    _, colon, state_key = key.partition(":")
+    return f"state key {state_key!r}" if colon else f"its {key}"
 
 
 def _is_declared(run: Run, agent: str) -> bool:
@@ -104,12 +117,15 @@ async def _match_after_outcome(run: Run, agent: BaseAgent, ctx: InvocationContex
     turns, finished = restarts.turns_of(name)
     fitting = [number for number, turn in turns.items() if given.fits(turn)]
     is_known = len(fitting) == 1 and (run.is_strict or (len(turns) == 1 and restarts.is_on_the_way(name)))
-    for number in (number for number in fitting if number < finished):
+    for number in fitting:
+        if number >= finished:
+            continue
         is_equal = await _has_equal_requests(run, agent, ctx, number)
         if is_equal is not False and _was_supplied(run, agent) and not is_known:
             return False, f"{name} started again, and its input does not show whether its turn is finished: {ADVICE}"
         if is_equal:
-            assume_sent(run, [name] if restarts.stages_in(name, number) else [])
+            if restarts.stages_in(name, number):
+                assume_sent(run, [name])
             await replay(run, name, restarts.outputs_of(name, number))
             repeat_events(run, agent, ctx, number, is_finished=True)
             restarts.take_turn(name, number)
@@ -122,28 +138,32 @@ async def _match_after_outcome(run: Run, agent: BaseAgent, ctx: InvocationContex
 
 def assume_sent(run: Run, agents: list[str]) -> None:
     """Note that these turns after the outcome do not send a request, because an earlier run has sent an equal one."""
-    for turns in (run.restarts.doubts.of[name] for name in agents):
+    for name in agents:
+        turns = run.restarts.doubts.of[name]
         turns.is_assumed |= not turns.is_declared
 
 
 async def _has_equal_requests(run: Run, agent: BaseAgent, ctx: InvocationContext, number: int) -> bool | None:
     """Compare the requests that an agent's stages would make with those of a finished turn. None means unknown."""
-    events = {stage.author: stage for stage in reversed(run.restarts.stages_in(agent.name, number))}
+    first_events = {event.author: event for event in reversed(run.restarts.stages_in(agent.name, number))}
     stages: list[Any] = [
-        descendant for descendant in descendants([agent]) if descendant.name in events and hasattr(descendant, "action")
+        member for member in descendants([agent]) if member.name in first_events and hasattr(member, "action")
     ]
-    changes = [await stage.differences(run, ctx, events[stage.name]) for stage in stages]
-    return False if any(changes) else None if None in changes else True
+    changes = [await stage.differences(run, ctx, first_events[stage.name]) for stage in stages]
+    if any(changes):
+        return False
+    return None if None in changes else True
 
 
 async def _match(run: Run, agent: BaseAgent, ctx: InvocationContext, given: Input, parent: str) -> tuple[bool, str]:
+    """Match a turn before the outcome. Return as `match_turn` does."""
     name = agent.name
     restarts = run.restarts
     reruns = run.restarts.reruns
     finished = run.progress.ends[name] if run.ctx.end_of_agents.get(name) else 0
     is_waiting = any(run.is_below(call.owner, name) for call in run.history.calls() if call.is_open or call.is_unused)
     if is_waiting and run.lists_own_steps:  # `Progress` has none then: earlier releases ended an agent that waited.
-        finished = restarts.turns_of(name)[1]
+        _, finished = restarts.turns_of(name)
     if finished <= 0:
         _check_unfinished(run, agent, given, parent)
         return False, ""
@@ -151,25 +171,28 @@ async def _match(run: Run, agent: BaseAgent, ctx: InvocationContext, given: Inpu
     if number is None or (number == finished and _may_ask_forever(run, name, given)):
         return False, _other_input(run, parent, name, given)
     if is_certain and number < finished:
-        if not (is_equal := await _has_equal_requests(run, agent, ctx, number)):
+        is_equal = await _has_equal_requests(run, agent, ctx, number)
+        if not is_equal:
             problem = "cannot compare its requests with" if is_equal is None else "has other requests than"
             return False, f"{parent} started again, and {name} {problem} its finished turn: {SAME_ITEMS}"
         await _skip(run, agent, ctx, number)
         return True, ""
     if not is_certain:
-        reruns.left[name] = finished - (number if number < finished else 0)
+        reruns.left[name] = finished - number if number < finished else finished
         _rerun(run, agent, parent)
         if name in run.progress.states and reruns.is_judged(reruns.active[name]):
             restarts.pass_turns(name, number)
             restarts.enter(name)  # An unfinished rerun also stands for the turn that it repeats.
     elif number == finished and name not in restarts.kept:
-        turns = restarts.turns_of(name)[0]
-        first = next(filter(given.fits, turns.values()), given.whole)
-        reruns.progress[name] = [fact(PROGRESS, parent, *item) for item in given.whole.items() - first.items()]
-        if turns.get(finished) == given.whole and first != given.whole:
+        turns, _ = restarts.turns_of(name)
+        first_fit = next(filter(given.fits, turns.values()), given.whole)
+        changes = given.whole.items() - first_fit.items()
+        reruns.progress[name] = [fact(PROGRESS, parent, key, value) for key, value in changes]
+        if turns.get(finished) == given.whole and first_fit != given.whole:
             restarts.rejoin(parent)
             restarts.doubts.of[name].is_counted = True
-    restarts.pass_turns(name, number if is_certain or name not in run.progress.states else finished)
+    passed_count = number if is_certain or name not in run.progress.states else finished
+    restarts.pass_turns(name, passed_count)
     _forget_ends(run, agent)
     return False, ""
 
@@ -185,8 +208,10 @@ def _may_ask_forever(run: Run, agent: str, given: Input) -> bool:
         return False
     if run.is_strict and not set(restarts.unclaimed()).isdisjoint(restarts.reruns.finished_steps(agent)):
         return True
-    calls = {number: _calls_with_arguments(restarts.events_of(agent, number)) for number in turns}
-    return bool(calls[finished]) and sum(calls[finished] <= call for call in calls.values()) >= _MAX_EQUAL_TURNS
+    calls_by_turn = {number: _calls_with_arguments(restarts.events_of(agent, number)) for number in turns}
+    unfinished_calls = calls_by_turn[finished]
+    equal_turns = [calls for calls in calls_by_turn.values() if unfinished_calls <= calls]
+    return bool(unfinished_calls) and len(equal_turns) >= _MAX_EQUAL_TURNS
 
 
 def endless_question(run: Run) -> str:
@@ -194,27 +219,32 @@ def endless_question(run: Run) -> str:
     calls = run.history.calls()
     events = run.history.events()
     answered = [call.target or call for call in calls if call.answer is not None]
-    for asked in (call.target or call for call in calls if call.is_open):
+    waiting = (call.target or call for call in calls if call.is_open)
+    for asked in waiting:
         author = asked.event.author
         key = _call_digest(asked.call)
         equal = [call.event for call in answered if (call.event.author, _call_digest(call.call)) == (author, key)]
-        if len(equal) >= _MAX_EQUAL_TURNS and (callers := run.restarts.custom_callers(author)):
-            first = events.index(equal[-_MAX_EQUAL_TURNS])
-            later = events[first:]
-            turns = custom_children(run.restarts.paths[author])
-            ends = sum(bool(event.actions.end_of_agent) and event.author in turns for event in later)
-            results = (response.response or {} for event in later for response in event.get_function_responses())
-            has_repeated = any(result.get("already_done") for result in results) or bool(_steps_in(later))
-            if ends >= _MAX_EQUAL_TURNS and has_repeated and _steps_in(later) <= _steps_in(events[:first]):
-                advice = SAME_ITEMS if run.is_strict else ADVICE
-                return f"{callers[-1]} started again, and {author} asks again after each answer: {advice}"
+        if len(equal) < _MAX_EQUAL_TURNS:
+            continue
+        callers = run.restarts.custom_callers(author)
+        if not callers:
+            continue
+        first = events.index(equal[-_MAX_EQUAL_TURNS])
+        later = events[first:]
+        turns = custom_children(run.restarts.paths[author])
+        ends = [event for event in later if event.actions.end_of_agent and event.author in turns]
+        results = (response.response or {} for event in later for response in event.get_function_responses())
+        has_repeated = any(result.get("already_done") for result in results) or bool(_steps_in(later))
+        if len(ends) >= _MAX_EQUAL_TURNS and has_repeated and _steps_in(later) <= _steps_in(events[:first]):
+            advice = SAME_ITEMS if run.is_strict else ADVICE
+            return f"{callers[-1]} started again, and {author} asks again after each answer: {advice}"
     return ""
 
 
 def _steps_in(events: list[Event]) -> set[str]:
     """Return the steps that turns under custom agents have requested."""
-    turns = (facts for event in events for facts in (event.custom_metadata or {}).get(FACTS, {}).values())
-    return {fact for facts in turns for fact in facts if fact.startswith(STEP_NAME)}
+    facts_by_turn = (facts for event in events for facts in (event.custom_metadata or {}).get(FACTS, {}).values())
+    return {fact for facts in facts_by_turn for fact in facts if fact.startswith(STEP_NAME)}
 
 
 def _calls_with_arguments(events: list[Event]) -> set[str]:
@@ -225,7 +255,8 @@ def _calls_with_arguments(events: list[Event]) -> set[str]:
 def _check_unfinished(run: Run, agent: BaseAgent, given: Input, parent: str) -> None:
     """Note an assumption if ADK continues a turn that had another input. Its parent may mean the next item."""
     name = agent.name
-    recorded = run.restarts.turns_of(agent.name)[0].get(0)
+    turns, _ = run.restarts.turns_of(name)
+    recorded = turns.get(0)
     is_continued = name in run.progress.states and not (is_custom(agent) or hasattr(agent, "action"))
     if is_continued and recorded and not (given.fits(recorded) or _is_declared(run, name)):
         assume(run, f"{parent} started again, and {name} continued an unfinished turn with another input: {ADVICE}")
@@ -234,7 +265,10 @@ def _check_unfinished(run: Run, agent: BaseAgent, given: Input, parent: str) -> 
 async def _skip(run: Run, agent: BaseAgent, ctx: InvocationContext, number: int) -> None:
     turns = run.restarts.doubts.of[agent.name]
     is_unchecked = _was_supplied(run, agent)
-    turns.is_assumed |= is_unchecked if turns.is_declared else run.restarts.reruns.has_steps(agent.name)
+    if turns.is_declared:
+        turns.is_assumed |= is_unchecked
+    else:
+        turns.is_assumed |= run.restarts.reruns.has_steps(agent.name)
     if is_unchecked:
         run.restarts.reruns.skip_unchecked(agent.name)
     await replay(run, agent.name, run.restarts.outputs_of(agent.name, number))
@@ -258,7 +292,8 @@ def cancel_turn(run: Run, agent: str) -> None:
 
 def _forget_ends(run: Run, agent: BaseAgent) -> None:
     """Let an agent run. In a new turn, the agents below it run too."""
-    for member in [agent] if agent.name in run.progress.states else descendants([agent]):
+    members = [agent] if agent.name in run.progress.states else descendants([agent])
+    for member in members:
         if run.progress.ends[member.name] > 0:
             del run.progress.ends[member.name]
             run.ctx.end_of_agents.pop(member.name, None)
@@ -271,9 +306,10 @@ async def start_turn(run: Run, agent: BaseAgent, ctx: InvocationContext) -> None
     reruns = run.restarts.reruns
     is_stage = hasattr(agent, "action")
     around = reruns.around(custom_children(run.restarts.paths[agent.name]))
-    if not (is_custom(agent) or any(is_stage or reruns.is_judged(rerun) for rerun in around)):
+    may_be_rerun = is_custom(agent) or any(is_stage or reruns.is_judged(rerun) for rerun in around)
+    if not may_be_rerun:
         end_replay(run, ctx.branch)  # The turn is new or unfinished.
-        finished = run.restarts.turns_of(agent.name)[1]
+        _, finished = run.restarts.turns_of(agent.name)
         if agent.name in run.ctx.agent_states:
             await restore(run, agent.name, run.restarts.outputs_of(agent.name, finished))
             _continue_turn(run, agent, ctx, finished)
@@ -305,7 +341,9 @@ def check_ends(run: Run, agents: Iterable[str]) -> None:
 
     Earlier runs have then left it too, so the turn may have been finished, and may stand for several items.
     """
-    for name in agents if not run.history.questions() else ():
+    if run.history.questions():
+        return
+    for name in agents:
         if run.restarts.continued.get(name) and name in run.progress.states:
             problem = f"{name} may have repeated a finished turn: read its events to the end, without a break"
             assume(run, f"{run.restarts.custom_callers(name)[-1]} started again, and {problem}")
@@ -319,11 +357,11 @@ def _may_run_again(run: Run, agent: BaseAgent) -> bool:
 def _find(run: Run, agent: BaseAgent, given: Input, finished: int, *, is_waiting: bool) -> tuple[int | None, bool]:
     """Return the turn's number, counted from the next one, and whether the input settles it.
 
-    `finished` stands for the unfinished turn or a new one.
+    `finished` stands for the unfinished turn or a new one, and None for a turn that can neither run nor be skipped.
     """
     name = agent.name
     restarts = run.restarts
-    turns = restarts.turns_of(name)[0]
+    turns, _ = restarts.turns_of(name)
     is_on_the_way = restarts.is_on_the_way(name)
     is_kept = name in restarts.kept
     equal = [number for number in range(finished + 1) if turns.get(number) == given.whole]
@@ -331,8 +369,8 @@ def _find(run: Run, agent: BaseAgent, given: Input, finished: int, *, is_waiting
     if _is_declared(run, name) and fitting:
         is_ambiguous = len(fitting) > 1 or (len(turns) == 1 and restarts.reruns.has_steps(name))
         is_unfinished = is_waiting or is_on_the_way or name in run.progress.states
-        is_checked = is_ambiguous and not is_unfinished and _was_supplied(run, agent)
-        return fitting[0], not (is_checked or restarts.reruns.is_interrupted(name))
+        needs_check = is_ambiguous and not is_unfinished and _was_supplied(run, agent)
+        return fitting[0], not (needs_check or restarts.reruns.is_interrupted(name))
     if is_waiting and finished in equal:
         return finished, len(equal) == 1
     if equal:
@@ -341,16 +379,21 @@ def _find(run: Run, agent: BaseAgent, given: Input, finished: int, *, is_waiting
         return finished, True
     elif fitting or (is_on_the_way and len(turns) <= 1):
         number = min(fitting, default=0)
-    else:  # With "rerun", the steps of the passed turns roll the saga back.
-        return (finished if run.is_strict or is_waiting or _may_run_again(run, agent) else None), True
+    elif run.is_strict or is_waiting or _may_run_again(run, agent):
+        return finished, True  # With "rerun", the steps of the passed turns roll the saga back.
+    else:
+        return None, True
     # A rerun would continue an unfinished turn with another turn's input, so only a position is worth that check.
     may_check = name not in run.progress.states or restarts.doubts.of[name].is_numbered
     # Distinct inputs may only count the items. After a rerun, a later agent may read what that has written.
-    is_distinct = len({frozenset(turn.items()) for turn in turns.values()}) == len(turns) > 1
-    is_distinct = is_distinct and not (may_check and restarts.reruns.left)
+    distinct_inputs = {frozenset(turn.items()) for turn in turns.values()}
+    are_all_distinct = len(turns) > 1 and len(distinct_inputs) == len(turns)
+    is_distinct = are_all_distinct and not (may_check and restarts.reruns.left)
     is_planner = is_on_the_way and _only_plans(run, agent)
-    is_only = sum(map(given.fits, turns.values())) == 1 and (is_distinct or is_planner)
-    return number, number == finished or (is_only and not (may_check and _was_supplied(run, agent)))
+    fitting_inputs = [turn for turn in turns.values() if given.fits(turn)]
+    is_identified = len(fitting_inputs) == 1 and (is_distinct or is_planner)
+    is_certain = number == finished or (is_identified and not (may_check and _was_supplied(run, agent)))
+    return number, is_certain
 
 
 def _only_plans(run: Run, agent: BaseAgent) -> bool:
@@ -384,11 +427,13 @@ async def reuse_step(
     """
     reruns = run.restarts.reruns
     turns = open_turns(run)
-    if not (request.repeatable and (name := run.steps.find_equal(request, reruns.reusable(turns)))):
+    name = run.steps.find_equal(request, reruns.reusable(turns)) if request.repeatable else ""
+    if not name:
         return None
     if again and run.steps.differences(request, name, again):
         return None
-    if request.call.startswith("t") and not request.delegated and run.steps.step_of(request):
+    is_tool_call = request.call.startswith("t")
+    if is_tool_call and not request.delegated and run.steps.step_of(request):
         return None  # ADK replays an interrupted call.
     if reason := reruns.reuse(turns, name, may_be_due=may_be_due):
         await run.fail(reason)
@@ -400,11 +445,12 @@ def note_replay(run: Run, request: Request) -> None:
     """Note an assumption if a custom agent inside an `AgentTool` gets an earlier run's result for a request."""
     has_effect = request.repeatable and not request.action.options.get("read_only")
     if request.delegated and has_effect and not run.is_strict and run.steps.step_of(request) in run.steps.inherited:
-        inside = (turn for turn in run.turns.values() if not turn.ended and run.delegate_of(turn.context.session))
-        for agent in (
-            rerun.agent for rerun in inside if is_custom(rerun.agent) and rerun.agent.find_agent(request.agent)
-        ):
-            assume(run, f"{agent.name} started again, and {request.agent} {MAY_BE_DUE}")
+        delegated = (
+            turn.agent for turn in run.turns.values() if not turn.ended and run.delegate_of(turn.context.session)
+        )
+        for agent in delegated:
+            if is_custom(agent) and agent.find_agent(request.agent):
+                assume(run, f"{agent.name} started again, and {request.agent} {MAY_BE_DUE}")
 
 
 def note_response(run: Run, turn: Turn, response: LlmResponse) -> None:
@@ -414,19 +460,20 @@ def note_response(run: Run, turn: Turn, response: LlmResponse) -> None:
     name = turn.agent.name
     reruns = run.restarts.reruns
     turns = open_turns(run)
-    parts = (response.content.parts or []) if response.content else []
+    parts = parts_of(response.content)
     prompt = _prompt(run, turn.agent, turn.request, turn.prompt) if turn.request and turn.prompt else []
     turn.prompt = None
-    calls = [_call_digest(each) for part in parts if (each := part.function_call)]
+    calls = [_call_digest(part.function_call) for part in parts if part.function_call]
     text = "".join(part.text for part in parts if part.text and not part.thought)
-    reruns.add(turns, *(fact(CODE, name, text) for text in prompt))
-    reruns.add(turns, *(fact(MODEL, name, call) for call in calls or [text]))
-    acts = any(hasattr(tool, "action") for tool in getattr(turn.agent, "tools", None) or ())
-    acts = acts or (name in turns and reruns.has_steps(name))
-    if calls or (acts and not getattr(turn.agent, "output_key", None)):  # Its steps are its choice.
+    reruns.add(turns, *(fact(CODE, name, prompt_text) for prompt_text in prompt))
+    reruns.add(turns, *(fact(MODEL, name, answer) for answer in calls or [text]))
+    has_saga_tools = any(hasattr(tool, "action") for tool in getattr(turn.agent, "tools", None) or ())
+    adds_steps = has_saga_tools or (name in turns and reruns.has_steps(name))
+    if calls or (adds_steps and not getattr(turn.agent, "output_key", None)):  # Its steps are its choice.
         return
     if delegate := run.delegate_of(turn.context.session):  # A crash has lost its earlier answer.
-        reruns.chose_again = name if run.restarts.skipped_by(delegate.call) else reruns.chose_again
+        if run.restarts.skipped_by(delegate.call):
+            reruns.chose_again = name
     elif turns or not run.ctx.is_resumable:
         has_asked = any(call.is_question and call.owner == name for call in run.history.calls())
         if not has_asked or any(map(reruns.is_judged, reruns.around(turns))):  # It may only have said that it waits.
@@ -435,7 +482,7 @@ def note_response(run: Run, turn: Turn, response: LlmResponse) -> None:
 
 def response_digest(content: types.Content | None) -> str:
     """Identify the texts and calls of a model's response. ADK adds the calls' ids later."""
-    parts = (content.parts or []) if content else []
+    parts = parts_of(content)
     return value_digest([_call_digest(part.function_call) if part.function_call else part.text for part in parts])
 
 
@@ -457,19 +504,23 @@ class RecordedTool(BaseTool):
         self._results = results
 
     async def run_async(self, *, args: dict[str, Any], tool_context: Context) -> Any:
-        return self._results[_call_digest(types.FunctionCall(name=self.name, args=written(args, tool_context)))]
+        call = types.FunctionCall(name=self.name, args=written(args, tool_context))
+        return self._results[_call_digest(call)]
 
 
 def reuse_answers(run: Run, turn: Turn, response: LlmResponse) -> None:
     """Answer the repeated questions of a rerun on the way to an unfinished sub-agent. Each pause would repeat them."""
     if response.partial or turn.request is None or not run.restarts.reruns.around(open_turns(run)):
         return
-    parts = (response.content.parts or []) if response.content else []
+    parts = parts_of(response.content)
     calls = [part.function_call for part in parts if part.function_call]
     tools = turn.request.tools_dict
-    for tool in {call.name or "" for call in calls if not hasattr(tools.get(call.name or ""), "action")}:
-        if found := _answers(run, turn.agent.name, [_call_digest(call) for call in calls if call.name == tool]):
-            tools[tool] = RecordedTool(tool, found)
+    for name in {call.name or "" for call in calls}:
+        if hasattr(tools.get(name), "action"):
+            continue
+        keys = [_call_digest(call) for call in calls if call.name == name]
+        if results := _answers(run, turn.agent.name, keys):
+            tools[name] = RecordedTool(name, results)
 
 
 def replayed_answer(run: Run, context: Context) -> dict[str, Any] | None:
@@ -485,23 +536,27 @@ def _answers(run: Run, agent: str, keys: list[str]) -> dict[str, Any]:
     """Return the recorded result of each of these calls by its digest, or nothing unless all repeat a question."""
     reruns = run.restarts.reruns
     turns = open_turns(run)
-    found = dict[str, Any]()
+    answers = dict[str, Any]()
     rerun = reruns.repeating(turns, fact(MODEL, agent, keys[0]))
-    if rerun is None or not any(map(run.restarts.is_on_the_way, turns[: turns.index(rerun.agent) + 1])):
+    if rerun is None:
         return {}
-    asked = [call.target or call for call in run.history.calls() if call.answer is not None and not call.is_unused]
+    down_to_rerun = turns[: turns.index(rerun.agent) + 1]
+    if not any(map(run.restarts.is_on_the_way, down_to_rerun)):
+        return {}
+    used = (call for call in run.history.calls() if call.answer is not None and not call.is_unused)
+    asked = [call.target or call for call in used]
     results = {
         response.id: response.response for event in run.history.events() for response in event.get_function_responses()
     }
     for number, question in enumerate(asked):
         key = _call_digest(question.call)
-        if question.event.author == agent and key in keys and key not in found and number not in rerun.answered:
-            found[key] = results.get(question.call.id)
+        if question.event.author == agent and key in keys and key not in answers and number not in rerun.answered:
+            answers[key] = results.get(question.call.id)
             rerun.answered.add(number)
-    if found.keys() != set(keys):
+    if answers.keys() != set(keys):
         return {}
     reruns.note_reuse(rerun)
-    return found
+    return answers
 
 
 def note_results(run: Run, event: Event) -> None:
@@ -512,7 +567,8 @@ def note_results(run: Run, event: Event) -> None:
     asked = {*event.actions.requested_tool_confirmations, *event.actions.requested_auth_configs}
     reruns = run.restarts.reruns
     responses = event.get_function_responses()
-    turns = custom_children(run.restarts.paths[event.author]) if event.author in run.restarts.paths else open_turns(run)
+    path = run.restarts.paths.get(event.author)
+    turns = open_turns(run) if path is None else custom_children(path)
     for response in responses:
         if (event.author, response.id) in reruns.plain_calls and response.id not in asked and turns:
             reruns.add(turns, fact(CODE, event.author, value_digest([response.name, response.response])))
@@ -530,12 +586,15 @@ def _prompt(run: Run, agent: BaseAgent, request: LlmRequest, before: list[str]) 
     instruction = getattr(agent, "instruction", "")
     is_built = callable(instruction) or agent.before_agent_callback or has_plugins(run)
     is_built = is_built or any(f"{{{key}" in str(instruction) for key in run.restarts.inputs.earlier_keys())
-    return [part.strip() for part in (*before[: bool(is_built)], *added)]
+    system_instruction = before[:1] if is_built else []
+    return [part.strip() for part in (*system_instruction, *added)]
 
 
 def texts_in(request: LlmRequest) -> list[str]:
     """Return the system instruction, and then the other texts."""
     system: object = getattr(request.config, "system_instruction", None)
-    contents = [*request.contents, *([system] if isinstance(system, types.Content) else [])]
+    contents = list(request.contents)
+    if isinstance(system, types.Content):
+        contents.append(system)
     texts = [part.text for content in contents for part in content.parts or [] if part.text]
     return [system if isinstance(system, str) else "", *texts]
