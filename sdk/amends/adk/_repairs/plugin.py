@@ -78,28 +78,30 @@ class Watcher(BasePlugin):
         turn = run.turns.get((callback_context.invocation_id, callback_context.branch, agent.name))
         if turn is None:
             return
-        turn.ended, is_direct = True, _is_direct(run, callback_context)
+        turn.ended = True
+        is_direct = _is_direct(run, callback_context)
         own_steps.agent_ended(run, agent, callback_context.actions)
         if is_direct and not run.restarts.custom_callers(agent.name):
             end_replay(run, callback_context.branch)
         if is_direct and _internals.is_custom(agent):
-            turn_matching.check_ends(
-                run, [name for name in run.restarts.continued if agent.name in run.restarts.custom_callers(name)]
-            )
+            continued = [name for name in run.restarts.continued if agent.name in run.restarts.custom_callers(name)]
+            turn_matching.check_ends(run, continued)
         if is_direct:
             await own_steps.record_return(run, agent)
         # The partial events of a single-turn or task sub-agent reach neither the sequence nor this plugin.
         is_cut = turn.streaming or (callback_context.session is run.ctx.session and _has_lost_response(turn))
         if isinstance(agent, LlmAgent) and is_cut and not run.live:
             await run.fail(_incomplete(agent.name))
-        if reason := _unfinished(run, turn) if is_direct else _node_error(run, turn):
+        reason = _unfinished(run, turn) if is_direct else _node_error(run, turn)
+        if reason:
             await run.fail(reason)
         if is_direct and _exit_loop(run, agent, callback_context):
             callback_context.state[LOOP_EXIT] = True  # Without a state change, ADK emits no event.
 
     async def before_model_callback(self, *, callback_context: Context, llm_request: LlmRequest) -> None:
         if run := CURRENT.get():
-            if (turn := run.turn_of(callback_context)) and callback_context.session is run.ctx.session:
+            turn = run.turn_of(callback_context)
+            if turn and callback_context.session is run.ctx.session:
                 try:
                     await correct_instruction(run, turn.agent, callback_context.get_invocation_context(), llm_request)
                 except UnknownValueError as error:
@@ -131,28 +133,34 @@ class Watcher(BasePlugin):
             return None
         _note_work(run, tool_context)
         confirmation = tool_context.tool_confirmation
-        if confirmation and not confirmation.confirmed and (not isinstance(tool, SagaTool) or tool.abort_on_rejection):
+        is_declined = confirmation and not confirmation.confirmed
+        if is_declined and (not isinstance(tool, SagaTool) or tool.abort_on_rejection):
             await run.fail(declined(tool.name))
         if tool.is_long_running and (answer := turn_matching.replayed_answer(run, tool_context)) is not None:
             return answer
-        if (turn := run.turn_of(tool_context)) and not isinstance(tool, SagaTool):
+        turn = run.turn_of(tool_context)
+        if turn and not isinstance(tool, SagaTool):
             turn.is_supplied |= tool.name not in (_internals.EXIT_LOOP, _internals.TRANSFER_TO_AGENT)
-        is_plain = not (isinstance(tool, AgentTool | turn_matching.RecordedTool) or tool.is_long_running)
-        if tool.action.options.get("read_only") if isinstance(tool, SagaTool) else is_plain:
+        if _is_plain(tool):
             run.restarts.reruns.plain_calls.add((tool_context.agent_name, tool_context.function_call_id))
         outer = run.delegate_of(tool_context.session)
         answered = answered_events(run, tool_context)
-        if run.is_decided and any(call.name == tool.name for event in answered for call in event.get_function_calls()):
+        answered_tools = (call.name for event in answered for call in event.get_function_calls())
+        if run.is_decided and tool.name in answered_tools:
             await run.fail(f"ADK asked {tool_context.agent_name} again after its answer, and it repeats {tool.name}")
             return {"error": "This call has not run, because it may repeat an earlier one."}
-        answered += around.answered if (around := DELEGATE.get()) else []
-        # Each call has its own task, so this ends with it.
+        around = DELEGATE.get()
+        if around:
+            answered += around.answered
         actions = outer.actions if outer else tool_context.actions
         call = identify(tool_context)
         required = dict(around.required if around else {})
         if tool.name in getattr(run.sequence, "required_tools", ()):
-            required[f"{call}/{tool_context.function_call_id}" if around else call] = tool.name
-        DELEGATE.set(Delegate(call, actions, bool(confirmation and confirmation.confirmed), answered, required))
+            key = f"{call}/{tool_context.function_call_id}" if around else call
+            required[key] = tool.name
+        is_confirmed = bool(confirmation and confirmation.confirmed)
+        # Each call has its own task, so this ends with it.
+        DELEGATE.set(Delegate(call, actions, is_confirmed, answered, required))
         if isinstance(tool, AgentTool) and _internals.has_own_session(tool) and not tool.include_plugins:
             _watch_without_plugins(tool.agent)
         return None
@@ -178,7 +186,8 @@ class Watcher(BasePlugin):
         if (run := CURRENT.get()) is None:
             return None
         output = None
-        if _internals.sub_agent_mode(tool) == "task" and result is None and _is_direct(run, tool_context):
+        is_dropped_task = _internals.sub_agent_mode(tool) == "task" and result is None
+        if is_dropped_task and _is_direct(run, tool_context):
             output = await _run_task(run, cast("AgentTool", tool).agent, tool_args, tool_context)
         if reason := _delegation_failure(run, tool, tool_context, result):
             await run.fail(reason)
@@ -190,6 +199,13 @@ class Watcher(BasePlugin):
 
 
 WATCHER = Watcher("amends")
+
+
+def _is_plain(tool: BaseTool) -> bool:
+    """Return whether a tool's result comes from code, not from an effect, a model or the user."""
+    if isinstance(tool, SagaTool):
+        return bool(tool.action.options.get("read_only"))
+    return not (isinstance(tool, AgentTool | turn_matching.RecordedTool) or tool.is_long_running)
 
 
 def with_watcher(plugins: PluginManager) -> PluginManager:
@@ -209,37 +225,42 @@ def observe(run: Run, event: Event) -> str:
     """Record an event in its agent's turn, and return the reason if it is an escalation that fails the run."""
     if event.actions.transfer_to_agent:
         run.ctx.agent_states.pop(event.actions.transfer_to_agent, None)  # Otherwise it repeats its own last transfer.
-    if keys := [key for key in event.actions.state_delta if key.startswith("temp:")]:
-        event.custom_metadata = {**(event.custom_metadata or {}), TEMPORARY: keys}
+    if temporary_keys := [key for key in event.actions.state_delta if key.startswith("temp:")]:
+        event.custom_metadata = {**(event.custom_metadata or {}), TEMPORARY: temporary_keys}
     turn_matching.note_results(run, event)
     turn = run.turns.get((event.invocation_id, event.branch, event.author))
     if turn is not None:
         turn.seen = True
         _mark(run, turn, event)
-    if turn is not None and event.actions.state_delta and (text := text_of(event)):
-        _note_plan(run, turn, text)
-    if turn is not None and event.content:
-        turn.skipped |= event.actions is turn.context.actions
-        turn.streaming = bool(event.partial)
-        turn.tools |= {call.name or "" for call in event.get_function_calls()}
+        if event.actions.state_delta and (text := text_of(event)):
+            _note_plan(run, turn, text)
+        if event.content:
+            turn.skipped |= event.actions is turn.context.actions
+            turn.streaming = bool(event.partial)
+            turn.tools |= {call.name or "" for call in event.get_function_calls()}
     if not event.actions.escalate:
         return ""
     agent = turn.agent if turn else run.sequence.find_agent(event.author)
     if not agent or not _is_in_loop(agent):
-        return ": ".join(filter(None, [f"{event.author} escalated", text_of(event)]))
-    if _internals.is_parallel_agent(parent := agent.parent_agent):
-        others = {
-            descendant.name
-            for descendant in descendants(sub_agent for sub_agent in parent.sub_agents if sub_agent is not agent)
-        }
-        running = {turn.agent.name for turn in run.turns.values() if not turn.ended and not turn.skipped} & others
-        acted = {turn.agent.name for turn in run.turns.values() if turn.tools} | {
-            past.author
-            for past in run.history.events()
-            if past.get_function_calls() or STEP in (past.custom_metadata or {})
-        }
-        if running and others & acted:
-            return f"{event.author} escalated, which cancels {min(running)} before it has finished"
+        text = text_of(event)
+        return f"{event.author} escalated: {text}" if text else f"{event.author} escalated"
+    return _cancelled_sibling(run, agent, event)
+
+
+def _cancelled_sibling(run: Run, agent: BaseAgent, event: Event) -> str:
+    """Return a reason if an escalation cancels a parallel agent, and any of those has called a tool or run a stage."""
+    parent = agent.parent_agent
+    if not _internals.is_parallel_agent(parent):
+        return ""
+    siblings = (sub_agent for sub_agent in parent.sub_agents if sub_agent is not agent)
+    others = {descendant.name for descendant in descendants(siblings)}
+    running = {turn.agent.name for turn in run.turns.values() if not turn.ended and not turn.skipped} & others
+    acted = {turn.agent.name for turn in run.turns.values() if turn.tools}
+    for past in run.history.events():
+        if past.get_function_calls() or STEP in (past.custom_metadata or {}):
+            acted.add(past.author)
+    if running and others & acted:
+        return f"{event.author} escalated, which cancels {min(running)} before it has finished"
     return ""
 
 
@@ -247,20 +268,23 @@ def _mark(run: Run, turn: Turn, event: Event) -> None:
     """Store in an event what later calls and runs must know about its turn."""
     if event.partial:
         return
-    turn.is_supplied |= event.actions is turn.context.actions and bool(event.actions.state_delta)
+    is_from_callback = event.actions is turn.context.actions
+    if is_from_callback and event.actions.state_delta:
+        turn.is_supplied = True
     is_response = text_of(event) or (event.get_function_calls() and not event.long_running_tool_ids)
-    turn.is_supplied |= (
-        bool(turn.request and is_response) and turn_matching.response_digest(event.content) != turn.response
-    )
+    if turn.request and is_response:
+        turn.is_supplied |= turn_matching.response_digest(event.content) != turn.response
     if turn.is_supplied and run.restarts.custom_callers(event.author):
         event.custom_metadata = {**(event.custom_metadata or {}), SUPPLIED: True}
     is_text = bool(text_of(event)) and not event.get_function_calls()
-    is_answer = is_text and turn.worked and not turn.ended and isinstance(turn.agent, LlmAgent)
-    if is_answer := is_answer and event.is_final_response() and bool(run.restarts.custom_callers(event.author)):
+    is_model_text = is_text and turn.worked and not turn.ended and isinstance(turn.agent, LlmAgent)
+    is_answer = is_model_text and event.is_final_response() and bool(run.restarts.custom_callers(event.author))
+    if is_answer:
         event.custom_metadata = {**(event.custom_metadata or {}), ANSWER: True}
     if turn.remarks and (is_answer or event.get_function_calls()):
         event.custom_metadata = {**(event.custom_metadata or {}), REMARKS: list(turn.remarks)}
-    turn.remarks += [event.id] if is_text else []
+    if is_text:
+        turn.remarks.append(event.id)
 
 
 def observe_delegated(run: Run, event: Event) -> str:
@@ -281,7 +305,7 @@ def _incomplete(agent: str) -> str:
 
 def _count_stored(turn: Turn) -> int:
     events = (event for event in turn.context.session.events if event.content or model_failure(event))
-    return sum((event.author, event.branch) == (turn.agent.name, turn.context.branch) for event in events)
+    return sum(1 for event in events if event.author == turn.agent.name and event.branch == turn.context.branch)
 
 
 def _has_lost_response(turn: Turn) -> bool:
@@ -304,14 +328,15 @@ def _ended_by(run: Run, turns: Iterable[Turn]) -> str:
 
     ADK also sets the flag to skip an agent or to request a credential. Only the turn's events show the difference.
     """
-    for turn in (turn for turn in turns if not turn.ended and not turn.skipped):
+    for turn in turns:
+        if turn.ended or turn.skipped:
+            continue
         is_last = turn.agent is run.agents[-1] and _internals.is_custom(turn.agent)  # No agent is left to run.
         if not turn.context.get_invocation_context().end_invocation or (is_last and not run.is_strict):
             continue
         logins = (question for question in run.history.questions() if question.call.name == _internals.CREDENTIAL)
-        if _internals.CREDENTIAL not in turn.tools and all(
-            login.event.branch != turn.context.branch for login in logins
-        ):
+        login_branches = (login.event.branch for login in logins)
+        if _internals.CREDENTIAL not in turn.tools and turn.context.branch not in login_branches:
             return f"{turn.agent.name} ended the invocation"
     return ""
 
@@ -372,7 +397,9 @@ async def _enter(run: Run, agent: BaseAgent, context: Context) -> types.Content 
     else:
         await turn_matching.start_turn(run, agent, context.get_invocation_context())
     detour = run.restarts.enter(agent.name)
-    if reason := reason or ("" if run.is_strict else detour):
+    if not run.is_strict:
+        reason = reason or detour
+    if reason:
         await run.fail(reason)
         return SKIP
     return marker
@@ -383,10 +410,10 @@ def _adopt(run: Run, agent: BaseAgent) -> None:
     agents = {descendant.name: descendant for descendant in descendants([agent])}
     events = run.history.events()
     above = dict(run.restarts.paths[agent.name][:-1])
-    since = [
+    checkpoints = [
         number for number, event in enumerate(events) if event.author in above and event.actions.agent_state is not None
     ]
-    progress = progress_in(events[max(since, default=0) :], agents)
+    progress = progress_in(events[max(checkpoints, default=0) :], agents)
     run.adopted |= agents
     if not run.ctx.is_resumable:
         return
@@ -394,7 +421,7 @@ def _adopt(run: Run, agent: BaseAgent) -> None:
     run.progress.exits |= progress.exits
     run.progress.states |= progress.states
     run.ctx.agent_states.update(progress.states)
-    run.ctx.end_of_agents.update(dict.fromkeys(+progress.ends, True))
+    run.ctx.end_of_agents.update({name: True for name, count in progress.ends.items() if count > 0})
 
 
 def _hold(run: Run, agent: BaseAgent, context: Context) -> types.Content | None:
@@ -405,10 +432,11 @@ def _hold(run: Run, agent: BaseAgent, context: Context) -> types.Content | None:
         return SKIP
     calls = run.history.calls()
     questions = [call for call in calls if call.is_open]
-    if own := [question for question in questions if question.owner == agent.name]:
+    own_questions = [question for question in questions if question.owner == agent.name]
+    if own_questions:
         # ADK can run an approved tool beside an open question, but not inside a sub-agent that it runs as a tool.
         has_work = any(call.is_unused and call.owner == agent.name for call in calls)
-        if has_work and not any(declared.caller or declared.chats for declared in own):
+        if has_work and not any(question.caller or question.chats for question in own_questions):
             return None
         run.halted |= run.progress.ends[agent.name] < 0  # A custom agent calls it in a loop.
         run.progress.ends[agent.name] = -1
@@ -434,18 +462,23 @@ def _unfinished(run: Run, turn: Turn) -> str:
     agent = turn.agent
     if not isinstance(agent, LlmAgent) or _internals.TRANSFER_TO_AGENT in turn.tools:
         return ""
-    last = _internals.TASK_COMPLETED if run.live else _internals.FINISH_TASK if agent.mode == "task" else ""
-    if (last in turn.tools if last else turn.worked) or any(
-        question.owner == agent.name for question in run.history.questions()
-    ):
+    if run.live:
+        final_tool = _internals.TASK_COMPLETED
+    elif agent.mode == "task":
+        final_tool = _internals.FINISH_TASK
+    else:
+        final_tool = ""
+    is_done = final_tool in turn.tools if final_tool else turn.worked
+    if is_done or any(question.owner == agent.name for question in run.history.questions()):
         return ""
-    if last:
-        return f"{agent.name} ended without calling {last}"
+    if final_tool:
+        return f"{agent.name} ended without calling {final_tool}"
     return f"ADK did not run {agent.name}, because an earlier call in this invocation has no response"
 
 
 def _watch_without_plugins(agent: BaseAgent) -> None:
-    if _add_watcher not in (callbacks := agent.canonical_before_agent_callbacks):
+    callbacks = agent.canonical_before_agent_callbacks
+    if _add_watcher not in callbacks:
         agent.before_agent_callback = [_add_watcher, *callbacks]
 
 
@@ -470,9 +503,11 @@ async def _run_task(run: Run, agent: BaseAgent, arguments: dict[str, Any], conte
         await run.fail(_node_failure(run, agent.name, str(getattr(error, "error", error))))
         return {"error": f"{agent.name} failed"}
     except BaseException as error:  # A task without a result counts as waiting, even after its model's error.
-        if _internals.is_interruption(error) and (reason := _last_error(_events_under(context))):
+        if not _internals.is_interruption(error):
+            raise
+        if reason := _last_error(_events_under(context)):
             await run.fail(reason)
-        elif _internals.is_interruption(error) and (unreported := _unreported_output(agent, context)) is not None:
+        elif (unreported := _unreported_output(agent, context)) is not None:
             return unreported
         raise
     return _as_result(output)
@@ -482,7 +517,7 @@ def _unreported_output(agent: BaseAgent, context: Context) -> dict[str, Any] | N
     """Return the output of a task whose `finish_task` call a crash interrupted. ADK completes the call but drops it."""
     events = [event for event in _events_under(context) if event.author == agent.name]
     calls = [call for event in events for call in event.get_function_calls() if call.name == _internals.FINISH_TASK]
-    responses = (one for event in events for one in event.get_function_responses())
+    responses = (response for event in events for response in event.get_function_responses())
     results = [response.response or {} for response in responses if response.name == _internals.FINISH_TASK]
     is_complete = calls and len(results) == len(calls) and "error" not in results[-1]
     if not is_complete or any(event.output is not None for event in events):
@@ -512,17 +547,22 @@ def _delegation_failure(run: Run, tool: BaseTool, context: Context, result: obje
     """Return why the agents that a tool ran have failed. ADK gives their errors to the model as ordinary results."""
     delegate = DELEGATE.get()
     events = _events_under(context)
-    reason = _last_error([*(delegate.events if delegate else []), *events])
+    delegated_events = delegate.events if delegate else []
+    reason = _last_error([*delegated_events, *events])
     turns = delegate.turns if delegate else []
     nodes = [] if events else [turn for turn in turns if _is_node(turn, context)]  # from `Context.run_node`
-    if reason := reason or next(filter(None, (observe(run, event) for event in events or _events_of(nodes))), ""):
+    if reason:
         return reason
+    for event in events or _events_of(nodes):
+        if reason := observe(run, event):
+            return reason
     if _internals.sub_agent_mode(tool) and isinstance(result, str) and result.startswith(_internals.SUB_AGENT_ERROR):
         return _node_failure(run, tool.name, result.removeprefix(_internals.SUB_AGENT_ERROR))
     # An ordinary tool can hide the events of an agent that it runs in its own invocation.
     elsewhere = [turn for turn in turns if turn.context.invocation_id != context.invocation_id]
-    reason = _ended_by(run, turns if isinstance(tool, AgentTool) else [*elsewhere, *nodes])
-    if reason := reason or unfinished_delegated_call(run, elsewhere):
+    observed = turns if isinstance(tool, AgentTool) else [*elsewhere, *nodes]
+    reason = _ended_by(run, observed) or unfinished_delegated_call(run, elsewhere)
+    if reason:
         return reason
     is_outermost = context.session is run.ctx.session and not run.is_decided
     return _abandoned(run, tool, delegate) if delegate and is_outermost else ""
@@ -540,9 +580,9 @@ def _is_node(turn: Turn, caller: Context) -> bool:
 
 def _events_of(turns: Sequence[Turn]) -> list[Event]:
     """Return the events of turns that ran in the nodes of one invocation."""
-    own = {(turn.context.invocation_id, turn.context.node_path, turn.agent.name) for turn in turns}
+    places = {(turn.context.invocation_id, turn.context.node_path, turn.agent.name) for turn in turns}
     events = turns[0].context.session.events if turns else []
-    return [event for event in events if (event.invocation_id, event.node_info.path, event.author) in own]
+    return [event for event in events if (event.invocation_id, event.node_info.path, event.author) in places]
 
 
 def _node_error(run: Run, turn: Turn) -> str:
@@ -558,13 +598,18 @@ def _last_error(events: Sequence[Event]) -> str:
         for event in events
         if event.content or model_failure(event)
     }
-    return next((reason for event in last.values() if (reason := model_failure(event))), "")
+    for event in last.values():
+        if reason := model_failure(event):
+            return reason
+    return ""
 
 
 def _abandoned(run: Run, tool: BaseTool, delegate: Delegate) -> str:
     """Return a reason if a tool ran its agents again after a crash, and a model chose differently."""
     # The commit judges the steps of the user's own code, unless an earlier release left them unlisted.
-    calls = {delegate.call} if run.lists_own_steps or not _internals.has_own_session(tool) else {delegate.call, ""}
+    calls = {delegate.call}
+    if not run.lists_own_steps and _internals.has_own_session(tool):
+        calls.add("")  # what `call_of` returns for those steps
     if names := [step for step in run.steps.unclaimed() if call_of(step) in calls]:
         return f"{tool.name} ran again after a crash and did not repeat these steps: {', '.join(names)}"
     return ""

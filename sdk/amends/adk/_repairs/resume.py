@@ -14,7 +14,7 @@ from google.adk.events import EventActions
 from google.genai import types
 
 from amends.adk._internals import CREDENTIAL
-from amends.adk._records.history import USER, History, ToolCall, is_parallel, is_within, text_of, tool_calls
+from amends.adk._records.history import USER, History, ToolCall, is_parallel, is_within, parts_of, text_of, tool_calls
 from amends.adk._records.keys import TRANSFER
 
 if TYPE_CHECKING:
@@ -43,31 +43,36 @@ def arrange_events(history: History) -> dict[str | None, Event]:
     events = history.events()
     calls = tool_calls(events)
     answered = [call for call in calls if call.is_question and call.answer is not None]
-    before = tool_calls(list(takewhile(lambda each: each.id != history.first.id, history.invocation())))
-    answered += [call for call in before if call.is_question and call.answer is not None and not call.is_unused]
+    before_saga = list(takewhile(lambda event: event.id != history.first.id, history.invocation()))
+    answered += [
+        call for call in tool_calls(before_saga) if call.is_question and call.answer is not None and not call.is_unused
+    ]
     stalled = {id(call.call) for call in calls if not (call.responded or call.blocked or call.is_question)}
     # A crash came between a request for confirmation and its question, so the tool must ask again.
     stalled |= {id(part) for call in calls if call.request for part in (call.call, call.request)}
-    own = {id(event) for event in events}
+    saga_event_ids = {id(event) for event in events}
     arranged = list["Event"]()
-    last = list["Event"]()
+    stalled_events = list["Event"]()
     for event in history.session.events:
-        if id(event) not in own:
+        if id(event) not in saga_event_ids:
             arranged.append(event)
         elif event.author == USER and not event.content:  # It carries only a state change.
             arranged.append(event.model_copy(update={"author": history.first.author}))
         elif event.author == USER:
             arranged += _split(event, answered)
         else:
-            hidden = (event.custom_metadata or {}).get(TRANSFER)
-            event.actions.transfer_to_agent = hidden or event.actions.transfer_to_agent
+            hidden_transfer = (event.custom_metadata or {}).get(TRANSFER)
+            event.actions.transfer_to_agent = hidden_transfer or event.actions.transfer_to_agent
             stays, moves = _divide(event, stalled)
             arranged += stays
-            last += moves
+            stalled_events += moves
     unused = [(call.event, types.Part(function_response=call.answer)) for call in answered if call.is_unused]
-    answers = _by_branch(next(event for event in reversed(events) if event.author == USER), unused) if unused else []
-    history.session.events[:] = [*arranged, *last, *answers]
-    return {event.branch: event for event in last if any(answer.branch == event.branch for answer in answers)}
+    answers = list["Event"]()
+    if unused:
+        last_message = next(event for event in reversed(events) if event.author == USER)
+        answers = _by_branch(last_message, unused)
+    history.session.events[:] = [*arranged, *stalled_events, *answers]
+    return {event.branch: event for event in stalled_events if any(answer.branch == event.branch for answer in answers)}
 
 
 async def load_invocation(ctx: InvocationContext) -> None:
@@ -75,7 +80,7 @@ async def load_invocation(ctx: InvocationContext) -> None:
     if ctx.run_config is None or ctx.run_config.get_session_config is None:
         return
     loaded = {event.id for event in ctx.session.events}
-    earlier = takewhile(lambda each: each.id not in loaded, await stored_events(ctx))
+    earlier = takewhile(lambda event: event.id not in loaded, await stored_events(ctx))
     ctx.session.events[:0] = [
         event if event.invocation_id == ctx.invocation_id else state_change(event) for event in earlier
     ]
@@ -95,7 +100,8 @@ async def reload_session(ctx: InvocationContext, before: Session) -> None:
         return
     session.state.clear()
     session.state.update(before.state)
-    for event in reversed([*takewhile(lambda each: each.id not in known, reversed(session.events))]):
+    added_newest_first = list(takewhile(lambda event: event.id not in known, reversed(session.events)))
+    for event in reversed(added_newest_first):
         session.state.update(event.actions.state_delta)
 
 
@@ -107,7 +113,7 @@ def state_change(event: Event) -> Event:
 
 def move_to_end(events: list[Event], event: Event) -> None:
     """Make an event the newest. Its state change stays in place if a later event has replaced one of its values."""
-    later = takewhile(lambda each: each is not event, reversed(events))
+    later = takewhile(lambda other: other is not event, reversed(events))
     if all(other.actions.state_delta.keys().isdisjoint(event.actions.state_delta) for other in later):
         events[:] = [*(other for other in events if other is not event), event]
         return
@@ -122,7 +128,9 @@ def hide_repeated_texts(events: list[Event], invocation: str, agent: str, caller
     for event in [event for event in events if event.invocation_id == invocation]:
         if event.author == agent:
             is_inside = not event.actions.end_of_agent
-        elif event.author in callers and (text := text_of(event)) and not event.get_function_calls():
+            continue
+        text = text_of(event) if event.author in callers else ""
+        if text and not event.get_function_calls():
             if not is_inside:
                 said.add(text)
             elif text in said and event.actions == EventActions():
@@ -134,40 +142,42 @@ def expose_call(
 ) -> None:
     """Move an agent's interrupted call past the events that callbacks and its custom `callers` have added since."""
     related = (event for event in reversed(events) if not is_parallel(event.branch, branch))
-    visible = (other for other in related if other.author == USER or is_within(branch, other.branch))  # as in ADK
-    last = next((other for other in visible if other.content and other.author not in callers), None)
-    if (
-        last
-        and last.author == agent
-        and any(call.event is last and not (call.responded or call.is_question) for call in calls)
-    ):
+    visible = (event for event in related if event.author == USER or is_within(branch, event.branch))  # as in ADK
+    last = next((event for event in visible if event.content and event.author not in callers), None)
+    if last is None or last.author != agent:
+        return
+    if any(call.event is last and not (call.responded or call.is_question) for call in calls):
         move_to_end(events, last)
 
 
 def expose_credential(events: list[Event], calls: list[ToolCall], agent: str) -> None:
     """Move an agent's unused credential past the texts that restarted code has added. ADK reads only the last event."""
     unused = {call.call.id for call in calls if call.owner == agent and call.is_unused and call.call.name == CREDENTIAL}
-    answers = (event for event in reversed(events) if unused and event.author == USER)
-    if last := next(
-        (answer for answer in answers if any(one.id in unused for one in answer.get_function_responses())), None
-    ):
-        move_to_end(events, last)
+    if not unused:
+        return
+    for event in reversed(events):
+        if event.author == USER and any(response.id in unused for response in event.get_function_responses()):
+            move_to_end(events, event)
+            return
 
 
 def expose_turn(events: list[Event], calls: list[ToolCall], invocation: str, agent: str) -> None:
     """Move an agent's unfinished turn past the reruns of other agents. They may reuse the ids of its calls."""
-    own = {call.call.id for call in calls if call.event.author == agent}
+    call_ids = {call.call.id for call in calls if call.event.author == agent}
 
     def is_own(event: Event) -> bool:
-        is_answer = event.author == USER and any(response.id in own for response in event.get_function_responses())
+        is_answer = event.author == USER and any(response.id in call_ids for response in event.get_function_responses())
         return is_answer or (event.author == agent and event.content is not None)
 
     current = (event for event in reversed(events) if event.invocation_id == invocation)
-    turn = list(filter(is_own, takewhile(lambda each: each.author != agent or not each.actions.end_of_agent, current)))
-    last = next(iter(turn), None)
-    if last and (last.get_function_responses() or (last.get_function_calls() and not last.long_running_tool_ids)):
-        for moved in reversed(turn):
-            move_to_end(events, moved)
+    since_end = takewhile(lambda event: event.author != agent or not event.actions.end_of_agent, current)
+    newest_first = [event for event in since_end if is_own(event)]
+    if not newest_first:
+        return
+    last = newest_first[0]
+    if last.get_function_responses() or (last.get_function_calls() and not last.long_running_tool_ids):
+        for event in reversed(newest_first):
+            move_to_end(events, event)
 
 
 def prepare_sub_agent(ctx: InvocationContext, agent: str) -> None:
@@ -177,16 +187,18 @@ def prepare_sub_agent(ctx: InvocationContext, agent: str) -> None:
     agent's input last, and the model forgets its work.
     """
     events = ctx.session.events
-    own = [number for number, event in enumerate(events) if event.branch == ctx.branch]
-    if all(events[number].author != agent for number in own):
+    positions = [number for number, event in enumerate(events) if event.branch == ctx.branch]
+    if all(events[number].author != agent for number in positions):
         ctx.agent_states.pop(agent, None)
-    if len(own) > 1 and (last := events[own[-1]]).author == USER and not last.invocation_id:
-        events.insert(own[0], events.pop(own[-1]))
+    if len(positions) > 1:
+        last = events[positions[-1]]
+        if last.author == USER and not last.invocation_id:  # This is the input that ADK has added.
+            events.insert(positions[0], events.pop(positions[-1]))
 
 
 def _divide(event: Event, stalled: set[int]) -> tuple[list[Event], list[Event]]:
     """Return an event without its stalled calls and their responses, and an event with only those calls."""
-    parts = (event.content.parts or []) if event.content else []
+    parts = parts_of(event.content)
     moves = [part for part in parts if id(part.function_call) in stalled]
     stays = [part for part in parts if id(part.function_call or part.function_response) not in stalled]
     if event.content is None or len(stays) == len(parts):
@@ -194,17 +206,22 @@ def _divide(event: Event, stalled: set[int]) -> tuple[list[Event], list[Event]]:
     if moves and len(moves) == len(event.get_function_calls()):
         return [], [event]
     rest = event.model_copy(update={"content": types.Content(role=event.content.role, parts=stays)})
-    moved = {"content": types.Content(role="model", parts=moves), "long_running_tool_ids": None}
-    return [rest], [event.model_copy(update={**moved, "actions": EventActions()})] if moves else []
+    if not moves:
+        return [rest], []
+    content = types.Content(role="model", parts=moves)
+    moved = event.model_copy(update={"content": content, "long_running_tool_ids": None, "actions": EventActions()})
+    return [rest], [moved]
 
 
 def _split(message: Event, answered: list[ToolCall]) -> list[Event]:
     """Put each answer in a message on its question's branch. Leave out repeated and unused answers."""
     kept: list[tuple[Event, types.Part]] = []
-    for part in (message.content.parts or []) if message.content else []:
+    for part in parts_of(message.content):
         response = part.function_response
-        if question := next((call for call in answered if call.answer is response), None):
-            kept += [] if question.is_unused else [(question.event, part)]
+        question = next((call for call in answered if call.answer is response), None)
+        if question:
+            if not question.is_unused:
+                kept.append((question.event, part))
         elif not response or not any(_is_repeated(response, call) for call in answered):
             kept.append((message, part))
     return _by_branch(message, kept)
@@ -215,6 +232,7 @@ def _is_repeated(response: types.FunctionResponse, question: ToolCall) -> bool:
 
 
 def _by_branch(message: Event, parts: list[tuple[Event, types.Part]]) -> list[Event]:
+    """Copy a message once for each branch and scope. Each part goes to those of the event that it is paired with."""
     grouped: dict[tuple[str | None, str | None], list[types.Part]] = {}
     for source, part in parts:
         grouped.setdefault((source.branch, source.isolation_scope), []).append(part)

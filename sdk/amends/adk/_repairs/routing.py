@@ -35,22 +35,29 @@ async def hand_over(sequence: BaseAgent, node: Context, node_input: object) -> b
         return False
     ctx.agent_states[_ROUTED] = {}
     events = _invocation(ctx)
-    found = _askers(sequence.root_agent, events)
-    if not (found or records(events, sequence.name)):
-        root, *below = reversed([*ancestors(sequence)])
-        routers = takewhile(lambda each: isinstance(each, LlmAgent) and not each.disallow_transfer_to_parent, below)
-        found = [([root, *routers][-1], None)]
+    recipients = _askers(sequence.root_agent, events)
+    if not (recipients or records(events, sequence.name)):
+        recipients = [(_innermost_router(sequence), None)]
     # ADK does not restore the branch that a `ParallelAgent` has given the sequence.
-    if all(agent.name == sequence.name and is_within(ctx.branch, branch) for agent, branch in found):
+    if all(agent.name == sequence.name and is_within(ctx.branch, branch) for agent, branch in recipients):
         return False
     trunk = "" if ctx.branch else None
-    runs = (runner.run_node(agent, node_input, override_branch=branch or trunk) for agent, branch in found)
-    raised = [
-        result for result in await asyncio.gather(*runs, return_exceptions=True) if isinstance(result, BaseException)
-    ]
+    runs = (runner.run_node(agent, node_input, override_branch=branch or trunk) for agent, branch in recipients)
+    results = await asyncio.gather(*runs, return_exceptions=True)
+    raised = [result for result in results if isinstance(result, BaseException)]
     if raised:  # A pause is no `Exception`, and must not hide one.
-        raise max(raised, key=lambda each: isinstance(each, Exception))
+        raise next((error for error in raised if isinstance(error, Exception)), raised[0])
     return True
+
+
+def _innermost_router(sequence: BaseAgent) -> BaseAgent:
+    """Descend from the root towards a sequence while each agent is a model that may transfer back to its parent."""
+    router, *below = reversed([*ancestors(sequence)])
+    for agent in below:
+        if not isinstance(agent, LlmAgent) or agent.disallow_transfer_to_parent:
+            break
+        router = agent
+    return router
 
 
 def other_asker(sequence: BaseAgent, ctx: InvocationContext) -> tuple[BaseAgent, str | None] | None:
@@ -60,11 +67,14 @@ def other_asker(sequence: BaseAgent, ctx: InvocationContext) -> tuple[BaseAgent,
         return None
     events = _invocation(ctx)
     calls = _answered_calls(events) if events and events[-1].content else []
-    first = root.find_agent(calls[0].author) if calls else None
-    if first is None or all(ancestor is not sequence for ancestor in ancestors(first)):
+    author = root.find_agent(calls[0].author) if calls else None
+    if author is None or all(ancestor is not sequence for ancestor in ancestors(author)):
         return None
-    found = _asker(root, events, calls[0])
-    return found if found and found[0] is not sequence else None
+    asker = _asker(root, events, calls[0])
+    if asker is None:
+        return None
+    agent, _ = asker
+    return None if agent is sequence else asker
 
 
 def _invocation(ctx: InvocationContext) -> list[Event]:
@@ -75,30 +85,36 @@ def _answered_calls(events: list[Event]) -> list[Event]:
     """Return the events of the calls that the last message responds to."""
     calls = {call.id: event for event in events for call in event.get_function_calls()}
     last = next((event for event in reversed(events) if event.content), None)
-    return [calls[response.id] for response in last.get_function_responses() if response.id in calls] if last else []
+    if last is None:
+        return []
+    return [calls[response.id] for response in last.get_function_responses() if response.id in calls]
 
 
 def _askers(root: BaseAgent, events: list[Event]) -> list[tuple[BaseAgent, str | None]]:
-    found = filter(None, (_asker(root, events, call) for call in _answered_calls(events)))
-    return list({(agent.name, branch): (agent, branch) for agent, branch in found}.values())
+    askers = (_asker(root, events, call) for call in _answered_calls(events))
+    distinct = {(agent.name, branch): (agent, branch) for agent, branch in filter(None, askers)}
+    return list(distinct.values())
 
 
 def _asker(root: BaseAgent, events: list[Event], call: Event) -> tuple[BaseAgent, str | None] | None:
     """Return the sequence whose saga has a call, or else the call's author outside any sequence, with its branch."""
-    before = list(takewhile(lambda each: each is not call, events))
+    before = list(takewhile(lambda event: event is not call, events))
     for sequence in filter(is_sequence, descendants([root])):
         for record in records(before, sequence.name):
             if not record.ended and is_within(call.branch, record.start.branch):
                 return sequence, record.start.branch
-    namesakes = (descendant for descendant in descendants([root]) if descendant.name == call.author)
-    return next(((namesake, call.branch) for namesake in namesakes if not _is_in_sequence(namesake)), None)
+    for agent in descendants([root]):
+        if agent.name == call.author and not _is_in_sequence(agent):
+            return agent, call.branch
+    return None
 
 
 def prepare_router(router: object) -> None:
     """Add `_return_to_saga` to a sequence's parent, if ADK may run that agent in single-turn mode."""
     if not isinstance(router, LlmAgent) or router.mode not in (None, "single_turn"):
         return
-    if _return_to_saga not in (callbacks := router.canonical_before_agent_callbacks):
+    callbacks = router.canonical_before_agent_callbacks
+    if _return_to_saga not in callbacks:
         router.before_agent_callback = [_return_to_saga, *callbacks]
 
 
@@ -116,8 +132,8 @@ def _return_to_saga(callback_context: Context) -> None:
 def misrouted_answer(sequence: BaseAgent, author: str) -> str:
     """Return a reason if the answer to this author's question would reach no sequence."""
     root = sequence.root_agent
-    found = root.find_agent(author) if isinstance(root, LlmAgent) and sequence.find_sub_agent(author) else None
-    if found is None or found is root or is_sequence(found) or _is_in_sequence(found):
+    recipient = root.find_agent(author) if isinstance(root, LlmAgent) and sequence.find_sub_agent(author) else None
+    if recipient is None or recipient is root or is_sequence(recipient) or _is_in_sequence(recipient):
         return ""
     return f"{author} paused, but ADK would give the answer to another agent of that name: rename one of them"
 

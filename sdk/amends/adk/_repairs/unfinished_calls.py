@@ -37,10 +37,12 @@ def _node(event: Event) -> tuple[str | None, str]:
 
 def unfinished_delegated_call(run: Run, turns: Sequence[Turn]) -> str:
     """Check the turns that a tool has run in other invocations. A crash loses them, so this cannot wait."""
-    models = [turn for turn in turns if isinstance(turn.agent, LlmAgent)]
-    for invocation, session in {model.context.invocation_id: model.context.session for model in models}.items():
+    model_turns = [turn for turn in turns if isinstance(turn.agent, LlmAgent)]
+    sessions = {turn.context.invocation_id: turn.context.session for turn in model_turns}
+    models = {turn.agent.name for turn in model_turns}
+    for invocation, session in sessions.items():
         events = [event for event in session.events if event.invocation_id == invocation]
-        calls = [call for call in tool_calls(events) if any(one.agent.name == call.owner for one in models)]
+        calls = [call for call in tool_calls(events) if call.owner in models]
         if reason := unfinished_call(events, calls, run.raised):
             return reason
     return ""
