@@ -78,7 +78,8 @@ class Coordinator:
         clock = LedgerClock(SystemClock()) if ledger.shared else SystemClock()
         # The ledger stores node ids of at most 64 characters.
         self.node = NodeId(f"{(settings.node_name or socket.gethostname())[:51]}-{ids.token()[:12]}")
-        self._security = security = security or Security(settings)
+        security = security or Security(settings)
+        self._security = security
         self._server = server or ApiServer(api_settings(settings, security, embedding))
         self._settings = settings
         self._clock = clock
@@ -98,19 +99,7 @@ class Coordinator:
         self._registry = new_registry(ledger=ledger, clock=clock, telemetry=telemetry, lease_us=lease_us, grants=grants)
         secrets = Secrets(settings.secrets_dir)
         self._capacity = SharedCapacity(ledger, node=self.node, clock=clock, holds_lease=self._holds_lease)
-        self._participants = GrpcParticipants(
-            directory=self._registry,
-            clock=clock,
-            ledger_name=settings.ledger_name,
-            payload_limit_bytes=settings.payload_limit_bytes,
-            connect_gate_s=settings.connect_gate_s,
-            capacity=self._capacity if ledger.shared else None,
-            call_streams=settings.call_streams,
-            on_exception=self._logs.handler_raised if isinstance(self._logs, EventFeed) else None,
-            secrets=secrets,
-            tls=security.participant_tls,
-            direct={} if embedding is None else embedding.direct_transports,
-        )
+        self._participants = self._new_participants(secrets)
         statics, self._declared = _static_participants(settings, self._registry, secrets)
         has_embedded_peers = embedding is not None and ledger.shared
         self._engine = Engine(
@@ -138,6 +127,22 @@ class Coordinator:
             telemetry=telemetry,
         )
         self._api = Api(dependencies)
+
+    def _new_participants(self, secrets: Secrets) -> GrpcParticipants:
+        settings = self._settings
+        return GrpcParticipants(
+            directory=self._registry,
+            clock=self._clock,
+            ledger_name=settings.ledger_name,
+            payload_limit_bytes=settings.payload_limit_bytes,
+            connect_gate_s=settings.connect_gate_s,
+            capacity=self._capacity if self._ledger.shared else None,
+            call_streams=settings.call_streams,
+            on_exception=self._logs.handler_raised if isinstance(self._logs, EventFeed) else None,
+            secrets=secrets,
+            tls=self._security.participant_tls,
+            direct={} if self._embedding is None else self._embedding.direct_transports,
+        )
 
     async def start(self) -> int:
         """Open the ledger, serve requests and return the port.
