@@ -49,9 +49,8 @@ def build_request(kind: type[Request], **fields: Any) -> Request:
             except _REJECTED as error:
                 field = kind.DESCRIPTOR.fields_by_name[name]
                 types = {field.TYPE_STRING: "a UTF-8 str", field.TYPE_INT32: "a 32-bit int", field.TYPE_BOOL: "a bool"}
-                expected = (
-                    "a mapping of str to str" if name in ("labels", "metadata") else types.get(field.type, "in range")
-                )
+                is_map = name in ("labels", "metadata")
+                expected = "a mapping of str to str" if is_map else types.get(field.type, "in range")
                 raise invalid_argument(name, f"must be {expected}, got {reprlib.repr(value)}") from error
         raise
 
@@ -76,7 +75,9 @@ def trace_headers() -> dict[str, str]:
 
         propagated: dict[str, str] = {}
         propagate.inject(propagated)
-        if whole_entries := f"{propagated.get('baggage', '')},"[: MAX_BAGGAGE_BYTES + 1].rpartition(",")[0]:
+        entries = f"{propagated.get('baggage', '')},"  # each entry now ends with a comma
+        whole_entries = entries[: MAX_BAGGAGE_BYTES + 1].rpartition(",")[0]
+        if whole_entries:
             headers["baggage"] = whole_entries
     return headers
 
@@ -119,7 +120,7 @@ def saga_id_text(saga_id: object) -> str:
 def saga_states(states: Any) -> list[int]:
     """Convert one or several states, given as enum values or names."""
     try:
-        many: Any = [states] if isinstance(states, (str, int)) else states or ()
+        many: Any = [states] if isinstance(states, (str, int)) else (states or ())
         return [state if isinstance(state, int) else parse_enum(Saga.State.DESCRIPTOR, str(state)) for state in many]
     except (TypeError, ValueError) as error:
         raise invalid_argument("states", f"is invalid: {error}") from error
@@ -127,7 +128,7 @@ def saga_states(states: Any) -> list[int]:
 
 def either(**spellings: T | None) -> T | None:
     """Return the value of an argument that has an alias. The current name comes first."""
-    (name, value), (alias, other) = spellings.items()
-    if value is not None and other is not None:
+    (name, value), (alias, alias_value) = spellings.items()
+    if value is not None and alias_value is not None:
         raise DefinitionError(f"{alias}= is an alias of {name}=; pass only {name}=")
-    return other if value is None else value
+    return alias_value if value is None else value

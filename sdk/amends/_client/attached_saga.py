@@ -38,7 +38,7 @@ class AttachedSaga(DrivenSaga):
     ) -> None:
         super().__init__(session, requests, wait_timeout)
         self._create = create
-        self._found = OpenSagaResponse()
+        self._found = OpenSagaResponse()  # the saga as it was on entry
 
     def __repr__(self) -> str:
         return f"<attached saga {self.saga_id!r}>"

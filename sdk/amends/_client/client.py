@@ -310,6 +310,7 @@ class SagaClient:
         check_duration("saga_timeout", saga_timeout)
         if resume and saga_id is None:
             raise invalid_argument("saga_id", f"is required with resume={resume!r}")
+        is_rerun = resume == "rerun"
         session = self._session(
             self._new_saga_id() if saga_id is None else saga_id,
             compensation_failure_policy,
@@ -320,10 +321,10 @@ class SagaClient:
             timeout=either(saga_timeout=saga_timeout, timeout=timeout),
             labels=labels,
             metadata=metadata,
-            resume=resume == "rerun" or resume,
+            resume=is_rerun or resume,
             **handler_fields(name or "saga", on_dead_letter),
         )
-        return OpenSaga(session, self._new_requests(name or "saga"), wait_timeout, rerun=resume == "rerun")
+        return OpenSaga(session, self._new_requests(name or "saga"), wait_timeout, rerun=is_rerun)
 
     def attach(  # noqa: PLR0913 - each option has a default and is given by name
         self,
@@ -545,7 +546,8 @@ class SagaClient:
         check_duration("wait_timeout", wait_timeout)
         for option in ("idle_timeout", "timeout"):
             check_duration(option, fields[option])
-        fields |= {"saga_id": saga_id_text(saga_id), "compensation_failure_policy": policy and policy.value}
+        fields["saga_id"] = saga_id_text(saga_id)
+        fields["compensation_failure_policy"] = policy and policy.value
         request = build_request(OpenSagaRequest, **fields)
         return Session(self._connection(), request)
 
@@ -563,7 +565,8 @@ class SagaClient:
 
     async def start_stored(self, start: StoredStart, timeout: timedelta) -> None:
         """Deliver a start that `outbox.start_saga` stored. The outbox relay calls this."""
-        await self._start(start if start.has_definition else start.name, start.request, deadline_after(timeout))
+        saga = start if start.has_definition else start.name
+        await self._start(saga, start.request, deadline_after(timeout))
 
     async def _start(
         self, saga: Saga[In, Out] | StoredStart | str, request: StartSagaRequest, deadline_s: float

@@ -65,7 +65,8 @@ class DrivenSaga(SagaReferences, ABC):
         self._session = session
         self._requests = requests
         self._wait_timeout = wait_timeout
-        self._entered = self._exited = False
+        self._entered = False
+        self._exited = False
         self._decided = False  # the saga is committing, rolling back or detached
         self._claims = Claims()
         self._rerun = False
@@ -147,8 +148,8 @@ class DrivenSaga(SagaReferences, ABC):
             TooManyStepsError: The saga is at its limit of steps or of payload bytes. It stays open.
         """
         session = self._running()
-        given: Any = either(compensation=compensation, undo=undo)
-        execute = self._requests.execute(name, method, request, given, lookup, options)
+        given_compensation: Any = either(compensation=compensation, undo=undo)
+        execute = self._requests.execute(name, method, request, given_compensation, lookup, options)
         with (
             saga_wait([method.method.full_name]),
             session.transport.notices.waiting_for(self.saga_id),
@@ -214,9 +215,9 @@ class DrivenSaga(SagaReferences, ABC):
         await self._commit(request)
         if pivot is None:
             return None
-        found = await session.read()
+        saga = await session.read()
         subject = f"saga {self.saga_id!r} committed, but the response of step {pivot.name!r}"
-        return unpack(action_intent(found, pivot.name).response, pivot.call.method.response, subject)
+        return unpack(action_intent(saga, pivot.name).response, pivot.call.method.response, subject)
 
     async def abort(self, reason: str = "") -> Compensated | CompensationFailed:
         """Roll the saga back and wait for the outcome. Leaving the block afterwards raises nothing.
@@ -225,12 +226,12 @@ class DrivenSaga(SagaReferences, ABC):
             PastPointOfNoReturnError: The saga can no longer roll back.
             WaitTimeoutError: `wait_timeout` expired. The rollback continues.
         """
-        finish = self._finish
+        previous_finish = self._finish
         self._finish = partial(self.abort, reason)
         try:
             saga = await self._request_abort(reason)
         except PastPointOfNoReturnError:
-            self._finish = finish
+            self._finish = previous_finish
             raise
         return cast("Compensated | CompensationFailed", await self._wait(saga))
 
@@ -251,9 +252,8 @@ class DrivenSaga(SagaReferences, ABC):
         unclaimed = await self._check_unclaimed()
         request.message.unproven = bool(unclaimed) or self._claims.is_assumed
         try:
-            saga = (
-                await session.send(session.rpcs.CommitSaga, request.message, "committing", request.descriptors)
-            ).saga
+            response = await session.send(session.rpcs.CommitSaga, request.message, "committing", request.descriptors)
+            saga = response.saga
         except SagaNotRunningError:
             saga = await session.read()
             if saga.point_of_no_return_passed:
@@ -288,7 +288,8 @@ class DrivenSaga(SagaReferences, ABC):
 
     async def _request_abort(self, reason: str) -> Saga:
         session = self._session
-        return (await session.send(session.rpcs.AbortSaga, AbortSagaRequest(reason=shorten(reason)), "aborting")).saga
+        request = AbortSagaRequest(reason=shorten(reason))
+        return (await session.send(session.rpcs.AbortSaga, request, "aborting")).saga
 
     async def _wait(self, saga: Saga) -> Committed[None] | Compensated | CompensationFailed:
         self._decided = True

@@ -161,7 +161,8 @@ class Effects:
                     await self._report_after(error, report, is_only_attempt=is_new and intent.attempt_count == 1)
                 raise
             if not report.outcome_unknown:
-                await self._check(report, await _outlast_cancellation(self._session.spawn(self._send(report))))
+                response = await _outlast_cancellation(self._session.spawn(self._send(report)))
+                await self._check(report, response)
 
     @asynccontextmanager
     async def _turn(self, request: AnnounceStepRequest) -> AsyncGenerator[None]:
@@ -194,7 +195,8 @@ class Effects:
             if intent.state == Intent.STATE_PENDING and session.now() >= deadline_s:
                 raise TimeoutError(f"the effect {request.step!r} timed out")
         except (asyncio.CancelledError, TimeoutError, *_MAY_FOLLOW_A_LOST_RESPONSE):
-            await asyncio.wait([session.spawn(self._withdraw(request, announcing))], timeout=CLEANUP_TIMEOUT_S)
+            withdrawing = session.spawn(self._withdraw(request, announcing))
+            await asyncio.wait([withdrawing], timeout=CLEANUP_TIMEOUT_S)
             raise
         return intent, deadline_s
 
@@ -209,20 +211,24 @@ class Effects:
         """Report an effect whose block raised. Only a rejection that does not hold is replaced by another error."""
         if report.outcome_unknown:
             report.error_message = describe(error)
-            step = {"amends.saga.id": self._session.saga_id, "amends.step": report.step}
-            record_exception(trace.get_current_span(), error, details=wants_exception_details(), attributes=step)
-        in_doubt = _is_rejection(report) and isinstance(error, Exception) and not is_only_attempt
+            attributes = {"amends.saga.id": self._session.saga_id, "amends.step": report.step}
+            record_exception(trace.get_current_span(), error, details=wants_exception_details(), attributes=attributes)
+        is_interrupted = not isinstance(error, Exception)  # as by a cancellation or Ctrl-C
+        in_doubt = _is_rejection(report) and not is_interrupted and not is_only_attempt
         sending = self._session.spawn(self._send(report))
         try:
-            async with asyncio.timeout(None if isinstance(error, Exception) else CLEANUP_TIMEOUT_S):
-                await (_outlast_cancellation(sending) if isinstance(error, Exception) else asyncio.wait([sending]))
+            async with asyncio.timeout(CLEANUP_TIMEOUT_S if is_interrupted else None):
+                if is_interrupted:
+                    await asyncio.wait([sending])
+                else:
+                    await _outlast_cancellation(sending)
             response = sending.result()
         except (AmendsError, TimeoutError) as unsent:
             if in_doubt:
                 raise
             error.add_note(f"Step {report.step!r} could not be reported: {describe(unsent)}")
             return
-        if _is_rejection(report) and isinstance(error, Exception) and response.intent.state != Intent.STATE_REJECTED:
+        if _is_rejection(report) and not is_interrupted and response.intent.state != Intent.STATE_REJECTED:
             await self._check(report, response)
 
     async def _check(self, report: ReportStepRequest, response: ReportStepResponse) -> None:
@@ -239,6 +245,7 @@ class Effects:
 
 
 async def _outlast_cancellation(task: asyncio.Task[U]) -> U:
+    """Return a task's result. A cancelled caller waits up to `CLEANUP_TIMEOUT_S`, and leaves the task running."""
     try:
         await asyncio.wait([task])
     except asyncio.CancelledError:
@@ -261,7 +268,9 @@ async def _announce(session: Session, prepared: Prepared[AnnounceStepRequest]) -
         # A committed saga accepts no announcement, but a resumed run must still get past its finished effects.
         saga = await session.read()
         intent = action_intent(saga, request.step)
-        if saga.HasField("failure") or not saga.point_of_no_return_passed or not intent.step or intent.method:
+        is_committing = not saga.HasField("failure") and saga.point_of_no_return_passed
+        is_known_effect = intent.step and not intent.method
+        if not (is_committing and is_known_effect):
             raise
         return intent, session.now()
     return response.intent, sent_s + response.remaining_timeout.ToTimedelta().total_seconds()
@@ -279,7 +288,9 @@ def describe(error: BaseException) -> str:
         return shorten(f"StepRejected: {error.reason} at step {error.step}")
     if isinstance(error, SagaCompensated | SagaCompensationFailed | SagaNotRunningError):
         return type(error).__name__
-    return shorten(f"{type(error).__name__}: {error}" if isinstance(error, AmendsError) else type(error).__name__)
+    if isinstance(error, AmendsError):
+        return shorten(f"{type(error).__name__}: {error}")
+    return shorten(type(error).__name__)
 
 
 def shorten(reason: object) -> str:

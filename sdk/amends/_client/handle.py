@@ -158,10 +158,10 @@ class SagaHandle(Generic[Out]):
         transport = self._connection()
         with saga_wait(actions_of(self._saga)), transport.notices.waiting_for(self.saga_id):
             request = build_request(WaitSagaRequest, saga_id=self.saga_id, step=name)
-            found = await _wait(transport, request, deadline_s, timeout)
-        if found.saga.state in OUTCOMES and found.saga.state != saga_pb2.Saga.STATE_COMMITTED:
-            raise rollback_error(rollback_of(found.saga))
-        return _response_of(found, declared)
+            waited = await _wait(transport, request, deadline_s, timeout)
+        if waited.saga.state in OUTCOMES and waited.saga.state != saga_pb2.Saga.STATE_COMMITTED:
+            raise rollback_error(rollback_of(waited.saga))
+        return _response_of(waited, declared)
 
     @overload
     async def child(
@@ -200,7 +200,8 @@ class SagaHandle(Generic[Out]):
             SagaNotFoundError: This saga does not exist, has ended without that child, or has been purged.
             WaitTimeoutError: The timeout expired. The saga keeps running.
         """
-        name = (step.name if isinstance(step, Step) else str(step)) + ("" if item is None else f".{item}")
+        name = step.name if isinstance(step, Step) else str(step)
+        name += "" if item is None else f".{item}"
         definition = self._child_definition(step, name, compensation=compensation)
         wanted = (name, saga_pb2.DIRECTION_COMPENSATION if compensation else saga_pb2.DIRECTION_ACTION)
         deadline_s = deadline_after(timeout)
@@ -208,7 +209,8 @@ class SagaHandle(Generic[Out]):
         try:
             async with asyncio.timeout_at(deadline_s if timeout else None), aclosing(self.watch()) as changes:
                 async for saga in changes:
-                    call = next((intent for intent in saga.intents if (intent.step, intent.direction) == wanted), None)
+                    calls = (intent for intent in saga.intents if (intent.step, intent.direction) == wanted)
+                    call = next(calls, None)
                     if call and call.child_saga_id and call.state not in _BEFORE_CHILD:
                         named = SagaName(call.method.removeprefix(CHILD_PREFIX), None)
                         return SagaHandle(self._connection, definition or named, call.child_saga_id)
@@ -252,14 +254,18 @@ class SagaHandle(Generic[Out]):
         if not isinstance(self._saga, SagaName):
             later = self._saga.steps_once_compensated if once_compensated else ()
             steps = {declared.name: declared for declared in (*self._saga.steps, *later)}
-        if (known := steps.get(str(step).partition(".")[0])) is None:
+        name = str(step).partition(".")[0]  # without a fan-out's index
+        known = steps.get(name)
+        if known is None:
             advice = f"its steps are {', '.join(steps)}" if steps else "pass the class of its response"
             raise errors.DefinitionError(f"the handle of saga {self._saga.name!r} has no step {step!r}; {advice}")
         return known
 
     def _response_class(self, step: Step[Any, Any] | str) -> type:
         step = self._step(step)
-        return NoneType if step.is_sleep else step.options.signal_class or step.action.call.method.response
+        if step.is_sleep:
+            return NoneType
+        return step.options.signal_class or step.action.call.method.response
 
     def _child_definition(self, step: Step[Any, Any] | str, name: str, *, compensation: bool) -> Saga[Any, Any] | None:
         if isinstance(self._saga, SagaName) and not isinstance(step, Step):
@@ -268,7 +274,9 @@ class SagaHandle(Generic[Out]):
         if (child := child_of(step, compensation=compensation)) is None:
             call = "compensation" if compensation else "action"
             raise errors.DefinitionError(f"the {call} of step {step.name!r} is not a saga")
-        if ("." in name) != (step.options.item is not None):
+        names_item = "." in name
+        is_fan_out = step.options.item is not None
+        if names_item != is_fan_out:
             raise errors.DefinitionError(
                 f"step {step.name!r}: pass an item's position for a for_each step, and only then"
             )
@@ -282,8 +290,8 @@ class SagaHandle(Generic[Out]):
             raise errors.OutputPurgedError(commit_of(saga, None))
         subject = f"the output of saga {saga.saga_id!r} ({saga.definition_name})"
         advice = "; check that the id belongs to this definition"
-        is_own = saga.definition_name == self._saga.name
-        return unpack(saga.output, declared, subject, advice=advice, may_be_renamed=is_own)
+        is_same_definition = saga.definition_name == self._saga.name
+        return unpack(saga.output, declared, subject, advice=advice, may_be_renamed=is_same_definition)
 
 
 def unpack(
@@ -306,32 +314,39 @@ def unpack(
     raise errors.UnreadableAnswerError(f"{subject} should be of type {message.DESCRIPTOR.full_name}, but {problem}")
 
 
-def _response_of(found: WaitSagaResponse, declared: type[Res]) -> Res:
-    saga = found.saga
-    action = found.step
+def _response_of(waited: WaitSagaResponse, declared: type[Res]) -> Res:
+    saga = waited.saga
+    action = waited.step
     has_happened = action.state == saga_pb2.Intent.STATE_SUCCEEDED or action.resolution == saga_pb2.RESOLUTION_HAPPENED
     if has_happened and (action.HasField("response") or declared is NoneType):
         return unpack(action.response, declared, f"the response of step {action.step!r}")
     state = enum_word(saga_pb2.Intent.State.DESCRIPTOR, action.state).lower() if action.state else ""
-    why = f"its state is {state}" if state else "the saga committed without it"
-    raise errors.NoStepResponseError(
-        saga.saga_id, action.step, state, "retention has removed it" if saga.purged else why
-    )
+    if saga.purged:
+        why = "retention has removed it"
+    elif state:
+        why = f"its state is {state}"
+    else:
+        why = "the saga committed without it"
+    raise errors.NoStepResponseError(saga.saga_id, action.step, state, why)
 
 
 def actions_of(saga: Saga[Any, Any] | SagaName | str) -> Iterator[str]:
     """Yield the methods of a saga's actions, and of the children that it waits for, unless it is known only by name."""
-    for step in () if isinstance(saga, SagaName | str) else saga.steps:
+    if isinstance(saga, SagaName | str):
+        return
+    for step in saga.steps:
         if child := child_of(step):
-            yield from () if child.detached else actions_of(child.saga)
+            if not child.detached:
+                yield from actions_of(child.saga)
         elif step.has_action:
             yield step.action.call.method.full_name
 
 
 def action_intent(saga: saga_pb2.Saga, step: str) -> saga_pb2.Intent:
     """Return the intent of a step's action. It is empty if the step has not begun."""
-    found = (intent for intent in saga.intents if (intent.step, intent.direction) == (step, saga_pb2.DIRECTION_ACTION))
-    return next(found, saga_pb2.Intent())
+    wanted = (step, saga_pb2.DIRECTION_ACTION)
+    actions = (intent for intent in saga.intents if (intent.step, intent.direction) == wanted)
+    return next(actions, saga_pb2.Intent())
 
 
 def failure_of(failure: saga_pb2.Failure) -> SagaFailure:
@@ -358,7 +373,9 @@ def _unwrapped(payload: any_pb2.Any) -> tuple[str, bytes]:
     """Return a payload's type and bytes. `GetSaga` and `WatchSaga` wrap one without a JSON form in `BytesValue`."""
     raw = BytesValue()
     names = payload.type_url.split("/")[1:]
-    return (names[-2], raw.value) if len(names) > 1 and payload.Unpack(raw) else (payload.TypeName(), payload.value)
+    if len(names) > 1 and payload.Unpack(raw):
+        return names[-2], raw.value  # the URL names the payload's type before that of its wrapper
+    return payload.TypeName(), payload.value
 
 
 def _dead_letter(letter: saga_pb2.DeadLetter) -> OpenDeadLetter:
@@ -375,9 +392,11 @@ async def abort_saga(transport: Transport, saga_id: str, reason: str) -> saga_pb
 async def signal_saga(
     transport: Transport, saga_id: str, step: Step[None, Any] | str, message: object, reason: str
 ) -> saga_pb2.Saga:
-    name, declared = (step.name, step.options.signal_class) if isinstance(step, Step) else (step, None)
+    name = step.name if isinstance(step, Step) else step
+    declared = step.options.signal_class if isinstance(step, Step) else None
     request = build_request(SignalSagaRequest, saga_id=saga_id, step=name, reason=reason)
-    request.declaring_definitions.extend(sorted(declaring_sagas.get((name, type(message)), ())))
+    definitions = declaring_sagas.get((name, type(message)), ())
+    request.declaring_definitions.extend(sorted(definitions))
     payload = to_repeatable(declared or type(message), message, f"the signal of step {name!r}")
     request.payload.CopyFrom(pack(payload, "message"))
     return (await transport.call(transport.sagas.SignalSaga, request, doing=f"signalling saga {saga_id!r}")).saga
@@ -405,7 +424,8 @@ async def _wait(
     outage = None
     while True:
         sent_s = now()
-        wait_s = max(0.001, min(deadline_s - sent_s, PROBE_WAIT_S if outage else transport.timeouts.long_poll_s))
+        longest_wait_s = PROBE_WAIT_S if outage else transport.timeouts.long_poll_s
+        wait_s = max(0.001, min(deadline_s - sent_s, longest_wait_s))
         request.wait_timeout.FromTimedelta(timedelta(seconds=wait_s))
         try:
             call = transport.call_once(transport.sagas.WaitSaga, request, doing=doing, timeout_s=wait_s + POLL_MARGIN_S)
@@ -427,7 +447,8 @@ async def _wait(
         if response.saga.state in OUTCOMES or response.step.state:
             return response
         transport.notices.report_dead_letters(response.saga)
-        await asyncio.sleep(max(0.0, min(sent_s + PROBE_WAIT_S, deadline_s) - now()))  # never poll in a tight loop
+        next_poll_s = min(sent_s + PROBE_WAIT_S, deadline_s)  # never poll in a tight loop
+        await asyncio.sleep(max(0.0, next_poll_s - now()))
         if now() >= deadline_s:
             advice = await transport.notices.timeout_advice(response.saga)
             raise errors.WaitTimeoutError(f"saga {saga_id!r} is still running after {timeout}; {advice}")

@@ -36,7 +36,7 @@ class Claims:
     @property
     def running(self) -> list[str]:
         """The steps that a task of this run is waiting for or performing."""
-        return list(+self._running)
+        return list(+self._running)  # unary plus drops the counts of zero
 
     def inherit(self, opened: OpenSagaResponse) -> None:
         """Record the steps of earlier runs that may have an effect."""

@@ -125,7 +125,8 @@ class _Process:
         self._lock = threading.RLock()
         # Inherited loops stay referenced: they share their selector with the parent, so the child must not close them.
         self._loops: list[LoopThread] = []
-        self._polling_at_fork = self._broken = False
+        self._polling_at_fork = False
+        self._broken = False
         os.register_at_fork(before=self._before_fork, after_in_parent=self._in_parent, after_in_child=self._in_child)
 
     def loop(self) -> LoopThread:

@@ -19,10 +19,12 @@ from amends._shared.tracing import untraced
 from amends.errors import AmendsError, CoordinatorUnavailableError
 from amends.v1.saga_pb2 import DeadLetter, Intent, Saga
 
-FIRST_CHECK_S, MAX_CHECK_INTERVAL_S = 3.0, 30.0
+FIRST_CHECK_S = 3.0
+MAX_CHECK_INTERVAL_S = 30.0
 """The interval doubles until there is something to report: at the first check, a hung call has not timed out yet."""
-LETTERS_PER_CAUSE, LETTER_WINDOW_S = 10, 60.0
-"""How many dead letters of one step and reason a client names within this time. The coordinator logs them all."""
+LETTER_WINDOW_S = 60.0
+LETTERS_PER_CAUSE = 10
+"""How many dead letters of one step and reason a client names within that window. The coordinator logs them all."""
 REMEMBERED_LETTERS = 10_000
 ADVICE_TIMEOUT_S = 1.0
 """How long a wait that has timed out may take to find out why."""
@@ -77,7 +79,8 @@ class Notices:
 
     def report_dead_letters(self, saga: Saga) -> None:
         """Warn once of each open dead letter of a saga that someone waits for."""
-        if (now_s := asyncio.get_running_loop().time()) >= self._window_end_s:
+        now_s = asyncio.get_running_loop().time()
+        if now_s >= self._window_end_s:
             self._letter_counts.clear()
             self._window_end_s = now_s + LETTER_WINDOW_S
         for letter in _open_letters(saga):
@@ -135,7 +138,8 @@ class Notices:
             return
         loop = asyncio.get_running_loop()
         wait = next(iter(self._waits))
-        tick_s = min(max(FIRST_CHECK_S, (loop.time() - wait.started_s) / 10), self.max_tick_s)
+        waited_s = loop.time() - wait.started_s
+        tick_s = min(max(FIRST_CHECK_S, waited_s / 10), self.max_tick_s)
         self._timer = loop.call_later(tick_s, self._tick)
         if self._in_outage or loop.time() < max(self._next_check_s, wait.started_s + FIRST_CHECK_S):
             return
@@ -151,7 +155,8 @@ class Notices:
         except AmendsError:
             return  # the wait itself reports the error
         self.report_dead_letters(saga)
-        if warning := blocked_message(saga) or await self._blocked_holder(saga):
+        warning = blocked_message(saga) or await self._blocked_holder(saga)
+        if warning:
             self._next_check_s = asyncio.get_running_loop().time() + MAX_CHECK_INTERVAL_S
             if warning != self._last_warning:
                 self._last_warning = warning
@@ -159,7 +164,8 @@ class Notices:
 
     async def _blocked_holder(self, waiter: Saga) -> str:
         """Describe the holder of a lock if it is blocked too. A log must not get the lock's value."""
-        lock = next((lock for lock in waiter.locks if lock.holder_saga_id not in ("", waiter.saga_id)), None)
+        held_by_others = (lock for lock in waiter.locks if lock.holder_saga_id not in ("", waiter.saga_id))
+        lock = next(held_by_others, None)
         if lock is None:
             return ""
         try:
@@ -168,7 +174,9 @@ class Notices:
             return ""  # the holder may belong to another team
         letters = _open_letters(holder)
         cause = f"saga {holder.saga_id!r} {self._describe(letters[0])}" if letters else blocked_message(holder)
-        return cause and f"saga {waiter.saga_id!r} waits for the lock {lock.name}, whose holder is blocked: {cause}"
+        if not cause:
+            return ""
+        return f"saga {waiter.saga_id!r} waits for the lock {lock.name}, whose holder is blocked: {cause}"
 
 
 class _Wait:
@@ -190,7 +198,7 @@ class _Wait:
 def _open_letters(saga: Saga) -> list[DeadLetter]:
     """Return those that block the saga first."""
     letters = (letter for letter in saga.dead_letters if not letter.HasField("close_time"))
-    return sorted(letters, key=lambda each: _reason(each) in INFORMATIONAL)
+    return sorted(letters, key=lambda letter: _reason(letter) in INFORMATIONAL)
 
 
 def _reason(letter: DeadLetter) -> str:
@@ -199,10 +207,10 @@ def _reason(letter: DeadLetter) -> str:
 
 def blocked_child(saga: Saga) -> str:
     """Describe a step that waits for a child which needs an operator. Return "" if there is none."""
-    waiting = (intent for intent in saga.intents if intent.child_saga_id and intent.state == Intent.STATE_WAITING)
-    return next(
-        (f"step {intent.step!r} waits: {cut(intent.last_error, 1_000)}" for intent in waiting if intent.last_error), ""
-    )
+    for intent in saga.intents:
+        if intent.child_saga_id and intent.state == Intent.STATE_WAITING and intent.last_error:
+            return f"step {intent.step!r} waits: {cut(intent.last_error, 1_000)}"
+    return ""
 
 
 def blocked_message(saga: Saga) -> str:

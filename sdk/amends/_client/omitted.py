@@ -28,20 +28,29 @@ class _Omitted(NamedTuple):
 
     @property
     def step(self) -> str:
-        return self.placeholder.name.rpartition("/")[0].partition("/")[0]
+        """The step that the payload belongs to, or "" for the saga's input and output."""
+        step, slash, _ = self.placeholder.name.partition("/")
+        return step if slash else ""
 
 
 async def with_omitted_payloads(saga: Saga, fetch: _Fetch) -> Saga:
     """Replace each `OmittedPayload` in place. One stays if retention has removed its payload meanwhile."""
-    calls = (payload for intent in saga.intents for payload in (intent.request, intent.response))
-    found = (payload for payload in (saga.input, saga.output, *calls) if payload.Is(OmittedPayload.DESCRIPTOR))
-    if not (omitted := [_Omitted(payload, OmittedPayload.FromString(payload.value)) for payload in found]):
+    payloads = [saga.input, saga.output]
+    for intent in saga.intents:
+        payloads += (intent.request, intent.response)
+    omitted = [
+        _Omitted(payload, OmittedPayload.FromString(payload.value))
+        for payload in payloads
+        if payload.Is(OmittedPayload.DESCRIPTOR)
+    ]
+    if not omitted:
         return saga
     batches = list(_batches(omitted))
 
     async def fill_all(batch: list[_Omitted]) -> None:
         while batch:
-            del batch[: await _fill(saga.saga_id, batch, fetch)]
+            done_count = await _fill(saga.saga_id, batch, fetch)
+            del batch[:done_count]
 
     for start in range(0, len(batches), CONCURRENCY):
         await asyncio.gather(*map(fill_all, batches[start : start + CONCURRENCY]))
@@ -52,7 +61,8 @@ def _batches(omitted: Sequence[_Omitted]) -> Iterator[list[_Omitted]]:
     """The coordinator reads all payloads of a step together, so they share a batch."""
     batch = list[_Omitted]()
     size_bytes = 0
-    for step, group in groupby(sorted(omitted, key=lambda each: each.step), key=lambda each: each.step):
+    by_step = sorted(omitted, key=lambda member: member.step)
+    for step, group in groupby(by_step, key=lambda member: member.step):
         members = list(group)
         step_bytes = sum(member.placeholder.size_bytes for member in members) if step else BATCH_BYTES
         if batch and (size_bytes + step_bytes > BATCH_BYTES or len(batch) >= BATCH_COUNT):

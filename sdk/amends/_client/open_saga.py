@@ -164,4 +164,6 @@ class OpenSaga(DrivenSaga):
 
 
 def _only_reports_rollback(error: BaseException) -> bool:
-    return BaseExceptionGroup("", [error]).split(SagaNotRunningError)[1] is None
+    """Whether an error is a `SagaNotRunningError`, or a group of nothing else."""
+    _, other_errors = BaseExceptionGroup("", [error]).split(SagaNotRunningError)
+    return other_errors is None

@@ -46,7 +46,8 @@ class SendWindow:
             self._unconfirmed.add(slot)
             slot.set_result(None)
             return slot
-        (self._starts if is_start else self._others).append(slot)
+        queue = self._starts if is_start else self._others
+        queue.append(slot)
         if self._probing is None:
             with untraced():
                 self._probing = asyncio.create_task(self._probe_while_full(), name="probe the coordinator")
@@ -61,8 +62,10 @@ class SendWindow:
             self._size = self._least_size
 
     def _admit(self, *, everything: bool = False) -> None:
-        while (queue := self._others or self._starts) and (everything or len(self._unconfirmed) < self._size):
-            if not (slot := queue.popleft()).cancelled():
+        while (self._others or self._starts) and (everything or len(self._unconfirmed) < self._size):
+            queue = self._others or self._starts  # running sagas go before new ones
+            slot = queue.popleft()
+            if not slot.cancelled():
                 self._unconfirmed.add(slot)
                 slot.set_result(None)
 
@@ -75,7 +78,8 @@ class SendWindow:
                     sent_s = now()
                     await asyncio.sleep(0)  # the admitted requests go first
                     await self._probe()
-                    size = self._size * (1.25 if now() - sent_s < FAST_PROBE_S else 0.5)
+                    is_fast = now() - sent_s < FAST_PROBE_S
+                    size = self._size * (1.25 if is_fast else 0.5)
                     self._size = min(max(size, self._least_size), MAX_GROWTH * self._least_size)
                     self._unconfirmed -= sent
                     self._admit()

@@ -112,7 +112,8 @@ class Session:
         descriptors: DescriptorSet | None = None,
     ) -> Response:
         """Address a request to this saga, and retry it during an outage. `descriptors` completes the request."""
-        return (await self.send_timed(rpc, request, doing, descriptors))[0]
+        response, _ = await self.send_timed(rpc, request, doing, descriptors)
+        return response
 
     async def send_timed(
         self,
@@ -171,7 +172,8 @@ class Session:
 
     def _start_heartbeat(self) -> None:
         """Most sagas end before their first heartbeat, so its task starts only then."""
-        self._heartbeat = asyncio.get_running_loop().call_later(self.idle_s / HEARTBEATS_PER_TIMEOUT, self._spawn_beat)
+        interval_s = self.idle_s / HEARTBEATS_PER_TIMEOUT
+        self._heartbeat = asyncio.get_running_loop().call_later(interval_s, self._spawn_beat)
 
     def _spawn_beat(self) -> None:
         beat = self._beat(self.idle_s / HEARTBEATS_PER_TIMEOUT)

@@ -21,7 +21,8 @@ def start_request(
 ) -> StartSagaRequest:
     """Build the request that starts a `Saga` or a definition name."""
     if isinstance(saga, str):
-        name, input_class = saga, type(message)  # the coordinator checks the type
+        name = saga
+        input_class = type(message)  # the coordinator checks the type
     elif isinstance(saga, Saga):
         name = saga.name
         input_class = saga.input_class
@@ -49,9 +50,9 @@ class StoredStart:
     """
 
     def __init__(self, payload: bytes) -> None:
-        end = 4 + int.from_bytes(payload[:4])
-        self.request = StartSagaRequest.FromString(payload[4:end])
-        self._definition = payload[end:]
+        request_end = 4 + int.from_bytes(payload[:4])
+        self.request = StartSagaRequest.FromString(payload[4:request_end])
+        self._definition = payload[request_end:]
         self.name = self.request.definition_name
         self.has_definition = bool(self._definition)
 

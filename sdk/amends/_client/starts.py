@@ -110,10 +110,12 @@ class StartBatcher:
         """Make one attempt of a start. `unary` makes the fallback call."""
         self._in_flight += 1
         try:
-            batch = self._enabled and self._in_flight > self.min_in_flight and "baggage" not in trace
-            if batch and (stream := self.open()) is not None:
+            may_batch = self._enabled and self._in_flight > self.min_in_flight and "baggage" not in trace
+            stream = self.open() if may_batch else None
+            if stream is not None:
                 data = request.SerializeToString()
-                if stream.accepts(size_bytes := _size_bytes(data, trace)):
+                size_bytes = _size_bytes(data, trace)
+                if stream.accepts(size_bytes):
                     response = await stream.start(data, trace, size_bytes, timeout_s)
                     if response is not None:
                         return response
@@ -138,7 +140,8 @@ class StartBatcher:
                 end = await self._send(method, request.SerializeToString(), attempt.descriptors, timeout_s, trace)
             except StreamEndedError:
                 end = None
-            if end is not None and (response := _response(end, response_class)) is not None:
+            response = None if end is None else _response(end, response_class)
+            if response is not None:
                 return response
             attempt.sent_s = asyncio.get_running_loop().time()
         if attempt.descriptors is not None:
@@ -171,7 +174,8 @@ class StartBatcher:
             if descriptors is None:
                 return await stream.drive(data, fields, size_bytes, timeout_s)
             if len(sent) >= REMEMBERED_DIGESTS:
-                del sent[next(iter(sent))]
+                oldest_digest = next(iter(sent))
+                del sent[oldest_digest]
             transfer = sent.setdefault(descriptors.digest, object())
             end = await stream.drive(data, fields, size_bytes, timeout_s)
             if not end.descriptors_unknown:
@@ -191,7 +195,8 @@ class StartBatcher:
         now = asyncio.get_running_loop().time
         if self._stream is not None and self._stream.identity != identity:
             self._stream.drain()
-            self._stream, self._reopen_at_s = None, now() + REOPEN_DELAY_S  # a token may change with every call
+            self._stream = None
+            self._reopen_at_s = now() + REOPEN_DELAY_S  # a token may change with every call
         is_needed = self._next is None and (self._stream is None or self._stream.is_half_full)
         if is_needed and len(self._streams) < MAX_STREAMS and now() >= self._reopen_at_s:
             with untraced():  # the stream outlives this request, and carries others
@@ -253,7 +258,9 @@ class StartStream(ClientStream[_Start, pb.End, pb.OpenStartsResponse]):
             end = await self._ask((request, trace), size_bytes, timeout_s)
         except StreamEndedError:
             raise _error(grpc.StatusCode.UNAVAILABLE, "the start stream ended") from None  # retried as a unary call
-        return None if end.status and self._has_stale_token(end) else _response(end, StartSagaResponse)
+        if end.status and self._has_stale_token(end):
+            return None
+        return _response(end, StartSagaResponse)
 
     async def drive(self, request: bytes, fields: Mapping[str, Any], size_bytes: int, timeout_s: float) -> pb.End:
         """Send one client-driven request. Raises `StreamEndedError` if it must move to a unary call."""
@@ -276,7 +283,8 @@ class StartStream(ClientStream[_Start, pb.End, pb.OpenStartsResponse]):
     def _has_stale_token(self, end: pb.End) -> bool:
         """Drain the stream if its token was refused. A unary call asks gRPC's call credentials for a current one."""
         may_have_rotated = self.identity is None and _has_code(end, grpc.StatusCode.PERMISSION_DENIED)
-        if is_stale := may_have_rotated or _has_code(end, grpc.StatusCode.UNAUTHENTICATED):
+        is_stale = may_have_rotated or _has_code(end, grpc.StatusCode.UNAUTHENTICATED)
+        if is_stale:
             self.drain()
         return is_stale
 
@@ -305,7 +313,8 @@ class StartStream(ClientStream[_Start, pb.End, pb.OpenStartsResponse]):
         frame = pb.OpenStartsRequest(cancelled_start_ids=cancelled)
         add = frame.starts.add
         for start_id, deadline_s, (request, fields) in requests:
-            add(start_id=start_id, request=request, timeout_ms=max(1, int((deadline_s - now_s) * 1_000)), **fields)
+            timeout_ms = max(1, int((deadline_s - now_s) * 1_000))
+            add(start_id=start_id, request=request, timeout_ms=timeout_ms, **fields)
         return frame
 
     def _receive(self, frame: pb.OpenStartsResponse) -> None:
@@ -319,15 +328,17 @@ class StartStream(ClientStream[_Start, pb.End, pb.OpenStartsResponse]):
         if self._silent_pings >= SILENT_PINGS:
             self.drain()
             for request_id in sorted(self._driven_ids):
-                if (result := self._waiting.get(request_id)) is not None and not result.done():
-                    result.set_exception(StreamEndedError(written=True))
+                future = self._waiting.get(request_id)
+                if future is not None and not future.done():
+                    future.set_exception(StreamEndedError(written=True))
 
     def _ended(self) -> None:
         self._on_end(self)
 
 
 def _has_code(end: pb.End, code: grpc.StatusCode) -> bool:
-    return bool(status_pb2.Status.FromString(end.status).code == code.value[0])
+    number, _ = code.value
+    return bool(status_pb2.Status.FromString(end.status).code == number)
 
 
 def _size_bytes(request: bytes, fields: Mapping[str, str | bytes]) -> int:

@@ -121,7 +121,9 @@ class Fragment(Saga[Empty, None]):
 
     def build(self) -> Prepared[Sequence[Step]]:
         """Convert the steps alone, since they need not form a definition."""
-        return Prepared(build_steps(self._steps), _descriptor_set(frozenset(files_of(self._steps))))
+        steps = build_steps(self._steps)
+        files = frozenset(files_of(self._steps))
+        return Prepared(steps, _descriptor_set(files))
 
 
 @lru_cache(maxsize=256)
@@ -197,7 +199,8 @@ class StepRequests:
         given = dict[str, Any](options)
         timeout = given.pop("timeout", None)
         check_duration(f"step {name!r}: timeout", timeout)
-        if not isinstance(ignore := given.pop("ignore_database_writes", False), bool):
+        ignore = given.pop("ignore_database_writes", False)
+        if not isinstance(ignore, bool):
             raise DefinitionError(f"step {name!r}: ignore_database_writes must be a bool, got {ignore!r}")
         sides = _pop_side_calls(given, as_call(compensation, f"the compensation of step {name!r}"), None)
         fragment.effect(name, sides, **given)
@@ -229,7 +232,8 @@ class StepRequests:
         return Prepared(request, built.descriptors)
 
     def commit(self, pivot: DeferredStep[Any] | None, then: Iterable[DeferredStep[Any]]) -> Prepared[CommitSagaRequest]:
-        if not (steps := tuple(then) if pivot is None else (pivot, *then)):
+        steps = tuple(then) if pivot is None else (pivot, *then)
+        if not steps:
             return Prepared(CommitSagaRequest(), None)
         fragment = Fragment(self.scope)
         for deferred in steps:
@@ -249,14 +253,17 @@ def _reused_step(
     name: str, action: Method[..., Any, Any], compensation: object, lookup: object, options: Mapping[str, object]
 ) -> Prepared[Step] | None:
     """Return a step from the cache if its arguments are immutable, and hold neither literals nor references."""
-    others = getattr(compensation, "method", compensation), getattr(lookup, "method", lookup)
-    if Call in (type(compensation), type(lookup)) or not _IMMUTABLE_CALLS.issuperset(map(type, others)):
+    compensation_method = getattr(compensation, "method", compensation)
+    lookup_method = getattr(lookup, "method", lookup)
+    if type(compensation) is Call or type(lookup) is Call:
+        return None
+    if type(compensation_method) not in _IMMUTABLE_CALLS or type(lookup_method) not in _IMMUTABLE_CALLS:
         return None
     if not _IMMUTABLE_OPTIONS.issuperset(map(type, options.values())):
         return None
     try:
         check_identifier("step", name, "_")
-        return _cached_step(action, *others, **options)
+        return _cached_step(action, compensation_method, lookup_method, **options)
     except DefinitionError:
         return None  # the caller builds the step again, so that the error has the step's own name
 
@@ -369,8 +376,11 @@ def _method_and_request(step: str, method: object, request: object) -> tuple[Met
 def _pop_side_calls(
     options: dict[str, Any], compensation: Compensation[Any] | None, lookup: MethodOrCall[Any, Any] | None
 ) -> SideCalls:
-    timeout, retry = (
-        either(**{option: options.pop(option, None) for option in (f"compensation_{name}", f"undo_{name}")})
-        for name in ("timeout", "retry")
+    timeout = either(
+        compensation_timeout=options.pop("compensation_timeout", None), undo_timeout=options.pop("undo_timeout", None)
     )
-    return SideCalls(compensation, timeout, retry, options.pop("by_key", None) or False, lookup)
+    retry = either(
+        compensation_retry=options.pop("compensation_retry", None), undo_retry=options.pop("undo_retry", None)
+    )
+    by_key = options.pop("by_key", None) or False
+    return SideCalls(compensation, timeout, retry, by_key, lookup)

@@ -173,11 +173,10 @@ class SyncSagaClient:
             SagaIdInUseError: A saga with a different definition, input or metadata has this id.
             CoordinatorUnavailableError: The saga may or may not have started. Retry with the id in the message.
         """
-        return SyncSagaHandle(
-            process_loop().run(
-                lambda: self._async.start(saga, input, saga_id=saga_id, labels=labels, metadata=metadata, output=output)
-            )
+        handle = process_loop().run(
+            lambda: self._async.start(saga, input, saga_id=saga_id, labels=labels, metadata=metadata, output=output)
         )
+        return SyncSagaHandle(handle)
 
     def run(
         self,
@@ -477,8 +476,8 @@ class SyncSagaHandle(Generic[Out]):
             WaitTimeoutError: The timeout expired. The saga keeps running.
         """
         refuse_sqlite_transaction()
-        found = process_loop().run(lambda: self._async.child(step, item, compensation=compensation, timeout=timeout))
-        return SyncSagaHandle(found)
+        handle = process_loop().run(lambda: self._async.child(step, item, compensation=compensation, timeout=timeout))
+        return SyncSagaHandle(handle)
 
     def end(self, saga: saga_pb2.Saga) -> Committed[Out] | Compensated | CompensationFailed:
         """Convert a finished saga from `get` or `watch` to the typed outcome that `wait` returns.
@@ -507,7 +506,9 @@ def refuse_sqlite_transaction() -> None:
     from django.conf import settings
     from django.db import connections
 
-    for connection in connections.all(initialized_only=True) if settings.configured else ():
+    if not settings.configured:
+        return
+    for connection in connections.all(initialized_only=True):
         if connection.vendor == "sqlite" and connection.in_atomic_block:
             raise EmbeddedError(
                 f"cannot wait for a saga inside a transaction on the SQLite database {connection.alias!r}, because its "

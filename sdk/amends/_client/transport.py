@@ -135,18 +135,20 @@ class Transport:
         self.spare_count = 0 if channel else self.failover.spare_count
         self._is_on_network = channel is None
         self.sagas = SagaServiceStub(self.channel)
-        enabled = (batching or channel is None) and allows_batching(overrides)
-        self.batcher = StartBatcher(self.channel, enabled=enabled, identity=partial(_identity, credentials))
+        may_batch = (batching or channel is None) and allows_batching(overrides)
+        self.batcher = StartBatcher(self.channel, enabled=may_batch, identity=partial(_identity, credentials))
         self.notices = Notices(self._outline, target)
         # Without this header, the coordinator omits payloads to fit gRPC's default limit of 4 MiB.
         limit = overrides.get("grpc.max_receive_message_length", -1)
-        self._metadata = ((headers.MAX_RESPONSE_BYTES, str(2**31 - 1 if limit < 0 else limit)),)
+        max_response_bytes = 2**31 - 1 if limit < 0 else limit
+        self._metadata = ((headers.MAX_RESPONSE_BYTES, str(max_response_bytes)),)
         self.takes_outlines: bool = limit < 0  # Chunks lack a payload's marks, and so do an outline's placeholders.
         self._streams: set[grpc.aio.UnaryStreamCall[Any, Any]] = set()
         self._large_starts = asyncio.Semaphore(LARGE_START_COUNT)
         self._window = SendWindow(self._probe, math.inf if channel else WINDOW_SIZE)
         self._closed = False
-        self._answered_s = self._probed_s = -math.inf
+        self._answered_s = -math.inf
+        self._probed_s = -math.inf
 
     async def close(self) -> None:
         """Close the channel. Calls in flight raise `ClientClosedError`."""
@@ -195,7 +197,8 @@ class Transport:
             error.__traceback__ = None  # as in `_attempt`
             # A window of long polls gets no answers, so one expired probe after a good one is not yet an outage.
             follows_success = sent_s - self._probed_s < self.timeouts.call_s / 2
-            if not (self._answers_others() or (follows_success and error.code() is StatusCode.DEADLINE_EXCEEDED)):
+            is_first_expiry = follows_success and error.code() is StatusCode.DEADLINE_EXCEEDED
+            if not (self._answers_others() or is_first_expiry):
                 if self._is_node_failure(error, sent_s):
                     await self.failover.fail_over(generation)
                 raise _translate(error, self.target, "") from None
@@ -288,7 +291,9 @@ class Transport:
         while True:
             try:
                 attempt = partial(self._queued_attempt, unary if outage else batched, doing, is_start=True)
-                return await (django_pools.wait(attempt, doing) if waits else attempt())
+                if waits:
+                    return await django_pools.wait(attempt, doing)
+                return await attempt()
             except CoordinatorUnavailableError as error:
                 outage = outage or Outage(self.notices, self.spare_count)
                 maybe_started |= error.reason not in _NOTHING_STORED
@@ -444,24 +449,27 @@ _INTERRUPTED = (StatusCode.UNAVAILABLE, StatusCode.CANCELLED, StatusCode.INTERNA
 
 
 def _translate(error: grpc.aio.AioRpcError, target: str, prefix: str, *, secure: bool = False) -> CoordinatorError:
-    message = text = error.details() or "no message"
+    grpc_message = error.details() or "no message"
+    message = grpc_message
     reason = next((info.reason for info in _details(error, ErrorInfo) if info.domain == "amends"), "")
     if not reason:
-        reason, message = _classify(error.code(), text, target, secure=secure)
+        reason, message = _classify(error.code(), grpc_message, target, secure=secure)
     violations = [violation for detail in _details(error, BadRequest) for violation in detail.field_violations]
-    return _ERROR_TYPES.get(reason, CoordinatorError)(
+    error_type = _ERROR_TYPES.get(reason, CoordinatorError)
+    return error_type(
         prefix + message,
         reason=reason,
         status_code=error.code(),
         fields=[errors.FieldFault(violation.field, violation.description) for violation in violations],
-        what_to_do=f"gRPC says: {text}" if reason == "NO_COORDINATOR" else _ADVICE.get(reason, ""),
+        what_to_do=f"gRPC says: {grpc_message}" if reason == "NO_COORDINATOR" else _ADVICE.get(reason, ""),
         retry_delay=next((info.retry_delay.ToTimedelta() for info in _details(error, RetryInfo)), None),
     )
 
 
 def _classify(code: StatusCode, text: str, target: str, *, secure: bool) -> tuple[str, str]:
     """Return a reason and a message for a status from gRPC or a proxy. The coordinator's own errors have a reason."""
-    http = _HTTP_STATUS.search(text)
+    match = _HTTP_STATUS.search(text)
+    http_status = match[1] if match else None
     if code is StatusCode.UNAVAILABLE and _NOT_CONNECTED.search(text):
         if cause := tls_cause(text, secure=secure):
             return "NO_COORDINATOR", f"no coordinator answers at {target}; {cause}"
@@ -470,9 +478,9 @@ def _classify(code: StatusCode, text: str, target: str, *, secure: bool) -> tupl
         return "NO_COORDINATOR", f"no coordinator answers at {target}; start one with `amends dev` or check the address"
     if code is StatusCode.DEADLINE_EXCEEDED:
         return "NO_ANSWER", f"the coordinator at {target} did not answer in time"
-    if http and http[1] in _PERMANENT_HTTP_STATUSES:
-        return "UNKNOWN", f"a proxy at {target} rejected the request with HTTP {http[1]}"
-    if http or code in _INTERRUPTED or "RST_STREAM" in text:
+    if http_status in _PERMANENT_HTTP_STATUSES:
+        return "UNKNOWN", f"a proxy at {target} rejected the request with HTTP {http_status}"
+    if http_status or code in _INTERRUPTED or "RST_STREAM" in text:
         return "NO_ANSWER", f"the call to {target} was interrupted ({text})"
     if code is StatusCode.UNIMPLEMENTED:
         return "NOT_A_COORDINATOR", f"the server at {target} is not an amends coordinator, or is too old ({text})"
@@ -484,7 +492,8 @@ def _details(error: grpc.aio.AioRpcError, kind: type[Detail]) -> Iterator[Detail
         if key == headers.STATUS_DETAILS and isinstance(value, bytes):
             with suppress(DecodeError):
                 for packed in Status.FromString(value).details:
-                    if packed.Unpack(detail := kind()):
+                    detail = kind()
+                    if packed.Unpack(detail):
                         yield detail
 
 

@@ -97,13 +97,15 @@ def uses_tls(target: str, credentials: AnyCredentials) -> bool:
 
 def is_local(target: str) -> bool:
     """Return whether a target names only this machine, without resolving it."""
-    addresses = re.sub(r"^(dns|ipv4|ipv6):(//[^/]*)?/?", "", target).replace(" ", "").split(",")
+    without_scheme = re.sub(r"^(dns|ipv4|ipv6):(//[^/]*)?/?", "", target)
+    addresses = without_scheme.replace(" ", "").split(",")
     return target.startswith(_LOCAL_SCHEMES) or all(map(_is_loopback, addresses))
 
 
 def _is_loopback(address: str) -> bool:
     match = HOST_AND_PORT.fullmatch(address)
-    host = (match["host"] if match else address).strip("[]").rstrip(".").lower()
+    host = match["host"] if match else address
+    host = host.strip("[]").rstrip(".").lower()
     try:
         ip = ipaddress.ip_address(host.removeprefix("::ffff:"))
     except ValueError:
@@ -121,7 +123,8 @@ class Backoff:
         """Return the next delay: at least what the server `requested`, but at most `MAX_BACKOFF_S`."""
         delay_s = self._next_s * (0.5 + random.random() / 2)
         self._next_s = min(self._next_s * 2, MAX_BACKOFF_S)
-        return min(max(delay_s, requested.total_seconds() if requested else 0.0), MAX_BACKOFF_S)
+        requested_s = requested.total_seconds() if requested else 0.0
+        return min(max(delay_s, requested_s), MAX_BACKOFF_S)
 
 
 def require_response(response: Response | None) -> Response:

@@ -71,13 +71,15 @@ class Credentials:
         With none of them set, the connection is plaintext and anonymous. Overrides that are not None take precedence.
         """
         given = {name: value for name, value in overrides.items() if value is not None}
-        tokens = () if {"token", "token_file"} & given.keys() else ("token", "token_file")
-        names = (*tokens, "ca_file", "cert_file", "key_file", "tls")
-        found: dict[str, Any] = {name: variable(f"AMENDS_{name.upper()}") for name in names}
-        if found["tls"] and parse_bool(found["tls"]) is None:
-            raise CredentialsError(f"AMENDS_TLS must be true or false, got {found['tls']!r}")
-        found["tls"] = parse_bool(found["tls"])
-        return cls(**found | given)
+        overrides_token = "token" in given or "token_file" in given
+        token_names = () if overrides_token else ("token", "token_file")
+        names = (*token_names, "ca_file", "cert_file", "key_file", "tls")
+        variables: dict[str, Any] = {name: variable(f"AMENDS_{name.upper()}") for name in names}
+        tls = parse_bool(variables["tls"])
+        if variables["tls"] and tls is None:
+            raise CredentialsError(f"AMENDS_TLS must be true or false, got {variables['tls']!r}")
+        variables["tls"] = tls
+        return cls(**(variables | given))
 
     def for_server(self) -> grpc.ServerCredentials:
         """Return server credentials that follow certificate rotation. With `ca_file`, clients need a certificate.
@@ -92,7 +94,8 @@ class Credentials:
         try:
             return server_credentials(watch_tls(*self._paths, server=True))
         except CredentialsError:
-            if not read_certificates(self._files.get().chain)[0].allows_server:
+            leaf = read_certificates(self._files.get().chain)[0]
+            if not leaf.allows_server:
                 raise
             return server_credentials(self._files)  # the files were valid, and a later change is being ignored
 
@@ -105,7 +108,8 @@ class Credentials:
     def tls_material(self, *, local: bool) -> TlsMaterial | None:
         """Return the current certificates for a local or remote coordinator, or None for plaintext."""
         sends_token_away = self._authorization is not None and not local
-        return self._files.get() if self._tls or (self._tls is None and sends_token_away) else None
+        uses_tls = sends_token_away if self._tls is None else self._tls
+        return self._files.get() if uses_tls else None
 
 
 def _authorization(token: str | Callable[[], str] | None, file: str) -> Callable[[], str] | None:
@@ -131,11 +135,13 @@ def _from_function(function: Callable[[], str]) -> str:
 
 
 def _bearer(token: object, source: str) -> str:
-    if not isinstance(token, str) or not (match := _TOKEN.fullmatch(clean(token))):
+    match = _TOKEN.fullmatch(clean(token)) if isinstance(token, str) else None
+    if not match:
         raise CredentialsError(f"{source} must be one string of printable ASCII, without spaces")
-    if len(match[1]) > TOKEN_LIMIT_BYTES:
-        raise CredentialsError(f"{source} has {len(match[1])} bytes; the limit is {TOKEN_LIMIT_BYTES}")
-    return f"Bearer {match[1]}"
+    bare_token = match[1]
+    if len(bare_token) > TOKEN_LIMIT_BYTES:
+        raise CredentialsError(f"{source} has {len(bare_token)} bytes; the limit is {TOKEN_LIMIT_BYTES}")
+    return f"Bearer {bare_token}"
 
 
 class CredentialChannel:
@@ -168,7 +174,8 @@ class CredentialChannel:
             def invoke(*request: Any, metadata: Any = None, **options: Any) -> Any:
                 channel = self._current()
                 headers = (*(metadata or ()), *self._credentials.metadata())
-                call = getattr(channel, name)(*method, **serializers)(*request, metadata=headers, **options)
+                rpc = getattr(channel, name)(*method, **serializers)
+                call = rpc(*request, metadata=headers, **options)
                 self._calls[channel].add(call)
                 return call
 
@@ -189,7 +196,8 @@ class CredentialChannel:
     def _current(self) -> grpc.aio.Channel:
         material = self._credentials.tls_material(local=self._local)
         if material is not self._material and not self._closed:
-            for channel in [channel for channel, calls in self._calls.items() if all(call.done() for call in calls)]:
+            idle_channels = [channel for channel, calls in self._calls.items() if all(call.done() for call in calls)]
+            for channel in idle_channels:
                 del self._calls[channel]
                 task = asyncio.create_task(channel.close(), name="close a channel with old certificates")
                 self._closing.add(task)

@@ -28,7 +28,8 @@ _PATCHERS = (
 
 def blaming_fake_clock(call: Awaitable[T], timeout_s: float) -> Awaitable[T]:
     """Make a call raise `UnsupportedRuntimeError` if a fake clock takes more than half of its timeout."""
-    return _timed(call, timeout_s, library) if (library := _clock_library()) else call
+    library = _clock_library()
+    return _timed(call, timeout_s, library) if library else call
 
 
 def refuse_frozen_retry(error: Exception, loop_time_s: float) -> None:
@@ -52,7 +53,9 @@ async def _timed(call: Awaitable[T], timeout_s: float, library: str) -> T:
 
 
 def _clock_library() -> str:
-    if (time_machine := sys.modules.get("time_machine")) is not None and time_machine.escape_hatch.is_travelling():
+    """Return the library that has replaced the clock, or ""."""
+    time_machine = sys.modules.get("time_machine")
+    if time_machine is not None and time_machine.escape_hatch.is_travelling():
         return "time-machine"
     return "freezegun" if str(getattr(time.time, "__module__", "")).startswith("freezegun") else ""
 
@@ -61,7 +64,10 @@ def refuse_green_threads() -> None:
     """Raise `UnsupportedRuntimeError` if threads or selectors are green, because the event loop would then hang."""
     for module, function, names in _PATCHERS:
         is_patched = getattr(sys.modules.get(module), function, None)
-        if is_patched is not None and (patched := next(filter(is_patched, names), None)):
+        if is_patched is None:
+            continue
+        patched = next(filter(is_patched, names), None)
+        if patched:
             library = module.partition(".")[0]
             raise UnsupportedRuntimeError(
                 f"{library} has monkey-patched {patched}, but grpc.aio needs real threads and selectors. Use a "
