@@ -82,7 +82,8 @@ class FrameQueue(Generic[ItemT]):
         """Remove as many items as fit in one frame. An item above the limit gets a frame of its own."""
         count = FRAME_COUNT
         if self.size_bytes > limit_bytes:
-            count = max(1, bisect_right(list(accumulate(self._sizes[:count])), limit_bytes))
+            running_totals = list(accumulate(self._sizes[:count]))
+            count = max(1, bisect_right(running_totals, limit_bytes))
         taken = self.items[:count]
         self.size_bytes -= sum(self._sizes[:count])
         del self.items[:count], self._sizes[:count]
@@ -120,7 +121,8 @@ class Deadlines:
     def _fire(self) -> None:
         self._timer = None
         now_s = max(self._due_s, self._loop.time())
-        for request_id in [key for key, deadline_s in self._deadlines_s.items() if deadline_s <= now_s]:
+        expired_ids = [request_id for request_id, deadline_s in self._deadlines_s.items() if deadline_s <= now_s]
+        for request_id in expired_ids:
             del self._deadlines_s[request_id]
             self._expire(request_id)
         if self._deadlines_s:
@@ -156,7 +158,9 @@ class ClientStream(abc.ABC, Generic[ItemT, ResultT, FrameT]):
         self.error: grpc.aio.AioRpcError | None = None
         self._loop = asyncio.get_running_loop()
         self._call = call
-        self._capacity = self._last_id = self._written_id = 0
+        self._capacity = 0
+        self._last_id = 0
+        self._written_id = 0
         self._waiting: dict[int, asyncio.Future[ResultT]] = {}
         self._outgoing: FrameQueue[tuple[int, float, ItemT]] = FrameQueue()
         self._cancelled: list[int] = []
@@ -164,7 +168,8 @@ class ClientStream(abc.ABC, Generic[ItemT, ResultT, FrameT]):
         self._wakeup = asyncio.Event()
         self._idle: asyncio.TimerHandle | None = None
         self._ping: asyncio.TimerHandle | None = None
-        self._has_written = self._ping_due = False
+        self._has_written = False
+        self._ping_due = False
         self._sent_bytes = 0
         self.received_s = self._loop.time()
         self._task = asyncio.create_task(self._run(), name=name)
@@ -188,7 +193,9 @@ class ClientStream(abc.ABC, Generic[ItemT, ResultT, FrameT]):
     def has_room(self, size_bytes: int = 0) -> bool:
         """Return whether `submit` may be called. Cancelled requests count until they leave the send queue."""
         fits = self._sent_bytes + size_bytes <= MAX_STREAM_BYTES
-        return fits and self.is_open and len(self._waiting) < self._capacity > len(self._outgoing.items)
+        return (
+            fits and self.is_open and len(self._waiting) < self._capacity and len(self._outgoing.items) < self._capacity
+        )
 
     @property
     def is_half_full(self) -> bool:
@@ -197,8 +204,10 @@ class ClientStream(abc.ABC, Generic[ItemT, ResultT, FrameT]):
 
     async def submit(self, item: ItemT, size_bytes: int, timeout_s: float) -> ResultT:
         """Send one request and return its result. Raises `TimeoutError` or `StreamEndedError`."""
-        request_id = self._last_id = self._last_id + 1
-        future = self._waiting[request_id] = self._loop.create_future()
+        request_id = self._last_id + 1
+        self._last_id = request_id
+        future = self._loop.create_future()
+        self._waiting[request_id] = future
         deadline_s = self._loop.time() + timeout_s
         self._deadlines.add(request_id, deadline_s)
         self._outgoing.put((request_id, deadline_s, item), size_bytes)
@@ -211,7 +220,8 @@ class ClientStream(abc.ABC, Generic[ItemT, ResultT, FrameT]):
             return result
         finally:
             self._deadlines.discard(request_id)
-            if self._waiting.pop(request_id, None) is not None and request_id <= self._written_id:
+            is_unanswered = self._waiting.pop(request_id, None) is not None
+            if is_unanswered and request_id <= self._written_id:
                 self._cancelled.append(request_id)
             if self._cancelled or not self.is_open:
                 self._wakeup.set()
@@ -243,7 +253,8 @@ class ClientStream(abc.ABC, Generic[ItemT, ResultT, FrameT]):
                 hello = await self._read()
             if hello is not None:
                 self._capacity = self._capacity_in(hello)
-                self.is_open = self.supported = self._capacity > 0
+                self.supported = self._capacity > 0
+                self.is_open = self.supported
             if self.is_open:
                 await self._exchange()
         except grpc.aio.AioRpcError as error:
@@ -304,9 +315,10 @@ class ClientStream(abc.ABC, Generic[ItemT, ResultT, FrameT]):
         self._cancelled = []
         self._has_written = True
         self._ping_due = False
+        # Each request is (id, deadline, item). Nobody waits for one that was cancelled or expired in the queue.
         requests = [request for request in self._outgoing.take(FRAME_BYTES) if request[0] in self._waiting]
         if requests:
-            self._written_id = requests[-1][0]
+            self._written_id, _, _ = requests[-1]
         return self._encode(requests, cancelled, self._loop.time())
 
     def _ping_if_silent(self) -> None:
@@ -318,6 +330,7 @@ class ClientStream(abc.ABC, Generic[ItemT, ResultT, FrameT]):
         self._has_written = False
 
     def _drain_if_idle(self, seen_id: int) -> None:
+        """`seen_id` was the last request's id at the previous check."""
         self._idle = self._loop.call_later(IDLE_TIMEOUT_S, self._drain_if_idle, self._last_id)
         if self._waiting or self._last_id != seen_id:
             return
@@ -362,9 +375,9 @@ class ServerStream(abc.ABC, Generic[ResultT]):
         stopped = asyncio.create_task(stopping.wait(), name="wait for shutdown")
         for task in (reading, stopped):
             task.add_done_callback(lambda _: self._changed.set())
-        last = stopped if goodbye is None else reading
+        end_of_requests = stopped if goodbye is None else reading
         try:
-            while self._results.items or self._in_flight or not (reading.done() or last.done()):
+            while self._results.items or self._in_flight or not (reading.done() or end_of_requests.done()):
                 if reading.done() and reading.exception() is not None:
                     break
                 if goodbye is not None and stopped.done():

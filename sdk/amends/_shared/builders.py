@@ -11,4 +11,5 @@ UNKNOWN_CLASS = "UNKNOWN_CLASS"
 
 def builder_rpc(message_name: str) -> str:
     """Return the method for a message's full name. It leaves out the package, so a class may move to another module."""
-    return f"BuildPayload{message_name.rpartition('.')[2].replace('_', '')}"
+    _, _, class_name = message_name.rpartition(".")
+    return f"BuildPayload{class_name.replace('_', '')}"

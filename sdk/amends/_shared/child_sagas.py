@@ -69,10 +69,13 @@ def has_default_timeout(resolved: SagaDefinition) -> bool:
 
 def default_timeout_us(definition: SagaDefinition) -> int:
     """Return 1 h plus the longest chain of awaited children. Each `after` must be filled in."""
-    ends: dict[str, int] = {}
+    ends_us: dict[str, int] = {}
     for step in definition.steps:
-        ends[step.name] = max((ends[name] for name in step.after), default=0)
+        ends_us[step.name] = max((ends_us[name] for name in step.after), default=0)
         if (child := awaited_child(step)) is not None:
             rounds = ceil(MAX_ITEMS / step.for_each.concurrency) if step.for_each.concurrency > 0 else 1
-            ends[step.name] += rounds * (child.timeout.ToMicroseconds() or default_timeout_us(child))
-    return min(int(DEFAULT_SAGA_TIMEOUT.total_seconds()) * 1_000_000 + max(ends.values(), default=0), LONGEST_SAGA_US)
+            child_timeout_us = child.timeout.ToMicroseconds() or default_timeout_us(child)
+            ends_us[step.name] += rounds * child_timeout_us
+    base_us = int(DEFAULT_SAGA_TIMEOUT.total_seconds()) * 1_000_000
+    longest_chain_us = max(ends_us.values(), default=0)
+    return min(base_us + longest_chain_us, LONGEST_SAGA_US)

@@ -83,7 +83,8 @@ def wait_for_free_connection(connection: Connection, limit_s: float) -> None:
 @contextmanager
 def running_handler(connections: Callable[[], list[Connection]]) -> Generator[None]:
     """Wrap a handler that may ask the pool for these connections."""
-    _handlers[key := object()] = connections
+    key = object()
+    _handlers[key] = connections
     try:
         yield
     finally:
@@ -141,11 +142,12 @@ class _Held:
         if self.connection.connection is None or not _handlers or not pool.get_stats()["requests_waiting"]:
             return False
         with _lock:
-            held = [hold for hold in _held if hold.connection.alias == alias and hold.connection.connection]
+            holds = [hold for hold in _held if hold.connection.alias == alias and hold.connection.connection]
         if not self.is_pinned:
-            return len({hold.connection for hold in held}) >= pool.max_size or _is_handler_starved(alias)
-        pinned = {hold.connection for hold in held if hold.is_pinned}
-        if len(pinned) >= pool.max_size and held[-1] is self and _is_handler_starved(alias):
+            fills_pool = len({hold.connection for hold in holds}) >= pool.max_size
+            return fills_pool or _is_handler_starved(alias)
+        pinned = {hold.connection for hold in holds if hold.is_pinned}
+        if len(pinned) >= pool.max_size and holds[-1] is self and _is_handler_starved(alias):
             raise UnsupportedRuntimeError(
                 f"{doing}: a step needs a connection to the database {alias!r}, but all {pool.max_size} in Django's "
                 "pool belong to callers that wait for a saga inside a transaction, under row-level security, or with "
@@ -162,11 +164,13 @@ async def _wait(work: Callable[[], Awaitable[T]], doing: str) -> T:
     try:
         async with limit:
             await asyncio.sleep(0)
-            if watching.done() and (refusal := watching.result()) is not None:
+            refusal = watching.result() if watching.done() else None
+            if refusal is not None:
                 raise refusal  # the deadlock exists already, so nothing is sent
             return await work()
     except TimeoutError:
-        if limit.expired() and (refusal := watching.result()) is not None:
+        refusal = watching.result() if limit.expired() else None
+        if refusal is not None:
             raise refusal from None
         raise
     finally:
@@ -177,40 +181,44 @@ async def _watch(limit: asyncio.Timeout, doing: str) -> UnsupportedRuntimeError 
     """Release the caller's connections when they are needed. In a deadlock, expire `limit` and return the error."""
     from asgiref.sync import sync_to_async
 
-    own = [_Held(*item) for item in _blocked.get({}).copy().items()]
+    caller_holds = [_Held(connection, requests) for connection, requests in _blocked.get({}).copy().items()]
     delay_s = FIRST_CHECK_S
-    if not own:
+    if not caller_holds:
         await asyncio.sleep(delay_s)
         with suppress(RuntimeError):  # the thread has ended, or is itself the caller
             if _blocked.get(None) is not None:
                 # asgiref ignores the context of another thread until a call has carried it over.
                 await sync_to_async(lambda: None, thread_sensitive=False)()
-            own = [_Held(connection) for connection in await sync_to_async(_open_connections)()]
+            caller_holds = [_Held(connection) for connection in await sync_to_async(_open_connections)()]
     with _lock:
-        _held.extend(own)
+        _held.extend(caller_holds)
     try:
-        while any(hold.connection.connection for hold in own):
-            for hold in [candidate for candidate in own if candidate.is_needed(doing)]:
+        while any(hold.connection.connection for hold in caller_holds):
+            needed = [hold for hold in caller_holds if hold.is_needed(doing)]
+            for hold in needed:
                 if hold.requests is None:
                     await sync_to_async(hold.release)()
                 else:
                     hold.requests.put(hold)
-            await asyncio.sleep(delay_s := min(2 * delay_s, MAX_CHECK_INTERVAL_S))
+            delay_s = min(2 * delay_s, MAX_CHECK_INTERVAL_S)
+            await asyncio.sleep(delay_s)
     except UnsupportedRuntimeError as refusal:
         limit.reschedule(0)
         return refusal
     finally:
         with _lock:
-            _held[:] = [hold for hold in _held if hold not in own]
+            _held[:] = [hold for hold in _held if hold not in caller_holds]
     return None
 
 
 def _is_handler_starved(alias: str) -> bool:
-    connections = (connection for find in _handlers.copy().values() for connection in find())
-    asked_s = (
-        connection.close_at for connection in connections if connection.alias == alias and connection.connection is None
-    )
-    return any(time_s is not None and time_s < time.monotonic() - STARVED_S for time_s in asked_s)
+    for handler_connections in _handlers.copy().values():
+        for connection in handler_connections():
+            if connection.alias == alias and connection.connection is None:
+                asked_s = connection.close_at  # See `mark_idle`.
+                if asked_s is not None and asked_s < time.monotonic() - STARVED_S:
+                    return True
+    return False
 
 
 def _open_connections() -> list[Connection]:

@@ -77,7 +77,7 @@ def reach(describe: Callable[[], Point]) -> AfterEffect | None:
     Returns:
         None if no matrix follows this call.
     """
-    for listener in _listeners[-1:]:
+    for listener in _listeners[-1:]:  # The newest, if any. A slice is safe while another thread removes it.
         return listener(describe())
     return None
 

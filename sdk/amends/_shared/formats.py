@@ -27,7 +27,8 @@ def enum_word(kind: EnumDescriptor, number: int) -> str:
 def parse_enum(kind: EnumDescriptor, text: str) -> int:
     """Parse an enum name in any case, with or without its prefix. Raise `ValueError` for an unknown name."""
     numbers = {enum_word(kind, value.number).lower(): value.number for value in kind.values if value.number}
-    name = "_".join(text.lower().replace("-", " ").split()).removeprefix(f"{kind.name.lower()}_")
+    words = text.lower().replace("-", " ").split()
+    name = "_".join(words).removeprefix(f"{kind.name.lower()}_")
     if name not in numbers:
         raise ValueError(f"{text!r} is not one of {', '.join(numbers)}")
     return numbers[name]
@@ -65,7 +66,10 @@ def duration(span_us: int) -> str:
 
 def time_since(moment: Timestamp) -> str:
     """Format the time that has passed, or "-" if the timestamp is unset."""
-    return duration(max(0, time_ns() // 1_000 - micros(moment))) if moment.seconds else "-"
+    if not moment.seconds:
+        return "-"
+    now_us = time_ns() // 1_000
+    return duration(max(0, now_us - micros(moment)))
 
 
 def plain_timedelta(span: timedelta) -> str:
@@ -83,8 +87,9 @@ def cut_middle(text: str, longest: int, dots: str = "...") -> str:
     """Shorten a name in the middle, because ids and step names often differ only at the end."""
     if len(text) <= longest:
         return text
-    tail = (longest - len(dots)) // 2
-    return text[: longest - len(dots) - tail] + dots + text[len(text) - tail :]
+    tail_length = (longest - len(dots)) // 2
+    head_length = longest - len(dots) - tail_length
+    return text[:head_length] + dots + text[len(text) - tail_length :]
 
 
 def some_of(names: Sequence[str], count: int = 3) -> str:
@@ -95,8 +100,11 @@ def some_of(names: Sequence[str], count: int = 3) -> str:
 
 def trace_id_of(saga: Saga) -> str:
     """Return the id of the saga's exported trace, or else that of its starter's sampled trace, or ""."""
-    starter = re.match(r"[0-9a-f]{2}-([0-9a-f]{32})-[0-9a-f]{16}-([0-9a-f]{2})", saga.traceparent)
-    return saga.trace_id or (starter[1] if starter and int(starter[2], 16) & 1 else "")
+    starter = re.match(r"[0-9a-f]{2}-(?P<trace_id>[0-9a-f]{32})-[0-9a-f]{16}-(?P<flags>[0-9a-f]{2})", saga.traceparent)
+    if saga.trace_id or not starter:
+        return saga.trace_id
+    is_sampled = int(starter["flags"], 16) & 1
+    return starter["trace_id"] if is_sampled else ""
 
 
 def escape(text: str) -> str:

@@ -32,7 +32,10 @@ _UNITS_S: dict[str, int | Decimal] = {
 }
 _UNITS_BYTES = {
     **dict.fromkeys(("", "b", "byte", "bytes"), 1),
-    **{f"{prefix}i{end}": 1 << 10 * power for power, prefix in enumerate("kmgt", 1) for end in ("", "b")},
+    **dict.fromkeys(("ki", "kib"), 1 << 10),
+    **dict.fromkeys(("mi", "mib"), 1 << 20),
+    **dict.fromkeys(("gi", "gib"), 1 << 30),
+    **dict.fromkeys(("ti", "tib"), 1 << 40),
 }
 _NUMBER = r"\d{1,12}(?:\.\d{1,9})?"
 _DURATION_PART = re.compile(rf"\s*({_NUMBER})\s*([A-Za-zµ]+)")
@@ -68,10 +71,11 @@ def parse_bool(text: str) -> bool | None:
 def parse_seconds(text: str) -> Decimal | None:
     """Parse a duration with units, such as "90s", "1h30m", "2 min 5 s" or "PT5M"."""
     if iso := _ISO_DURATION.fullmatch(text.strip()):
-        text = f"{iso[1]}{iso[2] or ''}".lower()
+        date_part, time_part = iso.groups("")
+        text = f"{date_part}{time_part}".lower()
     parts = _DURATION_PART.findall(text)
-    known = all(unit.lower() in _UNITS_S and unit != "M" for _, unit in parts)  # "M" often means months
-    if not parts or not known or _DURATION_PART.sub("", text).strip():
+    has_known_units = all(unit.lower() in _UNITS_S and unit != "M" for _, unit in parts)  # "M" often means months
+    if not parts or not has_known_units or _DURATION_PART.sub("", text).strip():
         return None
     return sum((Decimal(count) * _UNITS_S[unit.lower()] for count, unit in parts), Decimal())
 
@@ -92,11 +96,13 @@ def parse_size(text: str) -> int | None:
 
 def as_rfc3339(text: str) -> str | None:
     """Rewrite a time with a zone, such as "2026-03-04 10:00:00Z" or "2026-03-04 11:00 +0100". Ranges are unchecked."""
-    if (found := _TIMESTAMP.fullmatch(text.strip().upper())) is None:
+    match = _TIMESTAMP.fullmatch(text.strip().upper())
+    if match is None:
         return None
-    day, minute, second, zone_hours, zone_minutes = found.groups()
+    day, hour_and_minute, seconds, zone_hours, zone_minutes = match.groups()
+    seconds = (seconds or ":00").replace(",", ".")
     zone = f"{zone_hours}:{zone_minutes or '00'}" if zone_hours else "Z"
-    return f"{day}T{minute}{(second or ':00').replace(',', '.')}{zone}"
+    return f"{day}T{hour_and_minute}{seconds}{zone}"
 
 
 def encoding_of(content: bytes) -> str:
@@ -118,7 +124,8 @@ def as_utf8(content: bytes) -> bytes:
 
 def as_pem(content: bytes) -> bytes:
     """Like `as_utf8`, but also remove indentation, and part the blocks that `cat` joined without a newline."""
-    return re.sub(rb"(?m)^[ \t]+", b"", as_utf8(content)).replace(b"----------BEGIN", b"-----\n-----BEGIN")
+    unindented = re.sub(rb"(?m)^[ \t]+", b"", as_utf8(content))
+    return unindented.replace(b"----------BEGIN", b"-----\n-----BEGIN")
 
 
 def parse_toml(content: bytes) -> dict[str, Any]:
@@ -128,9 +135,12 @@ def parse_toml(content: bytes) -> dict[str, Any]:
         document = tomllib.loads(text)
     except RecursionError:
         raise ValueError("it is nested too deeply") from None
-    if bad := _NOT_UTF8.search(json.dumps(document, default=str, ensure_ascii=False)):
-        lines = [(number, line) for number, line in enumerate(text.split("\n"), 1) if bad[0] in line]
-        number, _ = min(lines, key=lambda each: bad[0] not in each[1].partition("#")[0])
+    without_comments = json.dumps(document, default=str, ensure_ascii=False)
+    if match := _NOT_UTF8.search(without_comments):
+        bad_byte = match[0]
+        lines = {number: line for number, line in enumerate(text.split("\n"), 1) if bad_byte in line}
+        # Prefer the first line that has the byte outside a comment.
+        number = min(lines, key=lambda number: bad_byte not in lines[number].partition("#")[0])
         raise ValueError(f"line {number} is not UTF-8; save the file as UTF-8")
     return document
 

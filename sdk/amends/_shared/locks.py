@@ -18,15 +18,16 @@ def lock_values(saga_input: Message, path: str) -> list[str]:
     """
     if not path:
         return [""]
-    found: Any = saga_input  # Any: each field has its own type
+    value: Any = saga_input  # Any: each field has its own type
     is_unset = False
     is_list = False
     for name in path.split("."):
-        field = found.DESCRIPTOR.fields_by_name[name]
-        is_unset |= field.has_presence and not found.HasField(name)
+        field = value.DESCRIPTOR.fields_by_name[name]
+        if field.has_presence and not value.HasField(name):
+            is_unset = True
         is_list = is_repeated(field)
-        found = getattr(found, name)
-    items = found if is_list else [found]
+        value = getattr(value, name)
+    items = value if is_list else [value]
     values = [str(item) for item in items]
     if is_unset or "" in values:
         raise ValueError(f"the saga locks input.{path}, so it must not be unset or empty")

@@ -54,9 +54,11 @@ def metadata_problems(metadata: Mapping[str, str]) -> Iterator[str]:
 def fit_metadata(metadata: Mapping[str, str], limit_bytes: int) -> dict[str, str]:
     """Return the entries of an error's metadata that fit, in key order. Each costs 8 bytes of framing."""
     kept: dict[str, str] = {}
-    for entry in sorted(metadata.items()):
-        key, value = (text.encode("utf-8", "replace") for text in entry)
-        if (size := len(key) + len(value) + 8) <= limit_bytes:
-            kept[key.decode()] = value.decode()
-            limit_bytes -= size
+    for key, value in sorted(metadata.items()):
+        encoded_key = key.encode("utf-8", "replace")
+        encoded_value = value.encode("utf-8", "replace")
+        size_bytes = len(encoded_key) + len(encoded_value) + 8
+        if size_bytes <= limit_bytes:
+            kept[encoded_key.decode()] = encoded_value.decode()
+            limit_bytes -= size_bytes
     return kept

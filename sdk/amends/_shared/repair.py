@@ -13,7 +13,9 @@ def repair_advice(letter_id: str, reason: str, coordinator: str = "") -> str:
 
     def command(verb: str, why: str, *resolution: str) -> str:
         arguments = [letter_id, *resolution]
-        options = ["--reason", why, *(["--coordinator", coordinator] if coordinator else [])]
+        options = ["--reason", why]
+        if coordinator:
+            options += ["--coordinator", coordinator]
         words = [*options, "--", *arguments] if letter_id.startswith("-") else [*arguments, *options]
         return f"`amends deadletter {verb} {shlex.join(words)}`"
 

@@ -11,4 +11,5 @@ around_saga_wait: ContextVar[Callable[[Iterable[str]], AbstractContextManager[ob
 
 def saga_wait(methods: Iterable[str] = ()) -> AbstractContextManager[object]:
     """Wrap a client's wait for a saga. `methods` are the actions that the saga is known to call."""
-    return around_saga_wait.get()(methods)
+    around = around_saga_wait.get()
+    return around(methods)

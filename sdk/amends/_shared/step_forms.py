@@ -4,8 +4,10 @@ from enum import StrEnum
 
 from amends.v1.saga_definition_pb2 import Step, TimeSource
 
-MAX_ITEMS, MAX_CONCURRENCY, DEFAULT_CONCURRENCY = 1_000, 64, 8
-"""The limits of a fan-out. One of child sagas may run all its items at once."""
+# The limits of a fan-out. One of child sagas may run all its items at once.
+MAX_ITEMS = 1_000
+MAX_CONCURRENCY = 64
+DEFAULT_CONCURRENCY = 8
 
 
 class Form(StrEnum):

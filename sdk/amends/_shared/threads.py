@@ -22,7 +22,7 @@ class _Worker(threading.Thread):
     """A daemon thread that does not pass that flag on, so the exit still waits for a thread that a handler starts."""
 
     def __init__(self, **options: Any) -> None:
-        self._passed_on = threading.current_thread().daemon
+        self._creator_is_daemon = threading.current_thread().daemon
         self._is_running = False
         super().__init__(**options)
 
@@ -33,7 +33,9 @@ class _Worker(threading.Thread):
     @property
     def daemon(self) -> bool:  # type: ignore[override]  # the stubs declare this property as an attribute
         """A new thread copies this from the current one."""
-        return self._passed_on if self._is_running and threading.current_thread() is self else True
+        if self._is_running and threading.current_thread() is self:
+            return self._creator_is_daemon
+        return True
 
 
 class ThreadPool(ThreadPoolExecutor):
@@ -85,10 +87,12 @@ class ThreadPool(ThreadPoolExecutor):
             self._closed = True
             while cancel_futures:
                 if (job := self._jobs.get_nowait()) is not None:
-                    job[0].cancel()
+                    future, _ = job
+                    future.cancel()
         self._jobs.put(None)
-        for worker in self._workers if wait else ():
-            worker.join()
+        if wait:
+            for worker in self._workers:
+                worker.join()
 
 
 def abandon(unfinished: set[Future[Any]]) -> None:

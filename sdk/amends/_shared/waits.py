@@ -27,8 +27,10 @@ if TYPE_CHECKING:
 DEFAULT_SAGA_TIMEOUT = timedelta(hours=1)
 LONGEST_SAGA_US = 366 * 86_400_000_000
 
-TIMED_OUT, NO_RESPONSE, RESPONDED = "(timed out)", "(no response)", "(responded)"
-"""The outcomes of a step. A wait for the first answer has the names of its answers instead of `RESPONDED`."""
+# The outcomes of a step. A wait for the first answer has the names of its answers instead of `RESPONDED`.
+TIMED_OUT = "(timed out)"
+NO_RESPONSE = "(no response)"
+RESPONDED = "(responded)"
 
 _MAX_PATHS = 32
 """Bounds the search. Beyond this many paths to one step, the shortest ones count as if they had no conditions."""
@@ -98,23 +100,26 @@ class Branches:
     def outcomes(self, step: str, reader: str) -> frozenset[str]:
         """Return how a step may have ended when `reader` runs. The reader "" is the saga's output."""
         source = self._steps[step]
-        own = self._facts.get(reader, frozenset())
-        found = set(self._responses(step))
+        reader_facts = self._facts.get(reader, frozenset())
+        possible = set(self._responses(step))
         if source.signal.continue_on_timeout:
-            found.add(TIMED_OUT)
-        if source.best_effort or not self._facts[step] <= own:
-            found.add(NO_RESPONSE)
-        for fact in own:
+            possible.add(TIMED_OUT)
+        may_be_skipped = not self._facts[step] <= reader_facts
+        if source.best_effort or may_be_skipped:
+            possible.add(NO_RESPONSE)
+        for fact in reader_facts:
             if fact.subject == (step, ""):
-                found = found - fact.values if fact.negated else found & fact.values
-        return frozenset(found)
+                possible = possible - fact.values if fact.negated else possible & fact.values
+        return frozenset(possible)
 
     def overrun(self, timeout_us: int) -> tuple[str, str] | None:
         """Return the first step that the saga's timeout would cut short, with the problem.
 
         A path counts its sleeps, those of its children, and the timeouts of the waits that continue on their timeout.
         """
-        for path in self._longest_paths() if sum(self._timers.values()) >= timeout_us else ():
+        if sum(self._timers.values()) < timeout_us:
+            return None
+        for path in self._longest_paths():
             if path.duration_us >= timeout_us:
                 return path.steps[-1], self._describe(path, timeout_us)
         return None
@@ -126,50 +131,60 @@ class Branches:
     def _longest_paths(self) -> Iterator[_Path]:
         """Yield the longest path that ends with each timer."""
         timers = self._timers
-        needs = {name: self._facts[name] for name in timers}
+        needs = {name: self._facts[name] for name in timers}  # what must hold for each later timer to run out
         for name in timers.keys() - self._children.keys():
             needs[name] |= {Fact((name, ""), frozenset({TIMED_OUT}))}
         paths: dict[str, dict[Facts, _Path]] = {}
         for name, step in self._steps.items():
-            found: list[tuple[Facts, _Path]] = [(frozenset(), _Path(0, ()))]
-            found += (item for before in step.after for item in paths[before].items())
-            if (own := needs.pop(name, None)) is not None:
+            candidates: list[tuple[Facts, _Path]] = [(frozenset(), _Path(0, ()))]
+            for before in step.after:
+                candidates += paths[before].items()
+            needed = needs.pop(name, None)
+            if needed is not None:
                 longer = [
-                    (facts | own, _Path(path.duration_us + timers[name], (*path.steps, name)))
-                    for facts, path in found
-                    if _can_hold(facts | own)
+                    (facts | needed, _Path(path.duration_us + timers[name], (*path.steps, name)))
+                    for facts, path in candidates
+                    if _can_hold(facts | needed)
                 ]
                 if longer:
                     yield max(path for _, path in longer)
-                found += longer
-            paths[name] = _longest(found, {fact.subject for facts in needs.values() for fact in facts})
+                candidates += longer
+            later_subjects = {fact.subject for facts in needs.values() for fact in facts}
+            paths[name] = _longest(candidates, later_subjects)
 
     def _describe(self, path: _Path, timeout_us: int) -> str:
         nouns = {Form.SLEEP: "sleep", Form.SIGNAL: "timeout of"}
-        parts = (f"the {nouns.get(form_of(self._steps[name]), 'sleep in the child of')} {name}" for name in path.steps)
-        taken, timeout = (
-            plain_timedelta(timedelta(microseconds=span_us)) for span_us in (path.duration_us, timeout_us)
-        )
+        parts: list[str] = []
+        for name in path.steps:
+            noun = nouns.get(form_of(self._steps[name]), "sleep in the child of")
+            parts.append(f"the {noun} {name}")
+        verb = "take" if len(path.steps) > 1 else "takes"
+        taken = plain_timedelta(timedelta(microseconds=path.duration_us))
+        timeout = plain_timedelta(timedelta(microseconds=timeout_us))
         return (
-            f"{' and '.join(parts)} {'take' if len(path.steps) > 1 else 'takes'} {taken}, so the saga's timeout of"
+            f"{' and '.join(parts)} {verb} {taken}, so the saga's timeout of"
             f" {timeout} would expire first; raise the saga's timeout (at most 366 days)"
         )
 
     def _responses(self, step: str) -> frozenset[str]:
         message = self._message_of(step) if self._steps[step].signal.single_answer else None
-        return frozenset([RESPONDED] if message is None else [field.name for field in answer_fields(message)])
+        if message is None:
+            return frozenset([RESPONDED])
+        return frozenset(field.name for field in answer_fields(message))
 
     def _implied(self, condition: pb.Condition) -> Iterator[Fact]:
+        """Yield what is known about a saga in which the condition holds."""
         step = condition.timed_out or condition.step_response.step
         negated = condition.negated
         path = condition.step_response.path or condition.input
         if step and not negated:  # Both a response and a timeout show that the step ran.
             yield from self._facts[step]
         if condition.timed_out or not path:
-            yield Fact((step, ""), frozenset({TIMED_OUT}) if condition.timed_out else self._responses(step), negated)
+            outcomes = frozenset({TIMED_OUT}) if condition.timed_out else self._responses(step)
+            yield Fact((step, ""), outcomes, negated)
             return
         fields = self._fields(step, path)
-        test = "values" if condition.values else "present" if condition.present and _is_optional(fields) else "truth"
+        test = _test_of(condition, fields)
         yield Fact((step, f"{test} of {path}"), frozenset(condition.values) or _TRUE, negated)
         if step and not negated:
             yield Fact((step, ""), self._responses(step))
@@ -177,7 +192,8 @@ class Branches:
             yield from self._choice(step, fields, negated=True)
         elif not negated and fields and not _matches_default(fields[-1], condition.values):
             for depth in range(1, len(fields) + 1):
-                yield Fact((step, f"present of {'.'.join(field.name for field in fields[:depth])}"), _TRUE)
+                prefix = ".".join(field.name for field in fields[:depth])
+                yield Fact((step, f"present of {prefix}"), _TRUE)
                 yield from self._choice(step, fields[:depth], negated=False)
 
     def _choice(self, step: str, fields: Sequence[FieldDescriptor], *, negated: bool) -> Iterator[Fact]:
@@ -191,22 +207,34 @@ class Branches:
 
     def _fields(self, step: str, path: str) -> list[FieldDescriptor]:
         message = self._message_of(step)
-        found = list["FieldDescriptor"]()
+        fields: list[FieldDescriptor] = []
         for name in path.split("."):
             if message is None or name not in message.fields_by_name:
                 return []
-            found.append(message.fields_by_name[name])
-            message = found[-1].message_type
-        return found
+            field = message.fields_by_name[name]
+            fields.append(field)
+            message = field.message_type
+        return fields
 
 
 def _timer_us(step: pb.Step) -> int:
-    return (step.signal.timeout if step.signal.continue_on_timeout else step.sleep).ToMicroseconds()
+    duration = step.signal.timeout if step.signal.continue_on_timeout else step.sleep
+    return duration.ToMicroseconds()
+
+
+def _test_of(condition: pb.Condition, fields: Sequence[FieldDescriptor]) -> str:
+    """Name what a condition tests about its field."""
+    if condition.values:
+        return "values"
+    return "present" if condition.present and _is_optional(fields) else "truth"
 
 
 def _is_optional(fields: Sequence[FieldDescriptor]) -> bool:
     """Whether `is_set` tests a field's presence and not its truth."""
-    return bool(fields) and (fields[-1].has_presence if (rule := field_rule(fields[-1])) is None else rule.nullable)
+    if not fields:
+        return False
+    rule = field_rule(fields[-1])
+    return fields[-1].has_presence if rule is None else rule.nullable
 
 
 def _matches_default(field: FieldDescriptor, values: Sequence[str]) -> bool:
@@ -216,10 +244,13 @@ def _matches_default(field: FieldDescriptor, values: Sequence[str]) -> bool:
     if not values:
         return field.type == field.TYPE_BOOL and field.default_value is True
     enum = field.enum_type
-    return field.default_value in (values if enum is None else [enum.values_by_name[value].number for value in values])
+    if enum is None:
+        return field.default_value in values
+    return field.default_value in [enum.values_by_name[value].number for value in values]
 
 
 def _can_hold(facts: Facts) -> bool:
+    """Whether the facts leave each subject a value. The negated ones come last, to remove from what others allow."""
     allowed: dict[tuple[str, str], frozenset[str]] = {}
     for subject, values, negated in sorted(facts, key=lambda fact: fact.negated):
         if not negated:
@@ -232,7 +263,7 @@ def _can_hold(facts: Facts) -> bool:
 def _longest(paths: Iterable[tuple[Facts, _Path]], subjects: set[tuple[str, str]]) -> dict[Facts, _Path]:
     """Keep the longest path for each set of facts about the `subjects` that later steps test."""
     kept: dict[Facts, _Path] = {}
-    for facts, path in sorted(paths, key=lambda each: each[1], reverse=True):
+    for facts, path in sorted(paths, key=lambda facts_and_path: facts_and_path[1], reverse=True):
         relevant = frozenset(fact for fact in facts if fact.subject in subjects and len(kept) < _MAX_PATHS)
         kept.setdefault(relevant, path)
         if not relevant:

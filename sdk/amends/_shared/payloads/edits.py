@@ -38,10 +38,13 @@ def is_same_class(message: Any, type_name: str, *, may_be_renamed: bool) -> bool
 def mark_non_default(message: Message, has_private_default: Callable[[Message, str], bool] | None = None) -> None:
     """Record which fields differ from their defaults, for a reader whose class lacks some. Earlier records stay."""
     for _, inner in python_messages(message):
-        if (marks := marks_of(inner)) is not None and not marks.HasField("non_default"):
-            fields = (field for field in inner.DESCRIPTOR.fields if not has_default(inner, field, marks))
+        marks = marks_of(inner)
+        if marks is not None and not marks.HasField("non_default"):
             numbers = [
-                field.number for field in fields if not (has_private_default and has_private_default(inner, field.name))
+                field.number
+                for field in inner.DESCRIPTOR.fields
+                if not has_default(inner, field, marks)
+                and not (has_private_default and has_private_default(inner, field.name))
             ]
             add_marks(inner, PayloadMarks(non_default=FieldNumbers(numbers=numbers)))
 
@@ -68,6 +71,10 @@ def _value(message: Message, field: FieldDescriptor) -> object:
         return values_of(message, field)
     alone = type(message)()
     FieldMask(paths=[field.name]).MergeMessage(message, alone)
-    nulls = [set(marks.null_fields) for _, inner in python_messages(alone) if (marks := marks_of(inner)) is not None]
+    nulls: list[set[int]] = []
+    for _, inner in python_messages(alone):
+        marks = marks_of(inner)
+        if marks is not None:
+            nulls.append(set(marks.null_fields))
     detach(alone)
     return alone, nulls

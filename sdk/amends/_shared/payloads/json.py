@@ -14,7 +14,10 @@ from google.protobuf.struct_pb2 import NULL_VALUE
 MAX_DEPTH = 25
 """Each level takes three messages, and protobuf parses 100."""
 EXACT_INTEGERS = range(-(2**53) + 1, 2**53)
-INT, FLOAT, DICT = TAGS = ("$int", "$float", "$dict")
+INT = "$int"
+FLOAT = "$float"
+DICT = "$dict"
+TAGS = (INT, FLOAT, DICT)
 
 
 def escaped(value: Any, *, tags_allowed: bool = False, depth: int = 0) -> Any:
@@ -38,7 +41,8 @@ def escaped(value: Any, *, tags_allowed: bool = False, depth: int = 0) -> Any:
     if not all(isinstance(key, str) for key in value):
         raise TypeError("the keys of a JSON object must be strings")
     content = {key: escaped(element, tags_allowed=tags_allowed, depth=depth + 1) for key, element in value.items()}
-    return {DICT: content} if len(content) == 1 and next(iter(content)) in TAGS and not tags_allowed else content
+    looks_tagged = len(content) == 1 and next(iter(content)) in TAGS
+    return {DICT: content} if looks_tagged and not tags_allowed else content
 
 
 def write_json(target: Any, value: Any) -> None:
@@ -59,7 +63,8 @@ def read_json(source: Any) -> Any:
     if kind != "struct_value":
         return None if kind in (None, "null_value") else getattr(source, kind)
     fields = source.struct_value.fields
-    if len(fields) == 1 and (tag := next(iter(fields))) in TAGS:
+    tag = next(iter(fields)) if len(fields) == 1 else ""
+    if tag in TAGS:
         if tag != DICT:
             return _number(tag, fields[tag].string_value)
         if not fields[tag].HasField("struct_value"):
@@ -87,6 +92,9 @@ def _write(target: Any, value: Any) -> None:
         target.struct_value.SetInParent()
         for key, element in value.items():
             _write(target.struct_value.fields[key], element)
+    elif kind is bool:
+        target.bool_value = value
+    elif issubclass(kind, str):
+        target.string_value = value
     else:
-        name = "bool_value" if kind is bool else "string_value" if issubclass(kind, str) else "number_value"
-        setattr(target, name, value)
+        target.number_value = value

@@ -53,7 +53,7 @@ def implied_marks(message: Any) -> PayloadMarks:
     """Return the marks of a literal that has none: an unset field has its default, or else is None or empty."""
     marks = PayloadMarks()
     given = {field.name for field, _ in message.ListFields()}
-    for field in sorted(message.DESCRIPTOR.fields, key=lambda each: each.name):
+    for field in sorted(message.DESCRIPTOR.fields, key=lambda field: field.name):
         rule = field_rule(field)
         if rule is not None and field.name not in given and not is_ambiguous(field, rule):
             if rule.nullable:
@@ -88,7 +88,8 @@ def sent_fields(message: Message) -> set[int]:
     """Return the numbers of the fields that the sender gave, whether or not the reader's class declares them."""
     marks = marks_of(message) or PayloadMarks()
     undeclared = {field.field_number for field in _unknown_fields(message)} - {_MARKS, _ACCEPTED}
-    return {*(field.number for field, _ in message.ListFields()), *undeclared, *marks.null_fields, *marks.empty_fields}
+    declared = (field.number for field, _ in message.ListFields())
+    return {*declared, *undeclared, *marks.null_fields, *marks.empty_fields}
 
 
 def may_have_marks(data: bytes) -> bool:
@@ -115,20 +116,23 @@ def values_of(message: Message, field: FieldDescriptor) -> list[Any]:
     value = getattr(message, field.name)
     if not is_repeated(field):
         return [value] if not field.has_presence or message.HasField(field.name) else []
-    return list(value) if value_field(field) is field else [value[key] for key in sorted(value)]
+    if value_field(field) is field:  # a list, not a map
+        return list(value)
+    return [value[key] for key in sorted(value)]
 
 
 def detach(message: Message, *, removes: bool = True) -> MarksTable:
     """Return all marks of a message, and by default remove them."""
     by_path: dict[tuple[int, ...], list[PayloadMarks | None]] = defaultdict(list)
     for path, inner in python_messages(message):
-        by_path[path].append(marks := marks_of(inner))
+        marks = marks_of(inner)
+        by_path[path].append(marks)
         if removes and marks is not None:
             set_marks(inner, None)
     table = MarksTable()
-    for path, found in by_path.items():
-        if any(part is not None for part in found):
-            for marks, run in groupby(found):
+    for path, path_marks in by_path.items():
+        if any(marks is not None for marks in path_marks):
+            for marks, run in groupby(path_marks):
                 table.runs.add(path=path, message_count=len(list(run)), marks=marks)
     return table
 
@@ -139,10 +143,14 @@ def attach(message: Message, table: MarksTable | None) -> None:
         return
     by_path: dict[tuple[int, ...], list[Iterator[PayloadMarks | None]]] = defaultdict(list)
     for run in table.runs:
-        by_path[tuple(run.path)].append(repeat(run.marks if run.HasField("marks") else None, run.message_count))
+        marks = run.marks if run.HasField("marks") else None
+        by_path[tuple(run.path)].append(repeat(marks, run.message_count))
     pending = {path: chain.from_iterable(runs) for path, runs in by_path.items()}
-    for path, inner in python_messages(message) if pending else ():
-        if path in pending and (marks := next(pending[path], None)) is not None:
+    if not pending:
+        return
+    for path, inner in python_messages(message):
+        marks = next(pending[path], None) if path in pending else None
+        if marks is not None:
             add_marks(inner, marks)
 
 
@@ -196,12 +204,17 @@ def split_accepted_request(response: bytes, kind: Descriptor) -> tuple[bytes, by
 @lru_cache(maxsize=2048)
 def _python_fields(message: Descriptor) -> tuple[FieldDescriptor, ...]:
     """A compensation's request holds derived messages, but no other protobuf message is searched deeper than that."""
-    inner = ((field, value_field(field).message_type) for field in message.fields)
-    return tuple(field for field, kind in inner if kind is not None and class_rules(kind) is not None)
+    fields: list[FieldDescriptor] = []
+    for field in message.fields:
+        kind = value_field(field).message_type
+        if kind is not None and class_rules(kind) is not None:
+            fields.append(field)
+    return tuple(fields)
 
 
 def _unknown_fields(message: Message) -> list[Any]:
     fields = UnknownFieldSet(message)
+    # This is `fields[index]` for each index. Every read of marks runs it, and `map` needs no Python loop.
     return list(map(fields.__getitem__, range(len(fields))))
 
 

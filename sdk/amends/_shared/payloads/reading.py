@@ -58,14 +58,16 @@ def read_path(message: Any, path: Sequence[FieldDescriptor], *, needs_validation
             break
         if is_python_field(field):
             message = _read_field(message, field, needs_validation=needs_validation)
+        elif field.has_presence and not message.HasField(field.name):
+            message = None
         else:
-            message = None if field.has_presence and not message.HasField(field.name) else getattr(message, field.name)
+            message = getattr(message, field.name)
     return message
 
 
 def holds(message: Any, path: Sequence[FieldDescriptor], *, values: Collection[object], present: bool) -> bool:
     """Test a field whose path begins in a Python class: for one of `values`, for being `present`, or else for truth."""
-    depth = sum(map(is_python_field, path))
+    depth = sum(map(is_python_field, path))  # how many fields of the path are in Python classes
     value = read_path(message, path[:depth])
     leaf = path[-1]
     if value is None:
@@ -76,7 +78,9 @@ def holds(message: Any, path: Sequence[FieldDescriptor], *, values: Collection[o
         for field in path[depth:]:
             value = getattr(value, field.name)
         return value in values if values else bool(value)
-    return value in values if values else present or _is_true(value, leaf)
+    if values:
+        return value in values
+    return present or _is_true(value, leaf)
 
 
 def tests_presence(leaf: FieldDescriptor) -> bool:
@@ -100,7 +104,7 @@ def _read_field(message: Any, field: FieldDescriptor, *, needs_validation: bool)
     marks = marks_of(message)
     why = absence(field, rule or PayloadField(), marks)
     # Without rules or marks, an absent field is too often None for a rename to be the likely cause.
-    is_doubtful = why is Absence.OMITTED if marks is not None else rule is not None
+    is_doubtful = (rule is not None) if marks is None else (why is Absence.OMITTED)
     if is_doubtful and has_undeclared_field(message, marks):
         raise UnreadableFieldError(
             f"the payload lacks {field_name(field)} and has a field that the saga's definition does not know, so the "
@@ -108,7 +112,9 @@ def _read_field(message: Any, field: FieldDescriptor, *, needs_validation: bool)
         )
     if why is Absence.OMITTED and rule is not None:
         return _default(message, field, rule)
-    return getattr(message, field.name) if is_repeated(field) and (why is not Absence.NULL or rule is None) else None
+    if is_repeated(field) and (why is not Absence.NULL or rule is None):
+        return getattr(message, field.name)  # an empty list or map
+    return None
 
 
 def may_change(rule: PayloadField) -> bool:
@@ -133,7 +139,9 @@ def _is_true(value: Any, field: FieldDescriptor) -> bool:
     if rule.format == PayloadValue.FORMAT_JSON:
         return read_json(value) is not None
     if field.message_type is None:
-        return str(value) not in rule.false_choices if rule.choices else bool(parsed(value, rule))
+        if rule.choices:
+            return str(value) not in rule.false_choices
+        return bool(parsed(value, rule))
     if field.message_type.full_name == "google.protobuf.Duration":
         return bool(value.seconds or value.nanos)
     if payload_form(field.message_type) == UNION:

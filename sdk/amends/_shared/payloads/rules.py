@@ -45,7 +45,8 @@ _FORMAT_OFFSET_DATETIME = -1
 
 
 def _offset_datetime(text: str) -> str:
-    if (value := datetime.fromisoformat(text)).utcoffset() is None:
+    value = datetime.fromisoformat(text)
+    if value.utcoffset() is None:
         raise ValueError("the datetime has no offset")
     return value.isoformat()
 
@@ -117,8 +118,10 @@ def empty_scalar(field: FieldDescriptor) -> object:
 
 def is_repeated(field: FieldDescriptor) -> bool:
     """Return whether a field is a list or a map. Older protobuf releases have only `label`."""
-    newer = getattr(field, "is_repeated", None)
-    return bool(getattr(field, "label", None) == FieldDescriptor.LABEL_REPEATED if newer is None else newer)
+    repeated = getattr(field, "is_repeated", None)
+    if repeated is None:
+        repeated = getattr(field, "label", None) == FieldDescriptor.LABEL_REPEATED
+    return bool(repeated)
 
 
 def holds_marked(field: FieldDescriptor) -> bool:
@@ -152,13 +155,18 @@ def absence(field: FieldDescriptor, rule: PayloadField, marks: PayloadMarks | No
 
 def plain_absence(field: FieldDescriptor, rule: PayloadField) -> Absence:
     """Return what an unset field means in the first payload format, which has no marks."""
-    return Absence.NULL if rule.nullable else Absence.EMPTY if is_repeated(field) else Absence.OMITTED
+    if rule.nullable:
+        return Absence.NULL
+    return Absence.EMPTY if is_repeated(field) else Absence.OMITTED
 
 
 def is_ambiguous(field: FieldDescriptor, rule: PayloadField) -> bool:
     """Return whether only marks can tell the field's default from None or an empty collection."""
-    same = {Absence.NULL: PayloadField.DEFAULT_NULL, Absence.EMPTY: PayloadField.DEFAULT_EMPTY}
-    return bool(rule.default_kind) and rule.default_kind != same.get(plain_absence(field, rule), rule.default_kind)
+    if not rule.default_kind:
+        return False
+    same_default = {Absence.NULL: PayloadField.DEFAULT_NULL, Absence.EMPTY: PayloadField.DEFAULT_EMPTY}
+    unset_means = plain_absence(field, rule)
+    return unset_means in same_default and rule.default_kind != same_default[unset_means]
 
 
 def format_of(rule: PayloadValue) -> int:
@@ -202,13 +210,13 @@ def parsed(value: object, rule: PayloadValue) -> Any:
 
 def accepted_values(values: Sequence[str], rule: PayloadValue) -> set[str]:
     """Return the stored forms of the values that a field can have."""
-    found: set[str] = set()
+    accepted: set[str] = set()
     for value in values:
         try:
-            found.add(str(parsed(value, rule)))
+            accepted.add(str(parsed(value, rule)))
         except ValueError:
             continue
-    return found
+    return accepted
 
 
 def pointless_test(
@@ -223,19 +231,22 @@ def pointless_test(
         may_be_missing: The step that the condition reads may have no response.
         rejects: The condition is a `rejected_if`.
     """
-    rules = [found for field in path if (found := field_rule(field)) is not None]
+    rules = [path_rule for path_rule in map(field_rule, path) if path_rule is not None]
     if not path or len(rules) < len(path):
         return ""
     name = field_name(path[-1])
     rule = rules[-1].value
     accepted = accepted_values(values, rule)
     if values and not accepted:
-        expected = f"one of {', '.join(rule.choices)}" if rule.choices else FORMATS[format_of(rule)][1]
+        if rule.choices:
+            expected = f"one of {', '.join(rule.choices)}"
+        else:
+            _, expected = FORMATS[format_of(rule)]
         result = False
         why = f"{name} is always {expected}"
     elif (
         may_be_missing
-        or any(rule.nullable for rule in rules)
+        or any(path_rule.nullable for path_rule in rules)
         or any(payload_form(field.message_type) == UNION for field in path[:-1])
     ):
         return ""

@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import lru_cache
 from pathlib import Path
+from typing import NamedTuple
 
 from amends._shared.inputs import as_pem
 
@@ -32,6 +33,13 @@ _OTHER_KEYS = {"2b6570": "Ed25519", "2b6571": "Ed448", "2b81040023": "P-521", "2
 _EXTENDED_KEY_USAGE = "551d25"
 _SERVER_AUTH = "2b06010505070301"
 _CLIENT_AUTH = "2b06010505070302"
+
+
+class _Element(NamedTuple):
+    """One DER element. The content of a sequence is its elements, one after the other."""
+
+    tag: int
+    content: bytes
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,7 +72,9 @@ def ca_problem(content: bytes) -> str:
     if _is_truncated(content):
         return "is incomplete: a PEM block has no END line"
     problems = [certificate.date_problem() for certificate in read_certificates(content)]
-    return f"has no CA certificate that is valid now: the first {problems[0]}" if problems and all(problems) else ""
+    if problems and all(problems):
+        return f"has no CA certificate that is valid now: the first {problems[0]}"
+    return ""
 
 
 def key_pair_problem(cert_file: str | Path, key_file: str | Path, chain: bytes, *, server: bool = False) -> str:
@@ -84,8 +94,9 @@ def key_pair_problem(cert_file: str | Path, key_file: str | Path, chain: bytes, 
     if problem := leaf.date_problem():
         return f"the certificate {problem}"
     # Peers have their own copy of a root, and can bypass an expired cross-signature further up the chain.
-    problems = [issuer.date_problem() for issuer in certificates[1:2] if not issuer.self_issued]
-    return f"the intermediate certificate {problems[0]}" if any(problems) else ""
+    has_intermediate = len(certificates) > 1 and not certificates[1].self_issued
+    problem = certificates[1].date_problem() if has_intermediate else ""
+    return f"the intermediate certificate {problem}" if problem else ""
 
 
 def client_renewal_problem(in_use: bytes, renewal: bytes) -> str:
@@ -93,8 +104,11 @@ def client_renewal_problem(in_use: bytes, renewal: bytes) -> str:
 
     A server that asks for no certificate accepts any, so only the loss of a working one is a fault.
     """
-    works = any(leaf.allows_client and not leaf.date_problem() for leaf in read_certificates(in_use)[:1])
-    if works and not all(leaf.allows_client for leaf in read_certificates(renewal)[:1]):
+    old_chain = read_certificates(in_use)
+    if not old_chain or not old_chain[0].allows_client or old_chain[0].date_problem():
+        return ""
+    new_chain = read_certificates(renewal)
+    if new_chain and not new_chain[0].allows_client:
         return "the renewed certificate's extended key usage does not allow client authentication"
     return ""
 
@@ -167,46 +181,59 @@ def _no_password() -> str:
 
 
 def _certificate(der: bytes) -> Certificate:
-    fields = [field for field in _elements(_first(_first(der))) if field[0] != _VERSION_TAG]
-    _, _, issuer, validity, subject, public_key = (content for _, content in fields[:6])
-    not_before_s, not_after_s = (_time_s(*element) for element in _elements(validity))
-    algorithm = [content.hex() for _, content in _elements(_first(public_key))]
-    extensions = [
-        extension for tag, content in fields if tag == _EXTENSIONS_TAG for _, extension in _elements(_first(content))
-    ]
-    usages = [
-        _first(_elements(extension)[-1][1])
-        for extension in extensions
-        if _first(extension).hex() == _EXTENDED_KEY_USAGE
-    ]
+    tbs_certificate = _first(_first(der))
+    fields = [field for field in _elements(tbs_certificate) if field.tag != _VERSION_TAG]
+    _, _, issuer, validity, subject, public_key = (field.content for field in fields[:6])
+    not_before_s, not_after_s = (_time_s(tag, content) for tag, content in _elements(validity))
+    algorithm = _hex_contents(_first(public_key))  # its identifier, then its parameters, such as a curve
+    usages = _extended_key_usages(fields)
     return Certificate(
         not_before_s,
         not_after_s,
         key_type=algorithm[1] if algorithm[0] == _EC_KEY else algorithm[0],
         self_issued=issuer == subject,
-        allows_server=all(_SERVER_AUTH in (name.hex() for _, name in _elements(usage)) for usage in usages),
-        allows_client=all(_CLIENT_AUTH in (name.hex() for _, name in _elements(usage)) for usage in usages),
+        allows_server=all(_SERVER_AUTH in _hex_contents(usage) for usage in usages),
+        allows_client=all(_CLIENT_AUTH in _hex_contents(usage) for usage in usages),
     )
 
 
-def _elements(der: bytes) -> list[tuple[int, bytes]]:
+def _extended_key_usages(fields: list[_Element]) -> list[bytes]:
+    """Return the purposes that each extended key usage extension lists, as consecutive DER elements."""
+    usages: list[bytes] = []
+    for field in fields:
+        if field.tag == _EXTENSIONS_TAG:
+            for _, extension in _elements(_first(field.content)):
+                if _first(extension).hex() == _EXTENDED_KEY_USAGE:
+                    value = _elements(extension)[-1].content
+                    usages.append(_first(value))
+    return usages
+
+
+def _hex_contents(der: bytes) -> list[str]:
+    return [element.content.hex() for element in _elements(der)]
+
+
+def _elements(der: bytes) -> list[_Element]:
     """Split consecutive DER elements into their tags and contents."""
-    found: list[tuple[int, bytes]] = []
+    elements: list[_Element] = []
     while der:
         start = 2
         length = der[1]
-        if length & 0x80:
+        if length & 0x80:  # the long form, in which the other bits count the bytes of the length
             start += length & 0x7F
             length = int.from_bytes(der[2:start])
-        found.append((der[0], der[start : start + length]))
+        elements.append(_Element(tag=der[0], content=der[start : start + length]))
         der = der[start + length :]
-    return found
+    return elements
 
 
 def _first(der: bytes) -> bytes:
-    return _elements(der)[0][1]
+    """Return the content of the first element."""
+    return _elements(der)[0].content
 
 
 def _time_s(tag: int, content: bytes) -> float:
-    century = "" if tag != _UTC_TIME_TAG else "20" if content < b"50" else "19"
+    century = ""
+    if tag == _UTC_TIME_TAG:  # its year has two digits, and is from 1950 to 2049
+        century = "20" if content < b"50" else "19"
     return datetime.strptime(century + content.decode(), "%Y%m%d%H%M%S%z").timestamp()

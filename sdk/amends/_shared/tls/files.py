@@ -59,7 +59,8 @@ class WatchedFiles(Generic[T]):
 
     def get(self, *, fresh: bool = False) -> T:
         """Return the value. It is the same object until the files change. `fresh` checks them now."""
-        if (fresh or time.monotonic() - self._checked_s >= RELOAD_INTERVAL_S) and self._lock.acquire(blocking=False):
+        is_due = fresh or time.monotonic() - self._checked_s >= RELOAD_INTERVAL_S
+        if is_due and self._lock.acquire(blocking=False):
             try:
                 self._reload()
                 self.last_error = ""
@@ -123,7 +124,8 @@ def watch_tls(ca_file: str, cert_file: str, key_file: str, *, server: bool = Fal
 
 def server_credentials(files: WatchedFiles[TlsMaterial]) -> grpc.ServerCredentials:
     """Return one port's credentials, which follow the files. With a CA, clients need a certificate."""
-    initial = served = files.get()
+    initial = files.get()
+    served = initial
 
     def fetch() -> Any:  # Any: the stubs omit None, which keeps gRPC from rebuilding its TLS context per handshake
         nonlocal served
