@@ -18,7 +18,7 @@ from opentelemetry.sdk.metrics.export import HistogramDataPoint, MetricExporter
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-    from opentelemetry.sdk.metrics.export import Metric, MetricExportResult, MetricsData
+    from opentelemetry.sdk.metrics.export import Metric, MetricExportResult, MetricsData, ResourceMetrics, ScopeMetrics
 
 Record: TypeAlias = "Callable[[float, Mapping[str, str]], None]"
 
@@ -52,18 +52,19 @@ class LocalAggregates:
 
     def wrap(self, name: str, record: Record, bounds: Sequence[float] = ()) -> Record:
         """Return a faster form of a counter's `add` or a histogram's `record`, for values of at least 0."""
-        known = self._metrics.setdefault(name, {})
+        series_by_labels = self._metrics.setdefault(name, {})
         lock = self._lock
 
         def aggregate(value: float, labels: Mapping[str, str]) -> None:
             key = frozenset(labels.items())
             with lock:
-                series = known.get(key)
+                series = series_by_labels.get(key)
                 if series is None:
                     record(value, labels)
-                    if len(known) >= SERIES_LIMIT:
+                    if len(series_by_labels) >= SERIES_LIMIT:
                         return
-                    series = known[key] = _Series([0] * (len(bounds) + 1), value, value)
+                    series = _Series(buckets=[0] * (len(bounds) + 1), lowest=value, highest=value)
+                    series_by_labels[key] = series
                 series.buckets[bisect_left(bounds, value)] += 1
                 series.total += value
                 if not series.lowest <= value <= series.highest:
@@ -77,24 +78,23 @@ class LocalAggregates:
         return _CompletingExporter(inner, self._complete) if self._enabled else inner
 
     def _complete(self, data: MetricsData) -> MetricsData:
-        resources = [
-            replace(
-                resource,
-                scope_metrics=[
-                    replace(scope, metrics=[self._completed(metric) for metric in scope.metrics])
-                    for scope in resource.scope_metrics
-                ],
-            )
-            for resource in data.resource_metrics
-        ]
+        resources: list[ResourceMetrics] = []
+        for resource in data.resource_metrics:
+            scopes: list[ScopeMetrics] = []
+            for scope in resource.scope_metrics:
+                metrics = [self._completed(metric) for metric in scope.metrics]
+                scopes.append(replace(scope, metrics=metrics))
+            resources.append(replace(resource, scope_metrics=scopes))
         return replace(data, resource_metrics=resources)
 
     def _completed(self, metric: Metric) -> Metric:
-        known = self._metrics.get(metric.name, {})
+        series_by_labels = self._metrics.get(metric.name, {})
         data: Any = metric.data  # a sum, gauge or histogram, with points of the matching class
         with self._lock:
+            if not series_by_labels:
+                return metric
             points = [
-                _point(point, known.get(frozenset(point.attributes.items()))) for point in data.data_points if known
+                _point(point, series_by_labels.get(frozenset(point.attributes.items()))) for point in data.data_points
             ]
         return replace(metric, data=replace(data, data_points=points)) if points else metric
 

@@ -21,7 +21,14 @@ if TYPE_CHECKING:
 EXPORT_TIMEOUT_MS = 2_000
 SPAN_QUEUE = 65_536  # about 100 MB when full
 
-_SAMPLERS = [prefix + name for prefix in ("", "parentbased_") for name in ("always_on", "always_off", "traceidratio")]
+_SAMPLERS = [
+    "always_on",
+    "always_off",
+    "traceidratio",
+    "parentbased_always_on",
+    "parentbased_always_off",
+    "parentbased_traceidratio",
+]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -91,12 +98,13 @@ class TelemetryConfig:
         self.parent_based = True
         self.keep_failed = True
         self.slow_s = trace_slow_s
-        if "trace_ratio" not in explicit and (sampler := self._choice("OTEL_TRACES_SAMPLER", *_SAMPLERS)):
+        sampler = "" if "trace_ratio" in explicit else self._choice("OTEL_TRACES_SAMPLER", *_SAMPLERS)
+        if sampler:
             # A standard sampler decides alone: unsampled sagas are dropped even if they fail or are slow.
             self.parent_based = sampler.startswith("parentbased_")
             self.keep_failed = False
             self.slow_s = trace_slow_s if "trace_slow_s" in explicit else math.inf
-            self.ratio = float(sampler.endswith("always_on"))
+            self.ratio = 1.0 if sampler.endswith("always_on") else 0.0
             if sampler.endswith("traceidratio"):
                 self.ratio = self._number("OTEL_TRACES_SAMPLER_ARG", 1.0, low=0, high=1)
 
@@ -122,18 +130,22 @@ class TelemetryConfig:
         endpoint = self._endpoint
         if endpoint is None:
             variable = option("ENDPOINT")
-            endpoint = self._environ.get(variable, f"http://localhost:{4318 if http else 4317}" if exporters else "")
+            default_port = 4318 if http else 4317
+            default_endpoint = f"http://localhost:{default_port}" if exporters else ""
+            endpoint = self._environ.get(variable, default_endpoint)
         if not endpoint:
             return None
         if http and signal not in variable:  # only a per-signal URL is used as it is
             endpoint = f"{endpoint.rstrip('/')}/v1/{signal.lower()}"
         insecure = self._choice(option("INSECURE"), "true", "false") == "true"
+        if "://" in endpoint:  # a scheme overrides the variable
+            insecure = endpoint.lower().startswith("http://")
         return OtlpTarget(
             endpoint=endpoint,
             variable=variable,
             http=http,
             gzip=self._choice(option("COMPRESSION"), "gzip", "none") == "gzip",
-            insecure=endpoint.lower().startswith("http://") if "://" in endpoint else insecure,
+            insecure=insecure,
             # The specification says milliseconds. The Python SDK would read seconds.
             timeout_s=self._number(option("TIMEOUT"), EXPORT_TIMEOUT_MS) / 1e3,
         )
@@ -155,7 +167,8 @@ class TelemetryConfig:
     def _number(self, name: str, default: float, *, low: int = 1, high: int = 2**31 - 1) -> float:
         if name in self._environ:
             with suppress(ValueError):
-                if low <= (value := float(self._environ[name])) <= high:
+                value = float(self._environ[name])
+                if low <= value <= high:
                     return value
             self.warnings[name] = f"expected a number from {low} to {high}; got {self._environ[name]!r}"
         return default

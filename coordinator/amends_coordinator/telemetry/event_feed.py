@@ -84,6 +84,10 @@ class EventFeed(LogTelemetry):
         if intent.waiting and outcome in (Outcome.NOT_SENT, None):
             return  # reported by `call_not_sent`
         self._waiting.get(saga.id, set()).discard(intent.key)
+        duration_us = 0
+        if attempts:
+            end_time = attempts[-1].end_time or intent.updated_time
+            duration_us = end_time - attempts[-1].start_time
         self._emit(
             CallEnded(
                 saga_id=saga.id,
@@ -93,7 +97,7 @@ class EventFeed(LogTelemetry):
                 state=intent.state,
                 outcome=outcome,
                 attempt=intent.attempt,
-                duration_us=(attempts[-1].end_time or intent.updated_time) - attempts[-1].start_time if attempts else 0,
+                duration_us=duration_us,
                 status_code=intent.last_code,
                 error=intent.last_error,
                 in_doubt=intent.unsettled,
@@ -157,9 +161,11 @@ class EventFeed(LogTelemetry):
 
     def _emit_queued(self, saga: Saga, intent: Intent) -> None:
         """Report a call's wait for a slot once, however often it is turned away."""
-        if intent.key not in (queued := self._queued.setdefault(saga.id, set())):
+        queued = self._queued.setdefault(saga.id, set())
+        if intent.key not in queued:
             queued.add(intent.key)
-            step, direction, reason = *intent.key, f"for {intent.waits_for}"
+            step, direction = intent.key
+            reason = f"for {intent.waits_for}"
             self._emit(
                 CallBlocked(saga_id=saga.id, step=step, direction=direction, method=intent.method, reason=reason)
             )

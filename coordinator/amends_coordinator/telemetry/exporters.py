@@ -67,8 +67,10 @@ class Exports:
             self.traces = (
                 SagaTraces(self._processor, resource=resource, config=config) if config.traces_enabled else None
             )
-            spans = _otlp_exporters(config.otlp_traces, grpc_traces.OTLPSpanExporter, http_traces.OTLPSpanExporter)
-            metrics = _otlp_exporters(
+            span_exporters = _otlp_exporters(
+                config.otlp_traces, grpc_traces.OTLPSpanExporter, http_traces.OTLPSpanExporter
+            )
+            metric_exporters = _otlp_exporters(
                 config.otlp_metrics, grpc_metrics.OTLPMetricExporter, http_metrics.OTLPMetricExporter
             )
         except ExportError:
@@ -78,15 +80,18 @@ class Exports:
         local = LocalAggregates(enabled=not config.prometheus_port)
         self._prometheus = _PrometheusEndpoint(config) if config.prometheus_port else None
         readers: list[MetricReader] = [] if self._prometheus is None else [self._prometheus.reader]
-        spans += [ConsoleSpanExporter()] if config.console_traces else []
-        metrics += [ConsoleMetricExporter()] if config.console_metrics else []
-        self._exporters = spans + metrics
-        for exporter in spans:
+        if config.console_traces:
+            span_exporters.append(ConsoleSpanExporter())
+        if config.console_metrics:
+            metric_exporters.append(ConsoleMetricExporter())
+        self._exporters = span_exporters + metric_exporters
+        for exporter in span_exporters:
             self._processor.add_span_processor(
                 BatchSpanProcessor(exporter, config.span_queue, config.span_delay_ms, config.span_batch)
             )
         readers += [
-            PeriodicExportingMetricReader(local.exporter(exporter), config.interval_s * 1e3) for exporter in metrics
+            PeriodicExportingMetricReader(local.exporter(exporter), config.interval_s * 1e3)
+            for exporter in metric_exporters
         ]
         self._meters = MeterProvider(readers, resource=resource, shutdown_on_exit=False)
         self.metrics = Metrics(self._meters.get_meter("amends_coordinator"), self.gauges, local)
@@ -124,7 +129,8 @@ def _otlp_exporters(target: OtlpTarget | None, grpc_class: Any, http_class: Any)
     if target is None:
         return []
     try:
-        url = urlsplit(target.endpoint if target.http or "://" in target.endpoint else f"http://{target.endpoint}")
+        is_url = target.http or "://" in target.endpoint
+        url = urlsplit(target.endpoint if is_url else f"http://{target.endpoint}")
         if url.scheme not in {"http", "https"} or not url.hostname or url.port == 0:
             raise ValueError
     except ValueError:  # the message omits the URL, which may contain a password
@@ -141,7 +147,7 @@ def _otlp_exporters(target: OtlpTarget | None, grpc_class: Any, http_class: Any)
         insecure=target.insecure,
         timeout=target.timeout_s,
         compression=grpc.Compression.Gzip if target.gzip else grpc.Compression.NoCompression,
-        channel_options=(("grpc.enable_http_proxy", int(not is_loopback(url.hostname))),),
+        channel_options=(("grpc.enable_http_proxy", 0 if is_loopback(url.hostname) else 1),),
     )
     return [exporter]
 
@@ -190,8 +196,12 @@ class _SdkLogHandler(logging.Handler):
 def redact_headers(text: str) -> str:
     """Redact `OTEL_*_HEADERS` values, which may hold API keys and which exporters quote in parse errors."""
     values = [value for name, value in os.environ.items() if name.startswith("OTEL_") and name.endswith("_HEADERS")]
-    secrets = {part.strip() for value in values for part in (value, *value.split(","), *value.partition("=")[2:])}
-    for secret in sorted(filter(None, secrets), key=len, reverse=True):
+    secrets: set[str] = set()
+    for value in values:
+        _, _, after_first_name = value.partition("=")
+        secrets.update(part.strip() for part in (value, *value.split(","), after_first_name))
+    secrets.discard("")
+    for secret in sorted(secrets, key=len, reverse=True):
         text = text.replace(secret, "…")
     return text
 

@@ -210,17 +210,17 @@ def configure(*, level: str, form: str, stream: TextIO | None = None) -> None:
 
     out = sys.stderr if stream is None else stream
     lossy = cast("TextIO", _LossyStream(out))
-    number = logging.getLevelNamesMapping()[level.upper()]
+    level_number = logging.getLevelNamesMapping()[level.upper()]
     shared: list[Processor] = [
         structlog.contextvars.merge_contextvars,
         structlog.processors.add_log_level,
         _add_message,
         structlog.processors.TimeStamper(fmt="iso", utc=True),
     ]
-    last = _renderer(form, colours=out.isatty())
+    renderer = _renderer(form, colours=out.isatty())
     structlog.configure(
-        processors=[*shared, *last],
-        wrapper_class=structlog.make_filtering_bound_logger(number),
+        processors=[*shared, *renderer],
+        wrapper_class=structlog.make_filtering_bound_logger(level_number),
         logger_factory=structlog.WriteLoggerFactory(file=lossy),
         cache_logger_on_first_use=True,
     )
@@ -228,15 +228,16 @@ def configure(*, level: str, form: str, stream: TextIO | None = None) -> None:
     handler.setFormatter(
         structlog.stdlib.ProcessorFormatter(
             foreign_pre_chain=[*shared, structlog.stdlib.ExtraAdder()],
-            processors=[structlog.stdlib.ProcessorFormatter.remove_processors_meta, *last],
+            processors=[structlog.stdlib.ProcessorFormatter.remove_processors_meta, *renderer],
         )
     )
     # Libraries log at warning or above, because their debug output contains payloads and SQL.
-    logging.basicConfig(handlers=[handler], level=max(number, logging.WARNING), force=True)
+    logging.basicConfig(handlers=[handler], level=max(level_number, logging.WARNING), force=True)
 
 
 def _add_message(_logger: object, _level: str, fields: EventDict) -> EventDict:
-    if (message := names.MESSAGES.get(str(fields.get("event")))) is not None:
+    message = names.MESSAGES.get(str(fields.get("event")))
+    if message is not None:
         fields["message"] = message
     return fields
 

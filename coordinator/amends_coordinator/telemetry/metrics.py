@@ -284,12 +284,15 @@ class Gauges:
 
     def running(self) -> Mapping[str, float]:
         measures = self._measures
-        return {} if measures is None else {state.value.lower(): count for state, count in measures.unfinished.items()}
+        if measures is None:
+            return {}
+        return {state.value.lower(): count for state, count in measures.unfinished.items()}
 
     def queued_sagas(self) -> Mapping[str, float]:
         counts = Counter[str]()
-        for queue, count in () if self._measures is None else self._measures.queued.items():
-            counts[queue.method] += count
+        if self._measures is not None:
+            for queue, count in self._measures.queued.items():
+                counts[queue.method] += count
         return counts
 
     def open_dead_letters(self) -> Mapping[str, float]:

@@ -115,10 +115,10 @@ class SagaTraces:
     async def replay(self, ledger: Ledger, crashed: NodeId, *, fenced_time: Instant) -> None:
         """Export the spans that may have been queued when a node crashed, which it did after its last heartbeat."""
         with suppress(LedgerError):  # the sweeper reports outages
-            nodes = set[str]()
+            crashed_nodes: set[str] = set()
             earliest = fenced_time
             for row in dropwhile(lambda row: row.node_id != crashed, await ledger.list_nodes()):
-                nodes.add(row.node_id)
+                crashed_nodes.add(row.node_id)
                 earliest = Instant((row.heartbeat_time or row.started_time) - self._queued_us)
                 if ledger.shared or row.started_time < earliest:
                     break  # otherwise it died so soon that its own replay of the node before it may be lost
@@ -133,23 +133,28 @@ class SagaTraces:
                         with suppress(UnreadableSagaError):
                             stored = await ledger.load(summary.saga.id)
                             if stored is not None and stored.purged is None:
-                                self._replay_saga(stored.saga, nodes, window)
-                if (before := page.next) is None:
+                                self._replay_saga(stored.saga, crashed_nodes, window)
+                before = page.next
+                if before is None:
                     return
 
     def _replay_saga(self, saga: Saga, crashed: set[str], window: Span) -> None:
         attempts = (attempt for intent in saga.intents for attempt in intent.attempts)
         nodes = {attempt.node for attempt in attempts if window.holds(attempt.end_time or attempt.start_time)}
-        if (trace := self._sampling.exported_trace(saga)) is None or (nodes and nodes.isdisjoint(crashed)):
+        trace = self._sampling.exported_trace(saga)
+        ran_only_elsewhere = nodes and nodes.isdisjoint(crashed)
+        if trace is None or ran_only_elsewhere:
             return
-        first_time = _blocked_time(saga) or saga.ended_time or saga.updated_time
-        if trace.sampled or first_time < (window.earliest or 0):
+        first_outcome_time = _blocked_time(saga) or saga.ended_time or saga.updated_time
+        if trace.sampled or first_outcome_time < (window.earliest or 0):
             self._export(saga, trace, _spans_written_in(saga, crashed, window))
-        elif window.holds(first_time):  # that write exported the whole trace
-            self._export(saga, trace, (span for span in _all_spans(saga) if span.end_time <= (window.latest or 0)))
+        elif window.holds(first_outcome_time):  # that write exported the whole trace
+            spans = (span for span in _all_spans(saga) if span.end_time <= (window.latest or 0))
+            self._export(saga, trace, spans)
 
     def _export(self, saga: Saga, trace: Trace, spans: Iterable[_SpanData]) -> None:
-        if not (spans := list(spans)):
+        spans = list(spans)
+        if not spans:
             return
         limits = self._limits
         root_id = saga_span_id(saga)
@@ -199,7 +204,9 @@ class SagaTraces:
 def _caller(saga: Saga, span: _SpanData) -> SpanContext | None:
     """Return the span in which a client added the step of `span`, if there was one."""
     step = span.attributes.get(names.TRACE_STEP)
-    added = saga.plan.added.get(StepName(str(step))) if step and isinstance(saga.plan, ClientPlan) else None
+    if not step or not isinstance(saga.plan, ClientPlan):
+        return None
+    added = saga.plan.added.get(StepName(str(step)))
     if added is None or not added.traceparent:
         return None
     _, trace_id, span_id, flags = added.traceparent.split("-")
@@ -214,7 +221,8 @@ def _is_parent(caller: SpanContext, span: _SpanData, trace: Trace) -> bool:
 
 
 def _all_spans(saga: Saga, before: Saga | None = None) -> Iterator[_SpanData]:
-    yield from _saga_spans(saga, has_root=False, was_running=before is not None and before.state not in EXPORTED_STATES)
+    was_running = before is not None and before.state not in EXPORTED_STATES
+    yield from _saga_spans(saga, has_root=False, was_running=was_running)
     for intent in saga.intents:
         yield from _call_spans(saga, intent)
 
@@ -233,9 +241,8 @@ def _new_spans(before: Saga, decision: Decision) -> Iterator[_SpanData]:
             yield from _saga_spans(saga, has_root=False, was_running=True)
         elif is_moved:
             yield from _saga_spans(saga, has_root=True, was_running=False)
-    for key, intent in {
-        intent.key: intent for changed in records.intents for intent in _related(saga, changed)
-    }.items():
+    affected = {intent.key: intent for changed in records.intents for intent in _related(saga, changed)}
+    for key, intent in affected.items():
         old = before.intent(*key)
         if old is None:
             yield from _call_spans(saga, intent)
@@ -252,16 +259,25 @@ def _spans_written_in(saga: Saga, nodes: set[str], window: Span) -> Iterator[_Sp
     spans = list(_saga_spans(saga, has_root=False, was_running=False))
     for span in spans:
         is_current = span is spans[-1] and saga.state in EXPORTED_STATES  # it may end before the saga was blocked
-        if window.holds(saga.ended_time or saga.progress_time if is_current else span.end_time):
+        written_time = (saga.ended_time or saga.progress_time) if is_current else span.end_time
+        if window.holds(written_time):
             yield span
     for intent in saga.intents:
         if _has_step_span(saga, intent) and window.holds(intent.updated_time):
             yield _step_span(saga, intent)
-        own = (attempt for attempt in _finished_attempts(saga, intent) if attempt.node in nodes)
-        times = ((attempt, attempt.end_time if attempt.number <= FIRST_ATTEMPTS_KEPT else None) for attempt in own)
-        yield from _attempt_spans(
-            saga, intent, [attempt for attempt, time in times if window.holds(time or intent.updated_time)]
-        )
+        attempts = [
+            attempt
+            for attempt in _finished_attempts(saga, intent)
+            if attempt.node in nodes and window.holds(_export_time(intent, attempt))
+        ]
+        yield from _attempt_spans(saga, intent, attempts)
+
+
+def _export_time(intent: Intent, attempt: Attempt) -> Instant:
+    """The first attempts are exported when they end. The last ones wait until the call ends or is parked."""
+    if attempt.number <= FIRST_ATTEMPTS_KEPT and attempt.end_time:
+        return attempt.end_time
+    return intent.updated_time
 
 
 def _call_spans(saga: Saga, intent: Intent) -> Iterator[_SpanData]:
@@ -272,20 +288,24 @@ def _call_spans(saga: Saga, intent: Intent) -> Iterator[_SpanData]:
 
 def _related(saga: Saga, intent: Intent) -> Sequence[Intent]:
     """An action and its lookup can take turns, so neither is over before the other."""
-    other = Direction.LOOKUP if intent.direction is Direction.ACTION else Direction.ACTION
-    partner = None if intent.direction is Direction.COMPENSATION else saga.intent(intent.step, other)
+    if intent.direction is Direction.COMPENSATION:
+        return (intent,)
+    partner_direction = Direction.LOOKUP if intent.direction is Direction.ACTION else Direction.ACTION
+    partner = saga.intent(intent.step, partner_direction)
     return (intent,) if partner is None else (intent, partner)
 
 
 def _finished_attempts(saga: Saga, intent: Intent) -> Sequence[Attempt]:
     """Only the first and the last attempts get spans. Which are the last is known when the call ends or is parked."""
-    ended = intent.attempts[:-1] if intent.in_flight or intent.state is IntentState.WAITING else intent.attempts
+    is_last_open = intent.in_flight or intent.state is IntentState.WAITING
+    ended = intent.attempts[:-1] if is_last_open else intent.attempts
     if intent.attempt <= FIRST_ATTEMPTS_KEPT:
         return ended
     calls = _related(saga, intent)
     if not any(call.state in _MAY_RETRY for call in calls):
         return ended
-    parked_time = max((letter.opened_time for call in calls for letter in _letters_of(saga, call)), default=0)
+    opened_times = (letter.opened_time for call in calls for letter in _letters_of(saga, call))
+    parked_time = max(opened_times, default=0)
     return [
         attempt for attempt in ended if attempt.number <= FIRST_ATTEMPTS_KEPT or (attempt.end_time or 0) <= parked_time
     ]
@@ -347,8 +367,9 @@ def _saga_spans(saga: Saga, *, has_root: bool, was_running: bool) -> Iterator[_S
     current = identity | {names.TRACE_STATE: saga.state.value}
     if saga.unproven:
         current[names.TRACE_UNPROVEN] = True
-    counts = (intent.attempts_left_out.values() for intent in saga.intents if not _runs_after_end(saga, intent.step))
-    if left_out := sum(sum(values) for values in counts):
+    intents = (intent for intent in saga.intents if not _runs_after_end(saga, intent.step))
+    left_out = sum(sum(intent.attempts_left_out.values()) for intent in intents)
+    if left_out:
         current[names.TRACE_LEFT_OUT] = left_out
     error = None
     if saga.state is not SagaState.COMMITTED:
@@ -362,16 +383,18 @@ def _saga_spans(saga: Saga, *, has_root: bool, was_running: bool) -> Iterator[_S
         yield root
         return
     blocked_time = _blocked_time(saga) or end_time
-    split = sum(event.time <= blocked_time for event in events)
+    earlier_events = [event for event in events if event.time <= blocked_time]
+    later_events = [event for event in events if event.time > blocked_time]
     if not has_root:
         state = SagaState.COMPENSATING if is_continued and was_running else SagaState.COMPENSATION_FAILED
         attributes = identity | {names.TRACE_STATE: state.value}
-        yield root._replace(end_time=blocked_time, attributes=attributes, events=events[:split])
+        yield root._replace(end_time=blocked_time, attributes=attributes, events=earlier_events)
     if has_outcome and is_continued:
-        rest = root._replace(name=f"{name} (continued)", start_time=blocked_time, events=events[split:])
+        continued = root._replace(name=f"{name} (continued)", start_time=blocked_time, events=later_events)
         # Adoption changes `updated_time`, which would give a replayed span a second id.
-        rest = rest._replace(end_time=saga.ended_time or saga.progress_time)
-        yield rest._replace(span_id=blake2b(repr(rest).encode(), digest_size=8).hexdigest())
+        continued = continued._replace(end_time=saga.ended_time or saga.progress_time)
+        span_id = blake2b(repr(continued).encode(), digest_size=8).hexdigest()
+        yield continued._replace(span_id=span_id)
 
 
 def _lock_wait_spans(saga: Saga) -> Iterator[_SpanData]:
@@ -422,7 +445,8 @@ def _step_span(saga: Saga, action: Intent) -> _SpanData:
     }
     error = action.last_error[:TEXT_LIMIT] if action.state in (IntentState.FAILED, IntentState.REJECTED) else None
     span_id = attempt_span_id(saga, action.step, action.direction, 0)
-    name = f"{'sleep' if action.step in saga.plan.sleeps else 'step'} {declared_name(action.step)}"
+    noun = "sleep" if action.step in saga.plan.sleeps else "step"
+    name = f"{noun} {declared_name(action.step)}"
     return _SpanData(name, span_id, action.created_time, action.updated_time, attributes, [], error)
 
 
@@ -434,7 +458,8 @@ def _error_message(saga: Saga, intent: Intent, attempt: Attempt) -> str:
     letters = (letter for letter in _letters_of(saga, intent) if letter.opened_time == attempt.end_time)
     is_unanswered = not attempt.status_code and attempt.outcome is Outcome.UNKNOWN and not intent.by_client
     is_orphan = is_unanswered and not intent.is_child and later[0].node != attempt.node
-    return next((letter.last_error for letter in letters), ORPHANED_MESSAGE if is_orphan else "")
+    fallback = ORPHANED_MESSAGE if is_orphan else ""
+    return next((letter.last_error for letter in letters), fallback)
 
 
 def _attempt_spans(saga: Saga, intent: Intent, attempts: Iterable[Attempt]) -> Iterator[_SpanData]:
@@ -453,17 +478,22 @@ def _attempt_spans(saga: Saga, intent: Intent, attempts: Iterable[Attempt]) -> I
         if intent.participant:
             attributes[names.TRACE_PARTICIPANT] = intent.participant
         if attempt.status_code:
-            attributes[names.RPC_STATUS_CODE] = attributes[names.RPC_RESPONSE_STATUS_CODE] = attempt.status_code
+            attributes[names.RPC_STATUS_CODE] = attempt.status_code
+            attributes[names.RPC_RESPONSE_STATUS_CODE] = attempt.status_code
         end_time = attempt.end_time or intent.updated_time
         error = None
         message = ""
         if attempt.status_code != "OK" or outcome is not Outcome.SUCCEEDED:
-            error = attributes[names.ERROR_TYPE] = attempt.status_code or outcome.value.lower()
+            error = attempt.status_code or outcome.value.lower()
+            attributes[names.ERROR_TYPE] = error
             message = _error_message(saga, intent, attempt)
             if not attempt.status_code and message.startswith(ORPHANED_MESSAGE):
                 error = INTERRUPTED
-        events = [_Event(names.EVENT_ERROR, end_time, {names.TRACE_MESSAGE: message[:TEXT_LIMIT]})] if message else []
-        raised = (_EFFECT_EXCEPTION if intent.by_client else _HANDLER_EXCEPTION).match(message)
+        events: list[_Event] = []
+        if message:
+            events.append(_Event(names.EVENT_ERROR, end_time, {names.TRACE_MESSAGE: message[:TEXT_LIMIT]}))
+        exception_pattern = _EFFECT_EXCEPTION if intent.by_client else _HANDLER_EXCEPTION
+        raised = exception_pattern.match(message)
         if raised and outcome is Outcome.UNKNOWN:  # the process that raised it may have no OpenTelemetry SDK
             events.append(_Event(EXCEPTION_EVENT, end_time, {EXCEPTION_TYPE: raised[1]}))
         span_id = attempt_span_id(saga, intent.step, intent.direction, attempt.number)
