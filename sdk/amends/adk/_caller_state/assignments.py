@@ -39,23 +39,26 @@ class Assignment:
 
     def follows(self, other: Assignment) -> bool:
         """Return whether it is `other`, or its task had seen `other`."""
-        found: Assignment | None = self
-        while found is not None and found is not other:
-            found = found.previous
-        return found is other
+        seen: Assignment | None = self
+        while seen is not None and seen is not other:
+            seen = seen.previous
+        return seen is other
 
 
 _NEWEST = WeakKeyDictionary[State, dict[str, Assignment]]()
-_OWN: ContextVar[Mapping[str, Assignment] | None] = ContextVar("amends_adk_assignments", default=None)
+_IN_TASK: ContextVar[Mapping[str, Assignment] | None] = ContextVar("amends_adk_assignments", default=None)
 
 
 def record_assignments(state: State, values: Mapping[str, object]) -> None:
     newest = _NEWEST.setdefault(state, {})
-    own = dict(_OWN.get() or {})
+    in_task = dict(_IN_TASK.get() or {})
     for key, value in values.items():
-        previous = own[key] if key in own and own[key].newest is newest else None
-        own[key] = newest[key] = Assignment(value, newest, previous)
-    _OWN.set(own)
+        is_same_state = key in in_task and in_task[key].newest is newest
+        previous = in_task[key] if is_same_state else None
+        assignment = Assignment(value, newest, previous)
+        in_task[key] = assignment
+        newest[key] = assignment
+    _IN_TASK.set(in_task)
 
 
 def take_assignments(values: Mapping[str, object]) -> dict[str, Assignment]:
@@ -64,8 +67,11 @@ def take_assignments(values: Mapping[str, object]) -> dict[str, Assignment]:
     That is the task's own assignment if a concurrent task has replaced it, and otherwise the newest one.
     """
     taken: dict[str, Assignment] = {}
-    for key, own in (_OWN.get() or {}).items():
-        if key in values and values[key] is (newest := own.newest[key]).value:
-            taken[key] = newest if newest.follows(own) else own
+    for key, in_task in (_IN_TASK.get() or {}).items():
+        if key not in values:
+            continue
+        newest = in_task.newest[key]
+        if values[key] is newest.value:
+            taken[key] = newest if newest.follows(in_task) else in_task
             taken[key].is_used = True
     return taken

@@ -52,9 +52,13 @@ class _Call:
     """The calls that the same parent has run at the same time."""
 
 
+def _shared(ctx: InvocationContext) -> dict[str, Any]:
+    """Return the lists that all sequences in this call of the runner share."""
+    return ctx.agent_states.setdefault("amends:given", {})
+
+
 def _calls(node: Context) -> list[_Call]:
-    states = node.get_invocation_context().agent_states
-    return cast("list[_Call]", states.setdefault("amends:given", {}).setdefault("calls", []))
+    return cast("list[_Call]", _shared(node.get_invocation_context()).setdefault("calls", []))
 
 
 @contextmanager
@@ -63,9 +67,10 @@ def running_node(node: Context, name: str, node_input: object) -> Generator[None
     NODE.set(node)
     call = _Call(node, value_digest([name, node_input]))
     calls = _calls(node)
-    for other in (call for call in calls if call.node.parent_ctx is node.parent_ctx):
-        other.siblings.append(call)
-        call.siblings.append(other)
+    for other in calls:
+        if other.node.parent_ctx is node.parent_ctx:
+            other.siblings.append(call)
+            call.siblings.append(other)
     calls.append(call)
     try:
         yield
@@ -82,11 +87,12 @@ def node_of(ctx: InvocationContext) -> Context | None:
 
 def nodes_above(ctx: InvocationContext) -> list[Context]:
     """Return the nodes and tools above a sequence that is itself a node, innermost first."""
-    found = list["Context"]()
+    parents = list["Context"]()
     node = node_of(ctx)
-    while node and (node := node.parent_ctx):
-        found.append(node)
-    return found
+    while node and node.parent_ctx:
+        node = node.parent_ctx
+        parents.append(node)
+    return parents
 
 
 def _outer_events(ctx: InvocationContext) -> list[Event]:
@@ -94,21 +100,28 @@ def _outer_events(ctx: InvocationContext) -> list[Event]:
     earlier = list[Event]()
     current = list[Event]()
     for tool in calling_tools(ctx):
-        for event in (event for event in active_events(tool.session.events) if event.actions.state_delta):
-            (current if event.invocation_id == tool.invocation_id else earlier).append(event)
-        current.append(Event(author=tool.agent_name, actions=EventActions(state_delta={**tool.actions.state_delta})))
-    return [*earlier, *(event.model_copy(update={"invocation_id": ctx.invocation_id}) for event in current)]
+        changes = (event for event in active_events(tool.session.events) if event.actions.state_delta)
+        for event in changes:
+            if event.invocation_id == tool.invocation_id:
+                current.append(event)
+            else:
+                earlier.append(event)
+        pending = EventActions(state_delta={**tool.actions.state_delta})
+        current.append(Event(author=tool.agent_name, actions=pending))
+    adopted = [event.model_copy(update={"invocation_id": ctx.invocation_id}) for event in current]
+    return [*earlier, *adopted]
 
 
 def shown_results(ctx: InvocationContext) -> list[dict[str, Any]]:
     """Return the results of ended sagas that this call of the runner has put back into the state."""
-    return cast("list[dict[str, Any]]", ctx.agent_states.setdefault("amends:given", {}).setdefault("shown", []))
+    return cast("list[dict[str, Any]]", _shared(ctx).setdefault("shown", []))
 
 
 def note_assigned(values: Mapping[str, object]) -> None:
     """Tell the running sagas that code outside them has assigned these values, perhaps for another saga."""
     if caller := current_caller():
-        for entry in caller.get_invocation_context().agent_states.get("amends:given", {}).get("entries", ()):
+        shared = caller.get_invocation_context().agent_states.get("amends:given", {})
+        for entry in shared.get("entries", ()):
             entry.assigned.append(values)
 
 
@@ -116,12 +129,12 @@ def _givers(ctx: InvocationContext) -> list[Context]:
     """Return the nodes and tools above a sequence, unless a custom agent below them may have assigned other values."""
     if node_of(ctx) or any(map(is_custom, ancestors(cast("BaseAgent", ctx.agent)))):
         return nodes_above(ctx)
-    found = list["Context"]()
+    callers = list["Context"]()
     caller = current_caller()
     while caller and caller.session is ctx.session:
-        found.append(caller)
+        callers.append(caller)
         caller = caller.parent_ctx
-    return found
+    return callers
 
 
 def _pending_above(node: InvocationContext, parents: list[Context]) -> dict[str, Any]:
@@ -129,7 +142,7 @@ def _pending_above(node: InvocationContext, parents: list[Context]) -> dict[str,
     pending = dict[str, Any]()
     for parent in parents:
         for key, value in parent.actions.state_delta.items():
-            last = _last_change(node.session.events, key)
+            last = last_change(node.session.events, key)
             is_replaced = (  # by a node that this parent has run since
                 last is not None
                 and is_within(last.node_info.path, parent.node_path, "/")
@@ -154,55 +167,67 @@ class Given:
 
     def __init__(self, ctx: InvocationContext) -> None:
         self._ctx = ctx
-        self._found = dict(ctx.session.state)
+        self._entry_state = dict(ctx.session.state)
         self._parents = _givers(ctx)
         node = node_of(ctx)
         self._pending = _pending_above(ctx, self._parents)
-        self._call = next((call for call in _calls(node) if call.node is node), None) if node else None
-        self._values = {**self._found, **self._of_own_branch(), **self._pending}
+        self._call: _Call | None = None
+        if node:
+            self._call = next((call for call in _calls(node) if call.node is node), None)
+        self._values = {**self._entry_state, **self._of_own_branch(), **self._pending}
         self.assignments: dict[str, Assignment] = take_assignments(self._values)
-        self._pending |= {
-            key: assignment.value
-            for key, assignment in self.assignments.items()
-            if assignment is not assignment.newest[key]
-        }
+        for key, assignment in self.assignments.items():
+            if assignment is not assignment.newest[key]:  # A concurrent task has replaced it.
+                self._pending[key] = assignment.value
         self._values |= self._pending
         self.replaced = set[str]()
         if self._call:
             self._call.given = self._call.given or self
         self.digests = {key: value_digest(value) for key, value in self._values.items()}
         self.outer = _outer_events(ctx)
-        changes = {key: event for event in (*self.outer, *ctx.session.events) for key in event.actions.state_delta}
-        self._unstored = {
-            key
-            for key, value in self._values.items()
-            if key in self._pending
-            or (not key.startswith(("user:", "app:")) and not (key in changes and _holds(changes[key], key, value)))
-        }
+        self._unstored = self._find_unstored()
         self._later: list[Given] = []
         """The entries of sequences on parallel branches or in other nodes since this one."""
         self.assigned: list[Mapping[str, object]] = []
         """What nodes and tools have assigned since this entry."""
-        entries: list[Given] = ctx.agent_states.setdefault("amends:given", {}).setdefault("entries", [])
+        entries: list[Given] = _shared(ctx).setdefault("entries", [])
         for entry in entries:
-            is_beside = is_parallel(entry._ctx.branch, ctx.branch) or entry._ctx.node_path != ctx.node_path  # noqa: SLF001 - same class
-            entry._later += [self] if is_beside else []  # noqa: SLF001 - same class
-        entries += [self] if ctx.branch or ctx.node_path else []
+            other = entry._ctx  # noqa: SLF001 - same class
+            if is_parallel(other.branch, ctx.branch) or other.node_path != ctx.node_path:
+                entry._later.append(self)  # noqa: SLF001 - same class
+        if ctx.branch or ctx.node_path:
+            entries.append(self)
+
+    def _find_unstored(self) -> set[str]:
+        """Return the keys whose value is pending, or is not that of the key's last event."""
+        events = (*self.outer, *self._ctx.session.events)
+        last_changes = {key: event for event in events for key in event.actions.state_delta}
+        unstored = set[str]()
+        for key, value in self._values.items():
+            if key in self._pending:
+                unstored.add(key)
+            elif not key.startswith(("user:", "app:")):
+                is_stored = key in last_changes and _holds(last_changes[key], key, value)
+                if not is_stored:
+                    unstored.add(key)
+        return unstored
 
     def _of_own_branch(self) -> dict[str, Any]:
         """Return the values from this branch that a parallel branch has replaced."""
         ctx = self._ctx
         state = self._ctx.session.state
-        own = dict[str, "Event"]()
-        found = dict[str, Any]()
-        for event in (event for event in ctx.session.events if event.invocation_id == ctx.invocation_id):
+        writers = dict[str, "Event"]()  # The last event on this branch that changed each key.
+        replaced = dict[str, Any]()
+        events = (event for event in ctx.session.events if event.invocation_id == ctx.invocation_id)
+        for event in events:
             for key in event.actions.state_delta:
+                writer = writers.get(key)
                 if not is_parallel(event.branch, ctx.branch):
-                    own[key] = event
-                    found.pop(key, None)
-                elif key in own and is_parallel(event.branch, own[key].branch) and _holds(event, key, state.get(key)):
-                    found[key] = own[key].actions.state_delta[key]
-        return found
+                    writers[key] = event
+                    replaced.pop(key, None)
+                elif writer and is_parallel(event.branch, writer.branch) and _holds(event, key, state.get(key)):
+                    replaced[key] = writer.actions.state_delta[key]
+        return replaced
 
     def record(self, *, has_caller: bool) -> dict[str, Any]:
         """Return the `GIVEN` metadata for a saga that begins now. Only a caller can give a `temp:` key to one saga."""
@@ -248,7 +273,8 @@ class Given:
         value = self._values.get(key)
         began = self._recorded(start)["digests"].get(key)
         if isinstance(value, list):
-            return 0 < abs(len(cast("list[object]", value)) - self.size_at(start, key)) <= limit
+            size = len(cast("list[object]", value))
+            return 0 < abs(size - self.size_at(start, key)) <= limit
         if type(value) is not int:
             return False
         if began is None:  # A loop counts from 0 or 1.
@@ -266,14 +292,12 @@ class Given:
         if self.digests.get(key) == wanted:
             return self._values[key]
         changes = [event for event in events if key in event.actions.state_delta]
-        for value in (change.actions.state_delta[key] for change in reversed(changes)):
+        for change in reversed(changes):
+            value = change.actions.state_delta[key]
             if value_digest(value) == wanted:
                 return value
-        if (
-            changes
-            and key not in self._unstored
-            and all(change.invocation_id != start.invocation_id for change in changes)
-        ):
+        only_others_wrote = changes and all(change.invocation_id != start.invocation_id for change in changes)
+        if only_others_wrote and key not in self._unstored:
             raise UnknownValueError(key, "a later invocation has replaced its initial value")
         raise UnknownValueError(
             key,
@@ -285,17 +309,16 @@ class Given:
         """Return whether these keys now hold a later item of a list that has become shorter since a saga began."""
         began = self._recorded(start)["digests"]
         now = self.digests
-        for name in (
-            name for name in began if isinstance(self._values.get(name), list) and self.has_changed(start, name)
-        ):
-            queue, rest = (
-                list(map(value_digest, items)) for items in (self._list_at_start(start, name, keys), self._values[name])
-            )
-            items = [key for key in keys if began.get(key) in queue]
-            if is_open and not items:  # The saga's item may have left the list before it began.
-                items = [key for key in keys if key in began and now[key] in queue]
-            is_later = (now[key] in rest or (now[key] in queue and now[key] != began[key]) for key in items)
-            if items and len(queue) > len(rest) and all(is_later):
+        for name in began:
+            if not (isinstance(self._values.get(name), list) and self.has_changed(start, name)):
+                continue
+            queue = [value_digest(item) for item in self._list_at_start(start, name, keys)]
+            rest = [value_digest(item) for item in self._values[name]]
+            item_keys = [key for key in keys if began.get(key) in queue]
+            if is_open and not item_keys:  # The saga's item may have left the list before it began.
+                item_keys = [key for key in keys if key in began and now[key] in queue]
+            is_later = (now[key] in rest or (now[key] in queue and now[key] != began[key]) for key in item_keys)
+            if item_keys and len(queue) > len(rest) and all(is_later):
                 return True
         return False
 
@@ -306,9 +329,13 @@ class Given:
         for key in [name, *sorted(keys & began.keys())]:
             with suppress(UnknownValueError):
                 value = self.at_start(start, key)
-                for queue in [value] if key == name else ([value, *rest], [*rest, value]):
-                    if isinstance(queue, list) and value_digest(found := cast("list[object]", queue)) == began[name]:
-                        return found
+                # The value is either the list itself, or an item that has left its front or its end.
+                candidates = [value] if key == name else [[value, *rest], [*rest, value]]
+                for candidate in candidates:
+                    if isinstance(candidate, list):
+                        queue = cast("list[object]", candidate)
+                        if value_digest(queue) == began[name]:
+                            return queue
         return []
 
     def check_own(self, key: str) -> None:
@@ -316,15 +343,17 @@ class Given:
         if key in self.replaced:
             raise UnknownValueError(key, f"the agent above the sequence started again with another value: {ADVICE}")
         call = self._call
-        own = self.assignments.get(key)
+        assignment = self.assignments.get(key)
         if not (call and call.node.parent_ctx and key in call.node.parent_ctx.actions.state_delta):
             return
         # The parent may have changed the value in place, or have set each item before it awaited any run.
-        is_unclear = own is None or own.replaces_unused
+        is_unclear = assignment is None or assignment.replaces_unused
         for sibling in call.siblings:
             other = sibling.given
-            is_shared = other and other.assignments.get(key) is own and other.digests.get(key) == self.digests.get(key)
-            is_twin = other and sibling.digest == call.digest and other.assignments == self.assignments
+            if other is None:
+                continue
+            is_shared = other.assignments.get(key) is assignment and other.digests.get(key) == self.digests.get(key)
+            is_twin = sibling.digest == call.digest and other.assignments == self.assignments
             if is_shared and (is_unclear or is_twin):
                 raise UnknownValueError(
                     key,
@@ -335,22 +364,25 @@ class Given:
     def own_value(self, key: str, events: list[Event]) -> object:
         """Return the session's value, unless another run has replaced that of the saga with these events."""
         value = self._ctx.session.state.get(key)
-        own = _last_change(events, key)
-        if own is None and not any(writes(event, key) for event in events) and self.is_pending(events[0], key):
+        in_saga = last_change(events, key)
+        if in_saga is None and not any(writes(event, key) for event in events) and self.is_pending(events[0], key):
             self.check_own(key)
-            is_foreign = self.is_outside(key, value) or (key in self._found and self._found[key] is value)
+            is_foreign = self.is_outside(key, value) or (key in self._entry_state and self._entry_state[key] is value)
             return self._values.get(key) if is_foreign else value
-        last = _last_change(self._ctx.session.events, key)
-        if own and last and (self.is_outside(key, value) or (last is not own and _holds(last, key, value))):
-            return own.actions.state_delta[key]
+        last = last_change(self._ctx.session.events, key)
+        if in_saga and last:
+            is_foreign = self.is_outside(key, value) or (last is not in_saga and _holds(last, key, value))
+            if is_foreign:
+                return in_saga.actions.state_delta[key]
         return value
 
     def is_outside(self, key: str, value: object) -> bool:
         """Return whether the session has a value only because code outside the sequence has assigned it."""
         if any(snapshot.has_unstored(key, value) for snapshot in (self, *self._later)):
             return True
-        assigned = (*self.assigned, *(parent.actions.state_delta for parent in self._parents))
-        if any(key in values and values[key] is value for values in (*assigned, *shown_results(self._ctx))):
+        pending = (parent.actions.state_delta for parent in self._parents)
+        assigned = (*self.assigned, *pending, *shown_results(self._ctx))
+        if any(key in values and values[key] is value for values in assigned):
             return True
         events = (event for event in self._ctx.session.events if event.invocation_id == self._ctx.invocation_id)
         # A parallel sequence restores its own values when it resumes.
@@ -361,13 +393,14 @@ class Given:
 
     def is_unchanged(self, key: str) -> bool:
         """Return whether the session still has the value that it had when this run entered the sequence."""
-        return self._ctx.session.state.get(key) is self._found.get(key)
+        return self._ctx.session.state.get(key) is self._entry_state.get(key)
 
 
-def _last_change(events: list[Event], key: str) -> Event | None:
+def last_change(events: list[Event], key: str) -> Event | None:
     return next((event for event in reversed(events) if key in event.actions.state_delta), None)
 
 
 def _holds(event: Event, key: str, value: object) -> bool:
+    """Return whether an event sets a key to this value or to an equal one."""
     changes = event.actions.state_delta
     return key in changes and (changes[key] is value or value_digest(changes[key]) == value_digest(value))
