@@ -24,6 +24,7 @@ from google.adk.tools.agent_tool import AgentTool
 from google.adk.utils.instructions_utils import inject_session_state
 from pydantic import PydanticUserError, TypeAdapter
 
+from amends.adk._caller_state.snapshot import last_change
 from amends.adk._internals import PLACEHOLDER, calling_tools, is_custom, is_loop
 from amends.adk._payloads.arguments import InvalidInputError, without_fence
 from amends.adk._payloads.lost_fields import Hidden, check_request, hidden_in
@@ -54,6 +55,7 @@ if TYPE_CHECKING:
 
 
 _Path = list[tuple[int, Any]]
+"""Leads to a part of a JSON value. Each item has the position and the key of a child in its container."""
 
 
 class StaleInputError(KeyError):
@@ -90,20 +92,27 @@ async def correct_instruction(run: Run, agent: BaseAgent, ctx: InvocationContext
     """
     state = dict(ctx.session.state)
     events = run.whole.events()
-    own = {key: run.given.own_value(key, events) for key in _placeholders(agent) if key in state and events}
-    if not (keys := [key for key, value in own.items() if str(value) != str(state[key])]):
+    saga_values = {key: run.given.own_value(key, events) for key in _placeholders(agent) if key in state and events}
+    replaced = [key for key, value in saga_values.items() if str(value) != str(state[key])]
+    if not replaced:
         return
-    views = (
-        ctx.model_copy(update={"session": ctx.session.model_copy(update={"state": values})})
-        for values in (state, state | own)
-    )
-    wrong, right = [
-        await inject_session_state(getattr(agent, "instruction", ""), ReadonlyContext(view)) for view in views
-    ]
+    wrong = await _fill_instruction(agent, ctx, state)
+    right = await _fill_instruction(agent, ctx, state | saga_values)
     text = str(cast("Any", request.config).system_instruction)
-    if not (found := [candidate for candidate in (wrong, right) if candidate in text]):
-        raise UnknownValueError(keys[0], "a concurrent run has replaced it in the session: give each run its own key")
-    request.config.system_instruction = text.replace(max(found, key=len), right, 1)
+    present = [instruction for instruction in (wrong, right) if instruction in text]
+    if not present:
+        raise UnknownValueError(
+            replaced[0], "a concurrent run has replaced it in the session: give each run its own key"
+        )
+    longest = max(present, key=len)  # One may be a part of the other.
+    request.config.system_instruction = text.replace(longest, right, 1)
+
+
+async def _fill_instruction(agent: BaseAgent, ctx: InvocationContext, state: dict[str, Any]) -> str:
+    """Return an agent's instruction as ADK would fill it from this state."""
+    session = ctx.session.model_copy(update={"state": state})
+    view = ReadonlyContext(ctx.model_copy(update={"session": session}))
+    return await inject_session_state(getattr(agent, "instruction", ""), view)
 
 
 def _writers(agents: Iterable[BaseAgent]) -> Iterator[object]:
@@ -112,7 +121,9 @@ def _writers(agents: Iterable[BaseAgent]) -> Iterator[object]:
     seen = set[int]()
     while pending:
         agent = pending.pop()
-        tools: list[object] = [] if id(agent) in seen else getattr(agent, "tools", None) or []
+        tools: list[object] = []
+        if id(agent) not in seen:
+            tools = getattr(agent, "tools", None) or []
         seen.add(id(agent))
         pending += descendants(tool.agent for tool in tools if isinstance(tool, AgentTool))
         yield from (agent, *tools)
@@ -127,9 +138,8 @@ def _held(agents: Iterable[object]) -> list[BaseAgent]:
             parts = [content for name, content in value if name != "parent_agent"]
         else:
             parts = [part for _, part in _parts(value)]
-        values += (
-            part for part in parts if id(part) not in seen and issubclass(part.__class__, BaseAgent | list | dict)
-        )
+        unseen = [part for part in parts if id(part) not in seen]
+        values += [part for part in unseen if issubclass(part.__class__, BaseAgent | list | dict)]
         seen.update(map(id, parts))
     return [value for value in values if isinstance(value, BaseAgent)]
 
@@ -145,7 +155,10 @@ def record_plans(run: Run, event: Event) -> None:
 
 
 def _losses(plans: list[tuple[Any, str]]) -> dict[str, Any]:
-    lost = (field for schema, text in plans for field in (left_out_of(schema, text) if text else excluded_in(schema)))
+    """Return the `PLANS` metadata. A plan is an `output_schema` with the model's text, or with "" if it has none."""
+    lost: list[Hidden] = []
+    for schema, text in plans:
+        lost += left_out_of(schema, text) if text else excluded_in(schema)
     excluded = [{"name": field.name, "visible": sorted(field.visible)} for field in dict.fromkeys(lost)]
     return {"excluded": excluded, "has_secret": any(declares_secret(schema) for schema, _ in plans)}
 
@@ -187,26 +200,31 @@ class FreshState(Mapping[str, Any]):
         self._state = ctx.session.state
         self._stage = stage
         self._root = sequence.root_agent
-        self._in_phase = output_keys(run.agents)
-        self._in_saga = output_keys(sequence.sub_agents)
-        self._events = [*run.given.outer, *active_events(run.ctx.session.events), *_nested(run, ctx)]
-        invocation = run.whole.invocation()
-        whole = run.whole.events()
-        before = invocation[: next(number for number, event in enumerate(invocation) if event.id == run.whole.first.id)]
-        before[:0] = (event for event in run.given.outer if event.invocation_id == run.whole.first.invocation_id)
-        self._phase = [*run.history.events(), *_nested(run, ctx)]
-        self._whole = [*whole, *_nested(run, ctx)]
-        self._before = before
-        self._all = [*before, *self._whole]
-        self._invocation = run.whole.first.invocation_id
         self._given = run.given
         self._start = run.whole.first
+        self._invocation_id = self._start.invocation_id
+        self._phase_outputs = output_keys(run.agents)
+        """The output keys of the agents that run now: the sub-agents, or those that follow the outcome."""
+        self._saga_outputs = output_keys(sequence.sub_agents)
+
+        nested = _nested(run, ctx)
+        self._session_events = [*run.given.outer, *active_events(run.ctx.session.events), *nested]
+        invocation = run.whole.invocation()
+        self._saga_events = [*run.whole.events(), *nested]
+        start_index = next(number for number, event in enumerate(invocation) if event.id == self._start.id)
+        outer = [event for event in run.given.outer if event.invocation_id == self._invocation_id]
+        self._events_before = [*outer, *invocation[:start_index]]
+        """The events of this invocation before the saga began."""
+        self._phase_events = [*run.history.events(), *nested]
+        self._run_events = [*self._events_before, *self._saga_events]
+
         self._has_secrets = False
         self.read: dict[str, object] = {}
         self._values: dict[str, Any] = {}
         self._copies: dict[str, object] = {}
         """The values that agents wrote. They may be copies that lack sensitive fields."""
         self._sources: list[tuple[object, str, Callable[[_Path, object], object]]] = []
+        """For `validated`: a value that was read, its canonical text then, and a function to find a part's original."""
 
     def __getitem__(self, key: str) -> Any:
         self.note_read(key)
@@ -222,32 +240,41 @@ class FreshState(Mapping[str, Any]):
         return self._values[key]
 
     def _load(self, key: str) -> Any:
+        """Return a key's value with its sensitive fields, and note where it came from."""
         event, value = self._stored(key)
-        if not (event and STEP in (event.custom_metadata or {})) and not self._source(key, event):
+        is_from_stage = event and STEP in (event.custom_metadata or {})
+        if not is_from_stage and not self._source(key, event):
             value = self._unmasked(key, value)
-            if (event.author != USER if event else ":" in key) or self._given.is_pending(self._start, key):
+            may_be_copy = event.author != USER if event else ":" in key
+            if may_be_copy or self._given.is_pending(self._start, key):
                 self._copies[key] = value
-        self.read[key], author = value, event and self._author(event)
+        author = self._author(event) if event else None
+        self.read[key] = value
         if event and text_of(event) and getattr(author, "output_key", None) == key:
             if schema := getattr(author, "output_schema", None):
                 value = deepcopy(value)
                 self._sources.append((value, canonical(value), partial(_planned, schema, text_of(event), value)))
             return value
         source = self._source(key, event)
-        if source or (value.__class__ is dict and (event.author != USER if event else key.startswith("temp:"))):
-            whole, responses = with_secrets(key, value, source, self._responses)
-            self._sources += [(whole, canonical(whole), partial(_responded, response)) for response in responses]
+        may_be_response = event.author != USER if event else key.startswith("temp:")
+        if source or (value.__class__ is dict and may_be_response):
+            complete, responses = with_secrets(key, value, source, self._responses)
+            for response in responses:
+                self._sources.append((complete, canonical(complete), partial(_responded, response)))
             if responses:
                 self._copies.pop(key, None)
-            self._has_secrets |= bool(source) or any(map(holds_secrets, responses))
-            return whole
+            if source or any(map(holds_secrets, responses)):
+                self._has_secrets = True
+            return complete
         return value
 
     def _unmasked(self, key: str, value: Any) -> Any:
         """Restore a plan's sensitive fields from the model's text. Refuse a mask that may stand for a plan's secret."""
-        for event in (event for event in reversed(self._all) if writes(event, key) and text_of(event)):
+        answers = (event for event in reversed(self._run_events) if writes(event, key) and text_of(event))
+        for event in answers:
             author = self._author(event)
-            if getattr(author, "output_key", None) == key and (schema := getattr(author, "output_schema", None)):
+            schema = getattr(author, "output_schema", None)
+            if getattr(author, "output_key", None) == key and schema:
                 if has_mask(value) or may_exclude(schema):
                     value = unmasked(value, plan_dump(schema, text_of(event)), plan_dump(schema, text_of(event)))
                     self._has_secrets = True
@@ -258,26 +285,26 @@ class FreshState(Mapping[str, Any]):
 
     @cached_property
     def _agents(self) -> list[object]:
+        """Every agent and tool that may have written to the state."""
         run = self._run
         callers = (tool.get_invocation_context().agent for tool in calling_tools(run.ctx))
         roots = [self._root, *(caller.root_agent for caller in callers if isinstance(caller, BaseAgent))]
-        found = list(_writers([*run.started.values(), *run.agents, *run.adopted.values(), *roots]))
-        return [*found, *_writers(_held(found))]
+        writers = list(_writers([*run.started.values(), *run.agents, *run.adopted.values(), *roots]))
+        return [*writers, *_writers(_held(writers))]
 
     def _author(self, event: Event) -> object:
         """Find an event's author. ADK's own search leaves out the agents of an `AgentTool`."""
         turn = self._run.turns.get((event.invocation_id, event.branch, event.author))
         if turn and isinstance(turn.agent, LlmAgent):  # Agents in different tools can share a name.
             return turn.agent
-        return next(
-            (agent for agent in self._agents if isinstance(agent, LlmAgent) and agent.name == event.author), None
-        )
+        namesakes = (agent for agent in self._agents if isinstance(agent, LlmAgent) and agent.name == event.author)
+        return next(namesakes, None)
 
     def _plans(self) -> list[dict[str, Any]]:
         """Return what the plans of the known agents and of the session's events lose, in the form of `PLANS`."""
         known = [(schema, "") for agent in self._agents if (schema := getattr(agent, "output_schema", None))]
-        recorded = (plans for event in self._events if (plans := (event.custom_metadata or {}).get(PLANS)))
-        return [_losses([*known, *self._run.unrecorded_plans]), *recorded]
+        recorded = ((event.custom_metadata or {}).get(PLANS) for event in self._session_events)
+        return [_losses([*known, *self._run.unrecorded_plans]), *filter(None, recorded)]
 
     def check_request(self, kind: type[object], request: Message) -> None:
         """Raise `LostFieldError` if a request has a default for a sensitive field that a value read here has lost."""
@@ -288,28 +315,33 @@ class FreshState(Mapping[str, Any]):
 
     def _stored(self, key: str) -> tuple[Event | None, Any]:
         """Return the event of this run that wrote a key, and the value. A custom agent can change it in place."""
-        last = next((event for event in reversed(self._events) if key in event.actions.state_delta), None)
-        is_output = key in self._in_phase or key in self._in_saga
+        last = last_change(self._session_events, key)
+        is_output = key in self._phase_outputs or key in self._saga_outputs
         event = self.write_of(key, required=False)
         is_result = event is not None and event.author != USER and ":" not in key
         if self._stage is not None and (is_output or is_result):
             self.write_of(key, required=True)
-        if _last_write(self._whole, key) is None:
+        if _last_write(self._saga_events, key) is None:
             self._given.check_own(key)
             if self._given.is_unstored(self._start, key):
                 return event, self._as_given(key, last)
         if key.startswith("temp:") or last is None:
             return event, self._state[key]
-        is_assigned = _is_changed(self._state.get(key), last, key)
-        if is_assigned and not self._given.is_outside(key, self._state.get(key)):
-            is_shared = last.invocation_id == self._invocation and last not in self._all
-            if event and is_shared and _is_changed(self._state.get(key), event, key):
+        current = self._state.get(key)
+        is_assigned = _is_changed(current, last, key)
+        if is_assigned and not self._given.is_outside(key, current):
+            is_shared = last.invocation_id == self._invocation_id and last not in self._run_events
+            if event and is_shared and _is_changed(current, event, key):
                 raise UnknownValueError(key, "a parallel agent wrote it too, and it was then changed in place")
             return event, self._state[key]
         if event is not None:
-            return event, self._state[key] if last is event and not is_assigned else event.actions.state_delta[key]
+            is_current = last is event and not is_assigned
+            values = self._state if is_current else event.actions.state_delta
+            return event, values[key]
         is_output = is_output or key in output_keys(self._run.started.values())
-        return None, self._state[key] if ":" in key else self._inherited(key, is_output=is_output)
+        if ":" in key:  # A user: or app: key has its current value.
+            return None, self._state[key]
+        return None, self._inherited(key, is_output=is_output)
 
     def _as_given(self, key: str, last: Event | None) -> Any:
         """Return the value with which the saga began, unless the sequence's own code has assigned another."""
@@ -321,28 +353,34 @@ class FreshState(Mapping[str, Any]):
         if may_assign and not (given.is_unchanged(key) or is_stored or given.is_outside(key, value)):
             return self._state[key]
         if not key.startswith("temp:") or not given.has_changed(self._start, key):
-            return given.at_start(self._start, key) if key in self._state or ":" not in key else self._state[key]
+            if key in self._state or ":" not in key:
+                return given.at_start(self._start, key)
+            return self._state[key]  # The key is missing, so this raises.
         # Each run may have its own credential in such a key, so the new value is no reason to roll back.
         assume(run, f"the state key {key!r} has another value than when the saga began")
         return self._state[key]
 
     def _inherited(self, key: str, *, is_output: bool) -> Any:
         """Return the value of a key that this run did not write, as it was before any later invocation."""
-        start = next(number for number, event in enumerate(self._events) if event.invocation_id == self._invocation)
-        own = (event for event in self._events[start:] if event.invocation_id == self._invocation)
-        write = _last_write([*self._events[:start], *own], key)
+        events = self._session_events
+        start = next(number for number, event in enumerate(events) if event.invocation_id == self._invocation_id)
+        earlier = events[:start]
+        in_invocation = [event for event in events[start:] if event.invocation_id == self._invocation_id]
+        write = _last_write([*earlier, *in_invocation], key)
         if write is None:
-            if key in (self._run.whole.first.custom_metadata or {}).get(STATE_KEYS, [key]):
+            initial_keys = (self._start.custom_metadata or {}).get(STATE_KEYS, [key])  # An earlier release listed none.
+            if key in initial_keys:
                 raise UnknownValueError(key, "a later invocation has replaced its initial value")
             raise StaleInputError(f"only a later invocation wrote the state key {key!r}")
-        is_default = write in self._before and self._run.sequence.find_sub_agent(write.author) is None
-        is_default &= "saga_status" not in write.actions.state_delta  # An `AgentTool` forwards a saga's outputs.
+        is_set_outside = write in self._events_before and self._run.sequence.find_sub_agent(write.author) is None
+        is_forwarded = "saga_status" in write.actions.state_delta  # An `AgentTool` forwards a saga's outputs.
+        is_default = is_set_outside and not is_forwarded
         value = write.actions.state_delta[key]
         if write.author == USER or is_default:
             return value
         if is_output or (self._stage is not None and key in (OWN_STEPS, WRITTEN)):
             raise StaleInputError(f"no agent wrote the state key {key!r} in this run")
-        if self._stage is not None and value and not self._is_unused(write, key, self._events[:start]):
+        if self._stage is not None and value and not self._is_unused(write, key, earlier):
             raise InvalidInputError(  # With a `KeyError`, `get` would send its default.
                 f"no agent wrote the state key {key!r} in this run, and its value may be another order's: "
                 "write it again, set it to None after each order, or keep it in a user: key"
@@ -353,22 +391,25 @@ class FreshState(Mapping[str, Any]):
 
     def _is_unused(self, write: Event, key: str, earlier: list[Event]) -> bool:
         """Return whether code outside the sequence wrote a value in an earlier turn, and each later saga was undone."""
-        since = [*dropwhile(lambda each: each is not write, earlier)]
+        since = list(dropwhile(lambda event: event is not write, earlier))
         is_plan = text_of(write) or any(getattr(agent, "output_key", None) == key for agent in self._agents)
         is_outside = bool(since) and self._run.sequence.find_sub_agent(write.author) is None
         # A saga that had begun by then may have written the value itself.
-        begun = _statuses(earlier[: len(earlier) - len(since) + 1])
+        write_index = len(earlier) - len(since)
+        begun = _statuses(earlier[: write_index + 1])
         later = _statuses(since)
         is_undone = all(status == "compensated" and saga_id not in begun for saga_id, status in later.items())
         return is_outside and not is_plan and is_undone
 
     def _source(self, key: str, event: Event | None) -> str | None:
         """Return the step whose response a key holds, if that response has sensitive fields."""
-        is_replayed = key + SOURCE in self._run.restarts.inputs.replayed
+        source_key = key + SOURCE
+        is_replayed = source_key in self._run.restarts.inputs.replayed
         if key.startswith("temp:") or (event is None and ":" in key) or is_replayed:
-            return cast("str | None", self._state.get(key + SOURCE))
-        write = _last_write(self._all, key + SOURCE)
-        return write.actions.state_delta[key + SOURCE] if write and event and event.author != USER else None
+            return cast("str | None", self._state.get(source_key))
+        write = _last_write(self._run_events, source_key)
+        is_from_agent = event and event.author != USER
+        return write.actions.state_delta[source_key] if write and is_from_agent else None
 
     @cached_property
     def _responses(self) -> dict[str, object]:
@@ -402,17 +443,24 @@ class FreshState(Mapping[str, Any]):
         Raises:
             StaleInputError: The key is `required`, and its value was not written for this run.
         """
-        events = self._phase if key in self._in_phase else self._whole if key in self._in_saga else self._all
+        if key in self._phase_outputs:
+            events = self._phase_events
+        elif key in self._saga_outputs:
+            events = self._saga_events
+        else:
+            events = self._run_events
+        is_input = events is self._run_events
         event = _last_write(events, key)
-        is_untracked = key.startswith("temp:") and key in self._state and _last_write(self._all, key) is None
+        is_untracked = key.startswith("temp:") and key in self._state and _last_write(self._run_events, key) is None
         if not required or is_untracked:  # A temp: key ends with its invocation.
             return event
-        if events is self._all and self._given.is_pending(self._start, key) and not _last_write(self._whole, key):
+        if is_input and self._given.is_pending(self._start, key) and not _last_write(self._saga_events, key):
             return event
         if key.startswith("temp:") and key not in self._state:
             raise StaleInputError(f"the state key {key!r} is not set, and ADK drops a temp: key at each pause")
         if event is None:
-            advice = ": to read an earlier turn's value, use request=" * (events is self._all and key in self._state)
+            has_earlier_value = is_input and key in self._state
+            advice = ": to read an earlier turn's value, use request=" if has_earlier_value else ""
             raise StaleInputError(f"no agent wrote the state key {key!r} in this run{advice}")
         if self._is_used(event, key):
             raise StaleInputError(f"{event.author} did not write the state key {key!r} again")
@@ -424,10 +472,15 @@ class FreshState(Mapping[str, Any]):
         Validators have already run on a step's response and on an agent's `output_schema`. They must not change the
         same value again. Anything else is returned as it is.
         """
-        for value, snapshot, source in self._sources:
-            path = _path_to(given, value) if canonical(value) == snapshot else None
-            if path is not None and type(found := source(path, given)) is request:
-                return found
+        for value, snapshot, find_original in self._sources:
+            if canonical(value) != snapshot:  # It was changed after it was read.
+                continue
+            path = _path_to(given, value)
+            if path is None:
+                continue
+            original = find_original(path, given)
+            if type(original) is request:
+                return original
         return given
 
     def _is_used(self, write: Event, key: str) -> bool:
@@ -438,28 +491,29 @@ class FreshState(Mapping[str, Any]):
         forwarded = changes.get(WRITTEN, {}).get(self._run.sequence.name, {})
         if key in forwarded and forwarded[key] == value_digest(changes.get(key)):
             return True  # The sequence's `AgentTool` has forwarded what an earlier order wrote.
-        events = self._all[next(number for number, event in enumerate(self._all) if event is write) + 1 :]
-        runs = [number for number, event in enumerate(events) if is_run_of(self._stage, event)]
-        if not runs:
+        write_index = next(number for number, event in enumerate(self._run_events) if event is write)
+        later = self._run_events[write_index + 1 :]
+        stage_runs = [number for number, event in enumerate(later) if is_run_of(self._stage, event)]
+        if not stage_runs:
             return False
         writer = self._root.find_agent(write.author)
         loops = {ancestor.name for ancestor in ancestors(self._stage) if is_loop(ancestor)}
-        if (
-            writer is not None
-            and writer is not self._stage
-            and any(ancestor.name in loops for ancestor in ancestors(writer))
-        ):
-            return True
-        return any(event.author == write.author != self._stage.name for event in events[runs[0] :])
+        if writer is not None and writer is not self._stage:
+            shares_loop = any(ancestor.name in loops for ancestor in ancestors(writer))
+            if shares_loop:
+                return True
+        since_first_run = later[stage_runs[0] :]
+        return write.author != self._stage.name and any(event.author == write.author for event in since_first_run)
 
 
 def _last_write(events: list[Event], key: str) -> Event | None:
     """Return the event that a key's value comes from. An event that only restores a value stands for its writer."""
     written = [event for event in reversed(events) if writes(event, key)]
-    last = next((event for event in reversed(events) if key in event.actions.state_delta), None)
+    last = last_change(events, key)
     if last and not writes(last, key):
-        value = value_digest(last.actions.state_delta[key])
-        written.sort(key=lambda each: value_digest(each.actions.state_delta.get(key)) != value)
+        restored = value_digest(last.actions.state_delta[key])
+        # The writers of the restored value come first, and the newest of them stays in front.
+        written.sort(key=lambda write: value_digest(write.actions.state_delta.get(key)) != restored)
     return next(iter(written), None)
 
 
@@ -474,9 +528,12 @@ def _is_changed(value: object, event: Event, key: str) -> bool:
 
 
 def _parts(value: Any) -> list[tuple[Any, Any]]:
+    """Return the keys and values of a dict, or the indexes and items of a list. Anything else has no parts."""
     if isinstance(value, dict):
         return list(cast("dict[str, object]", value).items())
-    return list(enumerate(cast("list[object]", value))) if isinstance(value, list) else []
+    if isinstance(value, list):
+        return list(enumerate(cast("list[object]", value)))
+    return []
 
 
 def _path_to(wanted: object, value: object) -> _Path | None:
@@ -490,9 +547,11 @@ def _path_to(wanted: object, value: object) -> _Path | None:
 
 
 def _child(parent: Any, place: tuple[int, Any]) -> Any:
+    """Follow one item of a `_Path` in the object that the JSON was made from."""
     number, key = place
     if parent.__class__ in (dict, list, tuple):
-        return list(parent.values() if parent.__class__ is dict else parent)[number]
+        children = parent.values() if parent.__class__ is dict else parent
+        return list(children)[number]
     names = {field.key: field.name for field in _payload_fields(parent)}
     return getattr(parent, names.get(key, str(key)), None)
 
@@ -504,6 +563,7 @@ def _payload_fields(value: object) -> tuple[PayloadField, ...]:
 
 
 def _responded(response: object, path: _Path, _given: object) -> object:
+    """Return the part of a step's response that a path leads to."""
     return reduce(_child, path, response)
 
 
@@ -517,9 +577,11 @@ def _planned(schema: Any, text: str, stored: object, path: _Path, given: object)
         _copy_generated(output, stored)
         part = reduce(_child, path, output)
         adapter = TypeAdapter(part.__class__)
-        whole = adapter.dump_python(part)
+        python_dump = adapter.dump_python(part)
         for is_json in (False, True):  # A session service may have stored the dict as JSON.
-            dump = unmasked(adapter.dump_python(part, mode="json"), whole, whole) if is_json else whole
+            dump = python_dump
+            if is_json:
+                dump = unmasked(adapter.dump_python(part, mode="json"), python_dump, python_dump)
             if canonical(_without_omitted(dump, given)) == canonical(without_excluded(given)):
                 return part
     return None
@@ -551,4 +613,5 @@ def is_run_of(stage: BaseAgent, event: Event) -> bool:
 
 
 def _nested(run: Run, ctx: InvocationContext) -> list[Event]:
+    """Return the events of the agents that tools have run in other sessions, if `ctx` is in such a session."""
     return [] if ctx.session is run.ctx.session else run.delegated
