@@ -26,18 +26,21 @@ class Groups:
 
     def __init__(self, sequence: BaseAgent, events: list[Event]) -> None:
         parents = list(ancestors(sequence))
-        self.agents = list(takewhile(lambda each: not is_custom(each), parents)) if any(map(is_custom, parents)) else []
+        self.agents: list[BaseAgent] = []
+        if any(map(is_custom, parents)):
+            self.agents = list(takewhile(lambda parent: not is_custom(parent), parents))
         self._events = events
         self._loops = [agent for agent in self.agents if is_loop(agent)]
-        children = zip(self.agents, [sequence, *self.agents], strict=False)
-        self._has_later = any(group.sub_agents[-1].name != child.name for group, child in children)
+        groups_with_child = zip(self.agents, [sequence, *self.agents], strict=False)
+        self._has_later = any(group.sub_agents[-1].name != child.name for group, child in groups_with_child)
+        """Whether a group has an agent that comes after the sequence."""
 
     def _since(self, record: Record) -> list[Event]:
-        return list(dropwhile(lambda each: each.id != record.start.id, self._events))
+        return list(dropwhile(lambda event: event.id != record.start.id, self._events))
 
     def loop_turns(self) -> int:
         """Return how often the outermost loop has ended."""
-        return sum(_ends(self._loops, event) for event in self._events)
+        return sum(1 for event in self._events if _ends(self._loops, event))
 
     def is_looping(self, record: Record) -> bool:
         """Return whether the outermost loop is still in the turn that began a saga."""
@@ -45,18 +48,19 @@ class Groups:
 
     def count_in_turn(self, record: Record, later: list[Record]) -> int:
         """Return how many of the `later` sagas began in the same turn of the outermost loop."""
-        turn = {event.id for event in takewhile(lambda each: not _ends(self._loops, each), self._since(record))}
-        return sum(other.start.id in turn for other in later)
+        turn = takewhile(lambda event: not _ends(self._loops, event), self._since(record))
+        event_ids = {event.id for event in turn}
+        return sum(1 for saga in later if saga.start.id in event_ids)
 
     def may_have_skipped(self, record: Record) -> bool:
         """Return whether this run may have ended a turn that had passed the sequence. No event marks a run's start."""
-        recent = takewhile(lambda each: each.author != USER, reversed(self._since(record)))
+        recent = takewhile(lambda event: event.author != USER, reversed(self._since(record)))
         return self._has_later and any(_ends(self.agents, event) for event in recent)
 
     def restart_in_turn(self, record: Record, callers: set[str]) -> list[Event]:
         """Return what the user and the `callers` wrote after a saga's outcome, and before the end of its turn."""
-        later = dropwhile(lambda each: each is not record.decision, self._since(record))
-        turn = takewhile(lambda each: not _ends(self.agents, each), later)
+        later = dropwhile(lambda event: event is not record.decision, self._since(record))
+        turn = takewhile(lambda event: not _ends(self.agents, event), later)
         return [event for event in turn if event.author in {USER, *callers}]
 
 

@@ -60,7 +60,8 @@ class OuterCall:
         if not (tools := calling_tools(ctx)):
             return None
         caller = tools[0]
-        if (event := call_event(caller) if caller.function_call_id else None) is None:
+        event = call_event(caller) if caller.function_call_id else None
+        if event is None:
             is_callback = isinstance(caller.node, BaseAgent | None)  # Nothing tells its runs apart.
             return None if is_callback else cls(sequence, ctx, caller, None, is_direct=False)
         calls = [call for call in event.get_function_calls() if call.id == caller.function_call_id]
@@ -70,24 +71,30 @@ class OuterCall:
     async def find_saga(self, client: SagaClient, open_saga: Callable[[str], OpenSaga]) -> tuple[str, Event | None]:
         """Return an unused saga id, or the id and the report of an earlier run's saga whose outcome must stand."""
         for earlier in self._forgotten():
-            if not earlier._entries() and (found := await earlier._search(client, open_saga))[1]:  # noqa: SLF001 - same class
-                return found
+            if earlier._entries():  # noqa: SLF001 - same class
+                continue  # This run has already gone through that call's sagas.
+            saga_id, report = await earlier._search(client, open_saga)  # noqa: SLF001 - same class
+            if report:
+                return saga_id, report
         return await self._search(client, open_saga)
 
     def _forgotten(self) -> list[OuterCall]:
         """Return the tool's earlier calls whose result the model does not see, those with equal arguments first."""
-        if (own := self.call) is None:
+        current = self.call
+        if current is None:
             return []
-        hidden = self._hidden()[1]
-        found = (
-            replace(
-                self, call=call, is_direct=self.is_direct and _is_equal(call, own), is_hidden=call.event.id in hidden
-            )
-            for call in tool_calls(self.caller.session.events)
-            if call.call.name == own.call.name and call.event.id != own.event.id
-            if call.event.id in hidden or (_origin(call) == _origin(own) and self._is_dropped(call))
-        )
-        return [] if own.event.id in hidden else sorted(found, key=lambda each: not each.is_direct)
+        _, hidden = self._hidden()
+        if current.event.id in hidden:
+            return []
+        forgotten: list[OuterCall] = []
+        for call in tool_calls(self.caller.session.events):
+            if call.call.name != current.call.name or call.event.id == current.event.id:
+                continue
+            is_hidden = call.event.id in hidden
+            if is_hidden or (_origin(call) == _origin(current) and self._is_dropped(call)):
+                is_direct = self.is_direct and _is_equal(call, current)
+                forgotten.append(replace(self, call=call, is_direct=is_direct, is_hidden=is_hidden))
+        return sorted(forgotten, key=lambda earlier: not earlier.is_direct)
 
     def _is_dropped(self, call: ToolCall) -> bool:
         """Return whether ADK has left an interrupted call out. A tool's concurrent runs of an agent look the same."""
@@ -95,7 +102,8 @@ class OuterCall:
 
     def _hidden(self) -> tuple[str, set[str]]:
         """Return an id of the restarts above the caller, and the ids of the events that they have hidden."""
-        restarts, hidden = hidden_events(ctx := self.caller.get_invocation_context())
+        ctx = self.caller.get_invocation_context()
+        restarts, hidden = hidden_events(ctx)
         failed = [event for events in failed_attempts(ctx).values() for event in events]
         return f"{restarts}:{len(failed)}", {event.id for event in (*hidden, *failed)}
 
@@ -114,13 +122,13 @@ class OuterCall:
             except SagaNotFoundError:
                 return saga_id, None
             async with open_saga(saga_id) as saga:
-                found = await read_saga(saga)
-                if found.state == Saga.STATE_RUNNING and not found.point_of_no_return_passed:
+                recorded = await read_saga(saga)
+                if recorded.state == Saga.STATE_RUNNING and not recorded.point_of_no_return_passed:
                     await saga.abort(_REPLAYED)
                 saga.detach()
             outcome = await client.handle(name, saga_id).wait()
             if not isinstance(outcome, Compensated) or (self._after(outcome) and not _was_interrupted(outcome)):
-                return saga_id, self._repeat_outcome(Steps(saga, found), outcome)
+                return saga_id, self._repeat_outcome(Steps(saga, recorded), outcome)
 
     def _repeat_outcome(self, steps: Steps, outcome: Outcome) -> Event:
         """Report the saga of an earlier run. Only the stages' outputs have survived its session."""
@@ -135,7 +143,8 @@ class OuterCall:
             if getattr(self.sequence, "reraise", False):
                 raise rollback_error(outcome)
             # A participant's message may quote a sensitive field. An abort's reason is already masked.
-            reason = outcome.reason if outcome.failure.step else outcome.failure.message or outcome.reason
+            message = "" if outcome.failure.step else outcome.failure.message
+            reason = message or outcome.reason
         after = self._after(outcome)
         state = recorded_outputs([*self.sequence.sub_agents, *after], steps, self.ctx) | outcome_state(outcome, reason)
         lost = f"{_PHASES.get(type(outcome))} of saga {outcome.saga_id} may not have finished: {_REPLAYED}"
@@ -144,7 +153,9 @@ class OuterCall:
         return _as_result(self.sequence, new_event(self.ctx, actions), text)
 
     def _after(self, outcome: Outcome) -> list[BaseAgent]:
-        return getattr(self.sequence, _PHASES.get(type(outcome), ""), [])
+        """Return the agents that follow an outcome. None follow a failed compensation."""
+        phase = _PHASES.get(type(outcome), "")
+        return getattr(self.sequence, phase, [])
 
     def _identity(self) -> str:
         caller = self.caller
@@ -154,7 +165,11 @@ class OuterCall:
 
     def _entries(self) -> dict[str, Any]:
         """Return where this run of the caller counts the call's sagas."""
-        attempt = self._hidden()[0] if self.call else self.caller.attempt_count
+        attempt: str | int
+        if self.call:
+            attempt, _ = self._hidden()
+        else:
+            attempt = self.caller.attempt_count
         key = f"amends:{self._identity()}:{attempt}:{self.is_hidden}"
         return self.caller.get_invocation_context().agent_states.setdefault(key, {})
 
@@ -177,14 +192,18 @@ def written_in_tool(sequence: BaseAgent, ctx: InvocationContext, events: list[Ev
     if not calling_tools(ctx):
         return {}
     changes = (event.actions.state_delta for event in events if event.author != sequence.name)
-    own = {key: value_digest(value) for change in changes for key, value in change.items()}
-    earlier: dict[str, Any] = ctx.session.state.get(WRITTEN) or {}
-    return {WRITTEN: {**earlier, sequence.name: {**earlier.get(sequence.name, {}), **own}}} if own else {}
+    digests = {key: value_digest(value) for change in changes for key, value in change.items()}
+    if not digests:
+        return {}
+    by_sequence: dict[str, Any] = ctx.session.state.get(WRITTEN) or {}
+    merged = {**by_sequence.get(sequence.name, {}), **digests}
+    return {WRITTEN: {**by_sequence, sequence.name: merged}}
 
 
 def result_for_schema(sequence: BaseAgent, ctx: InvocationContext, events: list[Event], rollback: str) -> Event | None:
     """Return a last event for an `AgentTool`, which raises unless the last text fits the last agent's schema."""
-    if not (calling_tools(ctx) and (author := _schema_author(sequence))):
+    author = _schema_author(sequence) if calling_tools(ctx) else ""
+    if not author:
         return None
     if rollback:
         return _as_result(sequence, new_event(ctx, partial=True), rollback)

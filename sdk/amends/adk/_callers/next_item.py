@@ -19,6 +19,8 @@ from amends.adk._restarts.turn_inputs import TEXT, value_digest, value_text
 from amends.adk._stale_input import instruction_keys
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from google.adk.agents.base_agent import BaseAgent
     from google.adk.events import Event
 
@@ -58,15 +60,19 @@ class NextItem:
         self._sagas = sagas
         self._saga = saga
         self._is_declared = getattr(sequence, "resume", None) == "rerun"
-        self._outside = outside = [event for event in events if sequence.find_agent(event.author) is None]
-        self._before = _before(events, saga.start, outside)
-        self._since = _after(events, sagas[-1].start, outside)
-        self._later = _after(events, sagas[-1].decision, outside)
-        inside = (event for event in events if sequence.find_agent(event.author))
-        self._used = instruction_keys(sequence.sub_agents).union(*map(_read, inside))
+        self._outside = [event for event in events if sequence.find_agent(event.author) is None]
+        """The events of the user and of the agents outside the sequence. The next three lists are parts of it."""
+        self._before_saga = _before(events, saga.start, self._outside)
+        self._since_last_start = _after(events, sagas[-1].start, self._outside)
+        self._after_last_outcome = _after(events, sagas[-1].decision, self._outside)
+        self._used = instruction_keys(sequence.sub_agents)
+        """The state keys that the sequence's instructions name, or that its events list as read."""
+        for event in events:
+            if sequence.find_agent(event.author):
+                self._used.update((event.custom_metadata or {}).get(READ, ()))
         self._changed = {key for key in self._used if self._has_changed(key)}
         has_model = any(isinstance(descendant, LlmAgent) for descendant in descendants(sequence.sub_agents))
-        if has_model and self._text(self._before) and self._text(self._since) and self._is_new(TEXT):
+        if has_model and self._text(self._before_saga) and self._text(self._since_last_start) and self._is_new(TEXT):
             self._changed.add(TEXT)
 
     def is_due(self) -> bool:
@@ -76,17 +82,22 @@ class NextItem:
             return False
         if any(self._is_stable(key) for key in keys):
             return True
-        for number, event in enumerate(self._later):
-            for position in (key for key in event.actions.state_delta if self._has_moved(key, event)):
-                given = (key for key in keys if self._is_given_in(key, self._later[number + 1 :]))
+        for number, event in enumerate(self._after_last_outcome):
+            positions = (key for key in event.actions.state_delta if self._has_moved(key, event))
+            for position in positions:
+                following = self._after_last_outcome[number + 1 :]
+                given = (key for key in keys if self._is_given_in(key, following))
                 if position in keys or any(map(self._is_new, given)):
                     return True
         return False
 
     def is_unclear(self) -> bool:
         """Return whether the callers have changed a value that the saga has used, in any run."""
-        written = {key for event in self._outside if event.author in self._callers for key in event.actions.state_delta}
-        keys = self._used & written if self._saga.ended else filter(self._is_from_callers, self._changed)
+        keys: Iterable[str]
+        if self._saga.ended:
+            keys = self._used & self._written_by_callers()
+        else:
+            keys = (key for key in self._changed if self._is_from_callers(key))
         return any(self._given.has_changed(self._saga.start, key) for key in keys)
 
     def replaced(self) -> set[str]:
@@ -104,10 +115,12 @@ class NextItem:
         if not self._saga.ended:
             keys = keys & self.replaced()
         elif self._is_declared:
-            given = (key for key in keys if key == TEXT or not self._last(key, self._since) or self._has_given(key))
+            given = (key for key in keys if key == TEXT or not self._has_new_writer(key))
             keys = {key for key in given if self._is_from_callers(key) and self._is_new(key)}
+        if not keys:
+            return ""
         names = ", ".join("its text" if key == TEXT else repr(key) for key in sorted(keys))
-        return names and (
+        return (
             f"the agent above {self._sequence.name} started again with another value of {names} than saga "
             f"{self._saga.saga_id} has used, so it may mean that saga or a new one: {advice}"
         )
@@ -116,60 +129,78 @@ class NextItem:
         """Return why a run's first entry cannot pass the saga: a loop may be at a later, equal item. Or return ""."""
         if self._is_declared or not self._sagas[-1].ended or self._has_unused_answer():
             return ""
-        keys = {key for event in self._outside if event.author in self._callers for key in event.actions.state_delta}
-        keys -= self._used  # `is_due` and `refusal` judge these.
+        keys = self._written_by_callers() - self._used  # `is_due` and `refusal` judge the used ones.
         steps = len(self._sagas) - self._sagas.index(self._saga)
-        names = ", ".join(repr(key) for key in sorted(keys) if self._given.has_stepped(self._saga.start, key, steps))
-        return names and (
+        positions = [key for key in sorted(keys) if self._given.has_stepped(self._saga.start, key, steps)]
+        if not positions:
+            return ""
+        names = ", ".join(map(repr, positions))
+        return (
             f"the agent above {self._sequence.name} started again, and {names} may be a position past saga "
             f"{self._saga.saga_id}, so it may mean that saga or a new one: {ADVICE}"
         )
+
+    def _written_by_callers(self) -> set[str]:
+        return {key for event in self._outside if event.author in self._callers for key in event.actions.state_delta}
 
     def _has_changed(self, key: str) -> bool:
         """Return whether a key has another value as input. A later agent, for example, may just have cleared it."""
         if not self._given.has_changed(self._saga.start, key):
             return False
         if not self._given.is_stored(key):
-            is_credential = key.startswith("temp:") and not self._last(key, self._since)
+            is_credential = key.startswith("temp:") and not self._last_write(key, self._since_last_start)
             return not is_credential and self._given.is_unstored(self._saga.start, key)
-        last = self._last(key, self._since)
+        last = self._last_write(key, self._since_last_start)
         return last is not None and (last.author in self._callers or self._has_given(key))
 
     def _has_unused_answer(self) -> bool:
         """Return whether an agent after the last saga has paused, and the callers have not yet returned to it."""
-        events = [event for event in self._later if not is_parallel(event.branch, self._saga.start.branch)]
+        events = [event for event in self._after_last_outcome if not is_parallel(event.branch, self._saga.start.branch)]
         for number, question in enumerate(events):
-            resumed = dropwhile(lambda each: each.author != USER, events[number:])
+            resumed = dropwhile(lambda event: event.author != USER, events[number:])
             if question.long_running_tool_ids and all(event.author != question.author for event in resumed):
                 return True
         return False
 
     def _is_given_in(self, key: str, events: list[Event]) -> bool:
-        return bool(self._text(events) if key == TEXT else self._last(key, events) or not self._given.is_stored(key))
+        """Return whether these events may have given a key its value. An unstored value may date from any time."""
+        if key == TEXT:
+            return bool(self._text(events))
+        return self._last_write(key, events) is not None or not self._given.is_stored(key)
 
     def _has_given(self, key: str) -> bool:
         """Return whether a key's last writer also wrote it for the saga."""
-        earlier = self._last(key, self._before)
-        last = self._last(key, self._since)
+        earlier = self._last_write(key, self._before_saga)
+        last = self._last_write(key, self._since_last_start)
         return bool(earlier and last and earlier.author == last.author)
 
+    def _has_new_writer(self, key: str) -> bool:
+        """Return whether a key was written since the last saga began, and not by its writer for this saga."""
+        return self._last_write(key, self._since_last_start) is not None and not self._has_given(key)
+
     def _is_from_callers(self, key: str) -> bool:
-        last = self._last(key, self._since) if key != TEXT and self._given.is_stored(key) else None
+        if key == TEXT or not self._given.is_stored(key):
+            return True
+        last = self._last_write(key, self._since_last_start)
         return last is None or last.author in self._callers
 
     def _is_stable(self, key: str) -> bool:
         """Return whether the callers gave one value both before and after a pause, so that no run generated it."""
-        runs = [set[str]()]
-        for event in self._later:
-            if event.author == USER:
-                runs.append(set())
-            elif event.author in self._callers and (text_of(event) if key == TEXT else writes(event, key)):
-                runs[-1].add(value_digest(self._value(key, [event])))
-        return value_digest(self._now(key)) in runs[-1].intersection(set[str]().union(*runs[:-1]))
+        earlier_runs = set[str]()
+        this_run = set[str]()
+        for event in self._after_last_outcome:
+            if event.author == USER:  # An answer starts the next run.
+                earlier_runs |= this_run
+                this_run = set[str]()
+            elif event.author in self._callers:
+                gives_value = text_of(event) if key == TEXT else writes(event, key)
+                if gives_value:
+                    this_run.add(value_digest(self._value(key, [event])))
+        return value_digest(self._now(key)) in this_run & earlier_runs
 
     def _has_moved(self, key: str, event: Event) -> bool:
         """Return whether an event sets the index of the next item, or moves one item into or out of a list."""
-        if event.author not in self._callers or event is not self._last(key, self._later):
+        if event.author not in self._callers or event is not self._last_write(key, self._after_last_outcome):
             return False
         value = event.actions.state_delta[key]
         size = self._given.size_at(self._sagas[-1].start, key)
@@ -181,36 +212,39 @@ class NextItem:
     def _is_new(self, key: str, generated: re.Pattern[str] = _GENERATED) -> bool:
         """Return whether a value differs from the saga's in more than a time or an id."""
         new = value_text(self._now(key))
-        old = self._value(key, self._before)
+        old = self._value(key, self._before_saga)
         if key != TEXT and self._given.is_unstored(self._saga.start, key):  # Only its digest is known.
             return not generated.search(new)
         return generated.sub("", new) != generated.sub("", value_text(old))
 
     def _now(self, key: str) -> object:
-        return self._text(self._since) if key == TEXT else self._given.value(key)
+        return self._text(self._since_last_start) if key == TEXT else self._given.value(key)
 
     def _value(self, key: str, events: list[Event]) -> object:
         if key == TEXT:
             return self._text(events)
-        return last.actions.state_delta.get(key) if (last := self._last(key, events)) else None
+        last = self._last_write(key, events)
+        return last.actions.state_delta.get(key) if last else None
 
     def _text(self, events: list[Event]) -> str:
-        return next(
-            (text_of(event) for event in reversed(events) if event.author in self._callers and text_of(event)), ""
-        )
+        """Return the callers' last text in these events, or ""."""
+        texts = (text_of(event) for event in reversed(events) if event.author in self._callers)
+        return next(filter(None, texts), "")
 
-    def _last(self, key: str, events: list[Event]) -> Event | None:
+    def _last_write(self, key: str, events: list[Event]) -> Event | None:
         return next((event for event in reversed(events) if writes(event, key)), None)
 
 
-def _read(event: Event) -> list[str]:
-    return list((event.custom_metadata or {}).get(READ, ()))
-
-
 def _before(events: list[Event], end: Event, kept: list[Event]) -> list[Event]:
-    ids = {event.id for event in takewhile(lambda each: each.id != end.id, events)}
+    """Return those of `kept` that come before `end` in `events`."""
+    earlier = takewhile(lambda event: event.id != end.id, events)
+    ids = {event.id for event in earlier}
     return [event for event in kept if event.id in ids]
 
 
 def _after(events: list[Event], start: Event | None, kept: list[Event]) -> list[Event]:
-    return kept[len(_before(events, start, kept)) :] if start else []
+    """Return those of `kept` that do not come before `start` in `events`, or none without a `start`."""
+    if start is None:
+        return []
+    earlier_count = len(_before(events, start, kept))
+    return kept[earlier_count:]

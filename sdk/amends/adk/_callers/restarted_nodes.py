@@ -23,13 +23,15 @@ def hidden_events(ctx: InvocationContext) -> tuple[str, list[Event]]:
     inputs = [event for event in events if event.author == USER and not event.invocation_id and event.node_info.path]
     restarts = ""
     hidden = list["Event"]()
-    for given in (event for event in inputs if _is_below(ctx.node_path, ctx.branch, event)):
-        is_shared = (
-            sum((event.node_info.path, event.branch) == (given.node_info.path, given.branch) for event in inputs) > 1
-        )
+    for given in inputs:
+        if not _is_below(ctx.node_path, ctx.branch, given):
+            continue
+        place = (given.node_info.path, given.branch)
+        inputs_here = [event for event in inputs if (event.node_info.path, event.branch) == place]
+        is_shared = len(inputs_here) > 1
         if not is_shared and (earlier := _earlier_run(events, given)):
-            restarts = restarts + given.id
-            hidden = hidden + earlier
+            restarts += given.id
+            hidden += earlier
     return restarts, hidden
 
 
@@ -42,12 +44,13 @@ def _earlier_run(events: list[Event], given: Event) -> list[Event]:
     end = [event.id for event in events].index(given.id)
     path = given.node_info.path
     start = 0
-    calls = (
+    open_calls = (
         call.event for call in tool_calls(events[:end]) if not call.responded and call.event.branch == given.branch
     )
-    if tools := {call.id for call in calls if path.startswith(f"{call.node_info.path}/")}:
-        own = (event for event in events if event.node_info.path == path and event.author != USER and event.content)
-        bounds = tools | {event.id for event in own if event.is_final_response() and not event.error_code}
+    calls_above = {event.id for event in open_calls if path.startswith(f"{event.node_info.path}/")}
+    if calls_above:  # A tool runs the node. This run follows that tool's call, or the node's last final response.
+        replies = (event for event in events if event.node_info.path == path and event.author != USER and event.content)
+        bounds = calls_above | {event.id for event in replies if event.is_final_response() and not event.error_code}
         start = max(number for number, event in enumerate(events, 1) if event.id in bounds)
     return [event for event in events[start:end] if _is_below(event.node_info.path, event.branch, given)]
 
@@ -56,15 +59,16 @@ def failed_attempts(ctx: InvocationContext) -> dict[str, list[Event]]:
     """Return the events of the earlier attempts of each node that is being retried above a context, by its path."""
     nodes = [*nodes_above(ctx), *(caller for caller in CALLERS.get() if caller.session is ctx.session)]
     for node in nodes:  # The list grows.
-        nodes += [node.parent_ctx] if node.parent_ctx and node.parent_ctx not in nodes else []
+        if node.parent_ctx and node.parent_ctx not in nodes:
+            nodes.append(node.parent_ctx)
     events = [event for event in ctx.session.events if event.invocation_id == ctx.invocation_id]
-    found = dict[str, list["Event"]]()
-    for path in (node.node_path for node in nodes if node.attempt_count > 1):
+    attempts = dict[str, list["Event"]]()
+    retried_paths = (node.node_path for node in nodes if node.attempt_count > 1)
+    for path in retried_paths:
         errors = (number for number, event in enumerate(events) if event.error_code and event.node_info.path == path)
-        found[path] = [
-            event for event in events[: max(errors, default=0)] if is_within(event.node_info.path, path, "/")
-        ]
-    return found
+        last_error = max(errors, default=0)
+        attempts[path] = [event for event in events[:last_error] if is_within(event.node_info.path, path, "/")]
+    return attempts
 
 
 def forgotten_sagas(ctx: InvocationContext, name: str, *, is_called: bool) -> tuple[Record | None, list[Record]]:
@@ -73,16 +77,17 @@ def forgotten_sagas(ctx: InvocationContext, name: str, *, is_called: bool) -> tu
     if not hidden:
         return None, []
     events = [event for event in ctx.session.events if event.invocation_id == ctx.invocation_id]
-    ids = {event.id for event in hidden}
+    hidden_ids = {event.id for event in hidden}
     calls = tool_calls(events)
-    own = next((call for call in reversed(calls) if is_under_call(ctx.branch, call.call.id)), None)
-    if own is None or own.event.id in ids:  # ADK replays that call, which finds its sagas itself.
+    current = next((call for call in reversed(calls) if is_under_call(ctx.branch, call.call.id)), None)
+    if current is None or current.event.id in hidden_ids:  # ADK replays that call, which finds its sagas itself.
         return None, []
     passed = ctx.agent_states.setdefault(f"amends:{name}:{restarts}", {})
     left = list["Record"]()
-    for call in (call for call in calls if call.event.id in ids):
+    hidden_calls = (call for call in calls if call.event.id in hidden_ids)
+    for call in hidden_calls:
         sagas = [record for record in records(events, name) if is_under_call(record.start.branch, call.call.id)]
-        is_equal = is_called and (call.call.name, call.call.args) == (own.call.name, own.call.args)
+        is_equal = is_called and (call.call.name, call.call.args) == (current.call.name, current.call.args)
         if is_equal and len(sagas) == 1 and sagas[0].ended and sagas[0].saga_id not in passed:
             passed[sagas[0].saga_id] = True
             return sagas[0], []

@@ -52,7 +52,8 @@ def outcome_state(outcome: Outcome, reason: str) -> dict[str, Any]:
 def results_in(node: object, events: Iterable[Event]) -> dict[str, Any]:
     """Return the status and the outputs that a node's events have stored."""
     agents = [node, *getattr(node, "after_commit", ()), *getattr(node, "after_rollback", ())]
-    keys = {*RESULT_KEYS, "saga_after_error", *output_keys(agent for agent in agents if isinstance(agent, BaseAgent))}
+    outputs = output_keys(agent for agent in agents if isinstance(agent, BaseAgent))
+    keys = {*RESULT_KEYS, "saga_after_error", *outputs}
     return {key: value for event in events for key, value in event.actions.state_delta.items() if key in keys}
 
 
@@ -61,7 +62,8 @@ def show_results(ctx: InvocationContext, name: str, results: dict[str, Any]) -> 
     if "saga_status" not in results:
         return
     _show(ctx, {"saga_after_error": None} | results)
-    if (caller := current_caller()) and caller.session is ctx.session:  # A node can start a runner of its own.
+    caller = current_caller()
+    if caller and caller.session is ctx.session:  # A node can start a runner of its own.
         _REPORTED.get().append((name, results))
 
 
@@ -77,8 +79,12 @@ def _show_skipped(caller: Context, node: object, name: str, events: list[Event])
     if _has_saga(events):
         show_results(ctx, name, results_in(node, events))
     changes = {key: value for event in events for key, value in event.actions.state_delta.items()}
-    if changes := {key: changes[key] for result in shown_results(ctx) for key in result.keys() & changes.keys()}:
-        _show(ctx, changes)
+    changed_results: dict[str, Any] = {}
+    for shown in shown_results(ctx):
+        for key in shown.keys() & changes.keys():
+            changed_results[key] = changes[key]
+    if changed_results:
+        _show(ctx, changed_results)
 
 
 def _has_saga(events: list[Event]) -> bool:
@@ -86,10 +92,10 @@ def _has_saga(events: list[Event]) -> bool:
 
 
 def _events_at(caller: Context, name: str, run_id: object) -> list[Event]:
+    """Return this invocation's events at and below one run of a node that the caller has started."""
+    path = f"{caller.node_path}/{name}{ID_MARK}{run_id}"
     events = (event for event in caller.session.events if event.invocation_id == caller.invocation_id)
-    return [
-        event for event in events if is_within(event.node_info.path, f"{caller.node_path}/{name}{ID_MARK}{run_id}", "/")
-    ]
+    return [event for event in events if is_within(event.node_info.path, path, "/")]
 
 
 def _count_run(caller: Context, name: str) -> int:
@@ -110,14 +116,16 @@ def _used_by_tool(caller: Context, node: object, name: str) -> list[Event]:
 
     ADK gives all of a tool's runs one path. A sequence that the tool runs itself has a branch from `on_call_branch`.
     """
-    if (tool := _calling_tool(caller)) is None or (is_sequence(node) and tool is caller):
+    tool = _calling_tool(caller)
+    if tool is None or (is_sequence(node) and tool is caller):
         return []
     is_repeat = _count_run(tool, f"{caller.node_path}/{name}") > 1
     events = _events_at(caller, name, 1)
     if not (_has_saga(events) or (CURRENT.get() and events and isinstance(node, Workflow))):
         return []
-    later = dropwhile(lambda each: each.id != events[-1].id, caller.session.events)
-    answered = {one.id for event in later if event.author == tool.agent_name for one in event.get_function_responses()}
+    later = dropwhile(lambda event: event.id != events[-1].id, caller.session.events)
+    agent_events = (event for event in later if event.author == tool.agent_name)
+    answered = {response.id for event in agent_events for response in event.get_function_responses()}
     # A call that has asked for a confirmation has a response too, and ADK replays it.
     is_new_call = answered and not (tool.tool_confirmation and tool.function_call_id in answered)
     return events if is_repeat or is_new_call else []
@@ -125,8 +133,10 @@ def _used_by_tool(caller: Context, node: object, name: str) -> list[Event]:
 
 def _check_ran(caller: Context, name: str, used: list[Event]) -> None:
     """Raise `AmendsError` if a node has stored nothing but its end, because ADK took its run for an earlier one."""
-    added = _events_at(caller, name, 1)[len(used) :] if used else []
-    if used and not any(event.content or event.actions.state_delta or event.custom_metadata for event in added):
+    if not used:
+        return
+    added = _events_at(caller, name, 1)[len(used) :]
+    if not any(event.content or event.actions.state_delta or event.custom_metadata for event in added):
         raise AmendsError(
             f"ADK skipped the node {name}, because a tool has already run it in this invocation: "
             "let the tool run the SagaSequence itself, or give each run a run_id"
@@ -140,7 +150,8 @@ async def watch_node(caller: Context, node: Any, run_id: object, run_node: Calla
     if not (run_id or _calling_tool(caller)) and caller.attempt_count == 1:
         run_id = _count_run(caller, name)  # ADK's number. A tool's nodes and those of a retry have others.
     callers_token = CALLERS.set((caller, *CALLERS.get()))
-    reported_token = _REPORTED.set(reported := list[tuple[str, dict[str, Any]]]())
+    reported: list[tuple[str, dict[str, Any]]] = []
+    reported_token = _REPORTED.set(reported)
     try:
         output = await run_node()
     except BaseException as error:
@@ -150,7 +161,9 @@ async def watch_node(caller: Context, node: Any, run_id: object, run_node: Calla
     finally:
         CALLERS.reset(callers_token)
         _REPORTED.reset(reported_token)
-        for sequence, results in reported[-1:]:  # A node around the sequence may have changed its outputs since.
+        if reported:
+            sequence, results = reported[-1]
+            # A node around the sequence may have changed its outputs since.
             kept = {key: result for key, result in results.items() if sequence == name or key.startswith("saga_")}
             show_results(caller.get_invocation_context(), sequence, kept)
     _check_ran(caller, name, used)

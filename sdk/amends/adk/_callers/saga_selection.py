@@ -72,10 +72,13 @@ def on_call_branch(ctx: InvocationContext, name: str) -> InvocationContext:
     begun = [record for record in records(ctx.session.events, name) if record.start.invocation_id == ctx.invocation_id]
     if any(not record.ended and GIVEN not in (record.start.custom_metadata or {}) for record in begun):
         return ctx  # An earlier release began it on the tool's branch.
-    event, call = call_event(tool), tool.function_call_id  # Providers can reuse the id of a call.
-    entries = ctx.agent_states.setdefault(key := f"amends:{name}:{event.id if event else ''}:{call}", {})
+    call_id = tool.function_call_id
+    event = call_event(tool)  # Providers can reuse the id of a call.
+    event_id = event.id if event else ""
+    key = f"amends:{name}:{event_id}:{call_id}"
+    entries = ctx.agent_states.setdefault(key, {})
     entries["count"] = entries.get("count", 0) + 1
-    segment = f"{name}_{digest(key, entries['count'])[:8]}{ID_MARK}{call}"
+    segment = f"{name}_{digest(key, entries['count'])[:8]}{ID_MARK}{call_id}"
     return ctx.model_copy(update={"branch": ".".join(filter(None, [tool.branch, segment]))})
 
 
@@ -83,10 +86,24 @@ def _given(record: Record) -> dict[str, Any]:
     return cast("dict[str, Any]", (record.start.custom_metadata or {}).get(GIVEN, {}))
 
 
+def _digests_at_start(record: Record) -> dict[str, str]:
+    """Return the digests of the values with which a saga began."""
+    return cast("dict[str, str]", _given(record).get("digests", {}))
+
+
+def _count_equal(began: dict[str, str], now: dict[str, str], keys: set[str]) -> int:
+    """Return how many of the keys have the value with which a saga began."""
+    if not began:  # An earlier release recorded no input, so its sagas fit any.
+        return len(keys)
+    return sum(1 for key in keys if began.get(key) == now[key])
+
+
 def _digests_in(events: list[Event]) -> dict[str, str]:
     """Return the digests of the state changes and of the last text."""
     changes = {key: value for event in events for key, value in event.actions.state_delta.items()}
-    changes |= [(TEXT, text) for text in map(text_of, events) if text]
+    for event in events:
+        if text := text_of(event):
+            changes[TEXT] = text
     return {key: value_digest(value) for key, value in changes.items()}
 
 
@@ -112,14 +129,20 @@ class Place:
         self.doubt = ""
         self.refusal = ""
         nodes = [segment.partition(ID_MARK)[0] for segment in ctx.node_path.split("/")] if ctx.node_path else []
-        self._node = next((agent for agent in (sequence, *ancestors(sequence)) if [agent.name] == nodes[-1:]), None)
+        outermost = nodes[0] if nodes else None
+        innermost = nodes[-1] if nodes else None
+        self._node = next((agent for agent in (sequence, *ancestors(sequence)) if agent.name == innermost), None)
+        """The agent that ADK runs as a node: the sequence, one of its parents, or None."""
         self.is_node = self._node is sequence
         self._position = set[str]()
+        """The state keys that `_choose` has taken for the position of a loop above the sequence."""
         tool = tool_above(node_of(ctx))
         self.is_called = tool is not None and (ctx.branch or "").endswith(f"{ID_MARK}{tool.function_call_id}")
         self._is_in_tool = any(node.function_call_id for node in nodes_above(ctx))
         # Behind a transfer, ADK resumes a node under another path, so only a workflow's paths identify a run.
-        self._path = ctx.node_path or "" if nodes[:1] != [sequence.root_agent.name] and not self.is_called else ""
+        self._path = ""
+        if outermost != sequence.root_agent.name and not self.is_called:
+            self._path = ctx.node_path or ""
         self._active = active_events(ctx.session.events)
         inline = self._inline_path()
         self._path = inline or self._path
@@ -138,7 +161,8 @@ class Place:
         while path not in begun and node_name(path) in names:
             path = path.rpartition("/")[0]
         parent = self._sequence.root_agent.find_agent(node_name(path))
-        return path if path != self._path and path in begun and isinstance(parent, LlmAgent) else ""
+        is_inline = path != self._path and path in begun and isinstance(parent, LlmAgent)
+        return path if is_inline else ""
 
     @cached_property
     def given(self) -> Given:
@@ -157,11 +181,15 @@ class Place:
     def _calling_path(self) -> str:
         """Return the path of the node whose code has started the sequence with `run_node`, or ""."""
         parent = next(iter(nodes_above(self._ctx)), None)
-        return parent.node_path if parent and not isinstance(parent.node, Workflow | BaseAgent | None) else ""
+        if parent and not isinstance(parent.node, Workflow | BaseAgent | None):
+            return parent.node_path
+        return ""
 
     def check_retry(self) -> None:
         """Raise `AmendsError` if the retry of a node above asks for a saga that a failed attempt has committed."""
-        for path, events in () if self.records else failed_attempts(self._ctx).items():
+        if self.records:
+            return
+        for path, events in failed_attempts(self._ctx).items():
             for record in records(events, self._sequence.name):
                 read = (record.decision.custom_metadata or {}).get(READ, ()) if record.decision else ()
                 used = instruction_keys(self._sequence.sub_agents).union(read) - self._own_keys()
@@ -191,7 +219,11 @@ class Place:
             return "ADK cannot resume a live session"
         if not self._ctx.is_resumable:
             return "the app is not resumable"
-        node = self._node if self._path else self._sequence if self._ctx.node_path else None
+        node: BaseAgent | None = None
+        if self._path:
+            node = self._node
+        elif self._ctx.node_path:
+            node = self._sequence
         if node is not None and not node.rerun_on_resume:
             return f"the node {node.name} lacks rerun_on_resume=True"
         return self.router_problem()
@@ -201,7 +233,7 @@ class Place:
         router = self._node
         if self.is_node or not isinstance(router, LlmAgent) or router.mode != "single_turn":
             return ""
-        between = [*takewhile(lambda each: each is not router, ancestors(self._sequence))]
+        between = list(takewhile(lambda agent: agent is not router, ancestors(self._sequence)))
         if any(router.parent_agent or isinstance(agent, LlmAgent) for agent in between):
             return (
                 f"ADK cannot resume {self._sequence.name} through {between[-1].name} under the single-turn agent "
@@ -211,23 +243,26 @@ class Place:
 
     def enter(self) -> Record | None:
         """Return the saga that this run continues or has already ended, or None if it needs a new one."""
-        found = self.records
+        sagas = self.records
         ctx = self._ctx
-        if not (ctx.is_resumable or ctx.node_path):  # A retry of the invocation passes the sagas that it committed.
-            committed = [record for record in found if record.ended and record.is_committed]
+        can_resume = ctx.is_resumable or ctx.node_path
+        if not can_resume:  # A retry of the invocation passes the sagas that it committed.
+            committed = [record for record in sagas if record.ended and record.is_committed]
             count = self._count_entry("")
             if count < len(committed):
                 return committed[count]
-        if self.is_node or not (ctx.is_resumable or ctx.node_path):
-            return found[-1] if found and not self._runs_again(found[-1]) else None
+        if self.is_node or not can_resume:
+            if sagas and not self._runs_again(sagas[-1]):
+                return sagas[-1]
+            return None
         # A resumed parent calls the sequence again, from its last recorded state or, in a node, from its start.
-        found, since = self._since_state_of(list(ancestors(self._sequence)))
+        sagas, since = self._since_state_of(list(ancestors(self._sequence)))
         if self._callers() and not self._is_entered_by_runner():
-            return self._enter_from_code(found)
+            return self._enter_from_code(sagas)
         count = self._count_entry(since)
-        if found and not found[-1].ended:
-            return found[-1]
-        return found[count] if count < len(found) else None
+        if sagas and not sagas[-1].ended:
+            return sagas[-1]
+        return sagas[count] if count < len(sagas) else None
 
     def _is_entered_by_runner(self) -> bool:
         """Return whether ADK has brought an answer straight here. It skips a root that has recorded no state."""
@@ -240,15 +275,17 @@ class Place:
         """Return the sagas that began after the last `agent_state` of these agents, and the id of its event."""
         ctx = self._ctx
         names = {parent.name for parent in parents}
-        found = self.records
+        sagas = self.records
         since = ""
-        for number, event in enumerate([] if ctx.node_path else self._active):
+        if ctx.node_path:  # In a node, a resumed parent runs again from its start.
+            return sagas, since
+        for number, event in enumerate(self._active):
             is_parent = event.invocation_id == ctx.invocation_id and event.author in names
             if is_parent and event.actions.agent_state is not None:
-                later = {event.id for event in self._active[number:]}
-                found = [record for record in found if record.start.id in later]
+                later = {later_event.id for later_event in self._active[number:]}
+                sagas = [record for record in sagas if record.start.id in later]
                 since = event.id
-        return found, since
+        return sagas, since
 
     def _enter_from_code(self, recent: list[Record]) -> Record | None:
         """Choose the saga for a custom agent, which may have started again from the top or midway.
@@ -257,59 +294,67 @@ class Place:
         of its items, so their states do not show which item this is.
         """
         groups = Groups(self._sequence, self._invocation())
-        found, since = self._since_state_of(list(ancestors(self._sequence))[len(groups.agents) :])
+        outer_parents = list(ancestors(self._sequence))[len(groups.agents) :]
+        sagas, since = self._since_state_of(outer_parents)
         entries = self._entries(since)
         turns = groups.loop_turns()
-        first: int = entries.get("count", 0)
-        if first and found[first:] and entries.get("turns") != turns:  # A resumed loop had fewer iterations left.
-            first += groups.count_in_turn(found[first - 1], found[first:])
-        chosen = len(found) if found and found[-1].ended else max(len(found) - 1, 0)
-        taken = self._count_dequeued(found[first:])
-        if left := found[first + taken :]:
-            number, is_guess = self._choose(
-                left, None if first else [record for record in recent if record in left], groups
-            )
-            chosen = first + taken + number
+        passed: int = entries.get("count", 0)  # The number of sagas that this run's earlier entries have passed.
+        if passed and sagas[passed:] and entries.get("turns") != turns:  # A resumed loop had fewer iterations left.
+            passed += groups.count_in_turn(sagas[passed - 1], sagas[passed:])
+        is_last_open = sagas and not sagas[-1].ended
+        chosen = len(sagas) - 1 if is_last_open else len(sagas)  # An index past the end stands for a new saga.
+        dequeued = self._count_dequeued(sagas[passed:])
+        if left := sagas[passed + dequeued :]:
+            recent_left = None if passed else [record for record in recent if record in left]
+            number, is_guess = self._choose(left, recent_left, groups)
+            chosen = passed + dequeued + number
             if number < len(left) and _given(left[number]):
-                item = NextItem(self._sequence, self.given, self._invocation(), self._callers(), found, left[number])
+                item = NextItem(self._sequence, self.given, self._invocation(), self._callers(), sagas, left[number])
                 if item.is_due():
-                    chosen = len(found)
+                    chosen = len(sagas)
                     is_guess = True
                 else:
                     self.refusal = self.refusal or item.refusal()
                     self.given.replaced = item.replaced()
-                    self.refusal = self.refusal or ("" if first else item.skipped_position())
+                    if not (passed or self.refusal):
+                        self.refusal = item.skipped_position()
                     is_guess |= item.is_unclear()
             entries["is_guess"] = entries.get("is_guess", is_guess)
             entries["position"] = self._position
-        elif self._has_stood_still(entries.get("position", set()), found):
+        elif self._has_stood_still(entries.get("position", set()), sagas):
             self.refusal = f"the agent above {self._sequence.name} may have started again from the top: {ADVICE}"
-            return found[-1]
+            return sagas[-1]
         entries.update(count=chosen + 1, turns=turns)
         if entries.get("is_guess"):
             self.doubt = (
                 f"the agent above {self._sequence.name} started again, and its input does not show which saga it means"
             )
-        return found[chosen] if chosen < len(found) else None
+        return sagas[chosen] if chosen < len(sagas) else None
 
-    def _has_stood_still(self, keys: set[str], found: list[Record]) -> bool:
+    def _has_stood_still(self, keys: set[str], sagas: list[Record]) -> bool:
         """Return whether the keys that were taken for a loop's position still have the values of an earlier saga."""
-        began: list[dict[str, str]] = [_given(record).get("digests", {}) for record in found]
-        return bool(keys) and any(
-            all(digests.get(key) == self.given.digests.get(key) for key in keys) for digests in began
-        )
+        if not keys:
+            return False
+        for record in sagas:
+            began = _digests_at_start(record)
+            if all(began.get(key) == self.given.digests.get(key) for key in keys):
+                return True
+        return False
 
     def _invocation(self) -> list[Event]:
         return [event for event in self._active if event.invocation_id == self._ctx.invocation_id]
 
     def _count_dequeued(self, left: list[Record]) -> int:
         """Return how many sagas are behind a parent that takes its items from a list in the state."""
-        keys = self._given_again(left[-1]) - {TEXT} if left else set[str]()
-        for number, record in reversed(list(enumerate(left, 1))):
+        if not left:
+            return 0
+        keys = self._given_again(left[-1]) - {TEXT}
+        for index, record in reversed(list(enumerate(left))):
             if self.given.is_from_queue(record.start, keys, is_open=not record.ended):
-                if not record.ended:
-                    self.refusal = f"the agent above {self._sequence.name} started again with its next item: {ADVICE}"
-                return number if record.ended else number - 1
+                if record.ended:
+                    return index + 1
+                self.refusal = f"the agent above {self._sequence.name} started again with its next item: {ADVICE}"
+                return index
         return 0
 
     def _choose(self, left: list[Record], recent: list[Record] | None, groups: Groups) -> tuple[int, bool]:
@@ -318,38 +363,52 @@ class Place:
         `recent` is None after this run's first entry. A number past the end of `left` stands for a new saga. A new saga
         needs evidence of a new item, because an input also changes if it has a time or a generated id.
         """
-        now = {**self.given.digests, **self._text()}
-        fresh = self._given_again(left[-1])
-        last = left[-1]
-        began: list[dict[str, str]] = [_given(record).get("digests", {}) for record in left]
-        # An earlier release recorded no input, so its sagas fit any.
-        scores = [sum(not digests or digests.get(key) == now[key] for key in fresh) for digests in began]
-        best = scores.index(max(scores))
+        is_first_entry = recent is not None
         is_declared = getattr(self._sequence, "resume", None) == "rerun"
-        changed = {key for key in fresh if began[best].get(key, now[key]) != now[key]}
-        new = {key for key in changed if all(digests.get(key) != now[key] for digests in began)}
-        is_latest = scores[best] == scores[-1] and (scores[-1] > scores[0] or groups.is_looping(left[0]))
-        if recent is not None and is_latest and groups.is_looping(last):  # The loop continues from its own state.
-            return left.index(recent[0]) if recent else len(left), False
-        may_have_skipped = recent is not None and groups.may_have_skipped(last)
+        first = left[0]
+        last = left[-1]
+        now = {**self.given.digests, **self._text()}
+        given_again = self._given_again(last)
+        began = [_digests_at_start(record) for record in left]
+        scores = [_count_equal(digests, now, given_again) for digests in began]
+        best = scores.index(max(scores))
+
+        def is_known(key: str, value: str) -> bool:
+            """Return whether one of the sagas began with this digest for a key."""
+            return any(digests.get(key) == value for digests in began)
+
+        changed = {key for key in given_again if key in began[best] and began[best][key] != now[key]}
+        new = {key for key in changed if not is_known(key, now[key])}
+        last_fits_best = scores[-1] == scores[best]
+        is_latest = last_fits_best and (scores[-1] > scores[0] or groups.is_looping(first))
+        if is_first_entry and is_latest and groups.is_looping(last):  # The loop continues from its own state.
+            number = left.index(recent[0]) if recent else len(left)
+            return number, False
+
+        may_have_skipped = is_first_entry and groups.may_have_skipped(last)
         if may_have_skipped and (restart := groups.restart_in_turn(last, self._callers())):
-            again = _digests_in(restart)  # A key whose value changes on each run shows no new item.
-            if stable := {
-                key for key in new if key not in again or any(again[key] == digests.get(key) for digests in began)
-            }:
-                return len(left), stable.isdisjoint(again)
+            at_restart = _digests_in(restart)  # A key whose value changes on each run shows no new item.
+            stable = {key for key in new if key not in at_restart or is_known(key, at_restart[key])}
+            if stable:
+                return len(left), stable.isdisjoint(at_restart)
+
         differs = left[best].ended and bool(changed)
-        is_ahead = recent is not None and left[best].ended and not is_declared and self._has_advanced(began[best])
-        kept = now.keys() - fresh - self._own_keys()
-        moved = {key for key in kept if began[best].get(key) != now[key] == began[-1].get(key)}
-        if moved and scores[-1] == scores[best] and not last.ended and not is_declared:
+        is_ahead = is_first_entry and left[best].ended and not is_declared and self._has_advanced(began[best])
+        kept = now.keys() - given_again - self._own_keys()
+        moved = {key for key in kept if now[key] != began[best].get(key) and now[key] == began[-1].get(key)}
+        if moved and last_fits_best and not last.ended and not is_declared:
             self._position = moved
             return len(left) - 1, True  # The state may hold the position of a loop that continues midway.
         if scores[best] > min(scores):
-            return best, is_ahead or (best > 0 and differs)
-        may_have_moved = bool(left[0].ended and began[0] and fresh and not scores[0])
-        is_unclear = len(left) > 1 or may_have_moved or bool(changed - set(_given(left[0]).get("unstored", ())))
-        return 0, differs or is_ahead or may_have_skipped or (is_unclear and not is_declared)
+            is_guess = is_ahead or (best > 0 and differs)
+            return best, is_guess
+
+        # All of the sagas fit equally well, so take the first.
+        may_have_moved = bool(first.ended and began[0] and given_again and scores[0] == 0)
+        unstored = set(_given(first).get("unstored", ()))
+        is_unclear = len(left) > 1 or may_have_moved or bool(changed - unstored)
+        is_guess = differs or is_ahead or may_have_skipped or (is_unclear and not is_declared)
+        return 0, is_guess
 
     def _has_advanced(self, began: dict[str, str]) -> bool:
         """Return whether the callers have changed a number or a list, which may be a position, since a saga began."""
@@ -371,7 +430,8 @@ class Place:
                 left_over[key] = not is_given and value_digest(value) == self.given.digests.get(key)
             if event.author in callers and text_of(event):
                 left_over[TEXT] = not is_given
-        return {key for key in (*self.given.digests, *self._text()) if not left_over.get(key)} - self._own_keys()
+        keys = {key for key in (*self.given.digests, *self._text()) if not left_over.get(key)}
+        return keys - self._own_keys()
 
     def _own_keys(self) -> set[str]:
         keys = {key for key in self._ctx.session.state if key.startswith("saga_")}
@@ -383,8 +443,11 @@ class Place:
             return custom
         if self.is_node or self._sequence.parent_agent is not None:
             return set()
-        before = takewhile(lambda each: each.author != self._sequence.name, self._invocation())
-        return ({event.author for event in before} - {USER}) or ({""} if len(self.records) > 1 else set())
+        before = takewhile(lambda event: event.author != self._sequence.name, self._invocation())
+        authors = {event.author for event in before} - {USER}
+        if not authors and len(self.records) > 1:
+            return {""}  # Some agent has started these sagas, and no event names it.
+        return authors
 
     def _text(self) -> dict[str, str]:
         """Return the digest of the callers' last text."""
@@ -414,7 +477,7 @@ class Place:
     def new_saga_id(self) -> str:
         ctx = self._ctx
         name = self._sequence.name
-        earlier = sum(self._is_here(record.start) for record in records(ctx.session.events, name))
+        earlier = sum(1 for record in records(ctx.session.events, name) if self._is_here(record.start))
         where = [self._path, ctx.branch or ""] if self._path or ctx.branch else []
         identity = digest(ctx.app_name, ctx.user_id, ctx.session.id, ctx.invocation_id, name, earlier, *where)
         return f"{slug(name)}-{identity}"
@@ -429,10 +492,10 @@ class Place:
         """Return the open sagas of this sequence that a rewind has removed since it last ran."""
         events = self._ctx.session.events
         name = self._sequence.name
-        last = next(
-            (event for event in reversed(events) if event.author == name or event.actions.rewind_before_invocation_id),
-            None,
+        own_events_and_rewinds = (
+            event for event in reversed(events) if event.author == name or event.actions.rewind_before_invocation_id
         )
+        last = next(own_events_and_rewinds, None)
         if last is None or last.author == name:
             return []
         active = {event.id for event in self._active}
@@ -452,19 +515,24 @@ class Place:
         answers = {response.id for response in last.get_function_responses()} if last else set[str]()
         if record or not answers or self.is_called or self._calling_path():
             return []
-        return [
-            started.saga_id
-            for author in {event.author for event in events if "saga_id" in event.actions.state_delta}
-            for started in records(events, author)
-            if not (started.ended or started.saga_id in reached or is_parallel(started.start.branch, self._ctx.branch))
-            and any(one.call.id in answers for one in History(self._ctx.session, started.start, "").calls())
-        ]
+        passed: list[str] = []
+        authors = {event.author for event in events if "saga_id" in event.actions.state_delta}
+        for author in authors:
+            for saga in records(events, author):
+                if saga.ended or saga.saga_id in reached or is_parallel(saga.start.branch, self._ctx.branch):
+                    continue
+                calls = History(self._ctx.session, saga.start, "").calls()
+                if any(call.call.id in answers for call in calls):
+                    passed.append(saga.saga_id)
+        return passed
 
     def abandoned(self) -> list[Record]:
         """Return the sagas that earlier invocations left unfinished here, if ADK cannot resume those invocations."""
-        found = [] if self._ctx.is_resumable else records(self._active, self._sequence.name)
+        if self._ctx.is_resumable:
+            return []
+        sagas = records(self._active, self._sequence.name)
         earlier = (
-            record for record in found if record.start.invocation_id != self._ctx.invocation_id and not record.ended
+            record for record in sagas if record.start.invocation_id != self._ctx.invocation_id and not record.ended
         )
         # Earlier releases had no agents after the outcome.
         return [
@@ -477,9 +545,8 @@ class Place:
         """Return whether another run of this invocation has written to the session, for example a second approval."""
         known = self.known | {event.id for event in self._ctx.session.events}
         invocation = self._ctx.invocation_id
-        return any(
-            event.invocation_id == invocation and event.id not in known for event in await stored_events(self._ctx)
-        )
+        stored = await stored_events(self._ctx)
+        return any(event.invocation_id == invocation and event.id not in known for event in stored)
 
     @asynccontextmanager
     async def handing_over(self, saga: OpenSaga) -> AsyncGenerator[None]:
@@ -500,11 +567,10 @@ class Place:
             raise
 
     def _is_paused(self) -> bool:
-        return not self._ctx.is_aborted and any(
-            call.is_open
-            for call in tool_calls(self._ctx.session.events)
-            if call.event.invocation_id == self._ctx.invocation_id
-        )
+        if self._ctx.is_aborted:
+            return False
+        calls = tool_calls(self._ctx.session.events)
+        return any(call.is_open for call in calls if call.event.invocation_id == self._ctx.invocation_id)
 
     def is_cut(self, record: Record) -> bool:
         """Return whether a rewind has removed some of a run's events, and left its start."""
@@ -520,18 +586,22 @@ class Place:
         if not last.ended or last.decision is None or self.is_called or self._is_replayed:
             return False
         if self.is_node:
-            decision = last.decision.id
-            later = [*dropwhile(lambda each: each.id != decision, self._active)]
+            decision_id = last.decision.id
+            later = list(dropwhile(lambda event: event.id != decision_id, self._active))
             is_woken = any(event.author == USER and event.get_function_responses() for event in later)
             return bool(self._path) and not (last.is_committed or is_woken or self._is_caught(later))
-        parts = (self._ctx.user_content.parts or []) if self._ctx.user_content else []
+        message = self._ctx.user_content
+        parts = message.parts if message and message.parts else ()
         return not any(part.function_response for part in parts)
 
     def _is_caught(self, later: list[Event]) -> bool:
         """Return whether the calling node went on after a rollback. ADK runs a failed node again on each resume."""
         node = node_of(self._ctx)
         caller = self._calling_path()
-        if not (node and caller) or any(context.attempt_count > 1 for context in (node, *nodes_above(self._ctx))):
+        if not (node and caller):
+            return False
+        is_retry = any(context.attempt_count > 1 for context in (node, *nodes_above(self._ctx)))
+        if is_retry:
             return False
         paths = (event.node_info.path for event in later if event.invocation_id == self._ctx.invocation_id)
         return any(
