@@ -31,15 +31,18 @@ def check_unedited(name: str, answer: ToolConfirmation, *shown: Mapping[str, Any
     """Raise `InvalidInputError` if an answer's payload approves another value than the question has shown."""
     payload: Any = answer.payload if answer.payload.__class__ is dict else {}
     for key, value in payload.items():
-        if (values := [result[key] for result in shown if key in result]) and value not in values:
+        shown_values = [arguments[key] for arguments in shown if key in arguments]
+        if shown_values and value not in shown_values:
             raise InvalidInputError(f"the approval of {name} changes {key!r}, but only the shown request can run")
 
 
 def dropped_question(run: Run) -> str:
     """Return a reason if a stage has asked a question that did not reach the session."""
-    recorded = {call.call.id for call in run.history.calls()} if run.asked else set[str | None]()
-    for key, name in run.asked.items():
-        if key not in recorded:
+    if not run.asked:
+        return ""
+    recorded = {call.call.id for call in run.history.calls()}
+    for question_id, name in run.asked.items():
+        if question_id not in recorded:
             return f"stage {name} asked for confirmation, but its parent agent did not yield that event"
     return ""
 
@@ -49,7 +52,8 @@ def skipped_stage(run: Run, later_agents: Sequence[BaseAgent]) -> str:
     for name, question in _stage_questions(run):
         if question.answer and name not in run.staged and not any(agent.find_agent(name) for agent in later_agents):
             events = run.history.events()
-            later = events[[event.id for event in events].index(question.event.id) :]
+            question_index = [event.id for event in events].index(question.event.id)
+            later = events[question_index:]
             if not any(event.author == name and STEP in (event.custom_metadata or {}) for event in later):
                 return f"stage {name} was approved, but the resumed run skipped it"
     return ""
@@ -58,5 +62,9 @@ def skipped_stage(run: Run, later_agents: Sequence[BaseAgent]) -> str:
 def _stage_questions(run: Run) -> list[tuple[str, ToolCall]]:
     """Return each question with its stage's name. Only a stage derives the original call's id from the question's."""
     questions = (call for call in run.history.calls() if call.call.name == CONFIRMATION)
-    originals = (((question.call.args or {}).get(ORIGINAL_CALL, {}), question) for question in questions)
-    return [(call["name"], question) for call, question in originals if call.get("id") == f"{question.call.id}-call"]
+    from_stages: list[tuple[str, ToolCall]] = []
+    for question in questions:
+        original = (question.call.args or {}).get(ORIGINAL_CALL, {})
+        if original.get("id") == f"{question.call.id}-call":
+            from_stages.append((original["name"], question))
+    return from_stages

@@ -49,6 +49,7 @@ if TYPE_CHECKING:
     from amends._definition.methods import MethodLike
 
 _Changes = list[tuple[object, object]]
+"""The old and the new value of each difference between two requests."""
 FOLLOW_UP_WAIT = timedelta(minutes=1)
 _MAX_UNUSED_APPROVALS = 2
 _DIGITS = re.compile(r"\d+")
@@ -92,7 +93,9 @@ def saga_stage(
             in `sub_agents` has no compensation and is not read-only.
     """
     action = Action("saga_stage", step, name, options)
-    if (input_key and request) or not (input_key or request or not action.arguments.message.DESCRIPTOR.fields):
+    has_both = input_key and request
+    lacks_input = not (input_key or request) and action.arguments.message.DESCRIPTOR.fields
+    if has_both or lacks_input:
         raise DefinitionError(f"stage {action.name} needs either input_key or request")
     if request is not None and not callable(request):  # pyright: ignore[reportUnnecessaryComparison] - untyped callers
         raise DefinitionError(f"stage {action.name}: request must be a function of the session state")
@@ -124,10 +127,14 @@ class SagaStage(BaseAgent):
         try:
             await _load_follow_ups(run)
             request = self._request(run, ctx)
-            reused = await (self._sent_step if run.is_decided else self._repeated_step)(run, ctx, request)
+            if run.is_decided:
+                reused = await self._sent_step(run, ctx, request)
+            else:
+                reused = await self._repeated_step(run, ctx, request)
             event = None if reused else await self._ask_or_call(run, ctx, request)
         except (InvalidInputError, StaleInputError) as error:
-            await run.fail(invalid := InvalidInputError(run.redact(f"stage {self.name} did not run: {error}")))
+            invalid = InvalidInputError(run.redact(f"stage {self.name} did not run: {error}"))
+            await run.fail(invalid)
             raise invalid from None
         except Exception as error:
             await run.fail(error)
@@ -159,15 +166,17 @@ class SagaStage(BaseAgent):
 
     async def _compare(self, run: Run, ctx: InvocationContext, earlier: Event, kept: set[str]) -> _Changes | None:
         """Compare on the state that `earlier` saw, changed only by the custom callers and the `kept` events."""
-        step = (earlier.custom_metadata or {})[STEP]
+        step = _step_in(earlier)
         callers = run.restarts.custom_callers(self.name)
         if run.is_decided:
             await _load_follow_up(run, step)
-        later = dropwhile(lambda each: each.id != earlier.id, run.history.events())
-        past = _without(run, {event.id for event in later if event.author not in callers} - kept)
+        later = dropwhile(lambda event: event.id != earlier.id, run.history.events())
+        dropped = {event.id for event in later if event.author not in callers} - kept
+        past = _without(run, dropped)
         ctx = ctx.model_copy(update={"session": past.ctx.session})
         with suppress(Exception):
-            return self._differences(run, self._request(past, ctx), step, lambda: self._request(past, ctx).build())
+            request = self._request(past, ctx)
+            return self._differences(run, request, step, lambda: self._request(past, ctx).build())
         return None
 
     def _differences(self, run: Run, request: Request, step: str, again: Callable[[], Message]) -> _Changes:
@@ -187,12 +196,13 @@ class SagaStage(BaseAgent):
         sent = [event for event in run.restarts.sent if event.author == self.name and not request.delegated]
         again = cache(lambda: self._request(run, ctx).build())
         for event in sent:
-            await _load_follow_up(run, step := (event.custom_metadata or {})[STEP])
+            step = _step_in(event)
+            await _load_follow_up(run, step)
             if not self._differences(run, request, step, again):
                 run.restarts.sent.remove(event)
                 assume_sent(run, custom_children(run.restarts.paths[self.name]))
                 cancel_turn(run, self.name)
-                return str(step)
+                return step
         for event in sent:
             changes = await self._compare(run, ctx, event, set())
             if all(_DIGITS.sub("", str(old)) == _DIGITS.sub("", str(new)) for old, new in changes or ()):
@@ -210,13 +220,13 @@ class SagaStage(BaseAgent):
         step = run.steps.step_of(request)
         if step and self._differences(run, request, step, lambda: self._request(run, ctx).build()):
             raise AmendsError(f"stage {self.name} started again with another request than step {step}: {SAME_ITEMS}")
-        finished = {(event.custom_metadata or {})[STEP] for event in run.restarts.sent} | run.restarts.received
+        finished = {_step_in(event) for event in run.restarts.sent} | run.restarts.received
         if step in finished and not self.action.options.get("read_only"):  # A retry, or a dropped event.
             run.restarts.reruns.reused.update(open_turns(run))
 
     def _check_approvals(self, run: Run) -> None:
         """Refuse to ask a third time. Each answer restarts the custom agents above, which may change the request."""
-        since = takewhile(lambda each: not is_run_of(self, each), reversed(run.history.events()))
+        since = takewhile(lambda event: not is_run_of(self, event), reversed(run.history.events()))
         asked = {call.id for event in since if event.author == self.name for call in event.get_function_calls()}
         if len(asked) >= _MAX_UNUSED_APPROVALS and (callers := run.restarts.custom_callers(self.name)):
             advice = SAME_ITEMS if run.is_strict else ADVICE
@@ -227,22 +237,24 @@ class SagaStage(BaseAgent):
     async def _repeated_step(self, run: Run, ctx: InvocationContext, request: Request) -> str:
         """Return the step of a finished turn whose request a rerun repeats, or "". The stage then stores no event."""
         reruns = run.restarts.reruns
-        if not (around := reruns.around(open_turns(run))):
+        around = reruns.around(open_turns(run))
+        if not around:
             return ""
         is_own_turn = [rerun.agent for rerun in around] == [self.name]
-        asked = run.asked
+        asked = run.asked  # `_confirmed` records its question, but this one is not sent.
         run.asked = {}
         is_approved = self.require_confirmation and isinstance(self._confirmed(run, ctx, request), Request)
         run.asked = asked
         again = cache(lambda: self._request(run, ctx).build())
-        if not (result := await reuse_step(run, request, again, may_be_due=is_approved or not is_own_turn)):
+        result = await reuse_step(run, request, again, may_be_due=is_approved or not is_own_turn)
+        if not result:
             if any(rerun.agent in run.restarts.kept for rerun in around) and again() == request.build():
                 reruns.add([rerun.agent for rerun in around], fact(CODE, self.name, request.call))
             return ""
         if self.output_key:
             await replay(run, self.name, output_delta(self.output_key, result, ctx.session.state))
         if is_own_turn:
-            reruns.left[self.name] -= not reruns.is_judged(around[0])
+            reruns.left[self.name] -= 0 if reruns.is_judged(around[0]) else 1
             cancel_turn(run, self.name)
         return result.step
 
@@ -253,28 +265,36 @@ class SagaStage(BaseAgent):
         """
         if not self.require_confirmation or (not run.is_decided and run.steps.step_of(request)):
             return request
-        first = f"{CALL_ID_PREFIX}{digest(run.steps.saga.saga_id, request.call, canonical(request.written))}"
+        id_prefix = f"{CALL_ID_PREFIX}{digest(run.steps.saga.saga_id, request.call, canonical(request.written))}"
         answered = {call.call.id: call for call in run.history.calls() if call.answer}
         # An equal stage may have asked before the outcome. A repeat of that answer must not approve this request.
         earlier = {call.call.id for call in run.whole.calls()} - {call.call.id for call in run.history.calls()}
-        keys = list(takewhile({*answered, *earlier}.__contains__, (f"{first}-{number}" for number in count())))
-        last = answered.get(keys[-1]) if keys else None
+        taken = {*answered, *earlier}
+        numbered_ids = (f"{id_prefix}-{number}" for number in count())
+        used_ids = list(takewhile(lambda call_id: call_id in taken, numbered_ids))
+        last = answered.get(used_ids[-1]) if used_ids else None
         message = request.build()
-        key = f"{first}-{len(keys)}"
+        question_id = f"{id_prefix}-{len(used_ids)}"
         shown = (last.call.args or {})[ORIGINAL_CALL]["args"] if last else None
         if last and last.answer and shown:
             check_unedited(self.name, ToolConfirmation.from_response_dict(last.answer.response or {}), shown)
-        if shown is not None and (approved := self.action.arguments.approved(message, shown)) is not None:
-            return replace(request, build=lambda: approved)
-        call: Json = {"id": f"{key}-call", "name": self.name, "args": self.action.arguments.shown(message)}
+        if shown is not None:
+            approved = self.action.arguments.approved(message, shown)
+            if approved is not None:
+                return replace(request, build=lambda: approved)
+        call: Json = {"id": f"{question_id}-call", "name": self.name, "args": self.action.arguments.shown(message)}
         confirmation = {"hint": f"Approve or decline the call of {self.name}.", "confirmed": False}
         arguments = {ORIGINAL_CALL: call, TOOL_CONFIRMATION: confirmation}
-        part = types.Part(function_call=types.FunctionCall(id=key, name=CONFIRMATION, args=arguments))
-        run.asked[key] = self.name
-        return new_event(ctx, content=types.ModelContent([part]), long_running_tool_ids={key})
+        part = types.Part(function_call=types.FunctionCall(id=question_id, name=CONFIRMATION, args=arguments))
+        run.asked[question_id] = self.name
+        return new_event(ctx, content=types.ModelContent([part]), long_running_tool_ids={question_id})
 
     async def _call(self, run: Run, ctx: InvocationContext, request: Request) -> Event:
-        result = await (self._follow_up(run, request) if run.is_decided else run.steps.run(request))
+        result: Result | None
+        if run.is_decided:
+            result = await self._follow_up(run, request)
+        else:
+            result = await run.steps.run(request)
         assert result is not None
         run.staged.setdefault(self.name, {})[result.step] = ctx.branch
         if ctx.is_resumable:
@@ -288,19 +308,17 @@ class SagaStage(BaseAgent):
         delegate = run.delegate_of(ctx.session)
         given = state.validated(self._input(run, state), self.action.method.request)
         events = [*run.history.events(), *run.delegated]
-        steps = [
-            (event.custom_metadata or {})[STEP]
-            for event in events
-            if is_run_of(self, event) and event.branch == ctx.branch
-        ]
+        listed = [_step_in(event) for event in events if is_run_of(self, event) and event.branch == ctx.branch]
         # A custom agent may not have yielded the event of an earlier run.
-        unlisted = {step for step, branch in run.staged.get(self.name, {}).items() if branch == ctx.branch} - set(steps)
-        earlier = len(steps) + len(unlisted)
-        call = delegate.call if delegate else stage_digest(self.name, ctx.branch or "", earlier)
+        called = {step for step, branch in run.staged.get(self.name, {}).items() if branch == ctx.branch}
+        unlisted = called - set(listed)
+        earlier_runs = len(listed) + len(unlisted)
+        call = delegate.call if delegate else stage_digest(self.name, ctx.branch or "", earlier_runs)
 
         @cache
         def build() -> Message:
-            state.check_request(self.action.method.request, message := self.action.arguments.parse(given))
+            message = self.action.arguments.parse(given)
+            state.check_request(self.action.method.request, message)
             return message
 
         # `request` may generate values, so the state that it read identifies the input.
@@ -316,7 +334,9 @@ class SagaStage(BaseAgent):
             return dict[str, Any]()
         state.write_of(self.input_key, required=True)
         value = state[self.input_key]
-        return self.action.arguments.from_text(value, allow_prose=run.is_decided) if isinstance(value, str) else value
+        if isinstance(value, str):
+            return self.action.arguments.from_text(value, allow_prose=run.is_decided)
+        return value
 
     async def _follow_up(self, run: Run, request: Request) -> Result:
         """Commit a saga that has only this step. Its id is derived, so a resumed run finds it and sends nothing."""
@@ -327,20 +347,27 @@ class SagaStage(BaseAgent):
         number = run.steps.follow_up_number(request)
         attempt = 0
         while True:  # A crash before the commit leaves an empty saga, which rolls back.
-            saga_id = f"{parent}-{digest(request.call, self.name, number, attempt := attempt + 1)}"
+            attempt += 1
+            saga_id = f"{parent}-{digest(request.call, self.name, number, attempt)}"
             async with _open_follow_up(run, saga_id) as saga:
-                found = await read_saga(saga)
-                if found.state == Saga.STATE_RUNNING and not found.point_of_no_return_passed:
+                recorded = await read_saga(saga)
+                if recorded.state == Saga.STATE_RUNNING and not recorded.point_of_no_return_passed:
                     value = from_message(method.request, request.build())
                     with suppress(DriverReplacedError, SagaNotRunningError):  # A concurrent run commits it.
                         await saga.commit(then=[saga.defer(name, method, value, **options)])
                 saga.detach()
-                if found.state in (Saga.STATE_RUNNING, Saga.STATE_COMMITTED):
+                if recorded.state in (Saga.STATE_RUNNING, Saga.STATE_COMMITTED):
                     await run.client.handle(slug(run.sequence.name), saga_id).result(FOLLOW_UP_WAIT)
-                    intent = run.steps.follow_ups[saga_id] = action_intent(await read_saga(saga), name)
-                    return Result(
-                        saga_id, unpack(intent.response, method.response, f"the response of stage {self.name}")
-                    )
+                    intent = action_intent(await read_saga(saga), name)
+                    run.steps.follow_ups[saga_id] = intent
+                    response = unpack(intent.response, method.response, f"the response of stage {self.name}")
+                    return Result(saga_id, response)
+
+
+def _step_in(event: Event) -> str:
+    """Return the step that a stage's event reports."""
+    step: str = (event.custom_metadata or {})[STEP]
+    return step
 
 
 def recorded_outputs(agents: list[BaseAgent], steps: Steps, ctx: InvocationContext) -> dict[str, Any]:
@@ -379,7 +406,9 @@ def _open_follow_up(run: Run, saga_id: str) -> OpenSaga:
 
 async def _load_follow_ups(run: Run) -> None:
     """Fetch the responses with sensitive fields that stages stored after the outcome and before a resume."""
-    changes = (event.actions.state_delta for event in run.history.events() if run.is_decided)
+    if not run.is_decided:
+        return
+    changes = (event.actions.state_delta for event in run.history.events())
     sources = {value for change in changes for key, value in change.items() if key.endswith(SOURCE) and value}
     for saga_id in sources:
         await _load_follow_up(run, saga_id)
@@ -388,5 +417,6 @@ async def _load_follow_ups(run: Run) -> None:
 async def _load_follow_up(run: Run, saga_id: str) -> None:
     if saga_id not in run.steps.follow_ups:
         async with _open_follow_up(run, saga_id) as saga:
-            run.steps.follow_ups[saga_id] = (await read_saga(saga)).intents[0]
+            recorded = await read_saga(saga)
+            run.steps.follow_ups[saga_id] = recorded.intents[0]
             saga.detach()

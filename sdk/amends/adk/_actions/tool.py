@@ -118,8 +118,10 @@ class SagaTool(BaseTool):
         """Accept an answer, but leave the asking to `run_async`: nobody should approve an invalid or repeated call."""
         if not self.require_confirmation or tool_context.tool_confirmation is not None:
             return False
-        calls = tool_calls(tool_context.session.events)
-        return next((call.blocked for call in reversed(calls) if call.call.id == tool_context.function_call_id), False)
+        for call in reversed(tool_calls(tool_context.session.events)):
+            if call.call.id == tool_context.function_call_id:
+                return call.blocked
+        return False
 
     async def run_async(self, *, args: dict[str, Any], tool_context: ToolContext) -> Any:
         run = current_run()
@@ -142,13 +144,14 @@ class SagaTool(BaseTool):
         if turn and args != request.written:
             note_arguments(run, turn, request)
         try:
-            _ = run.saga
+            _ = run.saga  # This raises if the saga has ended.
             if confirmation and not confirmation.confirmed:
                 raise declined(self.name)
             _check_retry(request)
             note_replay(run, request)
             is_approved = bool(confirmation) or not self.require_confirmation
-            if not (result := await reuse_step(run, request)):
+            result = await reuse_step(run, request)
+            if not result:
                 check_repeat(run, request)
                 result = await run.steps.run(request, is_approved=is_approved)
         except InvalidInputError as error:
@@ -178,14 +181,15 @@ class SagaTool(BaseTool):
         """
         run = current_run()
         response = to_json(result.response)
-        around = run.restarts.reruns.around(open_turns(run) if is_first else ())
-        reruns = list(filter(run.restarts.reruns.is_judged, around))
+        turns = open_turns(run) if is_first else ()
+        reruns = [rerun for rerun in run.restarts.reruns.around(turns) if run.restarts.reruns.is_judged(rerun)]
         outputs = output_delta(self.output_key, result, context.session.state) if self.output_key else {}
         if not (result.repeated and _has_written(context, self.output_key)):
             context.state.update(outputs)
         elif reruns:
             await replay(run, context.agent_name, outputs)
-        response = {"status": "done"} if response in (None, {}) else response
+        if response in (None, {}):
+            response = {"status": "done"}
         is_repeat = result.repeated and not any(rerun.is_declared for rerun in reruns)
         return {"already_done": True, "result": response} if is_repeat else response
 
@@ -197,20 +201,32 @@ class SagaTool(BaseTool):
         check_request(self.action.method.request, message, [arguments], hidden_in(others))
         if not (self.require_confirmation and context.tool_confirmation):
             return message
-        calls = (call for call in reversed(tool_calls(context.session.events)) if call.event.branch == context.branch)
-        questions = (call.call for call in calls if call.target and call.target.call.id == context.function_call_id)
-        asked = ((question.args or {}).get(TOOL_CONFIRMATION) for question in questions)
-        shown = next(filter(None, asked), dict[str, Any]()).get("payload")
+        shown = _shown_request(context)
         check_unedited(self.name, context.tool_confirmation, shown or {}, written(arguments, context))
-        if (approved := message if shown is None else self.action.arguments.approved(message, shown)) is None:
+        if shown is None:
+            return message
+        approved = self.action.arguments.approved(message, shown)
+        if approved is None:
             raise InvalidInputError(f"the request of {self.name} changed after the user had approved it")
         return approved
+
+
+def _shown_request(context: ToolContext) -> Any:
+    """Return the payload of the last confirmation that a running tool's call has asked for, or None."""
+    calls = (call for call in reversed(tool_calls(context.session.events)) if call.event.branch == context.branch)
+    questions = (call.call for call in calls if call.target and call.target.call.id == context.function_call_id)
+    for question in questions:
+        if confirmation := (question.args or {}).get(TOOL_CONFIRMATION):
+            return confirmation.get("payload")
+    return None
 
 
 def _check_retry(request: Request) -> None:
     """Refuse a call that may repeat a step, if ADK has started the whole invocation again."""
     run = current_run()
-    if not (run.ctx.is_resumable or request.repeatable) and (step := run.steps.changed_by_callback(request)):
+    if run.ctx.is_resumable or request.repeatable:
+        return
+    if step := run.steps.changed_by_callback(request):
         raise AmendsError(
             f"{request.agent} started again, and only a callback's values differ from step {step}: "
             "make the app resumable, or give the callback the same values on each attempt"

@@ -39,11 +39,15 @@ class _Entry(NamedTuple):
 
 def layout_of(agents: Sequence[BaseAgent], parent: str = "") -> list[list[str]]:
     """Return the `LAYOUT` metadata: the fields of an `_Entry` for each agent, in order."""
-    found: list[list[str]] = []
+    rows: list[list[str]] = []
     for agent in agents:
-        step = [agent.action.method.full_name, _source(agent)] if isinstance(agent, SagaStage) else ["", ""]
-        found += [[parent + agent.name, *step], *layout_of(agent.sub_agents, f"{parent}{agent.name}/")]
-    return found
+        path = parent + agent.name
+        if isinstance(agent, SagaStage):
+            rows.append([path, agent.action.method.full_name, _source(agent)])
+        else:
+            rows.append([path, "", ""])
+        rows += layout_of(agent.sub_agents, f"{path}/")
+    return rows
 
 
 def _source(stage: SagaStage) -> str:
@@ -57,7 +61,8 @@ def _source(stage: SagaStage) -> str:
         for cell in function.__closure__ or ():
             with suppress(ValueError):  # It has no value yet.
                 values.append(cell.cell_contents)
-    return digest(stage.input_key, stage.output_key, *(value for value in values if isinstance(value, str)))[:8]
+    texts = (value for value in values if isinstance(value, str))
+    return digest(stage.input_key, stage.output_key, *texts)[:8]
 
 
 def changed_layout(run: Run) -> str:
@@ -70,7 +75,9 @@ def changed_layout(run: Run) -> str:
     states = [event.actions.agent_state or {} for event in events if event.author == run.sequence.name]
     finished = {name for state in states for name in state.get("finished", ())}
     begun = finished | {event.author for event in events}
-    for entry in (entry for entry in old if entry.name in begun):
+    for entry in old:
+        if entry.name not in begun:
+            continue
         if _is_renumbered(entry, old, new):
             return f"the stages of {entry.method} have changed since {entry.name} began: give each stage a name="
         if _has_moved(entry.top, old, new, is_finished=entry.top in finished):
@@ -80,21 +87,28 @@ def changed_layout(run: Run) -> str:
 
 def _is_renumbered(stage: _Entry, old: list[_Entry], new: list[_Entry]) -> bool:
     """Return whether a stage's name may now belong to another stage of its step, because their order numbers them."""
-    before, now = (
-        {one.name: one.source for one in layout if one.source and one.method == stage.method} for layout in (old, new)
-    )
+    before = _sources_by_name(old, stage.method)
+    now = _sources_by_name(new, stage.method)
     if not stage.source or stage.name not in now:
         return False
-    return len(before) != len(now) or (now[stage.name] != stage.source and stage.source in now.values())
+    has_other_name = now[stage.name] != stage.source and stage.source in now.values()
+    return len(before) != len(now) or has_other_name
+
+
+def _sources_by_name(layout: list[_Entry], method: str) -> dict[str, str]:
+    """Return the `source` of each stage of a method that the user has not named."""
+    return {entry.name: entry.source for entry in layout if entry.source and entry.method == method}
 
 
 def _has_moved(top: str, old: list[_Entry], new: list[_Entry], *, is_finished: bool) -> bool:
     """Compare the agents at and below one of the sequence's own. New agents change no recorded progress."""
     names = {entry.name for entry in old}
     paths = {entry.path for entry in old}
-    before, now = (
-        [(one.path, one.method) for one in layout if one.top == top and one.name in names] for layout in (old, new)
-    )
+    before = [(entry.path, entry.method) for entry in old if entry.top == top]
+    now = [(entry.path, entry.method) for entry in new if entry.top == top and entry.name in names]
+    if before == now:
+        return False
     # Finished agents can go, unless a new agent may be one of them. A stage's step may have moved past the commit.
     is_removed = is_finished and set(now) <= set(before) and all(entry.path in paths for entry in new)
-    return before != now and (not is_removed or any(method for _, method in set(before) - set(now)))
+    has_lost_stage = any(method for _, method in set(before) - set(now))
+    return not is_removed or has_lost_stage

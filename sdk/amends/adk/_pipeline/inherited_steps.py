@@ -23,27 +23,27 @@ def keep_finished(run: Run) -> None:
     calls = tool_calls(run.history.invocation())
     interrupted = {call_digest(call.event.id, call.call.id) for call in calls if not call.responded}
     staged = {(event.custom_metadata or {}).get(STEP) for event in run.history.events()}
-    own = recorded_steps(run)
+    from_code = recorded_steps(run)  # The steps that the user's own code has requested.
     # An earlier release listed no steps. Any of them may belong to an interrupted `AgentTool`.
-    if not run.lists_own_steps and not any(
-        _is_agent_tool(run, call) for call in run.history.calls() if not call.responded
-    ):
-        own = {name for name in run.steps.inherited if not call_of(name)}
+    if not run.lists_own_steps and not _has_interrupted_agent_tool(run):
+        from_code = {name for name in run.steps.inherited if not call_of(name)}
         has_custom = any(map(is_custom, descendants(run.agents)))
-        run.restarts.add_unlisted(
-            name for name in run.steps.unclaimed() if name in own and (has_custom or not _RELEASED_TOOL.search(name))
-        )
-    own |= set[str]() if run.is_strict else run.restarts.received
+        unclaimed = (name for name in run.steps.unclaimed() if name in from_code)
+        run.restarts.add_unlisted(name for name in unclaimed if has_custom or not _RELEASED_TOOL.search(name))
+    if not run.is_strict:
+        from_code |= run.restarts.received
     for name in run.steps.inherited:
         call = call_of(name)
-        if name in staged or name in own or (call.startswith("t") and call not in interrupted):
+        is_finished_tool_call = call.startswith("t") and call not in interrupted
+        if name in staged or name in from_code or is_finished_tool_call:
             run.saga.keep(name)
 
 
 async def check_guess(run: Run, doubt: str) -> str:
     """Make the commit unproven. Return a reason if a finished stage shows that the parent means another saga."""
     assume(run, f"{doubt}: {ADVICE}")
-    for event in (event for event in run.history.events() if STEP in (event.custom_metadata or {})):
+    stage_events = (event for event in run.history.events() if STEP in (event.custom_metadata or {}))
+    for event in stage_events:
         stage = run.sequence.find_agent(event.author)
         if isinstance(stage, SagaStage) and await stage.differences(run, run.ctx, event):
             return f"{doubt}, and {stage.name} now has another request: {ADVICE}"
@@ -53,8 +53,12 @@ async def check_guess(run: Run, doubt: str) -> str:
 async def fail_unless_rejected(run: Run, steps: list[str]) -> None:
     """Roll back for interrupted steps that no run has waited for. One may have been rejected since this run began."""
     effects = run.steps.unclaimed(await read_saga(run.saga))
-    if steps := [name for name in steps if name in effects]:
-        await run.fail(f"this run never requested or awaited these steps: {', '.join(steps)}")
+    if unawaited := [name for name in steps if name in effects]:
+        await run.fail(f"this run never requested or awaited these steps: {', '.join(unawaited)}")
+
+
+def _has_interrupted_agent_tool(run: Run) -> bool:
+    return any(_is_agent_tool(run, call) for call in run.history.calls() if not call.responded)
 
 
 def _is_agent_tool(run: Run, call: ToolCall) -> bool:

@@ -13,7 +13,7 @@ from google.genai import types
 from amends.adk._actions.approvals import declined_stage, dropped_question, skipped_stage
 from amends.adk._actions.tool import declined
 from amends.adk._caller_state.assignments import record_assignments
-from amends.adk._caller_state.snapshot import Given, note_assigned
+from amends.adk._caller_state.snapshot import Given, last_change, note_assigned
 from amends.adk._internals import TASK_COMPLETED, is_custom, is_interruption, patch_run_async, task_completed
 from amends.adk._records.history import ToolCall, ancestors, descendants, is_parallel, progress_in
 from amends.adk._records.keys import IN_SAGA, RESTORED
@@ -104,13 +104,17 @@ async def run_agents(run: Run, restored: dict[str, Any]) -> AsyncGenerator[Event
 
 def _check_at_checkpoint(run: Run, event: Event) -> None:
     """No later run repeats the code before a custom agent's `agent_state`, so this run must record its doubts."""
-    if event.actions.agent_state is not None and dict(run.restarts.paths.get(event.author, ())).get(event.author):
+    if event.actions.agent_state is None:
+        return
+    is_custom_by_name = dict(run.restarts.paths.get(event.author, ()))
+    if is_custom_by_name.get(event.author):
         check_overwritten(run, event.branch)
 
 
 def _expose_stalled(run: Run, stalled: dict[str | None, Event], event: Event) -> None:
     """Make interrupted calls the newest event once their answer is used. Another agent's rerun does not use it."""
-    if (calls := stalled.get(event.branch)) and event.get_function_responses():
+    calls = stalled.get(event.branch)
+    if calls and event.get_function_responses():
         is_other = event.author != calls.author and run.restarts.reruns.active
         if not is_other:
             move_to_end(run.ctx.session.events, stalled.pop(event.branch))
@@ -135,26 +139,20 @@ def _prepare(run: Run) -> dict[str | None, Event]:
     """Give the agents a context with the plugin and with their recorded states. Return as `arrange_events` does."""
     name = run.sequence.name
     stalled = dict[str | None, Event]()
-    own = dict[str, Any]()
+    sequence_state = dict[str, Any]()
     if run.ctx.is_resumable:
         stalled = arrange_events(run.history)
         events = run.history.events()
         run.progress = progress_in(events, {descendant.name: descendant for descendant in descendants(run.agents)})
-        own = next(
-            (
-                event.actions.agent_state
-                for event in reversed(events)
-                if event.author == name and event.actions.agent_state
-            ),
-            own,
-        )
+        states = (event.actions.agent_state for event in reversed(events) if event.author == name)
+        sequence_state = next(filter(None, states), sequence_state)
         if run.restarts.events:
             patch_run_async(with_past_events)
     run.ctx = run.ctx.model_copy(
         update={
             "plugin_manager": with_watcher(run.ctx.plugin_manager),
-            "agent_states": _AgentStates(run, {**run.progress.states, name: own}),
-            "end_of_agents": dict.fromkeys(+run.progress.ends, True),
+            "agent_states": _AgentStates(run, {**run.progress.states, name: sequence_state}),
+            "end_of_agents": {agent: True for agent, end_count in run.progress.ends.items() if end_count > 0},
         }
     )
     return stalled
@@ -170,10 +168,11 @@ async def in_order(run: Run, ctx: InvocationContext, agents: Sequence[BaseAgent]
         if to_skip[agent.name] > 0:
             to_skip[agent.name] -= 1
             continue
-        async with aclosing(_live(agent).run_live(ctx) if run.live else agent.run_async(ctx)) as events:
+        turn = _live(agent).run_live(ctx) if run.live else agent.run_async(ctx)
+        async with aclosing(turn) as events:
             async for event in events:
                 yield event
-        if reason := ended_invocation(run, agent) or (dropped_question(run) if is_outermost else ""):
+        if reason := _problem_at_end(run, agent, is_outermost=is_outermost):
             await run.fail(reason)
         if await _must_stop(run):
             return
@@ -181,13 +180,22 @@ async def in_order(run: Run, ctx: InvocationContext, agents: Sequence[BaseAgent]
         if any(call.is_open for call in calls):
             return
         reason = _unfinished_call(run, agent, calls, is_outermost=is_outermost)
-        later = [agent for agent in agents[number:] if not to_skip[agent.name]]
-        if reason := reason or (skipped_stage(run, later) if is_outermost else ""):
+        later = [other for other in agents[number:] if not to_skip[other.name]]
+        if not reason and is_outermost:
+            reason = skipped_stage(run, later)
+        if reason:
             await run.fail(reason)
             return
         finished = [*finished, agent.name]
         if ctx.is_resumable:
             yield new_event(ctx, EventActions(agent_state={"finished": finished}))
+
+
+def _problem_at_end(run: Run, agent: BaseAgent, *, is_outermost: bool) -> str:
+    """Return a reason if an agent has ended the invocation, or has dropped a stage's question."""
+    if reason := ended_invocation(run, agent):
+        return reason
+    return dropped_question(run) if is_outermost else ""
 
 
 def is_waiting(run: Run, agents: Sequence[BaseAgent]) -> bool:
@@ -204,9 +212,8 @@ def _live(agent: BaseAgent) -> BaseAgent:
 
 def _calls_of(run: Run, agents: Sequence[BaseAgent]) -> list[ToolCall]:
     """Return the calls of these agents. Those of an author outside the agent tree count for every agent."""
-    others = {descendant.name for descendant in descendants(run.agents)} - {
-        descendant.name for descendant in descendants(agents)
-    }
+    all_names = {descendant.name for descendant in descendants(run.agents)}
+    others = all_names - {descendant.name for descendant in descendants(agents)}
     return [call for call in run.history.calls() if call.owner not in others]
 
 
@@ -215,8 +222,10 @@ def _unfinished_call(run: Run, agent: BaseAgent, calls: list[ToolCall], *, is_ou
     outside = {started.name: started for started in run.started.values()} | run.adopted
 
     def is_due(owner: str) -> bool:
-        found = agent.find_agent(owner) or (outside.get(owner) if is_outermost else None)
-        return isinstance(found, LlmAgent)
+        caller = agent.find_agent(owner)
+        if caller is None and is_outermost:
+            caller = outside.get(owner)
+        return isinstance(caller, LlmAgent)
 
     return unfinished_call(run.history.events(), [call for call in calls if is_due(call.owner)], run.raised)
 
@@ -258,10 +267,15 @@ def earlier_abort(ctx: InvocationContext, given: Given) -> object:
     if given.is_assigned(_ABORT) or (has_code_above and not given.is_stored(_ABORT)):
         return given.value(_ABORT) or None
     for event in reversed([*given.outer, *ctx.session.events]):
-        if event.invocation_id == ctx.invocation_id and _ABORT in (changes := event.actions.state_delta):
-            is_in_saga = IN_SAGA in (event.custom_metadata or {}) or ("saga_id" in changes and not changes[_ABORT])
-            if not (is_in_saga and is_parallel(event.branch, ctx.branch)):
-                return None if is_in_saga else changes[_ABORT] or None
+        changes = event.actions.state_delta
+        if event.invocation_id != ctx.invocation_id or _ABORT not in changes:
+            continue
+        is_cleared_by_saga = "saga_id" in changes and not changes[_ABORT]
+        is_in_saga = IN_SAGA in (event.custom_metadata or {}) or is_cleared_by_saga
+        if not is_in_saga:
+            return changes[_ABORT] or None
+        if not is_parallel(event.branch, ctx.branch):
+            return None
     return None
 
 
@@ -272,21 +286,25 @@ def _abort_request(run: Run) -> object:
     changes = [event for event in events if _ABORT in event.actions.state_delta]
     if run.abort_request or not (value or any(change.actions.state_delta[_ABORT] for change in changes)):
         return run.abort_request
-    own = [event for event in run.history.events() if _ABORT in event.actions.state_delta]
-    is_foreign = any(
-        IN_SAGA in (change.custom_metadata or {}) and change.actions.state_delta[_ABORT] == value
-        for change in changes[-1:]
-    )
-    return (own and own[-1].actions.state_delta[_ABORT]) or (not is_foreign and value)
+    in_saga = last_change(run.history.events(), _ABORT)
+    last = changes[-1] if changes else None
+    is_foreign = last and IN_SAGA in (last.custom_metadata or {}) and last.actions.state_delta[_ABORT] == value
+    if in_saga and in_saga.actions.state_delta[_ABORT]:
+        return in_saga.actions.state_delta[_ABORT]
+    return False if is_foreign else value
 
 
 async def _must_stop(run: Run, event: Event | None = None) -> bool:
     """Roll back if an event or the state says so, and return whether the run has failed."""
-    failure = ended_invocation(run) if event is None else observe(run, event) or model_failure(event)
-    if event is not None and event.long_running_tool_ids and not event.partial and run.cannot_pause:
-        failure = failure or f"{event.author} paused, but {run.cannot_pause}"
-    requested = (event and event.actions.state_delta.get(_ABORT)) or _abort_request(run)
-    if event and event.actions.state_delta.get(_ABORT):
+    if event is None:
+        failure = ended_invocation(run)
+    else:
+        failure = observe(run, event) or model_failure(event)
+        if event.long_running_tool_ids and not event.partial and run.cannot_pause:
+            failure = failure or f"{event.author} paused, but {run.cannot_pause}"
+    requested_by_event = event.actions.state_delta.get(_ABORT) if event else None
+    requested = requested_by_event or _abort_request(run)
+    if event and requested_by_event:
         event.custom_metadata = {**(event.custom_metadata or {}), IN_SAGA: True}
     if requested and not run.is_decided:
         failure = "saga_abort was set" if requested is True else str(requested)

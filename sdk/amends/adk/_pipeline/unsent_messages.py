@@ -26,10 +26,8 @@ def cannot_repeat(agents: list[BaseAgent]) -> str:
     """Return why a second run of the agents after an outcome could send something twice. Stages never do."""
     for agent in descendants(agents):
         callbacks = (name for name in type(agent).model_fields if name.endswith("_callback") and getattr(agent, name))
-        acts = isinstance(agent, LlmAgent) and any(
-            getattr(agent, name) for name in ("tools", "sub_agents", "code_executor")
-        )
-        if acts or any(callbacks) or is_custom(agent):
+        can_act = isinstance(agent, LlmAgent) and (agent.tools or agent.sub_agents or agent.code_executor)
+        if can_act or any(callbacks) or is_custom(agent):
             return f"{agent.name} has tools, callbacks or code of its own, which could send something twice"
     return ""
 
@@ -42,11 +40,10 @@ def earlier_context(ctx: InvocationContext, start: Event) -> InvocationContext:
     """Return the context of an earlier invocation, on a copy of the session that has no later conversation."""
     events = ctx.session.events
     end = max(number for number, event in enumerate(events) if event.invocation_id == start.invocation_id) + 1
-    update = {"events": [*events[:end], *map(state_change, events[end:])], "state": deepcopy(ctx.session.state)}
-    message = next(
-        (event for event in events if event.invocation_id == start.invocation_id and event.author == USER), start
-    )
-    session = ctx.session.model_copy(update=update)
+    copied_events = [*events[:end], *map(state_change, events[end:])]
+    session = ctx.session.model_copy(update={"events": copied_events, "state": deepcopy(ctx.session.state)})
+    messages = (event for event in events if event.invocation_id == start.invocation_id and event.author == USER)
+    message = next(messages, start)
     return ctx.model_copy(
         update={"invocation_id": start.invocation_id, "session": session, "user_content": message.content}
     )
