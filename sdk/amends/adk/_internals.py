@@ -30,12 +30,18 @@ CONFIRMATION = "adk_request_confirmation"
 CREDENTIAL = "adk_request_credential"
 QUESTIONS = (CONFIRMATION, CREDENTIAL, "adk_request_input")
 """ADK pauses at a call with one of these names, even if it has an answer."""
-ORIGINAL_CALL, TOOL_CONFIRMATION = "originalFunctionCall", "toolConfirmation"
-"""The arguments of a `CONFIRMATION` call."""
-EXIT_LOOP, TRANSFER_TO_AGENT = "exit_loop", "transfer_to_agent"
-"""The tools with which a model passes control on."""
-FINISH_TASK, TASK_COMPLETED = "finish_task", "task_completed"
-"""The tools that end the turn of a task agent and of a live agent."""
+ORIGINAL_CALL = "originalFunctionCall"
+"""The argument of a `CONFIRMATION` call that holds the call to approve."""
+TOOL_CONFIRMATION = "toolConfirmation"
+"""The argument of a `CONFIRMATION` call that holds the hint and the payload."""
+EXIT_LOOP = "exit_loop"
+"""The tool with which a model ends a loop."""
+TRANSFER_TO_AGENT = "transfer_to_agent"
+"""The tool with which a model passes control to another agent."""
+FINISH_TASK = "finish_task"
+"""The tool that ends the turn of a task agent."""
+TASK_COMPLETED = "task_completed"
+"""The tool that ends the turn of a live agent."""
 TASK_RESULT = "result"
 """The argument of `FINISH_TASK` for an output that is not an object."""
 CALL_ID_PREFIX = "adk-"
@@ -96,7 +102,9 @@ def has_own_session(tool: BaseTool) -> bool:
 def calling_tools(ctx: InvocationContext) -> list[Context]:
     """Return the contexts of the `AgentTool` calls around an invocation, outermost first."""
     tool = getattr(ctx.artifact_service, "tool_context", None)  # ADK forwards the artifacts to it.
-    return [*calling_tools(tool.get_invocation_context()), tool] if isinstance(tool, Context) else []
+    if not isinstance(tool, Context):
+        return []
+    return [*calling_tools(tool.get_invocation_context()), tool]
 
 
 def task_completed() -> str:
@@ -109,7 +117,9 @@ def target_id(question: types.FunctionCall) -> str | None:
     arguments: dict[str, Any] = question.args or {}
     if question.name == CONFIRMATION:
         return str(arguments.get(ORIGINAL_CALL, {}).get("id"))
-    return str(arguments.get("functionCallId")) if question.name == CREDENTIAL else ""
+    if question.name == CREDENTIAL:
+        return str(arguments.get("functionCallId"))
+    return ""
 
 
 def is_under_call(branch: str | None, call_id: str | None) -> bool:
@@ -118,11 +128,13 @@ def is_under_call(branch: str | None, call_id: str | None) -> bool:
 
 
 def is_call_branch(branch: str | None) -> bool:
-    return ID_MARK in (branch or "").rpartition(".")[2]
+    last_segment = (branch or "").rpartition(".")[2]
+    return ID_MARK in last_segment
 
 
 def node_name(path: str) -> str:
-    return path.rpartition("/")[2].partition(ID_MARK)[0]
+    last_segment = path.rpartition("/")[2]
+    return last_segment.partition(ID_MARK)[0]
 
 
 class NodeAgent(BaseAgent):
@@ -191,7 +203,8 @@ class _Serialized:
         self._writers: set[object] = set()
 
     async def __call__(self, session: Session, event: Event) -> Event:
-        if (writer := (asyncio.current_task(), id(session))) in self._writers:  # A subclass retries or adds an event.
+        writer = (asyncio.current_task(), id(session))
+        if writer in self._writers:  # A subclass retries or adds an event.
             return await self._append(session, event)
         async with self._locks.setdefault(id(session), asyncio.Lock()):
             self._writers.add(writer)
@@ -217,12 +230,13 @@ class _Keeping:
         self._run = plugins.run_on_event_callback
 
     async def __call__(self, *, invocation_context: InvocationContext, event: Event) -> Event | None:
-        own = {key: value for key, value in (event.custom_metadata or {}).items() if key.startswith("amends.")}
+        metadata = {key: value for key, value in (event.custom_metadata or {}).items() if key.startswith("amends.")}
         result = await self._run(invocation_context=invocation_context, event=event)
-        # ADK takes only the fields that a result has set.
-        replacements = [result] if result and "custom_metadata" in result.model_fields_set else []
-        for marked in (event, *replacements) if own else ():
-            marked.custom_metadata = {**(marked.custom_metadata or {}), **own}
+        if metadata:
+            event.custom_metadata = {**(event.custom_metadata or {}), **metadata}
+            # ADK takes only the fields that a result has set.
+            if result and "custom_metadata" in result.model_fields_set:
+                result.custom_metadata = {**(result.custom_metadata or {}), **metadata}
         return result
 
 

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from google.adk.agents.invocation_context import InvocationContext
     from google.adk.models.llm_request import LlmRequest
     from google.adk.sessions import BaseSessionService, Session
+    from google.genai import types
 
     from amends._client.client import SagaClient
     from amends._client.open_saga import OpenSaga
@@ -196,13 +197,16 @@ class Run:
 
     def is_below(self, name: str, agent: str) -> bool:
         """Return whether `name` is `agent` or runs under it, even outside `sub_agents`."""
-        found = self.adopted.get(agent) or self.sequence.find_agent(agent)
-        return bool(found and found.find_agent(name)) or agent in dict(self.restarts.paths.get(name, ()))
+        parent = self.adopted.get(agent) or self.sequence.find_agent(agent)
+        if parent and parent.find_agent(name):
+            return True
+        return agent in dict(self.restarts.paths.get(name, ()))
 
     def redact(self, text: str) -> str:
         """Mask the responses' sensitive values in a text that a model may read."""
         secrets = {secret for response in self.steps.responses().values() for secret in secrets_in(response)}
-        for secret in sorted((secret for secret in secrets if len(secret) >= _SHORTEST_SECRET), key=len, reverse=True):
+        maskable = (secret for secret in secrets if len(secret) >= _SHORTEST_SECRET)
+        for secret in sorted(maskable, key=len, reverse=True):
             text = text.replace(secret, "***")
         return text
 
@@ -211,21 +215,25 @@ class Run:
 
     def repeated_turn(self) -> str:
         """Return a reason to refuse a new step, if ADK is running a finished turn again."""
-        names = (turn.agent.name for turn in self.turns.values() if turn.is_repeat and not turn.ended)
         advice = "make it a sub-agent of the sequence or of a SequentialAgent"
-        return next((f"ADK started {name} again after it had finished: {advice}" for name in names), "")
+        for turn in self.turns.values():
+            if turn.is_repeat and not turn.ended:
+                return f"ADK started {turn.agent.name} again after it had finished: {advice}"
+        return ""
 
     def delegate_of(self, session: Session) -> Delegate | None:
         return None if session is self.ctx.session else DELEGATE.get()
 
     async def fail(self, failure: Exception | str) -> None:
         """Roll back before the session can record the failure as handled, so that no crash and resume forgets it."""
-        first = self.failure = self.failure or failure
+        first = self.failure or failure
+        self.failure = first
         if self.is_decided or self.is_cut_off:
             return
         try:
             if self.saga.outcome is None:
-                await self.saga.abort(self.redact(first) if isinstance(first, str) else describe(first))
+                reason = self.redact(first) if isinstance(first, str) else describe(first)
+                await self.saga.abort(reason)
         except DriverReplacedError as error:  # The run that continues the saga decides.
             self.failure = error
             raise
@@ -269,30 +277,33 @@ def labels_of(ctx: InvocationContext) -> dict[str, str]:
 
 def call_event(context: Context) -> Event | None:
     """Find the event that holds a running tool's call."""
-    events = (event for event in reversed(context.session.events) if event.branch == context.branch)
-    return next(
-        (event for event in events if any(call.id == context.function_call_id for call in event.get_function_calls())),
-        None,
-    )
+    for event in reversed(context.session.events):
+        if event.branch == context.branch and _running_calls(event, context):
+            return event
+    return None
+
+
+def _running_calls(event: Event, context: Context) -> list[types.FunctionCall]:
+    """Return an event's calls that have the id of a running tool's call. A provider can give several calls one id."""
+    return [call for call in event.get_function_calls() if call.id == context.function_call_id]
 
 
 def written(arguments: dict[str, Any], context: Context) -> dict[str, Any]:
     """Return the arguments as the model wrote them. A callback may have added values that differ on each attempt."""
     event = call_event(context)
-    calls = [call for call in event.get_function_calls() if call.id == context.function_call_id] if event else []
-    return calls[0].args or {} if len(calls) == 1 else arguments
+    calls = _running_calls(event, context) if event else []
+    if len(calls) != 1:
+        return arguments
+    return calls[0].args or {}
 
 
 def calls_in_turn(context: Context) -> frozenset[str]:
     """Return the digests of the calls that a running tool's agent has made since it last answered or ended."""
     calls = {identify(context)}
     remarks = set[str]()
+    turn_key = (context.invocation_id, context.agent_name, context.branch)
     for event in reversed(context.session.events):
-        if (event.invocation_id, event.author, event.branch) == (
-            context.invocation_id,
-            context.agent_name,
-            context.branch,
-        ):
+        if (event.invocation_id, event.author, event.branch) == turn_key:
             is_answer = text_of(event) and not event.get_function_calls() and event.id not in remarks
             if event.actions.end_of_agent or is_answer:
                 break

@@ -89,7 +89,8 @@ class _Node(adk.NodeAgent):
         yield RequestInput(message="self-check", response_schema=None)
 
     async def _run_async_impl(self, ctx: InvocationContext) -> AsyncGenerator[Event]:
-        yield Event(author=self.name, content=types.ModelContent(str(len(adk.calling_tools(ctx)))))
+        call_count = len(adk.calling_tools(ctx))
+        yield Event(author=self.name, content=types.ModelContent(str(call_count)))
 
 
 async def _run(agent: LlmAgent) -> list[Event]:
@@ -103,8 +104,8 @@ async def _run(agent: LlmAgent) -> list[Event]:
 
 async def _probe() -> dict[str, bool]:
     hooks = {PluginManager: "run_on_event_callback", BaseSessionService: "append_event", BaseTool: "_get_declaration"}
-    found = {name: hasattr(owner, name) for owner, name in hooks.items()}
-    return found | await _probe_sub_agents() | await _probe_questions()
+    checks = {name: hasattr(owner, name) for owner, name in hooks.items()}
+    return checks | await _probe_sub_agents() | await _probe_questions()
 
 
 async def _probe_sub_agents() -> dict[str, bool]:
@@ -116,7 +117,8 @@ async def _probe_sub_agents() -> dict[str, bool]:
     agents = [sub_agent("single_turn", _Model(calls={})), sub_agent("task", task), sub_agent("chat", _Model(calls={}))]
     events = await _run(LlmAgent(name="caller", model=model, sub_agents=agents, tools=[exit_loop], instruction="{key}"))
     tools = model.request.tools_dict
-    (call,) = next(filter(None, (event.get_function_calls() for event in events)))
+    calls_by_event = (event.get_function_calls() for event in events)
+    (call,) = next(calls for calls in calls_by_event if calls)
     (output,) = (event for event in events if event.output is not None)
     return {
         "sub-agent tools": all(adk.sub_agent_mode(tools[mode]) == mode for mode in ("single_turn", "task")),
@@ -129,22 +131,23 @@ async def _probe_sub_agents() -> dict[str, bool]:
 
 
 async def _probe_questions() -> dict[str, bool]:
-    found = {"node interruption": False, "sub-agent error": False}
+    checks = {"node interruption": False, "sub-agent error": False}
     caller: Any = LlmAgent(name="caller", sub_agents=[LlmAgent(name="helper", mode="single_turn")])
 
     async def fail(*_arguments: object, **_options: object) -> None:
         raise RuntimeError("cause")
 
     async def ask(request: str, tool_context: Context) -> str:
-        found["event queue"] = hasattr(tool_context.get_invocation_context(), adk.NO_EVENT_QUEUE)
+        checks["event queue"] = hasattr(tool_context.get_invocation_context(), adk.NO_EVENT_QUEUE)
         # A node that really fails would put a traceback in the user's log.
-        vars(context := copy(tool_context))["run_node"] = fail
+        context = copy(tool_context)
+        vars(context)["run_node"] = fail
         reply = await caller.tools[0].run_async(args={}, tool_context=context)
-        found["sub-agent error"] = reply == f"{adk.SUB_AGENT_ERROR}cause"
+        checks["sub-agent error"] = reply == f"{adk.SUB_AGENT_ERROR}cause"
         try:
             await tool_context.run_node(_Node(name="node"))
         except BaseException as error:  # noqa: BLE001 - ADK does not export the class
-            found["node interruption"] = adk.is_interruption(error)
+            checks["node interruption"] = adk.is_interruption(error)
         scheme = {"type": "apiKey", "in": "header", "name": "key"}
         tool_context.request_credential(AuthConfig.model_validate({"auth_scheme": scheme}))
         tool_context.request_confirmation(hint=request)
@@ -153,9 +156,9 @@ async def _probe_questions() -> dict[str, bool]:
     model = _Model(calls={name: {"request": "go"} for name in ("ask", "inner")})
     events = await _run(LlmAgent(name="asker", model=model, tools=[ask, AgentTool(_Node(name="inner"))]))
     calls = {str(call.name): call for event in events for call in event.get_function_calls()}
-    results = {one.name: one.response for event in events for one in event.get_function_responses()}
+    results = {result.name: result.response for event in events for result in event.get_function_responses()}
     targets = {adk.target_id(calls[name]) for name in (adk.CONFIRMATION, adk.CREDENTIAL)}
-    return found | {
+    return checks | {
         "questions": calls.keys() == {"ask", "inner", *adk.QUESTIONS} and targets == {calls["ask"].id},
         "confirmation": any(adk.TOOL_CONFIRMATION in (call.args or {}) for call in calls.values()),
         "AgentTool context": results["inner"] == {"result": "1"},

@@ -215,7 +215,8 @@ class SagaSequence(NodeAgent):
     def find_sub_agent(self, name: str) -> BaseAgent | None:
         """Find an agent below this one, including those of `after_commit` and `after_rollback`."""
         agents = (*self.sub_agents, *self.after_commit, *self.after_rollback)
-        return next(filter(None, (agent.find_agent(name) for agent in agents)), None)
+        matches = (agent.find_agent(name) for agent in agents)
+        return next(filter(None, matches), None)
 
     async def _run_as_node(self, ctx: Context, node_input: Any) -> AsyncGenerator[Event]:
         """Implement ADK's hook for nodes. The route tells a workflow that this node has finished."""
@@ -229,9 +230,8 @@ class SagaSequence(NodeAgent):
         with running_node(ctx, self.name, node_input):
             async with aclosing(super()._run_as_node(ctx, node_input)) as events:
                 async for event in events:
-                    if (
-                        event.branch is None and branch != ctx.branch
-                    ):  # ADK has resumed the node on a sub-agent's branch.
+                    # ADK may have resumed the node on a sub-agent's branch.
+                    if event.branch is None and branch != ctx.branch:
                         event.branch = branch or ""
                     if not has_route:  # ADK would skip a later call's node, whose path can be the same.
                         event.actions.route = None
@@ -259,8 +259,9 @@ class SagaSequence(NodeAgent):
             raise _nested_after_outcome(self)
         if outer and not outer.is_decided:
             return self._join(ctx, outer)
-        if found := other_asker(self, ctx):
-            return found[0].run_async(ctx.model_copy(update={"branch": found[1]}))
+        if asker := other_asker(self, ctx):
+            agent, branch = asker
+            return agent.run_async(ctx.model_copy(update={"branch": branch}))
         return self._run_saga(ctx, live=live)
 
     async def _join(self, ctx: InvocationContext, run: Run) -> AsyncGenerator[Event]:
@@ -279,8 +280,10 @@ class SagaSequence(NodeAgent):
             ctx = ctx.model_copy(update={"plugin_manager": with_watcher(ctx.plugin_manager)})
         async with aclosing(in_order(run, ctx, self.sub_agents)) as events:
             async for event in events:
-                if not is_watched and (reason := observe_delegated(run, event) or model_failure(event)):
-                    await run.fail(reason)
+                if not is_watched:
+                    reason = observe_delegated(run, event) or model_failure(event)
+                    if reason:
+                        await run.fail(reason)
                 yield event
         if not run.failure and not is_waiting(run, self.sub_agents):
             yield self._end(ctx, {})
@@ -293,16 +296,17 @@ class SagaSequence(NodeAgent):
         await load_invocation(ctx)
         ctx = on_call_branch(ctx, self.name)
         place = Place(self, ctx, Given(ctx))
-        if (
-            record := await self._find_record(ctx, place)
-        ) and record.ended:  # A resumed parent must not start a second saga.
-            await self._refuse(place.refusal, [record.saga_id for record in place.records if not record.decision])
+        record = await self._find_record(ctx, place)
+        if record and record.ended:  # A resumed parent must not start a second saga.
+            open_sagas = [begun.saga_id for begun in place.records if not begun.decision]
+            await self._refuse(place.refusal, open_sagas)
             if event := self._pass(ctx, place, record):
                 yield event
             await self._raise_again(place, record)
             return
         place.check_retry()
-        ctx = ctx.model_copy(update={"branch": record.start.branch}) if record else ctx
+        if record:
+            ctx = ctx.model_copy(update={"branch": record.start.branch})
         async with self._connect() as client:
             for saga_id in place.rewound():
                 with suppress(AmendsError):  # It has ended, or its idle timeout will end it.
@@ -322,18 +326,20 @@ class SagaSequence(NodeAgent):
 
     async def _find_record(self, ctx: InvocationContext, place: Place) -> Record | None:
         """Return the saga that this run means, or None. Raise `AmendsError` if a new one may repeat an order."""
-        if passed := place.claim(record := place.enter()):
+        record = place.enter()
+        if passed := place.claim(record):
             await self._refuse(_MOVED.format(self.name, passed[0]), passed)
         if record is not None:
             return record
         record, forgotten = forgotten_sagas(ctx, self.name, is_called=place.is_called)
-        for saga_id in (record.saga_id for record in forgotten):
+        for saga in forgotten:
             async with self._connect() as client:
                 with suppress(SagaNotFoundError):  # The crash came before it was opened.
                     with suppress(PastPointOfNoReturnError, SagaNotRunningError):
-                        await client.abort(saga_id, "an agent above the sequence has forgotten its call")
-                    if not isinstance(outcome := await client.handle(slug(self.name), saga_id).wait(), Compensated):
-                        raise AmendsError(_FORGOTTEN.format(self.name, saga_id, STATUSES[type(outcome)]))
+                        await client.abort(saga.saga_id, "an agent above the sequence has forgotten its call")
+                    outcome = await client.handle(slug(self.name), saga.saga_id).wait()
+                    if not isinstance(outcome, Compensated):
+                        raise AmendsError(_FORGOTTEN.format(self.name, saga.saga_id, STATUSES[type(outcome)]))
         return record
 
     async def _take_over(
@@ -360,7 +366,8 @@ class SagaSequence(NodeAgent):
                     raise
                 await reload_session(ctx, before)
                 place = place.reloaded(ctx)
-                record = place.records[-1] if place.records and not place.records[-1].ended else None
+                has_open_saga = place.records and not place.records[-1].ended
+                record = place.records[-1] if has_open_saga else None
             else:
                 return
 
@@ -381,13 +388,15 @@ class SagaSequence(NodeAgent):
         """Repeat the exception of an ended saga, so that restarted code takes the same path as before."""
         if place.has_caller and self.reraise and not record.is_committed:
             async with self._connect() as client:
-                raise rollback_error(cast("Compensated", await client.handle(slug(self.name), record.saga_id).wait()))
+                outcome = await client.handle(slug(self.name), record.saga_id).wait()
+                raise rollback_error(cast("Compensated", outcome))
 
     def _pass(self, ctx: InvocationContext, place: Place, record: Record) -> Event | None:
         """Show a restarted parent the results of a saga that has ended. Return an event if it may mean a new one."""
-        if (last := record.report) and (place.is_called or ctx.session.state.get("saga_id") != record.saga_id):
-            earlier = takewhile(lambda each: each.id != last.id, place.history(record.start).events())
-            show_results(ctx, self.name, results_in(self, [*earlier, last]))
+        report = record.report
+        if report and (place.is_called or ctx.session.state.get("saga_id") != record.saga_id):
+            earlier = takewhile(lambda event: event.id != report.id, place.history(record.start).events())
+            show_results(ctx, self.name, results_in(self, [*earlier, report]))
         if place.doubt:
             log.warning("saga %s rests on an assumption: %s: %s", record.saga_id, place.doubt, ADVICE)
         is_due = place.doubt and place.records[-1].ended  # Otherwise the open saga reports the doubt.
@@ -428,7 +437,8 @@ class SagaSequence(NodeAgent):
         """Run the agents that a crash kept from following earlier outcomes. Record the result in a saga's `start`."""
         closed = list[str]()
         errors = list[str]()
-        for record in place.abandoned() if self.after_commit or self.after_rollback else ():
+        abandoned = place.abandoned() if self.after_commit or self.after_rollback else ()
+        for record in abandoned:
             try:
                 state = (await client.get(record.saga_id)).state
             except SagaNotFoundError:
@@ -449,9 +459,12 @@ class SagaSequence(NodeAgent):
     ) -> list[str]:
         """Run them on a copy of the session, where they cannot disturb the new order. Return their error, if any."""
         phase = "after_commit" if state == Saga.STATE_COMMITTED else "after_rollback"
-        if state == Saga.STATE_COMPENSATION_FAILED or not (agents := getattr(self, phase)):
+        agents = getattr(self, phase)
+        if state == Saga.STATE_COMPENSATION_FAILED or not agents:
             return []
-        error = cannot_repeat(agents) or ("only a stage can send later" if live or not has_stage(agents) else "")
+        error = cannot_repeat(agents)
+        if not error and (live or not has_stage(agents)):
+            error = "only a stage can send later"
         if not error:
             late = self._drive(ctx, client, Place(self, ctx), record, record.start, live=False)
             with suppress(SagaCompensated):  # from `reraise`
@@ -474,15 +487,24 @@ class SagaSequence(NodeAgent):
     def _start(self, ctx: InvocationContext, place: Place, record: Record | None, saga_id: str) -> Event:
         if record is None and place.is_lost_in_a_crash:
             log.warning(_INSIDE_NODE, self.name)
-        given = (record and (record.start.custom_metadata or {}).get(GIVEN)) or place.given_metadata()
+        recorded = (record.start.custom_metadata or {}).get(GIVEN) if record else None
+        given = recorded or place.given_metadata()
         abort = earlier_abort(ctx, place.given)
         state: dict[str, Any] = {"saga_id": saga_id, "saga_status": RUNNING, "saga_reason": "", "saga_abort": abort}
-        state |= {"saga_unproven": False} if ctx.session.state.get("saga_unproven") else {}
-        state |= {"saga_after_error": None} if ctx.session.state.get("saga_after_error") else {}
+        if ctx.session.state.get("saga_unproven"):
+            state["saga_unproven"] = False
+        if ctx.session.state.get("saga_after_error"):
+            state["saga_after_error"] = None
         state = dict.fromkeys(self.reset_keys) | state
         actions = EventActions(state_delta=state, agent_state={"finished": []} if ctx.is_resumable else None)
-        metadata = {STATE_KEYS: list(ctx.session.state), GIVEN: given, LAYOUT: layout_of(self.sub_agents)}
-        return new_event(ctx, actions, custom_metadata={**metadata, IN_SAGA: True} if abort else metadata)
+        metadata: dict[str, Any] = {
+            STATE_KEYS: list(ctx.session.state),
+            GIVEN: given,
+            LAYOUT: layout_of(self.sub_agents),
+        }
+        if abort:
+            metadata[IN_SAGA] = True
+        return new_event(ctx, actions, custom_metadata=metadata)
 
     async def _decide(self, run: Run, record: Record | None, start: Event, place: Place) -> AsyncGenerator[Event]:
         """Run the agents, then commit, abort or pause the saga."""
@@ -497,7 +519,8 @@ class SagaSequence(NodeAgent):
             saga.detach()  # It was decided while the invocation was paused or its process was dead.
             saga.outcome = await run.client.handle(slug(self.name), saga.saga_id).wait()
             return
-        if place.is_cut(record) if record else recorded.intents:
+        has_lost_events = place.is_cut(record) if record else bool(recorded.intents)
+        if has_lost_events:
             await run.fail("the session was rewound" if record else "the session has lost the events of this saga")
             return
         earlier = run.history.events() if run.ctx.is_resumable else run.history.invocation()
@@ -510,7 +533,10 @@ class SagaSequence(NodeAgent):
         run.steps.record_with(partial(record_result, run))
         run.steps.watch(partial(step_requested, run), partial(step_claimed, run))
         unanswerable = place.router_problem() if record is None and asks_for_approval(run.agents) else ""
-        if reason := place.refusal or unanswerable or (place.doubt and await check_guess(run, place.doubt)):
+        reason = place.refusal or unanswerable
+        if not reason and place.doubt:
+            reason = await check_guess(run, place.doubt)
+        if reason:
             await run.fail(reason)
             return
         async with aclosing(self._run_phase(run, place)) as events:
@@ -568,13 +594,18 @@ class SagaSequence(NodeAgent):
         except Exception as error:  # noqa: BLE001 - the caller reports it
             with suppress(AmendsError):  # The first failure matters more. Leaving the saga's block aborts again.
                 await run.fail(error)
-        if run.failure or not (questions := run.history.questions()):
+        if run.failure:
+            return
+        questions = run.history.questions()
+        if not questions:
             return
         run.steps.saga.detach()
         # A partial event is not stored. A parent agent pauses at a question itself, and a workflow at its id.
         if (place.has_parent or place.is_node) and not any(question.call.id in asked for question in questions):
             fields = asking(questions)
-            yield new_event(ctx, partial=True, **fields if place.has_parent else {**fields, "content": None})
+            if not place.has_parent:
+                fields["content"] = None
+            yield new_event(ctx, partial=True, **fields)
 
     async def _report(
         self, ctx: InvocationContext, run: Run, outcome: Outcome, record: Record | None, place: Place
@@ -586,10 +617,12 @@ class SagaSequence(NodeAgent):
         decision = record.decision if record else None
         reason = decision.actions.state_delta["saga_reason"] if decision else _reason(run, outcome, error)
         state = outcome_state(outcome, reason)
+        is_new_rollback = reason and not decision
         # Otherwise the conversation would end with an agent's claim of success.
-        summary = reason and f"Saga {status.replace('_', ' ')}: {reason}"
-        content = types.ModelContent(summary) if reason and not decision else None
-        for scope in _open_tasks(run) if reason and not decision else ():  # ADK would send them the next message.
+        summary = f"Saga {status.replace('_', ' ')}: {reason}" if reason else ""
+        content = types.ModelContent(summary) if is_new_rollback else None
+        open_tasks = _open_tasks(run) if is_new_rollback else ()
+        for scope in open_tasks:  # ADK would send them the next message.
             yield new_event(ctx, isolation_scope=scope, error_code="SAGA_ROLLED_BACK", error_message=reason)
         if decision and not ctx.is_resumable and (why := cannot_repeat(agents)):
             phase = "after_rollback" if reason else "after_commit"
@@ -597,11 +630,8 @@ class SagaSequence(NodeAgent):
             log.warning("%s", state["saga_after_error"])
         elif agents:
             if decision is None or not ctx.is_resumable:  # Without a record of their progress, they start again.
-                actions = EventActions(
-                    state_delta=dict(state), agent_state={"finished": []} if ctx.is_resumable else None
-                )
-                metadata = {CONTINUES: True, READ: sorted(run.read), LAYOUT: layout_of(agents)}
-                yield (decision := new_event(ctx, actions, content=content, custom_metadata=metadata))
+                decision = _decision_event(ctx, run, agents, state, content)
+                yield decision
             after = _after(ctx, run, agents, decision)
             content = None
             async with aclosing(self._run_phase(after, place)) as events:
@@ -618,10 +648,10 @@ class SagaSequence(NodeAgent):
         yield last
         if ctx.node_path:  # Otherwise a `ParallelAgent` would skip the sequence when its node runs for the next order.
             ctx.end_of_agents.pop(self.name, None)
-        own = run.whole.events()
-        if result := result_for_schema(self, ctx, own, summary):
+        in_saga = run.whole.events()
+        if result := result_for_schema(self, ctx, in_saga, summary):
             yield result
-        show_results(ctx, self.name, {key: run.given.own_value(key, own) for key in results_in(self, own)})
+        show_results(ctx, self.name, {key: run.given.own_value(key, in_saga) for key in results_in(self, in_saga)})
         if raises and not isinstance(outcome, Committed):
             raise _error_of(outcome, error)
 
@@ -632,18 +662,28 @@ class SagaSequence(NodeAgent):
 
 
 def _missing_tools(run: Run, required: Sequence[str], steps: Steps) -> list[str]:
-    events = [*run.history.events(), *run.delegated]
-    stages = {step: event.author for event in events if (step := (event.custom_metadata or {}).get(STEP))}
-    tools = {call_digest(event.id, call.id): call.name or "" for event in events for call in event.get_function_calls()}
+    """Return the required names that are neither a stage that has run nor the tool behind a successful step."""
+    stages: dict[str, str] = {}  # by step
+    tools: dict[str, str] = {}  # by the digest of the call
+    for event in (*run.history.events(), *run.delegated):
+        if step := (event.custom_metadata or {}).get(STEP):
+            stages[step] = event.author
+        for call in event.get_function_calls():
+            tools[call_digest(event.id, call.id)] = call.name or ""
     callers = {step: stages.get(step) or tools.get(call_of(step), "") for step in steps.succeeded()}
-    unstaged = (name for name in required if name not in stages.values())
-    return [name for name in unstaged if not any(is_step_of(name, *item) for item in callers.items())]
+
+    def has_succeeded(name: str) -> bool:
+        return name in stages.values() or any(is_step_of(name, step, caller) for step, caller in callers.items())
+
+    return [name for name in required if not has_succeeded(name)]
 
 
 def _error_of(outcome: Compensated | CompensationFailed, error: Exception | None) -> Exception:
     if error and isinstance(outcome, CompensationFailed) and not hasattr(error, "__notes__"):
         error.add_note(str(rollback_error(outcome)))
-    return error if error and not isinstance(error, SagaNotRunningError) else rollback_error(outcome)
+    if error and not isinstance(error, SagaNotRunningError):
+        return error
+    return rollback_error(outcome)
 
 
 def _nested_after_outcome(sequence: BaseAgent) -> DefinitionError:
@@ -660,13 +700,23 @@ def _unfinished(phase: str, saga_id: str, why: str) -> str:
 def _number_stages(agents: list[BaseAgent]) -> None:
     """Name the second stage of a step "reserve_2", because ADK tracks agents by name."""
     names = Counter(descendant.name for descendant in descendants(agents) if not isinstance(descendant, SagaStage))
-    for stage in (descendant for descendant in descendants(agents) if isinstance(descendant, SagaStage)):
+    stages = (descendant for descendant in descendants(agents) if isinstance(descendant, SagaStage))
+    for stage in stages:
         base = stage.name
         number = 1
         while names[stage.name]:
             number += 1
             stage.name = f"{base}_{number}"
         names[stage.name] += 1
+
+
+def _decision_event(
+    ctx: InvocationContext, run: Run, agents: list[BaseAgent], state: dict[str, Any], content: types.Content | None
+) -> Event:
+    """Return the event that reports the outcome before the agents that follow it start."""
+    actions = EventActions(state_delta=dict(state), agent_state={"finished": []} if ctx.is_resumable else None)
+    metadata = {CONTINUES: True, READ: sorted(run.read), LAYOUT: layout_of(agents)}
+    return new_event(ctx, actions, content=content, custom_metadata=metadata)
 
 
 def _after(ctx: InvocationContext, run: Run, agents: list[BaseAgent], decision: Event) -> Run:
@@ -700,15 +750,19 @@ def _restore_state(run: Run) -> dict[str, Any]:
     """Put back this run's inputs, outputs and status, if another invocation has replaced them during a pause."""
     keys = {*RESULT_KEYS, *output_keys([*run.sequence.sub_agents, *run.agents])}
     keys.update(getattr(run.sequence, "reset_keys", ()))
-    own: dict[str, Any] = {}
-    before = takewhile(lambda each: each.id != run.whole.first.id, run.whole.invocation())
-    for key in {key for event in before if event.author == USER for key in event.actions.state_delta if ":" not in key}:
+    values: dict[str, Any] = {}
+    start = run.whole.first
+    before = takewhile(lambda event: event.id != start.id, run.whole.invocation())
+    messages = (event for event in before if event.author == USER)
+    input_keys = {key for message in messages for key in message.actions.state_delta if ":" not in key}
+    for key in input_keys:
         changes = [event for event in run.ctx.session.events if key in event.actions.state_delta]
-        last = next(change for change in reversed(changes) if change.invocation_id == run.whole.first.invocation_id)
-        own |= {} if last is changes[-1] else {key: last.actions.state_delta[key]}
+        last = next(change for change in reversed(changes) if change.invocation_id == start.invocation_id)
+        if last is not changes[-1]:
+            values[key] = last.actions.state_delta[key]
     for event in run.whole.events():
-        own |= {key: value for key, value in event.actions.state_delta.items() if key in keys}
-    restored = {key: value for key, value in own.items() if run.ctx.session.state.get(key) != value}
+        values |= {key: value for key, value in event.actions.state_delta.items() if key in keys}
+    restored = {key: value for key, value in values.items() if run.ctx.session.state.get(key) != value}
     run.ctx.session.state.update(restored)
     return restored
 
