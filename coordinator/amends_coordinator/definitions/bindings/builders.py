@@ -47,8 +47,9 @@ if TYPE_CHECKING:
 Root: TypeAlias = "Callable[[Saga, StepName], Message | None]"
 Put: TypeAlias = "Callable[[Saga, StepName, Message], None]"
 _Copies: TypeAlias = "tuple[tuple[Root, Sequence[Move], Sequence[Target]], ...]"
+"""For each source message: its reader, the moves from it, and the targets that keep their default if it is missing."""
 SagaValue: TypeAlias = "Callable[[Saga, StepName], str]"
-"""These functions take the saga and the step, or the item, whose request is built."""
+"""`Root`, `Put` and `SagaValue` take the saga and the step, or the item, whose request is built."""
 
 _NO_STEP = StepName("")
 
@@ -83,6 +84,7 @@ class BindingTarget:
     may_lack_request: frozenset[StepName] = frozenset()
 
     def describe(self, own: StepName) -> str:
+        """Name the message in an error. `own` is the step, or the item, whose request is built."""
         if self.step is None:
             return "the saga's output"
         return f"the request of step {own}, {self.direction.value.lower()}"
@@ -105,11 +107,12 @@ class Builder:
         self._place = place
         self._new = prototype(template, place.target)
         self._copies: _Copies = _copies(template, place, scope)
-        self._puts: tuple[Put, ...] = tuple(
+        saga_puts = tuple(
             _put(binding, place, scope.ledger_name)
             for binding in template.bindings
             if binding.WhichOneof("source") in ("saga", "failure")
-        ) + tuple(_fan_out_puts(template, place, scope))
+        )
+        self._puts: tuple[Put, ...] = saga_puts + tuple(_fan_out_puts(template, place, scope))
 
     def build(
         self, saga: Saga, item: StepName | None = None, *, is_large: bool = False, is_partial: bool = False
@@ -123,11 +126,11 @@ class Builder:
             BindingError: A source is missing, or its value does not fit.
             DamagedPayloadError: A stored payload does not parse.
         """
-        own = item or self._place.step or _NO_STEP
+        current_step = item or self._place.step or _NO_STEP
         try:
             built = self._new()
             for root, moves, targets in self._copies:
-                origin = root(saga, own)
+                origin = root(saga, current_step)
                 if origin is not None:
                     for copy in moves:
                         copy(origin, built)
@@ -135,7 +138,7 @@ class Builder:
                     for target in targets:
                         mark_default(target, built)
             for put in self._puts:
-                put(saga, own, built)
+                put(saga, current_step, built)
             if is_large and (self._place.step is None or built.IsInitialized()):
                 return serialize_large(built)
             if is_partial or self._place.step is None:  # A missing field in the output must not block the commit.
@@ -143,10 +146,10 @@ class Builder:
             return built.SerializeToString(deterministic=True)
         except DecodeError as error:
             raise DamagedPayloadError(
-                f"cannot build {self._place.describe(own)}: a stored payload does not parse: {error}"
+                f"cannot build {self._place.describe(current_step)}: a stored payload does not parse: {error}"
             ) from error
         except (EncodeError, TypeError, ValueError) as error:
-            raise BindingError(f"cannot build {self._place.describe(own)}: {_describe(error)}") from None
+            raise BindingError(f"cannot build {self._place.describe(current_step)}: {_describe(error)}") from None
 
 
 def prototype(template: pb.MessageTemplate, target: Descriptor) -> Callable[[], Message]:
@@ -160,7 +163,7 @@ def prototype(template: pb.MessageTemplate, target: Descriptor) -> Callable[[], 
             clearer(find_path(target, binding.target))(literals)
     if payload_form(target):
         filled = (binding for binding in template.bindings if not binding.HasField("default_value"))
-        mark_literals(literals, template, (Target(target, part.target) for part in filled))
+        mark_literals(literals, template, (Target(target, binding.target) for binding in filled))
     content = literals.SerializePartialToString(deterministic=True)
     return lambda: new.FromString(content)
 
@@ -233,10 +236,10 @@ def _bindings(template: pb.MessageTemplate, place: BindingTarget, scope: Binding
     if place.step is None or not payload_form(place.target) or len(template.bindings) != len(place.target.fields):
         return template.bindings
     kind, step, path = source_of(whole) or ("item", "", whole.item)
-    copied = scope.flow.item_type(place.step) if kind == "item" else _source_type(kind, StepName(step), scope)
-    if copied is not None and path:
-        copied = find_path(copied, path)[-1].message_type
-    is_whole = copied is place.target and not _reads_all_items(step, place, scope.flow)
+    source_type = scope.flow.item_type(place.step) if kind == "item" else _source_type(kind, StepName(step), scope)
+    if source_type is not None and path:
+        source_type = find_path(source_type, path)[-1].message_type
+    is_whole = source_type is place.target and not _reads_all_items(step, place, scope.flow)
     return [*template.bindings, whole] if is_whole else template.bindings
 
 
@@ -245,16 +248,22 @@ def _copies(template: pb.MessageTemplate, place: BindingTarget, scope: BindingSc
     moves: dict[tuple[str, str], list[Move]] = {}
     targets: dict[tuple[str, str], list[Target]] = {}
     for binding in _bindings(template, place, scope):
-        found = source_of(binding)
-        if found is not None and not _reads_all_items(found[1], place, scope.flow):
-            kind, step, path = found
-            source = find_path(_source_type(kind, StepName(step), scope), path)
-            if binding.target:
-                targets.setdefault((kind, step), []).append(target := Target(place.target, binding.target))
-                copy = _move(source, target, of_request=kind == "step_request")
-            else:
-                copy = _forward(template, source, of_request=kind == "step_request")
-            moves.setdefault((kind, step), []).append(copy if place.step is not None else _best_effort(copy))
+        source = source_of(binding)
+        if source is None:
+            continue
+        kind, step, path = source
+        if _reads_all_items(step, place, scope.flow):
+            continue
+        fields = find_path(_source_type(kind, StepName(step), scope), path)
+        if binding.target:
+            target = Target(place.target, binding.target)
+            targets.setdefault((kind, step), []).append(target)
+            copy = _move(fields, target, of_request=kind == "step_request")
+        else:
+            copy = _forward(template, fields, of_request=kind == "step_request")
+        if place.step is None:
+            copy = _best_effort(copy)
+        moves.setdefault((kind, step), []).append(copy)
     return tuple(
         (_root(kind, StepName(step), place, scope), copies, targets.get((kind, step), ()))
         for (kind, step), copies in moves.items()
@@ -286,28 +295,30 @@ def _source_type(kind: str, step: StepName, scope: BindingScope) -> Descriptor:
 
 
 def _root(kind: str, step: StepName, place: BindingTarget, scope: BindingScope) -> Root:
+    """Return a reader of one source message. It gives None for a bypassed step, or a payload that may be missing."""
     message = _source_type(kind, step, scope)
-    is_own = step == place.step
-    is_shared = not is_own and place.step in scope.flow.fan_outs  # every item reads it
-    plain = message_class(message).FromString
-    parse = with_cache(plain, message) if is_shared else plain
+    reads_own_step = step == place.step
+    is_shared = not reads_own_step and place.step in scope.flow.fan_outs  # every item reads it
+    parse_uncached = message_class(message).FromString
+    parse = with_cache(parse_uncached, message) if is_shared else parse_uncached
     if kind == "input":
         return lambda saga, _: parse(saga.input)
     part = kind.removeprefix("step_")
     types = scope.steps[step]
-    optional = step in (place.may_lack_request if part == "request" else place.may_lack_response)
+    may_be_missing = step in (place.may_lack_request if part == "request" else place.may_lack_response)
     reuses_response = is_shared and part == "response"
-    parse_response = with_cache(without_request(plain, message), message, is_response=True)
+    parse_response = with_cache(without_request(parse_uncached, message), message, is_response=True)
 
-    def read(saga: Saga, own: StepName) -> Message | None:
-        action = saga.intent(source := own if is_own else step, Direction.ACTION)
+    def read(saga: Saga, current_step: StepName) -> Message | None:
+        source = current_step if reads_own_step else step
+        action = saga.intent(source, Direction.ACTION)
         if action is not None and action.bypassed:
             return None
         if reuses_response and action is not None and action.response is not None:
             return parse_response(action.response)
         payload = None if action is None else stored_part(action, part, types.request, types.response)
-        if payload is None and not optional:
-            raise BindingError(f"cannot build {place.describe(own)}: step {source} has no {part}")
+        if payload is None and not may_be_missing:
+            raise BindingError(f"cannot build {place.describe(current_step)}: step {source} has no {part}")
         return None if payload is None else parse(payload)
 
     return read
@@ -316,30 +327,34 @@ def _root(kind: str, step: StepName, place: BindingTarget, scope: BindingScope) 
 def _fan_out_puts(template: pb.MessageTemplate, place: BindingTarget, scope: BindingScope) -> Iterator[Put]:
     """Compile the bindings that read the current item, or all items of another step as a list."""
     for binding in _bindings(template, place, scope):
-        found = source_of(binding)
+        source = source_of(binding)
         if binding.HasField("item"):
             yield _item_put(template, binding, place, scope.flow)
-        elif found is not None and _reads_all_items(found[1], place, scope.flow):
-            yield _list_put(binding, found, place, scope.flow)
+        elif source is not None:
+            _, step, _ = source
+            if _reads_all_items(step, place, scope.flow):
+                yield _list_put(binding, source, place, scope.flow)
 
 
 def _item_put(template: pb.MessageTemplate, binding: pb.Binding, place: BindingTarget, flow: FlowReaders) -> Put:
+    """Compile a binding that reads the current item. An item's step name ends in its index, as in "ship.3"."""
     step = str(place.step)
     item_at = flow.item(step)
     item_type = flow.item_type(step)
     if item_type is None:
         write = _writer(Target(place.target, binding.target))
-        return lambda saga, own, built: write(built, item_at(saga, int(own.partition(".")[2])))
+        return lambda saga, item_step, built: write(built, item_at(saga, int(item_step.partition(".")[2])))
     source = find_path(item_type, binding.item)
     copy = _move(source, Target(place.target, binding.target)) if binding.target else _forward(template, source)
-    listed = flow.fan_outs[step].step_response.path or flow.fan_outs[step].input
+    list_path = flow.fan_outs[step].step_response.path or flow.fan_outs[step].input
 
-    def put(saga: Saga, own: StepName, built: Message) -> None:
-        item = item_at(saga, index := int(own.partition(".")[2]))
+    def put(saga: Saga, item_step: StepName, built: Message) -> None:
+        index = int(item_step.partition(".")[2])
+        item = item_at(saga, index)
         try:
             copy(item, built)
         except ValueError as error:  # An item that may be None is in a box, whose name the user does not know.
-            raise UnreadableFieldError(f"{listed}[{index}]: {_describe(error)}") from None
+            raise UnreadableFieldError(f"{list_path}[{index}]: {_describe(error)}") from None
 
     return put
 
@@ -374,7 +389,7 @@ def _put(binding: pb.Binding, place: BindingTarget, ledger_name: str) -> Put:
         value = _failure_value(binding.failure)
     else:
         value = _saga_value(binding.saga, place, ledger_name)
-    return lambda saga, own, built: write(built, value(saga, own))
+    return lambda saga, current_step, built: write(built, value(saga, current_step))
 
 
 def _failure_value(field: pb.FailureField.ValueType) -> SagaValue:
@@ -388,5 +403,5 @@ def _saga_value(field: pb.SagaField.ValueType, place: BindingTarget, ledger_name
     of_action = field in (pb.SAGA_FIELD_ACTION_KEY, pb.SAGA_FIELD_ACTION_KEY_UUID)
     direction = Direction.ACTION if of_action else place.direction
     if field in (pb.SAGA_FIELD_KEY_UUID, pb.SAGA_FIELD_ACTION_KEY_UUID):
-        return lambda saga, own: key_uuid(ledger_name, idempotency_key(saga.id, own, direction))
-    return lambda saga, own: idempotency_key(saga.id, own, direction)
+        return lambda saga, current_step: key_uuid(ledger_name, idempotency_key(saga.id, current_step, direction))
+    return lambda saga, current_step: idempotency_key(saga.id, current_step, direction)

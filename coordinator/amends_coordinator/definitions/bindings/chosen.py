@@ -71,8 +71,8 @@ class ChosenParticipants:
         """Return every participant that a serialized input selects."""
         if not self._paths:
             return frozenset()
-        given = self._parsed(value)
-        return frozenset(_named(given, *path) for path in self._paths.values())
+        saga_input = self._parsed(value)
+        return frozenset(_named(saga_input, path, fields) for path, fields in self._paths.values())
 
     def _parsed(self, value: bytes) -> Message:
         try:
@@ -81,13 +81,14 @@ class ChosenParticipants:
             raise PayloadError("cannot select a participant: the input does not parse") from error
 
 
-def _named(given: Message, path: str, fields: Sequence[FieldDescriptor]) -> str:
-    found: object = given
+def _named(saga_input: Message, path: str, fields: Sequence[FieldDescriptor]) -> str:
+    value: object = saga_input
     for field in fields:
-        found = getattr(found, field.name)
-    name = str(found)
+        value = getattr(value, field.name)
+    name = str(value)
     if not PARTICIPANT_NAME.fullmatch(name):
-        shown = "" if any(field.GetOptions().debug_redact for field in fields) else f" {quote(name)}"
+        is_redacted = any(field.GetOptions().debug_redact for field in fields)
+        shown = "" if is_redacted else f" {quote(name)}"
         reason = f"invalid participant name{shown}: expected {PARTICIPANT_NAME.pattern}"
         raise PayloadError(reason, path=f"input.{path}")
     return name

@@ -80,9 +80,8 @@ class EntryChecks:
         self._risky = [read for read in self._reads if read.certain and _may_not_fit(read)]
         self._ancestors: dict[str, set[str]] = {"": {declared.name for declared in definition.steps}}
         for declared in definition.steps:
-            self._ancestors[declared.name] = set(declared.after).union(
-                *(self._ancestors[name] for name in declared.after)
-            )
+            indirect = (self._ancestors[name] for name in declared.after)
+            self._ancestors[declared.name] = set(declared.after).union(*indirect)
 
     def check(self, message: Message, gaps: Sequence[Gap], place: str) -> None:
         """Raise `PayloadError`, or `UnbuiltPayloadError`, for the first field that the saga could not pass on."""
@@ -92,11 +91,14 @@ class EntryChecks:
     def check_conditions(self, message: Message, gaps: Sequence[Gap]) -> None:
         """Like `check_gaps`, but only for the fields that a wait's `until` and `rejected_if` test."""
         tests = [read for read in self._reads if read.step == self._step]
-        self.check_gaps(message, [gap for gap in gaps if any(self._problem(gap, test) for test in tests)])
+        tested_gaps = [gap for gap in gaps if any(self._problem(gap, test) for test in tests)]
+        self.check_gaps(message, tested_gaps)
 
     def check_gaps(self, message: Message, gaps: Sequence[Gap]) -> None:
         """Like `check`, but only for the values that the class's constructor would have to compute."""
-        for gap, problem in self.problems(gaps) if gaps else ():
+        if not gaps:
+            return
+        for gap, problem in self.problems(gaps):
             if gap.need is Need.TELL_ABSENCE:
                 raise PayloadError(problem, path=gap.place)
             advice = f"Call builds({self._root.name}) on a function service of the saga, or {DECLARE}"
@@ -104,7 +106,8 @@ class EntryChecks:
 
     def check_fits(self, message: Message, place: str, unknown: Container[str] = ()) -> None:
         """Raise `PayloadError` for a value that does not fit where it is bound. For `unknown`, see `complete`."""
-        for read in self._risky if payload_form(self._root) else self._reads:
+        reads = self._risky if payload_form(self._root) else self._reads
+        for read in reads:
             if read.path and read.path[0].name in unknown:
                 continue
             try:
@@ -115,24 +118,28 @@ class EntryChecks:
 
     def problems(self, gaps: Sequence[Gap]) -> Iterator[tuple[Gap, str]]:
         """Yield each gap that matters to the saga, with the reason."""
-        for gap in {(gap.need, gap.path): gap for gap in reversed(gaps)}.values():
-            yield from ((gap, problem) for read in self._reads if (problem := self._problem(gap, read)))
+        first_gaps = {(gap.need, gap.path): gap for gap in reversed(gaps)}  # The elements of a list share a path.
+        for gap in first_gaps.values():
+            for read in self._reads:
+                if problem := self._problem(gap, read):
+                    yield gap, problem
 
     def unchecked_fields(self) -> list[str]:
         """Return the fields that the saga would read from JSON although their dataclass has not checked them."""
-        found: set[str] = set()
+        names: set[str] = set()
         for read in self._reads:
             for depth, field in enumerate(read.path, 1):
-                is_checked = (field_rule(field) or PayloadField()).validator == PayloadField.VALIDATOR_CHECKS
+                rule = field_rule(field) or PayloadField()
                 if (
-                    is_checked
+                    rule.validator == PayloadField.VALIDATOR_CHECKS
                     and payload_form(field.containing_type) == DATACLASS
                     and not self._is_checked_first(read.path[:depth], read)
                 ):
-                    found.add(field_name(field))
-        return sorted(found)
+                    names.add(field_name(field))
+        return sorted(names)
 
     def _problem(self, gap: Gap, read: _Read) -> str:
+        """Return why a gap matters to a read, or "" if it does not."""
         field = gap.path[-1]
         reads_field = read.path[: len(gap.path)] == gap.path
         reads_whole = gap.path[: len(read.path)] == read.path and not read.is_test
@@ -147,8 +154,8 @@ class EntryChecks:
 
     def _is_validated_elsewhere(self, gap: Gap, read: _Read) -> bool:
         rule = field_rule(gap.path[-1]) or PayloadField()
-        wanted = field_rule(read.target.fields[-1]) if read.target else None
-        if rule.validator_type and wanted is not None and wanted.validator_type == rule.validator_type:
+        target_rule = field_rule(read.target.fields[-1]) if read.target else None
+        if rule.validator_type and target_rule is not None and target_rule.validator_type == rule.validator_type:
             return True
         if rule.validator == PayloadField.VALIDATOR_CHANGES:
             return False
@@ -168,44 +175,61 @@ class EntryChecks:
         )
 
     def _find_reads(self, definition: pb.SagaDefinition) -> Iterator[_Read]:
-        locks = [lock for lock in definition.locks if lock.input and not self._step]
-        yield from (_Read(find_path(self._root, lock.input), "", is_test=True, lock=lock.name) for lock in locks)
+        for lock in definition.locks:
+            if lock.input and not self._step:
+                yield _Read(find_path(self._root, lock.input), step="", is_test=True, lock=lock.name)
         for step in (*definition.steps, *definition.on_compensated):
-            certain = not (step.HasField("when") or step.best_effort) and step in definition.steps
-            items = self._path(as_binding(step.for_each), None)
-            tested = [self._path(as_binding(source), None) for source in (step.when, time_source(step))]
-            if step.participant_input and not self._step:
-                tested.append(find_path(self._root, step.participant_input))
-            if step.name == self._step:
-                conditions = (step.signal.rejected_if, step.signal.until)
-                tested += [find_path(self._root, test.response) for test in conditions if test.response]
-            yield from (_Read(path, step.name, is_test=True) for path in (items, *tested) if path is not None)
-            for call, acts in ((step.action, True), (step.compensation, False), (step.lookup, False)):
-                if call.method or call.HasField("saga"):
-                    request = self._schema.signature(call).input_type
-                    for path, target in self._bindings(call.request, request, items):
-                        yield _Read(path, step.name, target, certain and acts, acts)
+            yield from self._step_reads(step, definition)
         if definition.output_type:
-            for path, target in self._bindings(definition.output, self._schema.message(definition.output_type), None):
-                yield _Read(path, "", target, certain=True)
+            output_type = self._schema.message(definition.output_type)
+            for path, target in self._bindings(definition.output, output_type, items=None):
+                yield _Read(path, step="", target=target, certain=True)
+
+    def _step_reads(self, step: pb.Step, definition: pb.SagaDefinition) -> Iterator[_Read]:
+        """Yield the fields that the coordinator tests for a step, then those that the step's calls receive."""
+        must_succeed = not (step.HasField("when") or step.best_effort) and step in definition.steps
+        items = self._path(as_binding(step.for_each), items=None)
+        tested = [self._path(as_binding(source), items=None) for source in (step.when, time_source(step))]
+        if step.participant_input and not self._step:
+            tested.append(find_path(self._root, step.participant_input))
+        if step.name == self._step:
+            conditions = (step.signal.rejected_if, step.signal.until)
+            tested += [find_path(self._root, test.response) for test in conditions if test.response]
+        for path in (items, *tested):
+            if path is not None:
+                yield _Read(path, step.name, is_test=True)
+        for call, is_action in ((step.action, True), (step.compensation, False), (step.lookup, False)):
+            if call.method or call.HasField("saga"):
+                request = self._schema.signature(call).input_type
+                for path, target in self._bindings(call.request, request, items):
+                    yield _Read(path, step.name, target, certain=must_succeed and is_action, by_action=is_action)
 
     def _bindings(
         self, template: pb.MessageTemplate, request: Descriptor, items: tuple[FieldDescriptor, ...] | None
     ) -> Iterator[tuple[tuple[FieldDescriptor, ...], Target | None]]:
+        """Yield each path that a template reads from this payload, with its target. A forwarded message has none."""
         whole = forwarded_binding(template)
-        for binding in [whole] if whole else template.bindings:
+        bindings = [whole] if whole else template.bindings
+        for binding in bindings:
             if (path := self._path(binding, items)) is not None:
-                yield path, None if whole else Target(request, binding.target)
+                target = None if whole else Target(request, binding.target)
+                yield path, target
 
     def _path(
         self, binding: pb.Binding, items: tuple[FieldDescriptor, ...] | None
     ) -> tuple[FieldDescriptor, ...] | None:
+        """Return the path that a binding reads from this payload, if any. `items` leads to the list of a fan-out."""
         if binding.HasField("item"):
-            kind = items[-1].message_type if items else None
-            return items if items is None or kind is None else (*items, *find_path(kind, binding.item))
+            item_type = items[-1].message_type if items else None
+            if items is None or item_type is None:
+                return items
+            return (*items, *find_path(item_type, binding.item))
         source = source_of(binding)
-        wanted = ("step_response", self._step) if self._step else ("input", "")
-        return find_path(self._root, source[2]) if source is not None and source[:2] == wanted else None
+        if source is None:
+            return None
+        kind, step, path = source
+        this_payload = ("step_response", self._step) if self._step else ("input", "")
+        return find_path(self._root, path) if (kind, step) == this_payload else None
 
 
 def entry_checks(definition: pb.SagaDefinition, schema: Schema) -> dict[str, EntryChecks]:
@@ -235,6 +259,7 @@ def _reader(read: _Read) -> str:
 
 
 def _may_not_fit(read: _Read) -> bool:
+    """Whether a value that is valid in its own class may still be refused where it is bound."""
     target = read.target
     if not read.path:
         return False
@@ -242,21 +267,22 @@ def _may_not_fit(read: _Read) -> bool:
         return any(rule.nullable for field in read.path if (rule := field_rule(field)))
     if not is_python_target(target) or takes_json(target):
         return False
-    source = field_rule(read.path[-1]) or PayloadField()
-    wanted = field_rule(target.fields[-1]) or PayloadField()
-    is_stricter = bool(wanted.value.ListFields()) and wanted.value != source.value
-    counts = wanted.min_item_count or wanted.HasField("max_item_count")
-    return is_stricter or bool(counts) or (may_be_none(read.path, target) and not takes_none(target))
+    source_rule = field_rule(read.path[-1]) or PayloadField()
+    target_rule = field_rule(target.fields[-1]) or PayloadField()
+    is_stricter = bool(target_rule.value.ListFields()) and target_rule.value != source_rule.value
+    limits_count = bool(target_rule.min_item_count) or target_rule.HasField("max_item_count")
+    return is_stricter or limits_count or (may_be_none(read.path, target) and not takes_none(target))
 
 
 def _check_fit(message: Any, read: _Read, start: int = 0) -> None:
     """Check the value of one binding against its target. For a fan-out, check that of each item."""
     path = read.path
     target = read.target
-    lists = [index for index in range(start, len(path) - 1) if is_repeated(path[index])]
-    if lists:
-        for item in read_path(message, path[start : lists[0] + 1]) or ():
-            _check_fit(item, read, lists[0] + 1)
+    list_indexes = [index for index in range(start, len(path) - 1) if is_repeated(path[index])]
+    if list_indexes:
+        item_start = list_indexes[0] + 1
+        for item in read_path(message, path[start:item_start]) or ():
+            _check_fit(item, read, item_start)
         return
     value = read_path(message, path[start:])
     if not path or field_rule(path[0]) is None:
@@ -273,13 +299,19 @@ def _check_fit(message: Any, read: _Read, start: int = 0) -> None:
 
 
 def _check_value(value: Any, path: Sequence[FieldDescriptor], target: Target) -> None:
-    field = target.fields[-1]
-    rule = field_rule(target.fields[-1]) or PayloadField()
-    values = [value] if not is_repeated(path[-1]) else value if value_field(path[-1]) is path[-1] else value.values()
+    source_field = path[-1]
+    target_field = target.fields[-1]
+    rule = field_rule(target_field) or PayloadField()
+    if not is_repeated(source_field):
+        values = [value]
+    elif value_field(source_field) is source_field:  # a list
+        values = value
+    else:  # a map
+        values = value.values()
     try:
         if target.shape.form != "single" and not rule.unique:
             check_item_count(len(value), rule)
         for element in values:
-            checked_value(element, value_field(field), rule.value)
+            checked_value(element, value_field(target_field), rule.value)
     except ValueError as error:
-        raise ValueError(f"{field_name(path[-1])} does not fit {field_name(field)}: {error}") from error
+        raise ValueError(f"{field_name(source_field)} does not fit {field_name(target_field)}: {error}") from error

@@ -89,7 +89,9 @@ class FlowReaders:
         """Return a reader of a fan-out's items."""
         step, path = _location(self.fan_outs[name])
         values = self.values(step, path)
-        return values if step in self.fan_outs else lambda saga: next(iter(values(saga)), ())
+        if step in self.fan_outs:  # Each item of that fan-out supplies one value.
+            return values
+        return lambda saga: next(iter(values(saga)), ())  # The only payload, if there is one, holds the list.
 
     def item(self, name: str) -> Callable[[Saga, int], Value]:
         """Return a reader of one item of a fan-out that has started. Its cost does not depend on the list's length."""
@@ -105,7 +107,8 @@ class FlowReaders:
 
         def response(saga: Saga, source: StepName) -> Value:
             action = saga.intent(source, ACTION)
-            return read(parse(action.response or b"" if action else b""))
+            stored = action.response if action else None
+            return read(parse(stored or b""))
 
         if step not in self.fan_outs:
             return lambda saga, index: response(saga, StepName(step))[index]
@@ -130,7 +133,8 @@ class FlowReaders:
         payloads = self._payloads(step)
         parse = _parser(self._type(step))
         fields = find_path(self._type(step), path)
-        name = ".".join(filter(None, [f"{step}.response" if step else "input", path]))
+        payload_name = f"{step}.response" if step else "input"
+        name = f"{payload_name}.{path}" if path else payload_name
 
         def read(saga: Payloads) -> int:
             try:
@@ -146,13 +150,18 @@ class FlowReaders:
 
     def response_type(self, step: str) -> Descriptor | None:
         """Return the type of a step's response if it has one, or that of the input for ""."""
-        return None if step and form_of(self._steps[step]) in (Form.SLEEP, Form.UNDO_ONLY) else self._type(step)
+        if step and form_of(self._steps[step]) in (Form.SLEEP, Form.UNDO_ONLY):
+            return None
+        return self._type(step)
 
     def check_item_counts(self, given: Message) -> None:
         """Raise `PayloadError` if a list in a saga's input is too long for its fan-out."""
         for name, for_each in self.fan_outs.items():
             read = _getter(find_path(self._type(""), for_each.input))
-            if for_each.input and (count := len(read(given))) > MAX_ITEMS:
+            if not for_each.input:
+                continue
+            count = len(read(given))
+            if count > MAX_ITEMS:
                 problem = f"the list has {count} items, and step {name} takes at most {MAX_ITEMS}; split the work"
                 raise PayloadError(problem, path=f"input.{for_each.input}")
 
@@ -166,32 +175,35 @@ class FlowReaders:
         return types.output_type if part == "response" else types.input_type
 
     def _payloads(self, step: str, part: str = "response") -> Callable[[Payloads], list[bytes]]:
+        """Return a reader of the payloads of a step that has responded, or of its items that have."""
         if not step:
             return lambda saga: [saga.input]
         request = self._type(step, "request")
         response = self._type(step)
 
         def read(saga: Payloads) -> list[bytes]:
-            own = saga.intent(StepName(step), ACTION)
-            found = [own]
-            if own is not None and step in self.fan_outs:
-                found = [saga.intent(item_name(StepName(step), index), ACTION) for index in range(own.item_count)]
-            answered = (action for action in found if action and action.response is not None and not action.bypassed)
-            return [stored_part(intent, part, request, response) or b"" for intent in answered]
+            intent = saga.intent(StepName(step), ACTION)
+            calls = [intent]
+            if intent is not None and step in self.fan_outs:
+                calls = [saga.intent(item_name(StepName(step), index), ACTION) for index in range(intent.item_count)]
+            answered = (call for call in calls if call and call.response is not None and not call.bypassed)
+            return [stored_part(call, part, request, response) or b"" for call in answered]
 
         return read
 
 
 def responding_item(saga: Saga, fan_out: StepName, index: int) -> StepName:
     """Return the item whose response has this index in a fan-out's responses."""
-    return item_name(fan_out, nth(SagaView(saga).index.items.get(fan_out, NO_ITEMS).responded, index))
+    progress = SagaView(saga).index.items.get(fan_out, NO_ITEMS)
+    return item_name(fan_out, nth(progress.responded, index))
 
 
 def _microseconds(value: Value) -> int:
     """Convert a Duration, a Timestamp, or the text of a datetime with its offset."""
     if not isinstance(value, str):
         return int(value.seconds) * 1_000_000 + int(value.nanos) // 1_000
-    if (time := datetime.fromisoformat(value)).utcoffset() is None:
+    time = datetime.fromisoformat(value)
+    if time.utcoffset() is None:
         raise ValueError("the datetime has no offset")
     return (time - datetime.fromtimestamp(0, UTC)) // timedelta(microseconds=1)
 
@@ -202,12 +214,16 @@ def _timed_out(saga: Payloads, step: StepName) -> bool:
 
 
 def _location(source: pb.Condition | pb.ForEach | pb.TimeSource) -> tuple[str, str]:
+    """Return the step and the field path that a source reads. The step "" is the input."""
     return source.step_response.step, source.step_response.path or source.input
 
 
 def stored_part(action: StoredCall, part: str, request: Descriptor, response: Descriptor) -> bytes | None:
     """Return an action's "response", or its "request" as the participant's validators left it."""
-    answer, accepted = (None, None) if action.response is None else _split(action.response, response)
+    if action.response is None:
+        answer = accepted = None
+    else:
+        answer, accepted = _split(action.response, response)
     if part == "response":
         return answer
     sent: bytes = getattr(action, part)
@@ -215,6 +231,7 @@ def stored_part(action: StoredCall, part: str, request: Descriptor, response: De
 
 
 def _split(stored: bytes, response: Descriptor) -> tuple[bytes, bytes | None]:
+    """Return a stored response by itself, and the validated request that was stored with it, if any."""
     try:
         return split_accepted_request(stored, response)
     except DecodeError:  # The caller's parser reports it.
@@ -232,7 +249,8 @@ def _getter(path: Sequence[FieldDescriptor], *, needs_validation: bool = False) 
     if not path or not is_python_field(path[0]):
         return get
     python_path = [field for field in path if is_python_field(field)]
-    rest = attrgetter(".".join(field.name for field in path[len(python_path) :])) if python_path != list(path) else None
+    protobuf_path = path[len(python_path) :]
+    get_rest = attrgetter(".".join(field.name for field in protobuf_path)) if protobuf_path else None
     keeps_none = field_rule(path[0]) is not None and not is_repeated(path[-1])
 
     def read(message: Message) -> Value:
@@ -242,7 +260,9 @@ def _getter(path: Sequence[FieldDescriptor], *, needs_validation: bool = False) 
             raise UnreadableResponseError(str(error)) from error
         if value is None and keeps_none:
             raise UnreadableResponseError(f"{field_name(path[-1])} is None in one item, which the list does not allow")
-        return get(message) if value is None else rest(value) if rest else value
+        if value is None:
+            return get(message)
+        return get_rest(value) if get_rest else value
 
     return read
 
@@ -252,7 +272,8 @@ def _field_test(condition: pb.Condition, message: Descriptor, path: str) -> Call
     wanted = wanted_values(condition, fields)
     get = _getter(fields)
     if fields and field_rule(fields[0]) is not None:
-        return partial(_python_test, fields, wanted, condition.present and tests_presence(fields[-1]))
+        present = condition.present and tests_presence(fields[-1])
+        return partial(_python_test, fields, wanted, present)
     if condition.values:
         return lambda parsed: get(parsed) in wanted
     if condition.present and (not fields or fields[-1].has_presence):
@@ -268,7 +289,8 @@ def wanted_values(condition: pb.Condition, fields: Sequence[FieldDescriptor]) ->
     if (enum := fields[-1].enum_type) is not None:
         return [enum.values_by_name[name].number for name in condition.values]
     rule = field_rule(fields[-1])
-    return sorted({*condition.values, *(accepted_values(condition.values, rule.value) if rule else ())})
+    accepted = accepted_values(condition.values, rule.value) if rule else ()
+    return sorted({*condition.values, *accepted})
 
 
 def _python_test(fields: Sequence[FieldDescriptor], values: list[str | int], present: bool, message: Message) -> bool:

@@ -14,6 +14,7 @@ _FORMATS = {digit: f"%s-%s-5%s-{'89ab'[value % 4]}%s-%s" for value, digit in enu
 _split: Callable[[str], tuple[str, ...]] = itemgetter(
     slice(8), slice(8, 12), slice(13, 16), slice(17, 20), slice(20, 32)
 )
+"""Cuts a hash into the five groups of a UUID, without digits 12 and 16, which the version and the variant replace."""
 
 
 def key_uuid(ledger_name: str, key: str) -> str:

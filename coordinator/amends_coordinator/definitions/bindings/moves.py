@@ -53,10 +53,14 @@ def _declared_default(source: Sequence[FieldDescriptor], target: Sequence[FieldD
     """Return the source's `[default = ...]`, or `ABSENT` if it has none or writing it would switch a oneof."""
     if not source or not source[-1].has_default_value:
         return ABSENT
-    in_oneof = (
-        any(f.containing_oneof and len(f.containing_oneof.fields) > 1 for f in path) for path in (source, target)
-    )
-    return ABSENT if all(in_oneof) else source[-1].default_value
+    if _enters_oneof(source) and _enters_oneof(target):
+        return ABSENT
+    return source[-1].default_value
+
+
+def _enters_oneof(path: Sequence[FieldDescriptor]) -> bool:
+    """`optional` creates a oneof with one member, which does not count."""
+    return any(field.containing_oneof and len(field.containing_oneof.fields) > 1 for field in path)
 
 
 def reader(path: Sequence[FieldDescriptor]) -> Read:
@@ -69,14 +73,14 @@ def reader(path: Sequence[FieldDescriptor]) -> Read:
     if is_python_field(path[0]):
         return lambda origin: _or_absent(read_path(origin, path))
     *parents, last = [field.name for field in path]
-    checked = path[-1].has_presence
+    has_presence = path[-1].has_presence
 
     def read(origin: Message) -> Value:
         for name in parents:
             if not origin.HasField(name):
                 return ABSENT
             origin = getattr(origin, name)
-        if checked and not origin.HasField(last):
+        if has_presence and not origin.HasField(last):
             return ABSENT
         return getattr(origin, last)
 

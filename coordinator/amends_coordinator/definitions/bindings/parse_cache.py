@@ -22,6 +22,7 @@ MIN_CACHED_BYTES = 256
 _cache = LRUCache[tuple[object, bool, bytes], "tuple[Message, int]"](
     PARSE_CACHE_BYTES, getsizeof=lambda entry: entry[1]
 )
+"""Each parsed message and its payload's size in bytes, by the message type, `is_response` and the payload."""
 _lock = Lock()
 
 
@@ -37,11 +38,12 @@ def with_cache(
         if not MIN_CACHED_BYTES <= len(payload) <= PARSE_CACHE_BYTES:
             return parse(payload)
         with _lock:
-            found = _cache.get((kind, is_response, payload))
-        if found is None:
-            found = parse(payload), len(payload)
+            entry = _cache.get((kind, is_response, payload))
+        if entry is None:
+            entry = (parse(payload), len(payload))
             with _lock:
-                _cache[kind, is_response, payload] = found
-        return found[0]
+                _cache[kind, is_response, payload] = entry
+        message, _ = entry
+        return message
 
     return parse_once

@@ -73,11 +73,18 @@ def common_source(template: pb.MessageTemplate) -> pb.Binding | None:
         kind = binding.WhichOneof("source")
         if kind not in ("input", "item", "step_request", "step_response"):
             return None
-        holder, name = (whole, kind) if kind in ("input", "item") else (getattr(whole, kind), "path")
-        parent, _, last = getattr(holder, name).rpartition(".")
-        setattr(holder, name, parent)
-        wholes.add(whole.SerializeToString(deterministic=True) if last == binding.target else b"")
-    return pb.Binding.FromString(wholes.pop()) if len(wholes) == 1 and b"" not in wholes else None
+        if kind in ("input", "item"):
+            holder = whole
+            path_attribute: str = kind
+        else:
+            holder = getattr(whole, kind)
+            path_attribute = "path"
+        parent, _, name = getattr(holder, path_attribute).rpartition(".")
+        if name != binding.target:
+            return None
+        setattr(holder, path_attribute, parent)
+        wholes.add(whole.SerializeToString(deterministic=True))
+    return pb.Binding.FromString(wholes.pop()) if len(wholes) == 1 else None
 
 
 def added_fields_move(source: Sequence[FieldDescriptor]) -> Move:
@@ -85,17 +92,21 @@ def added_fields_move(source: Sequence[FieldDescriptor]) -> Move:
 
     def copy(origin: Message, built: Message) -> None:
         value = read_path(origin, source)
-        if value is None or (marks := marks_of(value)) is None or not has_undeclared_field(value, marks):
+        if value is None:
+            return
+        marks = marks_of(value)
+        if marks is None or not has_undeclared_field(value, marks):
             return
         added = type(built).FromString(value.SerializePartialToString())
         declared = built.DESCRIPTOR.fields_by_number
         for field in built.DESCRIPTOR.fields:
             added.ClearField(field.name)
-        null, empty, default = (
-            [number for number in numbers if number not in declared]
-            for numbers in (marks.null_fields, marks.empty_fields, marks.default_fields)
+        added_marks = PayloadMarks(
+            null_fields=[number for number in marks.null_fields if number not in declared],
+            empty_fields=[number for number in marks.empty_fields if number not in declared],
+            default_fields=[number for number in marks.default_fields if number not in declared],
         )
-        set_marks(added, PayloadMarks(null_fields=null, empty_fields=empty, default_fields=default))
+        set_marks(added, added_marks)
         built.MergeFrom(added)
 
     return copy
@@ -110,10 +121,11 @@ def mark_literals(literals: Any, template: pb.MessageTemplate, targets: Iterable
     cleared = {binding.target for binding in template.bindings if binding.HasField("default_value")}
     fields: list[tuple[Any, FieldDescriptor]] = []
     marks_are_implied = marks_of(literals) is None
-    for target in targets:
-        if is_python_target(target) and (last := target.segments[_depth(target) - 1]).key is None:
+    for target in filter(is_python_target, targets):
+        *parents, last = target.segments[: _depth(target)]
+        if last.key is None:
             holder: Any = literals
-            for segment in target.segments[: _depth(target) - 1]:
+            for segment in parents:
                 holder = segment.enter(holder)
                 holder.SetInParent()
             holder.ClearField(last.field.name)
@@ -150,7 +162,8 @@ def python_writer(target: Target) -> Write:
 
         def write_value(built: Message, value: Value) -> None:
             if not isinstance(value, Message):
-                value, scalar = new(), value
+                scalar = value
+                value = new()
                 write_json(value, scalar)
             write(built, value)
 
@@ -160,7 +173,8 @@ def python_writer(target: Target) -> Write:
 
     def write_collection(built: Message, value: Value) -> None:
         write(built, value)
-        if not has_value(holder := target.holder(built), field):
+        holder = target.holder(built)
+        if not has_value(holder, field):
             add_marks(holder, PayloadMarks(empty_fields=[field.number]))
 
     return write_collection
@@ -201,5 +215,6 @@ def _depth(target: Target) -> int:
 
 def _is_in_union(fields: Sequence[FieldDescriptor]) -> bool:
     """A member that is a collection is in a box, inside the union."""
-    owners = [payload_form(field.containing_type) for field in fields[-2:]]
-    return owners[-1] == UNION or (owners[0] == UNION and fields[-1].name == "value" and owners[-1] == BOX)
+    outer_form, form = [payload_form(field.containing_type) for field in fields[-2:]]
+    is_boxed = form == BOX and fields[-1].name == "value"
+    return form == UNION or (is_boxed and outer_form == UNION)

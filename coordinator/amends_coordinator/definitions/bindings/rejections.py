@@ -46,7 +46,11 @@ def rejection_reader(condition: pb.Condition, response: Descriptor) -> Callable[
     def read(payload: bytes) -> Rejection | None:
         if not matches(payload):
             return None
-        reason, message, metadata = ("", "", ()) if hidden else _describe(attrgetter(path)(parse(payload)), shape)
+        reason = ""
+        message = ""
+        metadata: Metadata = ()
+        if not hidden:
+            reason, message, metadata = _describe(attrgetter(path)(parse(payload)), shape)
         return Rejection(
             reason=reason or DEFAULT_REASON,
             message=clean_text(message or f"response.{path} matches rejected_if"),
@@ -84,10 +88,14 @@ def error_info(status: bytes, redact: Callable[[str], str] = str) -> tuple[str, 
 
 
 def _describe(value: Value, shape: Shape) -> tuple[str, str, Metadata]:
+    """Return the reason, message and metadata that a field's value gives a rejection."""
     if shape.name == "google.rpc.Status":
         reason, metadata = error_info(value.SerializeToString())
         code = STATUS_CODES.get(value.code) if value.code else None
-        return reason or (code.name if code else ""), value.message, metadata
+        if code and not reason:
+            reason = code.name
+        return reason, value.message, metadata
     if shape.enum is not None and value in shape.enum.values_by_number:
         return shape.enum.values_by_number[value].name, "", ()
-    return "", str(value) if shape == STRING else "", ()
+    message = str(value) if shape == STRING else ""
+    return "", message, ()

@@ -22,8 +22,8 @@ def response_reads(definition: pb.SagaDefinition) -> dict[str, tuple[str, ...]]:
     """Return the dotted paths by step. A message that is passed on whole is not read."""
     reads = set(_template_reads(definition.output))
     for step in (*definition.steps, *definition.on_compensated):
-        for binding in (step.when, step.for_each, time_source(step)):
-            reads.add(_Read(binding.step_response.step, binding.step_response.path))
+        for source in (step.when, step.for_each, time_source(step)):
+            reads.add(_Read(source.step_response.step, source.step_response.path))
         reads.update(_Read(step.name, condition.response) for condition in (step.action.rejected_if, step.poll.until))
         for call in (step.action, step.compensation, step.lookup):
             reads.update(_template_reads(call.request))
@@ -36,5 +36,6 @@ def response_reads(definition: pb.SagaDefinition) -> dict[str, tuple[str, ...]]:
 
 def _template_reads(template: pb.MessageTemplate) -> Iterator[_Read]:
     whole = forwarded_binding(template)
-    for binding in template.bindings if whole is None else [whole]:
+    bindings = template.bindings if whole is None else [whole]
+    for binding in bindings:
         yield _Read(binding.step_response.step, binding.step_response.path)

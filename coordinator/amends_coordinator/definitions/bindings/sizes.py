@@ -51,9 +51,11 @@ class TemplateSize:
     def __init__(self, template: pb.MessageTemplate, step: StepName | None, scope: BindingScope) -> None:
         paths: dict[tuple[str, str], Counter[str]] = {}
         for binding in template.bindings:
-            found = (_ITEM, step or "", binding.item) if binding.HasField("item") else source_of(binding)
-            if found is not None:
-                paths.setdefault(found[:2], Counter())[found[2]] += 1
+            copied = (_ITEM, step or "", binding.item) if binding.HasField("item") else source_of(binding)
+            if copied is not None:
+                kind, name, path = copied
+                counts = paths.setdefault((kind, name), Counter())
+                counts[path] += 1
         sources = [_Source(kind, StepName(name), counts, scope) for (kind, name), counts in paths.items()]
         self._own = [source for source in sources if source.step == step]
         self._shared = [source for source in sources if source.step != step]
@@ -63,12 +65,12 @@ class TemplateSize:
     def shared_bytes(self, saga: Saga, *, measure: bool) -> int:
         """Return the size of what all items of a fan-out have in common: literals, the input and other steps."""
         return self.literal_bytes + sum(
-            payload.size(saga, payload.calls(saga), measure=measure) for payload in self._shared
+            source.size(saga, source.calls(saga), measure=measure) for source in self._shared
         )
 
     def own_bytes(self, saga: Saga, steps: Sequence[StepName], *, measure: bool) -> int:
         """Return the total size of what the messages of `steps` take from their own item, request and response."""
-        return sum(payload.size(saga, steps, measure=measure) for payload in self._own)
+        return sum(source.size(saga, steps, measure=measure) for source in self._own)
 
     def request_bytes(self, saga: Saga, step: StepName, *, measure: bool) -> int:
         """Return the size of one step's message."""
@@ -79,7 +81,8 @@ class TemplateSize:
 
 def _action_key(source: _Source, saga: Saga, action: Intent, /) -> Hashable:
     """Identify one version of an action's payloads without holding them."""
-    sizes = len(action.request), None if action.response is None else len(action.response)
+    response_bytes = None if action.response is None else len(action.response)
+    sizes = (len(action.request), response_bytes)
     return source.identity, saga.id, action.step, action.updated_time, sizes
 
 
@@ -110,15 +113,18 @@ class _Source:
     def _payload_bytes(self, saga: Saga, steps: Sequence[StepName]) -> int:
         kind = self._kind
         if kind == _ITEM:
-            listed = StepName(self._scope.flow.fan_outs[self.step].step_response.step)
-            if len(steps) == 1 and listed in self._scope.flow.fan_outs:  # one item must not visit every response
-                source = saga.intent(responding_item(saga, listed, int(steps[0].partition(".")[2])), ACTION)
+            fan_outs = self._scope.flow.fan_outs
+            list_step = StepName(fan_outs[self.step].step_response.step)  # empty if the list is in the input
+            if len(steps) == 1 and list_step in fan_outs:  # one item must not visit every response
+                index = int(steps[0].partition(".")[2])
+                source = saga.intent(responding_item(saga, list_step, index), ACTION)
                 return 0 if source is None else len(source.response or b"")
-            kind = "step_response" if listed else _INPUT
-            steps = _calls_of(saga, listed, self._scope)
+            kind = "step_response" if list_step else _INPUT
+            steps = _calls_of(saga, list_step, self._scope)
         if kind == _INPUT:
             return len(saga.input)
-        return sum(len(getattr(action, kind.removeprefix("step_")) or b"") for action in _actions(saga, steps))
+        part = kind.removeprefix("step_")
+        return sum(len(getattr(action, part) or b"") for action in _actions(saga, steps))
 
     def _sizes(self, saga: Saga, steps: Sequence[StepName]) -> Iterator[int]:
         if self._kind == _INPUT:
@@ -135,11 +141,16 @@ class _Source:
         part = self._kind.removeprefix("step_")
         types = self._scope.steps[self.step]
         payload = stored_part(action, part, types.request, types.response)
-        return self._bound_bytes(message_class(getattr(types, part)).FromString(payload)) if payload else 0
+        if not payload:
+            return 0
+        message_type = getattr(types, part)
+        return self._bound_bytes(message_class(message_type).FromString(payload))
 
     def _bound_bytes(self, value: Value) -> int:
-        paths = self._paths.items()
-        return sum(count * _value_bytes(attrgetter(path)(value) if path else value) for path, count in paths)
+        total = 0
+        for path, count in self._paths.items():
+            total += count * _value_bytes(attrgetter(path)(value) if path else value)
+        return total
 
 
 def _with_parents(path: str) -> set[str]:
@@ -156,7 +167,10 @@ def _calls_of(saga: Saga, step: StepName, scope: BindingScope) -> Sequence[StepN
 
 
 def _actions(saga: Saga, steps: Iterable[StepName]) -> Iterator[Intent]:
-    return (action for step in steps if (action := saga.intent(step, ACTION)) is not None and not action.bypassed)
+    for step in steps:
+        action = saga.intent(step, ACTION)
+        if action is not None and not action.bypassed:
+            yield action
 
 
 def _value_bytes(value: Value) -> int:

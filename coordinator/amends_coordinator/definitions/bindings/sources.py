@@ -69,9 +69,9 @@ class SourceField(NamedTuple):
 
     def excludes(self, other: SourceField) -> bool:
         """Return whether the two fields are different members of the same oneof."""
-        here = self.path.rpartition(".")[0]
-        there = other.path.rpartition(".")[0]
-        same_message = (self.kind, self.step, here) == (other.kind, other.step, there)
+        parent = self.path.rpartition(".")[0]
+        other_parent = other.path.rpartition(".")[0]
+        same_message = (self.kind, self.step, parent) == (other.kind, other.step, other_parent)
         return bool(self.oneof) and self.oneof == other.oneof and same_message and self.path != other.path
 
 
@@ -140,15 +140,17 @@ def _copied(
 
 
 def _item(path: str, scope: Scope, place: str, violations: ViolationList) -> tuple[Shape | None, SourceField | None]:
-    own = scope.steps.get(scope.own, StepTypes())
-    if not own.fans_out:
+    step_types = scope.steps.get(scope.own, StepTypes())
+    if not step_types.fans_out:
         violations.add(place, "only the calls of a for_each step have an item")
-    if own.item is None or not path:
-        return own.item, None
-    if own.item.message is None:
-        violations.add(place, f"the item is of type {own.item}, which has no field {quote(path)}; use an empty path")
+    if step_types.item is None or not path:
+        return step_types.item, None
+    if step_types.item.message is None:
+        violations.add(
+            place, f"the item is of type {step_types.item}, which has no field {quote(path)}; use an empty path"
+        )
         return None, None
-    return _field(SourceField("item", scope.own, path, ""), own.item.message, place, violations)
+    return _field(SourceField("item", scope.own, path, ""), step_types.item.message, place, violations)
 
 
 def _field(
@@ -204,29 +206,30 @@ def resolve_by_name(
     """Bind each unfilled field to the first source (kind, step, type) that has a field of the same name and type."""
     filled, left_empty = mentioned_fields(template, target)
     members: dict[str, list[tuple[str, SourceField]]] = {}
-    for field in sorted(target.fields, key=lambda each: each.number):
+    for field in sorted(target.fields, key=lambda field: field.number):
         oneof = field.containing_oneof
-        if field.name in left_empty or any(member.name in filled for member in (oneof.fields if oneof else [field])):
+        alternatives = oneof.fields if oneof else [field]
+        if field.name in left_empty or any(member.name in filled for member in alternatives):
             continue
-        found = _same_field(field, sources)
-        if found is None:
+        source = _same_field(field, sources)
+        if source is None:
             continue
-        template.bindings.append(_copy_binding(field.name, found))
+        template.bindings.append(_copy_binding(field.name, source))
         if oneof is not None:
             others = members.setdefault(oneof.name, [])
             for name, other in others:
-                if not found.excludes(other):
+                if not source.excludes(other):
                     violations.add(
                         path,
                         f"{name} and {field.name} both match by name, but belong to oneof {oneof.name}; bind one, or"
                         " give one `default_value`",
                     )
-            others.append((field.name, found))
+            others.append((field.name, source))
     if payload_form(target) and not (filled or left_empty):  # A Python object is passed on, not constructed again.
+        copied = (source_of(binding) or ("", "", "") for binding in template.bindings)
+        origins = {(kind, step) for kind, step, _ in copied}
         template.forwards_message = any(
-            message is not None
-            and message.full_name == target.full_name
-            and {(copied or ())[:2] for copied in map(source_of, template.bindings)} == {(kind, step)}
+            message is not None and message.full_name == target.full_name and origins == {(kind, step)}
             for kind, step, message in sources
         )
 
@@ -236,19 +239,22 @@ def mentioned_fields(template: pb.MessageTemplate, target: Descriptor) -> tuple[
     filled: set[str] = set()
     left_empty: set[str] = set()
     for binding in template.bindings:
-        (left_empty if binding.HasField("default_value") else filled).add(
-            binding.target.partition(".")[0].partition("[")[0]
-        )
+        top_field = binding.target.partition(".")[0].partition("[")[0]
+        if binding.HasField("default_value"):
+            left_empty.add(top_field)
+        else:
+            filled.add(top_field)
     if template.HasField("literals"):
-        filled |= {field.name for field, _ in message_class(target).FromString(template.literals.value).ListFields()}
+        literals = message_class(target).FromString(template.literals.value)
+        filled |= {field.name for field, _ in literals.ListFields()}
     return filled, left_empty
 
 
 def _same_field(wanted: FieldDescriptor, sources: Sequence[tuple[str, str, Descriptor | None]]) -> SourceField | None:
     for kind, step, message in sources:
-        found = message.fields_by_name.get(wanted.name) if message is not None else None
-        if found is not None and field_shape(found) == field_shape(wanted):
-            oneof = found.containing_oneof
+        field = message.fields_by_name.get(wanted.name) if message is not None else None
+        if field is not None and field_shape(field) == field_shape(wanted):
+            oneof = field.containing_oneof
             return SourceField(kind, step, wanted.name, oneof.name if oneof is not None else "")
     return None
 

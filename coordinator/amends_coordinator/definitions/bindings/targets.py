@@ -57,9 +57,10 @@ class Target:
         self.fields = tuple(segment.field for segment in self.segments)
         self.has_subscript = any(segment.key is not None for segment in self.segments)
         last = self.segments[-1]
-        self.shape = (
-            field_shape(last.field) if last.key is None else replace(field_shape(last.value_field), form="single")
-        )
+        if last.key is None:
+            self.shape = field_shape(last.field)
+        else:
+            self.shape = replace(field_shape(last.value_field), form="single")
 
     def names(self, depth: int | None = None) -> tuple[str, ...]:
         """Return the names and keys of the first `depth` segments. Overlapping targets share a prefix."""
@@ -122,10 +123,12 @@ def _inside(element: Sequence[Segment], copy: Move) -> Move:
 def _parse(message: Descriptor, path: str) -> list[Segment]:
     segments = list[Segment]()
     rest = path
-    while (found := _SUBSCRIPT.match(rest)) and len(segments) <= LONGEST_PATH:
-        *parents, last = find_path(message, found[1])
-        segments += (*map(Segment, parents), Segment(last, _key(last, found[2])))
-        rest = rest[found.end() :]
+    while (subscript := _SUBSCRIPT.match(rest)) and len(segments) <= LONGEST_PATH:
+        field_path, key_text = subscript.groups()
+        *parents, last = find_path(message, field_path)
+        segments += map(Segment, parents)
+        segments.append(Segment(last, _key(last, key_text)))
+        rest = rest[subscript.end() :]
         inner = segments[-1].value_field.message_type
         if rest and inner is None:
             raise PathError(f"{quote(path)}: the elements of {last.full_name} have no fields")
@@ -145,9 +148,9 @@ def _key(field: FieldDescriptor, text: str) -> str | int:
         with suppress(TypeError, ValueError):
             key: str | int = json.loads(text)
             message_class(field.message_type)(key=key)  # checks the range
-            if type(key) is {"string": str, "bool": bool}.get(shape.key, int):
+            key_type = {"string": str, "bool": bool}.get(shape.key, int)
+            if type(key) is key_type:
                 return key
-    wanted = {"repeated": f"an index from 0 to {MAX_INDEX}", "map": f"a key of type {shape.key}"}.get(
-        shape.form, "no subscript"
-    )
+    subscripts = {"repeated": f"an index from 0 to {MAX_INDEX}", "map": f"a key of type {shape.key}"}
+    wanted = subscripts.get(shape.form, "no subscript")
     raise PathError(f"{field.full_name} is of type {shape} and takes {wanted}, got {quote(text)}")

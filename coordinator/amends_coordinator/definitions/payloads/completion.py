@@ -131,25 +131,30 @@ def template_gaps(literals: Any, bound: Collection[str], path: Path = ()) -> Ite
 def check_field(message: Any, path: Path, rule: PayloadField, place: str, *, constrained: bool = True) -> None:
     """Check and normalise the values of a path's last field, without entering messages. Raises `PayloadError`."""
     field = path[-1]
-    one = value_field(field)
+    element_field = value_field(field)
+    is_map = element_field is not field
+    is_collection = is_repeated(field)
     stored = getattr(message, field.name)
-    at = place
+    error_place = place
     try:
-        if one is not field:
+        if is_map:
             entries = [(key, _key(key, field, rule, constrained=constrained)) for key in sorted(stored)]
             if any(key != stored_key for key, stored_key in entries):
                 raise ValueError("a key is not written as Python writes it")
-        for index, key in enumerate(sorted(stored) if one is not field else range(len(values_of(message, field)))):
-            at = f"{place}[{index}]" if one is field and is_repeated(field) else place
-            value = checked_value(
-                stored[key] if is_repeated(field) else stored, one, rule.value, constrained=constrained
-            )
-            if one.message_type is None and is_repeated(field):
+        keys = sorted(stored) if is_map else range(len(values_of(message, field)))
+        for key in keys:
+            if is_collection and not is_map:
+                error_place = f"{place}[{key}]"
+            value = stored[key] if is_collection else stored
+            value = checked_value(value, element_field, rule.value, constrained=constrained)
+            if element_field.message_type is not None:
+                continue
+            if is_collection:
                 stored[key] = value
-            elif one.message_type is None:
+            else:
                 setattr(message, field.name, value)
     except ValueError as error:
-        raise PayloadError(f"{_name(path)}: {error}", path=at) from error
+        raise PayloadError(f"{_name(path)}: {error}", path=error_place) from error
 
 
 class _Completion:
@@ -167,25 +172,26 @@ class _Completion:
         marks = _kept_marks(message, sent)
         validated = _validated_fields(message, sent)
         fields = message.DESCRIPTOR.fields
-        for field in [field for field in fields if field.name not in unknown] if unknown else fields:
+        known_fields = [field for field in fields if field.name not in unknown] if unknown else fields
+        for field in known_fields:
             rule = rules.fields[field.name]
             inner = (*path, field)
-            at = f"{place}.{field.name}"
+            field_place = f"{place}.{field.name}"
             is_default = sent is not None and field.number in sent.default_fields
             if has_value(message, field):
-                self._check(message, field, rule, inner, at, is_default=is_default)
+                self._check(message, field, rule, inner, field_place, is_default=is_default)
             elif rules.form != UNION:
-                is_default |= self._fill(message, sent, marks, inner, at)
+                is_default |= self._fill(message, sent, marks, inner, field_place)
             if is_default:
                 marks.default_fields.append(field.number)
             is_validated = field.number in validated or (self._sender is Sender.SDK and rules.form == DATACLASS)
             if rule.validator and not is_validated and (rule.validates_default or not is_default):
-                self.gaps.append(Gap(Need.RUN_VALIDATOR, inner, at))
+                self.gaps.append(Gap(Need.RUN_VALIDATOR, inner, field_place))
             if self._constrained and is_repeated(field) and not is_default and field.number not in marks.null_fields:
                 try:
                     check_item_count(len(getattr(message, field.name)), rule)
                 except ValueError as error:
-                    raise PayloadError(f"{_name(inner)}: {error}", path=at) from error
+                    raise PayloadError(f"{_name(inner)}: {error}", path=field_place) from error
         if rules.form != UNION:
             set_marks(message, marks)
 
@@ -207,8 +213,8 @@ class _Completion:
         rules = class_rules(message.DESCRIPTOR)
         assert rules is not None
         rule = rules.fields[field.name]
-        why = absence(field, rule, sent)
-        if (why is Absence.OMITTED or sent is None) and has_undeclared_field(message, sent):
+        cause = absence(field, rule, sent)
+        if (cause is Absence.OMITTED or sent is None) and has_undeclared_field(message, sent):
             problem = f"{name} is missing, and the payload has a field that the definition does not know"
             raise PayloadError(
                 f"{problem}; if the field was renamed or retyped, use the definition's class", path=place
@@ -216,21 +222,23 @@ class _Completion:
         is_first_format = rules.form == DATACLASS and not rule.needs_marks and self._sender is not Sender.OTHER
         if sent is None and is_ambiguous(field, rule) and not is_first_format:
             self.gaps.append(Gap(Need.TELL_ABSENCE, path, place))
-        if why is Absence.NULL and not rule.nullable:
+        if cause is Absence.NULL and not rule.nullable:
             raise PayloadError(f"{name} must not be null", path=place)
-        kind = rule.default_kind if why is Absence.OMITTED else None
-        if why is Absence.NULL or kind == PayloadField.DEFAULT_NULL:
+        default_kind = rule.default_kind if cause is Absence.OMITTED else None
+        if cause is Absence.NULL or default_kind == PayloadField.DEFAULT_NULL:
             marks.null_fields.append(field.number)
-        elif why is Absence.EMPTY or kind == PayloadField.DEFAULT_EMPTY:
+        elif cause is Absence.EMPTY or default_kind == PayloadField.DEFAULT_EMPTY:
             marks.empty_fields.append(field.number)
-        elif kind == PayloadField.DEFAULT_VALUE:
+        elif default_kind == PayloadField.DEFAULT_VALUE:
             message.MergeFromString(rule.default_value)
-        elif kind:
+        elif default_kind:
             need = Need.COMPUTE_DEFAULT if may_generate_id(field) else Need.SUPPLY_DEFAULT
             self.gaps.append(Gap(need, path, place))
         else:
             raise PayloadError(f"{name} is required", path=place)
-        return kind is not None or (
+        if default_kind is not None:
+            return True
+        return (
             sent is None
             and rule.default_kind in (PayloadField.DEFAULT_NULL, PayloadField.DEFAULT_EMPTY)
             and not is_ambiguous(field, rule)
@@ -240,7 +248,9 @@ class _Completion:
 def _name(path: Path) -> str:
     """Name the field of a user's class, and not that of a message which only holds a union, tuple or collection."""
     declared = [field for field in path if payload_form(field.containing_type) in (DATACLASS, MODEL)]
-    return field_name((declared or path)[-1]) if path else "the payload"
+    if not path:
+        return "the payload"
+    return field_name(declared[-1] if declared else path[-1])
 
 
 def _kept_marks(message: Any, sent: PayloadMarks | None) -> PayloadMarks:
@@ -277,10 +287,11 @@ def make_unique(message: Any, field: FieldDescriptor, rule: PayloadField) -> Non
     members = getattr(message, field.name)
     if field.message_type is None:
         is_decimal = rule.value.format == PayloadValue.FORMAT_DECIMAL  # 1.0 equals 1.00
-        first = {
-            Decimal(member) if is_decimal and "NaN" not in member else member: member for member in reversed(members)
-        }
-        members[:] = sorted(first.values())
+        first_by_value: dict[object, Any] = {}
+        for member in reversed(members):
+            value = Decimal(member) if is_decimal and "NaN" not in member else member
+            first_by_value[value] = member
+        members[:] = sorted(first_by_value.values())
         return
     serialized = [member.SerializeToString(deterministic=True) for member in members]
     distinct = {comparable(field.message_type, data): data for data in serialized}

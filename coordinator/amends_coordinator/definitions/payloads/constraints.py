@@ -54,17 +54,16 @@ def checked_value(value: Any, field: FieldDescriptor, rule: PayloadValue, *, con
     if field.message_type is not None:
         _check_message(value, field.message_type.full_name, rule)
         return value
-    found = parsed(value, rule)
+    checked = parsed(value, rule)
     if rule.constraints and constrained:
         try:
-            found = _validator(
-                _FORMAT_SCHEMAS.get(rule.format) or _TYPE_SCHEMAS[field.type], rule.constraints
-            ).validate_python(found)
+            schema_type = _FORMAT_SCHEMAS.get(rule.format) or _TYPE_SCHEMAS[field.type]
+            checked = _validator(schema_type, rule.constraints).validate_python(checked)
         except ValidationError as error:
             raise ValueError(error.errors()[0]["msg"]) from None
         except (SchemaError, LookupError, TypeError, ArithmeticError) as error:
             raise ValueError("the field's constraints are invalid") from error
-    return str(found) if rule.format in FORMATS and field.type == field.TYPE_STRING else found
+    return str(checked) if rule.format in FORMATS and field.type == field.TYPE_STRING else checked
 
 
 def check_item_count(count: int, rule: PayloadField) -> None:
@@ -90,16 +89,19 @@ def is_stricter(new: PayloadField, old: PayloadField) -> bool:
 
 def _implies(old: PayloadValue, new: PayloadValue) -> bool:
     """Return whether each new constraint equals an old one, or is a wider bound."""
-    before, after = (json.loads(rule.constraints or "{}") for rule in (old, new))
+    old_limits = json.loads(old.constraints or "{}")
+    new_limits = json.loads(new.constraints or "{}")
     parse = date.fromisoformat if new.format == PayloadValue.FORMAT_DATE else Decimal
-    return all(
-        before.get(name) == limit
-        or any(
-            other in before and holds(parse(str(before[other])), parse(str(limit)))
-            for other, holds in _IMPLIED_BY.get(name, {}).items()
+
+    def is_implied(name: str, limit: object) -> bool:
+        if old_limits.get(name) == limit:
+            return True
+        return any(
+            old_name in old_limits and compare(parse(str(old_limits[old_name])), parse(str(limit)))
+            for old_name, compare in _IMPLIED_BY.get(name, {}).items()
         )
-        for name, limit in after.items()
-    )
+
+    return all(is_implied(name, limit) for name, limit in new_limits.items())
 
 
 def _check_message(value: Any, type_name: str, rule: PayloadValue) -> None:
@@ -121,7 +123,8 @@ def _check_message(value: Any, type_name: str, rule: PayloadValue) -> None:
 def _validator(kind: str, constraints: str) -> SchemaValidator:
     """Pydantic's regular expressions take linear time, so a descriptor cannot stall the coordinator with one."""
     schema: Any = {**json.loads(constraints), "type": kind, "regex_engine": "rust-regex"}
-    for name in schema.keys() & _NUMBERS:
-        if kind in ("decimal", "date"):
-            schema[name] = (Decimal if kind == "decimal" else date.fromisoformat)(str(schema[name]))
+    if kind in ("decimal", "date"):
+        parse = Decimal if kind == "decimal" else date.fromisoformat
+        for name in schema.keys() & _NUMBERS:
+            schema[name] = parse(str(schema[name]))
     return SchemaValidator(schema)

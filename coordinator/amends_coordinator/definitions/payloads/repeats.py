@@ -57,26 +57,34 @@ def without_added_defaults(kind: Descriptor, value: bytes) -> bytes:
         inner.CopyFrom(kept)
     for _, inner in reversed(list(python_messages(message))):  # A set is sorted by its members' bytes.
         for field in inner.DESCRIPTOR.fields:
-            if (rule := field_rule(field)) is not None and rule.unique and field.message_type is not None:
+            rule = field_rule(field)
+            if rule is not None and rule.unique and field.message_type is not None:
                 make_unique(inner, field, rule)
     return message.SerializePartialToString(deterministic=True)
 
 
 def with_removed_fields(kind: Descriptor, stored: bytes, sent: bytes) -> bytes:
     """Return `sent` with the stored values of the fields that its class declares as removed."""
-    if (first := _parse_marked(kind, stored)) is None or (second := _parse_marked(kind, sent)) is None:
+    if (stored_message := _parse_marked(kind, stored)) is None:
         return sent
-    for (path, old), (sent_path, new) in zip(python_messages(first), python_messages(second), strict=False):
-        if path != sent_path or not (names := (marks_of(new) or PayloadMarks()).removed_fields):
+    if (sent_message := _parse_marked(kind, sent)) is None:
+        return sent
+    pairs = zip(python_messages(stored_message), python_messages(sent_message), strict=False)
+    for (stored_path, old), (sent_path, new) in pairs:
+        if stored_path != sent_path:
             continue
-        removed = {field.number for field in old.DESCRIPTOR.fields if field.name in names} - sent_fields(new)
-        FieldMask(paths=[field.name for field, _ in old.ListFields() if field.number in removed]).MergeMessage(old, new)
+        removed_names = (marks_of(new) or PayloadMarks()).removed_fields
+        if not removed_names:
+            continue
+        removed = {field.number for field in old.DESCRIPTOR.fields if field.name in removed_names} - sent_fields(new)
+        mask = FieldMask(paths=[field.name for field, _ in old.ListFields() if field.number in removed])
+        mask.MergeMessage(old, new)
         marks = marks_of(old) or PayloadMarks()
         copied = PayloadMarks()
         for name in ("null_fields", "empty_fields", "default_fields"):
             getattr(copied, name).extend(removed.intersection(getattr(marks, name)))
         add_marks(new, copied)
-    return second.SerializePartialToString(deterministic=True)
+    return sent_message.SerializePartialToString(deterministic=True)
 
 
 def with_sent_digest(kind: Descriptor, built: bytes, sent: bytes) -> bytes:
@@ -92,7 +100,9 @@ def sent_digest(kind: Descriptor, value: bytes) -> bytes:
 
 
 def _sent_digest(message: Message | None) -> bytes:
-    return b"" if message is None else (marks_of(message) or PayloadMarks()).sent_digest
+    if message is None:
+        return b""
+    return (marks_of(message) or PayloadMarks()).sent_digest
 
 
 def _digest(kind: Descriptor, value: bytes) -> bytes:
@@ -103,21 +113,22 @@ def is_repeat(kind: Descriptor, stored: bytes, sent: bytes) -> bool:
     """Return whether two payloads are equal, apart from removed fields and defaults that one of them lacks."""
     if stored == sent:
         return True
-    first = _parse_marked(kind, stored)
-    second = _parse_marked(kind, with_removed_fields(kind, stored, sent))
-    if (digest := _sent_digest(first)) and digest in (
-        _digest(kind, sent),
-        _digest(kind, without_added_defaults(kind, sent)),
-    ):
+    stored_message = _parse_marked(kind, stored)
+    sent_message = _parse_marked(kind, with_removed_fields(kind, stored, sent))
+    digest = _sent_digest(stored_message)
+    if digest and digest in (_digest(kind, sent), _digest(kind, without_added_defaults(kind, sent))):
         return True
-    if first is not None and second is not None:
-        for (_, one), (_, other) in zip(python_messages(first), python_messages(second), strict=False):
-            if not (_drop_defaults(one, other) and _drop_defaults(other, one)):
+    if stored_message is not None and sent_message is not None:
+        for (_, old), (_, new) in zip(python_messages(stored_message), python_messages(sent_message), strict=False):
+            if not (_drop_defaults(old, new) and _drop_defaults(new, old)):
                 return False
-        stored, sent = (message.SerializePartialToString(deterministic=True) for message in (first, second))
+        stored = stored_message.SerializePartialToString(deterministic=True)
+        sent = sent_message.SerializePartialToString(deterministic=True)
     if comparable(kind, stored) == comparable(kind, sent):
         return True
-    return len({comparable(kind, without_added_defaults(kind, payload)) for payload in (stored, sent)}) == 1
+    stored_without_defaults = comparable(kind, without_added_defaults(kind, stored))
+    sent_without_defaults = comparable(kind, without_added_defaults(kind, sent))
+    return stored_without_defaults == sent_without_defaults
 
 
 def _drop_defaults(message: Any, other: Message) -> bool:

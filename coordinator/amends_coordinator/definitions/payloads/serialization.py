@@ -51,7 +51,8 @@ def field_prefix(number: int, size_bytes: int) -> bytes:
 def enclose(buffer: io.BytesIO, start: int, number: int) -> None:
     """Turn everything from `start` into the content of a field, in place."""
     end = buffer.tell()
-    shift = buffer.write(prefix := field_prefix(number, end - start))
+    prefix = field_prefix(number, end - start)
+    shift = buffer.write(prefix)
     with buffer.getbuffer() as view:
         view[start + shift :] = view[start:end]
         view[start : start + shift] = prefix
@@ -100,16 +101,18 @@ def _write_map(buffer: io.BytesIO, message: Any, field: FieldDescriptor, *, with
     ordered = UnknownFieldSet(Empty.FromString(_serialized(keys, without_marks=False)))
     for index in range(len(ordered)):
         data = ordered[index].data
-        alone = new.FromString(field_prefix(field.number, len(data)) + data)
-        (key,) = entry = getattr(alone, field.name)
+        single_entry_message = new.FromString(field_prefix(field.number, len(data)) + data)
+        entry = getattr(single_entry_message, field.name)
+        (key,) = entry
         if holds_messages:
             entry[key].MergeFromString(_serialized(entries[key], without_marks=without_marks))
         else:
             entry[key] = entries[key]
-        buffer.write(_serialized(alone, without_marks=False))
+        buffer.write(_serialized(single_entry_message, without_marks=False))
 
 
 def _serialized(message: Message, *, without_marks: bool) -> bytes:
     if without_marks:  # On a copy, because a message never frees the memory of values that it replaces.
-        detach(message := type(message).FromString(message.SerializePartialToString()))
+        message = type(message).FromString(message.SerializePartialToString())
+        detach(message)
     return message.SerializePartialToString(deterministic=True)

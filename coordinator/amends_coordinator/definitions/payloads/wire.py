@@ -39,7 +39,8 @@ def detached(value: bytes, kind: Descriptor) -> tuple[bytes, MarksTable | None]:
     except DecodeError:
         return value, None
     is_large = len(value) > LARGE_MESSAGE_BYTES
-    if not (table := detach(message, removes=not is_large)).runs:
+    table = detach(message, removes=not is_large)
+    if not table.runs:
         return value, None
     if is_large:
         return serialize_large(message, without_marks=True), table
@@ -50,7 +51,9 @@ def request_to_send(request: bytes, kind: Descriptor) -> tuple[bytes, Metadata]:
     """Return a request's bytes and the header with its marks. Every attempt gets the same result (S2)."""
     value, table = detached(request, kind)
     header = "" if table is None else header_of(table)
-    return (value, ((headers.MARKS, header),)) if 0 < len(header) <= HEADER_LIMIT_BYTES else (request, ())
+    if 0 < len(header) <= HEADER_LIMIT_BYTES:
+        return value, ((headers.MARKS, header),)
+    return request, ()
 
 
 def comparable(kind: Descriptor, value: bytes) -> bytes:
@@ -66,11 +69,11 @@ def comparable(kind: Descriptor, value: bytes) -> bytes:
         return value
     for _, inner in python_messages(message):
         if (marks := marks_of(inner)) is not None:
-            fields = (field for field in inner.DESCRIPTOR.fields if field.number in marks.empty_fields)
-            empty = [
-                field.number
-                for field in fields
-                if (rule := field_rule(field)) and rule.nullable and not has_value(inner, field)
-            ]
+            empty: list[int] = []
+            for field in inner.DESCRIPTOR.fields:
+                if field.number in marks.empty_fields:
+                    rule = field_rule(field)
+                    if rule and rule.nullable and not has_value(inner, field):
+                        empty.append(field.number)
             set_marks(inner, PayloadMarks(empty_fields=empty) if empty else None)
     return message.SerializePartialToString(deterministic=True)
