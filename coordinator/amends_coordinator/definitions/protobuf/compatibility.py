@@ -37,8 +37,8 @@ _NEVER_PACKED = (Field.TYPE_STRING, Field.TYPE_BYTES, Field.TYPE_MESSAGE, Field.
 
 def participant_symbols(files: FileDescriptorSet) -> Symbols:
     """Return a participant's own types and services by full name. Large files take about 0.1 s: cache the result."""
-    own = (file for file in readable_files(files).file if not is_library_file(file.name))
-    return {name: symbol for file in own for name, symbol in symbols_of(file)}
+    own_files = (file for file in readable_files(files).file if not is_library_file(file.name))
+    return {name: symbol for file in own_files for name, symbol in symbols_of(file)}
 
 
 def conflicts(others: Mapping[str, Symbols], new: Symbols, *, kind: str = "participant") -> list[str]:
@@ -54,13 +54,14 @@ def clashing_classes(own: FileDescriptorSet, sources: Iterable[Iterable[FileDesc
     """Return the Python classes that a definition would take from several participants, which disagree about them."""
     versions: dict[str, list[DescriptorProto]] = defaultdict(list)
     given = {file.name for file in own.file}
-    for file in (file for files in sources for file in files if file.name not in given):
+    taken = (file for files in sources for file in files if file.name not in given)
+    for file in taken:
         for name, symbol in symbols_of(file):
-            if isinstance(symbol, DescriptorProto) and is_derived(
-                name, file.name, [field.number for field in symbol.field]
-            ):
+            if not isinstance(symbol, DescriptorProto):
+                continue
+            if is_derived(name, file.name, [field.number for field in symbol.field]):
                 versions[name].append(symbol)
-    return sorted(name for name, found in versions.items() if any(_differ(found[0], other) for other in found[1:]))
+    return sorted(name for name, (first, *others) in versions.items() if any(_differ(first, other) for other in others))
 
 
 def _differ(ours: DescriptorProto, theirs: DescriptorProto) -> bool:
@@ -83,8 +84,8 @@ class _Comparison:
         self._seen = set(self._pairs)
 
     def run(self) -> Iterator[tuple[str, str]]:
-        for name, other in self._pairs:  # The list grows when a renamed type is found.
-            yield from ((name, reason) for reason in self._compare(self._ours[name], self._theirs[other]))
+        for name, their_name in self._pairs:  # The list grows when a renamed type is found.
+            yield from ((name, reason) for reason in self._compare(self._ours[name], self._theirs[their_name]))
 
     def _compare(self, ours: Message, theirs: Message) -> Iterator[str]:
         if type(ours) is not type(theirs):
@@ -111,7 +112,8 @@ class _Comparison:
                     yield f"method {quote(method.name)} has a different signature"
 
     def _fields(self, ours: DescriptorProto, theirs: DescriptorProto) -> Iterator[str]:
-        here, there = ({field.number: field for field in message.field} for message in (ours, theirs))
+        here = {field.number: field for field in ours.field}
+        there = {field.number: field for field in theirs.field}
         for number, field in sorted((there | here).items()):
             if number in here and number in there:
                 yield from self._field(field, there[number])
@@ -129,30 +131,35 @@ class _Comparison:
 
     def _comparable(self, ours: str, theirs: str) -> bool:
         """Return whether two type references may agree. A renamed type is queued to be compared by structure."""
-        pair = ours.lstrip("."), theirs.lstrip(".")
-        known = pair[0] in self._ours and pair[1] in self._theirs
+        our_name = ours.lstrip(".")
+        their_name = theirs.lstrip(".")
+        pair = (our_name, their_name)
+        known = our_name in self._ours and their_name in self._theirs
         if known and pair not in self._seen:
             self._seen.add(pair)
             self._pairs.append(pair)
-        return known or pair[0] == pair[1] or "google.protobuf.Empty" in pair
+        return known or our_name == their_name or "google.protobuf.Empty" in pair
 
 
 def _renumbered(
     ours: DescriptorProto | EnumDescriptorProto, theirs: DescriptorProto | EnumDescriptorProto
 ) -> Iterator[str]:
     """Report names whose number changed, unless the old number was retired: reserved, or kept under a new name."""
-    here, there = (
-        {member.name: member.number for member in (side.field if isinstance(side, DescriptorProto) else side.value)}
-        for side in (ours, theirs)
-    )
+    here = _numbers_by_name(ours)
+    there = _numbers_by_name(theirs)
     only_here = {here[name] for name in here.keys() - there.keys()}
     only_there = {there[name] for name in there.keys() - here.keys()}
     used_on_both = set(here.values()) & set(there.values())
     for name, number in here.items():
-        other = there.get(name, number)
-        kept = (other in only_here or number in only_there) and not {number, other} <= used_on_both
-        if number != other and not (kept or is_reserved(ours, other) or is_reserved(theirs, number)):
-            yield f"{quote(name)} has number {number} here and {other} there"
+        their_number = there.get(name, number)
+        kept = (their_number in only_here or number in only_there) and not {number, their_number} <= used_on_both
+        if number != their_number and not (kept or is_reserved(ours, their_number) or is_reserved(theirs, number)):
+            yield f"{quote(name)} has number {number} here and {their_number} there"
+
+
+def _numbers_by_name(parent: DescriptorProto | EnumDescriptorProto) -> dict[str, int]:
+    members = parent.field if isinstance(parent, DescriptorProto) else parent.value
+    return {member.name: member.number for member in members}
 
 
 def _type_text(field: Field) -> str:

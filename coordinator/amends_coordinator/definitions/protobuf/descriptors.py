@@ -175,9 +175,9 @@ def fields_of(file: FileDescriptorProto) -> list[FieldDescriptorProto]:
 def is_reserved(parent: DescriptorProto | EnumDescriptorProto, number: int) -> bool:
     """Return whether a number is unavailable for a field or an enum value."""
     if isinstance(parent, EnumDescriptorProto):
-        return any(reserved.start <= number <= reserved.end for reserved in parent.reserved_range)
-    reserved = any(reserved.start <= number < reserved.end for reserved in parent.reserved_range)
-    return reserved or any(numbers.start <= number < numbers.end for numbers in parent.extension_range)
+        return any(numbers.start <= number <= numbers.end for numbers in parent.reserved_range)
+    in_reserved_range = any(numbers.start <= number < numbers.end for numbers in parent.reserved_range)
+    return in_reserved_range or any(numbers.start <= number < numbers.end for numbers in parent.extension_range)
 
 
 def services_of(files: FileDescriptorSet) -> frozenset[str]:

@@ -97,8 +97,10 @@ def mismatch(source: Shape, target: Shape) -> str | None:
 def is_required(field: FieldDescriptor) -> bool:
     """Return whether a field is `required`."""
     # protobuf before 6.31 has only `label`, which later releases deprecate.
-    newer = getattr(field, "is_required", None)
-    return bool(getattr(field, "label", None) == FieldDescriptor.LABEL_REQUIRED if newer is None else newer)
+    required = getattr(field, "is_required", None)
+    if required is None:
+        required = getattr(field, "label", None) == FieldDescriptor.LABEL_REQUIRED
+    return bool(required)
 
 
 def is_map(field: FieldDescriptor) -> bool:
@@ -110,22 +112,23 @@ def find_path(message: Descriptor, path: str) -> tuple[FieldDescriptor, ...]:
     """Return the fields along a dotted path, or raise `PathError`. An empty path has no fields."""
     if path.count(".") >= LONGEST_PATH:
         raise PathError(f"{quote(path)} has more than {LONGEST_PATH} names; shorten it")
-    found: list[FieldDescriptor] = []
+    fields: list[FieldDescriptor] = []
     scope: Descriptor | None = message
-    for name in path.split(".") if path else ():
-        if scope is None or (found and is_repeated(found[-1])):
+    names = path.split(".") if path else ()
+    for name in names:
+        if scope is None or (fields and is_repeated(fields[-1])):
             raise PathError(
-                f"{quote(path)}: {found[-1].full_name} is of type {field_shape(found[-1])}, which has no field"
+                f"{quote(path)}: {fields[-1].full_name} is of type {field_shape(fields[-1])}, which has no field"
                 f" {quote(name)}; end the path before it"
             )
         field = scope.fields_by_name.get(name)
         if field is None:
-            known = [field.name for field in scope.fields]
+            known = [declared.name for declared in scope.fields]
             instead = did_you_mean(name, known) or f"; choose one of: {listing(known)}"
             raise PathError(f"{quote(path)}: {scope.full_name} has no field {quote(name)}{instead}")
-        found.append(field)
+        fields.append(field)
         scope = field.message_type
-    return tuple(found)
+    return tuple(fields)
 
 
 def _fits(source: str, target: str) -> bool:

@@ -18,7 +18,6 @@ from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from itertools import takewhile
 from typing import TYPE_CHECKING, TypeAlias
 
 from google.protobuf.descriptor_pb2 import FileDescriptorSet, ServiceDescriptorProto
@@ -63,22 +62,35 @@ class TypeSource:
 
     def nearness(self, name: str) -> int:
         """Return how many leading parts a dotted name shares with the package of one of the services."""
-        pairs = (zip(name.split("."), service.split(".")[:-1], strict=False) for service in self.services)
-        return max((len(list(takewhile(lambda pair: pair[0] == pair[1], pairing))) for pairing in pairs), default=0)
+        parts = name.split(".")
+        packages = (service.split(".")[:-1] for service in self.services)
+        return max((_common_prefix_length(parts, package) for package in packages), default=0)
 
     def owns(self, name: str) -> bool:
         """Whether a type is in the package of one of the services, or in a namespace that the `serves` grant covers.
 
         A common prefix is not enough, because all packages of a company may begin with its name.
         """
-        if any(service.rpartition(".")[0] == self.file_of[name].package != "" for service in self.services):
+        packages = (service.rpartition(".")[0] for service in self.services)
+        if any(package == self.file_of[name].package for package in packages if package):
             return True
         return self.may_serve is not None and self.nearness(name) > 0 and self.may_serve(name)
 
     def service(self, name: str) -> ServiceDescriptorProto | None:
         """Return the declaration of a service."""
-        found = dict(symbols_of(self.file_of[name])).get(name) if name in self.file_of else None
-        return found if isinstance(found, ServiceDescriptorProto) else None
+        if name not in self.file_of:
+            return None
+        symbol = dict(symbols_of(self.file_of[name])).get(name)
+        return symbol if isinstance(symbol, ServiceDescriptorProto) else None
+
+
+def _common_prefix_length(first: Sequence[str], second: Sequence[str]) -> int:
+    length = 0
+    for part, other_part in zip(first, second, strict=False):
+        if part != other_part:
+            break
+        length += 1
+    return length
 
 
 AnnouncedTypes: TypeAlias = "Sequence[TypeSource | FileDescriptorSet]"
@@ -91,14 +103,13 @@ def owners_first(sources: Sequence[TypeSource]) -> list[TypeSource]:
         {file.package: source.nearness(file.package) for file in source.files.file if not is_library_file(file.name)}
         for source in sources
     ]
-    waits_for = {
-        index: {
-            other
-            for other, theirs in enumerate(nearness)
-            if any(theirs[package] > ours[package] for package in ours.keys() & theirs.keys())
-        }
-        for index, ours in enumerate(nearness)
-    }
+
+    def is_nearer(theirs: dict[str, int], ours: dict[str, int]) -> bool:
+        return any(theirs[package] > ours[package] for package in ours.keys() & theirs.keys())
+
+    waits_for: dict[int, set[int]] = {}
+    for index, ours in enumerate(nearness):
+        waits_for[index] = {other for other, theirs in enumerate(nearness) if is_nearer(theirs, ours)}
     ordered: list[TypeSource] = []
     while waits_for:
         ready = (index for index, others in waits_for.items() if waits_for.keys().isdisjoint(others))
@@ -113,10 +124,14 @@ def without_copies(ordered: Sequence[TypeSource]) -> list[TypeSource]:
     result: list[TypeSource] = []
     for index, source in enumerate(ordered):
         files = deepcopy(source.files)
-        for file in (file for file in files.file if not is_library_file(file.name)):
+        for file in files.file:
+            if is_library_file(file.name):
+                continue
             nearness = source.nearness(file.package)
-            owners = [source for source in ordered[:index] if source.nearness(file.package) > nearness]
-            for kind in ("message_type", "enum_type", "service") if owners else ():
+            owners = [earlier for earlier in ordered[:index] if earlier.nearness(file.package) > nearness]
+            if not owners:
+                continue
+            for kind in ("message_type", "enum_type", "service"):
                 for symbol in list(getattr(file, kind)):
                     if any(qualified_name(file, symbol.name) in owner.file_of for owner in owners):
                         getattr(file, kind).remove(symbol)
@@ -138,8 +153,10 @@ class ParticipantTypes:
         """Yield the compensation and lookup that a method's annotation names."""
         service, _, name = method.partition("/")
         source = self._own if method.replace("/", ".") in self._own.file_of else self._server(method)
-        declared = source and source.service(service)
-        for declared_method in declared.method if declared else ():
+        declared = source.service(service) if source else None
+        if declared is None:
+            return
+        for declared_method in declared.method:
             if declared_method.name == name:
                 options = declared_method.options.Extensions[annotations_pb2.step]
                 named: list[object] = [options.compensation, options.lookup]  # invalid UTF-8 is `bytes`
@@ -163,7 +180,9 @@ class ParticipantTypes:
         services = [service for source in self._called.values() for service in source.services]
 
         def rank(source: TypeSource) -> tuple[bool, int, int]:
-            return source.name in self._called, source.nearness(name), max(map(source.nearness, services), default=0)
+            is_called = source.name in self._called
+            nearness_to_calls = max(map(source.nearness, services), default=0)
+            return is_called, source.nearness(name), nearness_to_calls
 
         trusted = [
             source
@@ -197,8 +216,9 @@ class ParticipantTypes:
         for index, (name, symbols) in enumerate(parts):
             ours = {key: value for key, value in symbols.items() if key not in self._own.file_of}
             for other, theirs in parts[:index]:
-                for found in conflicts({other: theirs}, ours) if other != name else ():
-                    yield f"at participant {name!r}, {found}"
+                if other != name:
+                    for conflict in conflicts({other: theirs}, ours):
+                        yield f"at participant {name!r}, {conflict}"
 
     def _server(self, name: str) -> TypeSource | None:
         service = name.partition("/")[0]

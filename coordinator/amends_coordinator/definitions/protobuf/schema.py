@@ -135,8 +135,8 @@ class Schema:
         # Compare short names, because a shared package prefix makes all names look similar.
         short = {symbol.rpartition(".")[2]: symbol for symbol in self._file_of if symbol.rpartition(".")[0] == scope}
         elsewhere = [symbol for symbol in self._file_of if symbol.rpartition(".")[2] == name]
-        found = elsewhere[:1] or [short[near] for near in nearest(name, short)]
-        likely = f": did you mean {found[0]!r}? Else" if found else "; correct the name, or"
+        candidates = elsewhere[:1] or [short[near] for near in nearest(name, short)]
+        likely = f": did you mean {candidates[0]!r}? Else" if candidates else "; correct the name, or"
         return f"{likely} send the file that defines it"
 
     def _index(self, file: FileDescriptorProto) -> None:

@@ -81,10 +81,10 @@ class TypeIndex:
         return self._serialized[name]
 
     def _add_source(self, source: Iterable[FileDescriptorProto]) -> None:
-        own = {file.name: file for file in source}
-        files = BUILTIN_FILES | own
+        source_files = {file.name: file for file in source}
+        files = BUILTIN_FILES | source_files
         names: dict[str, str] = {}
-        for root in own:
+        for root in source_files:
             # TypeError: a file name that is not UTF-8 is `bytes`.
             with suppress(DescriptorError, TypeError):
                 for name in closure([root], files, skip=names):
@@ -140,20 +140,16 @@ class TypeIndex:
                 file.ClearField("source_code_info")
         # Unrelated teams often choose the same number for a custom option.
         for extensions in (file.extension, *(message.extension for message in messages_of(file))):
-            for taken in [
-                extension
-                for extension in extensions
-                if (extension.extendee.lstrip("."), extension.number) in self.extensions
-            ]:
-                extensions.remove(taken)
+            for extension in list(extensions):
+                if (extension.extendee.lstrip("."), extension.number) in self.extensions:
+                    extensions.remove(extension)
         return changed
 
     def _can_extend(self, name: str, other: FileDescriptorProto) -> bool:
-        ours, theirs = (
-            (file.package, file.syntax or "proto2", file.edition, file.options.features)
-            for file in (self.files[name], other)
-        )
-        return name not in self._frozen and ours == theirs
+        def dialect(file: FileDescriptorProto) -> tuple[object, ...]:
+            return file.package, file.syntax or "proto2", file.edition, file.options.features
+
+        return name not in self._frozen and dialect(self.files[name]) == dialect(other)
 
     def _commit(self, files: dict[str, FileDescriptorProto]) -> None:
         """Add or replace files, or raise `DescriptorError` and change nothing."""
@@ -164,14 +160,21 @@ class TypeIndex:
             needed = {owners.get(reference) or self._owners.get(reference, name) for reference in _references(file)}
             file.dependency.extend(sorted(needed - _visible_files(file, merged)))
         only_new = self.files.keys().isdisjoint(changed)
-        pool = self._pool if only_new else DescriptorPool()
-        for name in closure(changed, merged, skip=self.files) if only_new else closure(merged, merged):
+        if only_new:
+            pool = self._pool
+            to_load = closure(changed, merged, skip=self.files)
+        else:
+            pool = DescriptorPool()
+            to_load = closure(merged, merged)
+        for name in to_load:
             add_file(pool, merged[name])
         self.files = merged
         self._pool = pool
         self._owners |= owners
         for name, file in changed.items():
-            self.extensions |= {(f.extendee.lstrip("."), f.number): name for f in fields_of(file) if f.extendee}
+            for field in fields_of(file):
+                if field.extendee:
+                    self.extensions[field.extendee.lstrip("."), field.number] = name
 
 
 def member_names(file: FileDescriptorProto) -> Iterator[str]:
@@ -186,7 +189,9 @@ def member_names(file: FileDescriptorProto) -> Iterator[str]:
 
 def _references(file: FileDescriptorProto) -> set[str]:
     names = [name for field in fields_of(file) for name in (field.type_name, field.extendee)]
-    names += (name for service in file.service for rpc in service.method for name in (rpc.input_type, rpc.output_type))
+    for service in file.service:
+        for method in service.method:
+            names += [method.input_type, method.output_type]
     return {name[1:] for name in names if name.startswith(".")}
 
 
@@ -242,7 +247,8 @@ def _merge_fields(kept: DescriptorProto, other: DescriptorProto) -> None:
     del kept.field[:], kept.oneof_decl[:]
     kept.field.extend(oneofs.pop("", []))
     # Strict clients require consecutive oneof members, and the synthetic oneofs of `optional` fields last.
-    for name, members in sorted(oneofs.items(), key=lambda item: item[1][0].proto3_optional):
+    for name in sorted(oneofs, key=lambda name: oneofs[name][0].proto3_optional):
+        members = oneofs[name]
         for field in members:
             field.oneof_index = len(kept.oneof_decl)
         kept.field.extend(members)

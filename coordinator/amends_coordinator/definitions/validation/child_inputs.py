@@ -27,24 +27,24 @@ def unbuilt_inputs(resolved: pb.SagaDefinition) -> Iterator[Violation]:
     for path, call in child_calls(resolved):
         child = call.saga
         schema = Schema(call.saga.descriptors)
-        yield from (
-            Violation(f"{path}.saga.{violation.path}", violation.description) for violation in unbuilt_inputs(child)
-        )
-        if (
-            child.built_by
-            or call.request.forwards_message
-            or not payload_form(kind := schema.message(child.input_type))
-        ):
+        for violation in unbuilt_inputs(child):
+            yield Violation(f"{path}.saga.{violation.path}", violation.description)
+        if child.built_by or call.request.forwards_message:
+            continue
+        kind = schema.message(child.input_type)
+        if not payload_form(kind):
             continue
         bound = {binding.target for binding in call.request.bindings}
         gaps = list(template_gaps(prototype(call.request, kind)(), bound))
-        if (found := next(EntryChecks(child, schema, kind).problems(gaps), None)) is None:
+        first_problem = next(EntryChecks(child, schema, kind).problems(gaps), None)
+        if first_problem is None:
             continue
+        _, reason = first_problem
         family = (resolved, *descendants(resolved))
         files = (file for member in family for file in function_services(member, Schema(member.descriptors)).values())
         if not any(uses_class(file, kind) for file in files):
             yield Violation(
                 f"{path}.request",
-                f"the child saga {child.name} could never start: its {found[1]}. No function service of either saga"
+                f"the child saga {child.name} could never start: its {reason}. No function service of either saga"
                 f" uses {kind.name}, so declare Saga({child.name!r}, ..., built_by=service)",
             )

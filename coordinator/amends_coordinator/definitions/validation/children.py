@@ -46,7 +46,8 @@ def resolve_children(
             version = f" with version {quote(child.version)}" if child.version else ""
             problem = f"there is no definition {quote(child.name)}{version}; register it first, or give it whole"
             violations.add(f"{path}.saga", problem)
-        if (size_bytes := size_bytes + child.ByteSize()) > CHILDREN_LIMIT_BYTES:
+        size_bytes += child.ByteSize()
+        if size_bytes > CHILDREN_LIMIT_BYTES:
             violations.add(f"{path}.saga", f"the children and their descriptors exceed {CHILDREN_LIMIT_BYTES} bytes")
             break
     violations.raise_if_any()
@@ -70,7 +71,9 @@ def check_child_options(step: pb.Step, path: str, violations: ViolationList) -> 
         elif call.detached and step.kind != pb.STEP_KIND_RETRIABLE:
             problem = "nothing undoes a detached child; make the step retriable, or move it to on_compensated"
             violations.add(f"{path}.{name}.detached", problem)
-        for field, _ in call.ListFields() if call.HasField("saga") else ():
+        if not call.HasField("saga"):
+            continue
+        for field, _ in call.ListFields():
             if field.name not in _CHILD_FIELDS:
                 problem = "not allowed with `saga`, whose own steps have the methods and their options; remove it"
                 violations.add(f"{path}.{name}.{field.name}", problem)
@@ -81,7 +84,8 @@ def check_child_options(step: pb.Step, path: str, violations: ViolationList) -> 
 def _check_step_options(step: pb.Step, path: str, violations: ViolationList) -> None:
     given = {field.name for field, _ in step.ListFields()}
     if step.action.HasField("saga"):
-        given |= {"on_unknown PARK"} if step.on_unknown == pb.ON_UNKNOWN_PARK else set()
+        if step.on_unknown == pb.ON_UNKNOWN_PARK:
+            given.add("on_unknown PARK")
         for name in sorted(given & {"lookup", "poll", "at_most_once", "settle_delay", "on_unknown PARK"}):
             problem = f"{name} is not allowed: a child saga starts once, and its outcome is never unknown"
             violations.add(f"{path}.{name.partition(' ')[0]}", problem)
@@ -98,16 +102,17 @@ def _check_step_options(step: pb.Step, path: str, violations: ViolationList) -> 
 
 def check_child_types(definition: pb.SagaDefinition, schema: Schema, violations: ViolationList) -> None:
     """Report a child of a valid definition that has another, incompatible version of its input or output type."""
-    if not (calls := dict(child_calls(definition))):
+    calls = dict(child_calls(definition))
+    if not calls:
         return
     ours = participant_symbols(schema.used_files())
     for path, call in calls.items():
         types = schema.signature(call)
-        names = {
-            reachable.full_name for root in (types.input_type, types.output_type) for reachable in reachable_types(root)
-        }
+        roots = (types.input_type, types.output_type)
+        names = {message.full_name for root in roots for message in reachable_types(root)}
         theirs = {call.saga.name: participant_symbols(call.saga.descriptors)}
-        for conflict in conflicts(theirs, {name: ours[name] for name in names & ours.keys()}, kind="child saga"):
+        exchanged = {name: ours[name] for name in names & ours.keys()}
+        for conflict in conflicts(theirs, exchanged, kind="child saga"):
             violations.add(f"{path}.saga", f"{conflict}; give both definitions the same descriptors")
 
 

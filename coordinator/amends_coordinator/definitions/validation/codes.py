@@ -69,12 +69,12 @@ def fill_action_codes(
         annotated = CodeSets(annotated.added, annotated.removed, frozenset())
     sets = CodeSets.of(call).before(annotated)
     _refuse_compensation_codes(call, path, violations)
-    for name, found in zip(ACTION_CODE_FIELDS, (sets.added, sets.removed, sets.done), strict=True):
-        getattr(call, name)[:] = sorted(found)
-        _check_known(found, f"{path}.{name}", violations)
+    for name, codes in zip(ACTION_CODE_FIELDS, (sets.added, sets.removed, sets.done), strict=True):
+        getattr(call, name)[:] = sorted(codes)
+        _check_known(codes, f"{path}.{name}", violations)
     _check_overlaps(sets, path, violations)
-    for name, codes in ((ACTION_CODE_FIELDS[0], sets.added), (ACTION_CODE_FIELDS[2], sets.done)):
-        _check_barrier(codes, call, f"{path}.{name}", violations)
+    _check_barrier(sets.added, call, f"{path}.added_rejected_codes", violations)
+    _check_barrier(sets.done, call, f"{path}.already_done_codes", violations)
     if sets.done and not step.HasField("lookup"):
         violations.add(
             f"{path}.already_done_codes",
@@ -125,9 +125,12 @@ def _check_known(codes: Iterable[int], path: str, violations: ViolationList) -> 
     for code in sorted(codes):
         if code == annotations_pb2.STATUS_CODE_UNSPECIFIED or code not in known:
             known_names = choices("STATUS_CODE_", dict(annotations_pb2.StatusCode.items()))
-            made = _GRPC_CODE_NAMES.get(int(code))
-            what = f"{made} can come from gRPC itself, so it proves nothing" if made else f"unknown code {int(code)}"
-            violations.add(path, f"{what}; choose one of {known_names}")
+            grpc_name = _GRPC_CODE_NAMES.get(int(code))
+            if grpc_name:
+                problem = f"{grpc_name} can come from gRPC itself, so it proves nothing"
+            else:
+                problem = f"unknown code {int(code)}"
+            violations.add(path, f"{problem}; choose one of {known_names}")
 
 
 def _check_overlaps(sets: CodeSets, path: str, violations: ViolationList) -> None:

@@ -32,8 +32,10 @@ def has_too_many_entries(message: Message) -> bool:
     pending = [message]
     while pending:
         for field, value in pending.pop().ListFields():
-            if is_repeated(field) and (count := count + len(value)) > MAX_ENTRIES:
-                return True
+            if is_repeated(field):
+                count += len(value)
+                if count > MAX_ENTRIES:
+                    return True
             if (
                 field.message_type is not None
                 and not is_map(field)

@@ -62,8 +62,9 @@ def check_form(step: pb.Step, path: str, violations: ViolationList) -> None:
             violations.add(f"{path}.{name}", "not allowed on an on_compensated step")
         elif kinds and step.kind not in [pb.StepKind.Value(f"STEP_KIND_{kind}") for kind in kinds]:
             violations.add(f"{path}.{name}", f"only allowed on a step of kind {' or '.join(kinds)}")
+        allowed = _ALLOWED_FIELDS.get(name, given)
         for other in given:
-            if other not in _ALLOWED_FIELDS.get(name, given):
+            if other not in allowed:
                 violations.add(f"{path}.{other}", f"not allowed with `{name}`; remove it")
 
 
@@ -94,19 +95,29 @@ def check_flow_sources(step: pb.Step, scope: Scope, path: str, violations: Viola
     if step.when.HasField("timed_out"):
         if problem := check_timed_out(step, scope.readable, scope.steps):
             violations.add(f"{path}.when.timed_out", problem)
-    elif step.HasField("when") and (shape := _shape(step.when, scope, f"{path}.when", violations)):
-        _check_test(step.when, shape, f"{path}.when", violations)
-        source = step.when.step_response
-        if (message := scope.steps[source.step].response if source.step else scope.input) is not None:
-            fields = find_path(message, source.path or step.when.input)
-            _check_outcome(step.when, fields, f"{path}.when", violations, may_be_missing=bool(source.step))
+    elif step.HasField("when"):
+        _check_when(step.when, scope, f"{path}.when", violations)
     _check_time_source(step, scope, path, violations)
     _check_own_conditions(step, scope.steps[step.name].response, path, violations)
-    if step.HasField("for_each") and (shape := _shape(step.for_each, scope, f"{path}.for_each", violations)):
+    if not step.HasField("for_each"):
+        return None
+    if shape := _shape(step.for_each, scope, f"{path}.for_each", violations):
         if shape.form == "repeated":
             return replace(shape, form="single")
         violations.add(f"{path}.for_each", f"the field is of type {shape}; name a repeated field")
     return None
+
+
+def _check_when(when: pb.Condition, scope: Scope, path: str, violations: ViolationList) -> None:
+    shape = _shape(when, scope, path, violations)
+    if shape is None:
+        return
+    _check_test(when, shape, path, violations)
+    source = when.step_response
+    message = scope.steps[source.step].response if source.step else scope.input
+    if message is not None:
+        fields = find_path(message, source.path or when.input)
+        _check_outcome(when, fields, path, violations, may_be_missing=bool(source.step))
 
 
 def _check_own_conditions(step: pb.Step, response: Descriptor | None, path: str, violations: ViolationList) -> None:
@@ -141,13 +152,15 @@ def _check_time_source(step: pb.Step, scope: Scope, path: str, violations: Viola
     if not (is_until or step.HasField("sleep_for")):
         return
     path += ".sleep_until" if is_until else ".sleep_for"
-    wanted, in_python = ("Timestamp", "datetime") if is_until else ("Duration", "timedelta")
+    wanted = "Timestamp" if is_until else "Duration"
+    in_python = "datetime" if is_until else "timedelta"
     shape = _shape(source, scope, path, violations)
     if shape is None or shape == Shape(form="single", name=f"google.protobuf.{wanted}"):
         return
     read = source.step_response
-    if is_until and shape == STRING and (message := scope.steps[read.step].response if read.step else scope.input):
-        rule = field_rule(find_path(message, read.path or source.input)[-1])
+    if is_until and shape == STRING:
+        message = scope.steps[read.step].response if read.step else scope.input
+        rule = field_rule(find_path(message, read.path or source.input)[-1]) if message else None
         if rule is not None and rule.value.constraints == OFFSET_DATETIME:
             return
     violations.add(path, f"the field is of type {shape}; name a google.protobuf.{wanted} (in Python, a {in_python})")
@@ -160,7 +173,8 @@ def _shape(
     if binding.WhichOneof("source") is None:
         violations.add(path, "a source is required: input or step_response")
         return None
-    return source_shape(binding, scope, path, violations)[0]
+    shape, _ = source_shape(binding, scope, path, violations)
+    return shape
 
 
 def _check_test(condition: pb.Condition, shape: Shape, path: str, violations: ViolationList) -> None:
@@ -191,9 +205,8 @@ def _check_outcome(
     values = condition.values
     negated = condition.negated
     rejects = path.endswith("rejected_if")
-    if problem := pointless_test(
-        fields, values=values, negated=negated, may_be_missing=may_be_missing, rejects=rejects
-    ):
+    problem = pointless_test(fields, values=values, negated=negated, may_be_missing=may_be_missing, rejects=rejects)
+    if problem:
         violations.add(path, problem)
 
 
@@ -208,8 +221,10 @@ def _check_undo_only(step: pb.Step, definition: pb.SagaDefinition, path: str, vi
 
 def _fill_for_each(step: pb.Step, path: str, violations: ViolationList) -> None:
     has_child = step.action.HasField("saga") or step.compensation.HasField("saga")
-    default, limit = (MAX_ITEMS, MAX_ITEMS) if has_child else (DEFAULT_CONCURRENCY, MAX_CONCURRENCY)
-    concurrency = step.for_each.concurrency = step.for_each.concurrency or default
+    default = MAX_ITEMS if has_child else DEFAULT_CONCURRENCY
+    limit = MAX_ITEMS if has_child else MAX_CONCURRENCY
+    concurrency = step.for_each.concurrency or default
+    step.for_each.concurrency = concurrency
     if not 1 <= concurrency <= limit:
         violations.add(f"{path}.for_each.concurrency", f"must be from 1 to {limit}, got {concurrency}")
     if len(step.name) > LONGEST_FAN_OUT_NAME:

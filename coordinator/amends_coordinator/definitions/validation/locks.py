@@ -44,7 +44,8 @@ def check_locks(definition: pb.SagaDefinition, input_type: Descriptor | None, vi
     for index, lock in enumerate(definition.locks):
         if not _NAME.fullmatch(lock.name):
             violations.add(f"locks[{index}].name", f"invalid lock name {quote(lock.name)}: expected {_NAME.pattern}")
-        if input_type is not None and lock.input and (problem := _field_problem(input_type, lock.input)):
+        problem = _field_problem(input_type, lock.input) if input_type is not None and lock.input else ""
+        if problem:
             violations.add(f"locks[{index}].input", problem)
     for child_name in _awaited_with_locks(definition):
         problem = f"this saga would wait for {quote(child_name)} while both have locks, which can deadlock"

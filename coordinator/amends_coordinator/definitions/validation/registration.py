@@ -128,12 +128,12 @@ def resolve(
 
 
 def _cache_key(definition: pb.SagaDefinition, announced: AnnouncedTypes, **options: bool) -> str:
-    sources = [
-        (source.name, sorted(source.services), set_digest(source.files))
-        if isinstance(source, TypeSource)
-        else set_digest(source)
-        for source in announced
-    ]
+    sources: list[object] = []
+    for source in announced:
+        if isinstance(source, TypeSource):
+            sources.append((source.name, sorted(source.services), set_digest(source.files)))
+        else:
+            sources.append(set_digest(source))
     content = hashlib.sha256(definition.SerializePartialToString(deterministic=True)).hexdigest()
     return hashlib.sha256(repr((content, sources, options)).encode()).hexdigest()
 
@@ -151,12 +151,13 @@ def _resolve(
     children = {} if children is None else children
 
     def resolve_child(child: pb.SagaDefinition) -> pb.SagaDefinition:
-        if (key := _cache_key(child, ())) not in children:
+        key = _cache_key(child, ())
+        if key not in children:
             require_step_count(len(child.steps), len(child.on_compensated))
-            found = _resolve(
+            resolved_child = _resolve(
                 child, announced, steps_required=True, templates_used=True, registered=registered, children=children
             )
-            children[key] = found.SerializeToString()
+            children[key] = resolved_child.SerializeToString()
         return pb.SagaDefinition.FromString(children[key])
 
     if has_too_many_entries(definition):
@@ -229,8 +230,8 @@ def _schema_for(definition: pb.SagaDefinition, announced: AnnouncedTypes, violat
 
     Participants that the definition does not use stay out of the merge, so they cannot change its version.
     """
-    own = with_standard_types(readable_files(definition.descriptors).file)
-    types = ParticipantTypes(own, announced)
+    own_files = with_standard_types(readable_files(definition.descriptors).file)
+    types = ParticipantTypes(own_files, announced)
     steps = (*definition.steps, *definition.on_compensated, definition.on_dead_letter)
     methods = [call.method for step in steps for call in (step.action, step.compensation, step.lookup)]
     annotated = [method for step in steps for method in types.annotated_methods(step.action.method)]
@@ -240,15 +241,15 @@ def _schema_for(definition: pb.SagaDefinition, announced: AnnouncedTypes, violat
         types.add_type(name)
     parts = types.merged()
     sources = [part.files.file for part in parts]
-    for name in clashing_classes(own, sources):
+    for name in clashing_classes(own_files, sources):
         violations.add(
             "descriptors", f"the participants have different classes named {name}; rename one, or its module"
         )
     for conflict in dict.fromkeys(types.conflicts(parts)):
         violations.add("descriptors", f"{conflict}; make the types wire-compatible, or rename a package")
     sources += (call.saga.descriptors.file for _, call in child_calls(definition))
-    merged = FileDescriptorSet(file=TypeIndex(own.file, *sources).files.values() if sources else ())
-    return Schema(own, merged, *types.others(), unserved=types.unserved)
+    merged = FileDescriptorSet(file=TypeIndex(own_files.file, *sources).files.values() if sources else ())
+    return Schema(own_files, merged, *types.others(), unserved=types.unserved)
 
 
 class _Resolution:
@@ -277,7 +278,8 @@ class _Resolution:
             path = f"steps[{index}]"
             check_form(step, path, self._violations)
             check_child_options(step, path, self._violations)
-            self._types.setdefault(step.name, types := self._fill_calls(step, path))
+            types = self._fill_calls(step, path)
+            self._types.setdefault(step.name, types)
             check_wait(step, types, path, self._violations)
             fill_flow(step, definition, path, self._violations, forward_only=order.is_forward_only(index))
             fill_options(step, path, self._violations)
@@ -356,8 +358,10 @@ class _Resolution:
 
     def _fill_budgets(self, step: pb.Step, budget: Budget, path: str) -> None:
         if step.HasField("action") and not step.action.HasField("saga"):
-            budget = SHORT_BUDGET if step.best_effort else budget
-            budget = replace(budget, longest_total_us=LONGEST_SAGA_US) if step.HasField("poll") else budget
+            if step.best_effort:
+                budget = SHORT_BUDGET
+            if step.HasField("poll"):
+                budget = replace(budget, longest_total_us=LONGEST_SAGA_US)
             fill_retry(step.action.retry, budget, f"{path}.action.retry", self._violations)
         if step.HasField("compensation") and not step.compensation.HasField("saga"):
             fill_retry(step.compensation.retry, LONG_BUDGET, f"{path}.compensation.retry", self._violations)
@@ -377,17 +381,17 @@ class _Resolution:
 
     def _resolve_step(self, step: pb.Step, before: frozenset[str], path: str) -> None:
         item = check_flow_sources(step, self._scope(before, own=step.name), path, self._violations)
-        own = self._types[step.name] = replace(self._types[step.name], item=item)
+        types = replace(self._types[step.name], item=item)
+        self._types[step.name] = types
         if step.HasField("action"):
             self._resolve_action(step.action, self._scope(before, own=step.name), f"{path}.action.request")
-        request = ("step_request", step.name, own.request)
-        response = ("step_response", step.name, own.response)
+        request = ("step_request", step.name, types.request)
+        response = ("step_response", step.name, types.response)
         readable = before | {step.name}
         if step.HasField("compensation"):
             scope = self._scope(readable, own=step.name, knows_failure=True)
-            self._resolve(
-                step.compensation, scope, () if step.undo_only else (response, request), f"{path}.compensation"
-            )
+            sources = () if step.undo_only else (response, request)
+            self._resolve(step.compensation, scope, sources, f"{path}.compensation")
         if step.HasField("lookup"):
             # A lookup runs when the response is missing, so it can only copy from the request.
             scope = self._scope(readable, own=step.name, awaits_response=True)
@@ -395,9 +399,9 @@ class _Resolution:
 
     def _resolve_action(self, call: pb.Call, scope: Scope, path: str, *, is_whole: bool = False) -> None:
         target = self._calls.request_type(call)
-        known = len(self._violations)
+        earlier_count = len(self._violations)
         self._check(call, scope, path)
-        if target is not None and len(self._violations) == known:
+        if target is not None and len(self._violations) == earlier_count:
             check_required(call.request, target, path, self._violations)
             if self._is_declared or is_whole:  # The literals of a client's step are not part of its template.
                 check_python_fields(call.request, target, path, self._violations)
@@ -411,18 +415,17 @@ class _Resolution:
         path: str,
     ) -> None:
         target = self._calls.request_type(call)
-        known = len(self._violations)
+        earlier_count = len(self._violations)
         place = f"{path}.request"
         self._check(call, scope, place)
-        if target is not None and len(self._violations) == known:
+        if target is not None and len(self._violations) == earlier_count:
             has_template = call.request.ByteSize() > 0
             resolve_by_name(call.request, target, sources, place, self._violations)
             # Avoid follow-up errors if the action or the call is already invalid.
-            if all(message is not None for _, _, message in sources) and not self._violations.at(
-                path, f"{path}.method"
-            ):
+            has_source_types = all(message is not None for _, _, message in sources)
+            if has_source_types and not self._violations.at(path, f"{path}.method"):
                 check_filled(call, target, has_template=has_template, path=place, violations=self._violations)
-            if len(self._violations) == known:
+            if len(self._violations) == earlier_count:
                 check_required(call.request, target, place, self._violations)
         canonicalize_request(call)
 
@@ -455,9 +458,9 @@ class _Resolution:
             self._violations.add("output", f"required with output_type; bind the fields of {definition.output_type}")
         elif target is not None:
             scope = self._scope(frozenset(step.name for step in definition.steps))
-            known = len(self._violations)
+            earlier_count = len(self._violations)
             check_template(definition.output, target, scope, "output", self._violations)
-            if len(self._violations) == known:
+            if len(self._violations) == earlier_count:
                 check_required(definition.output, target, "output", self._violations)
                 check_python_fields(definition.output, target, "output", self._violations)
             sort_bindings(definition.output)

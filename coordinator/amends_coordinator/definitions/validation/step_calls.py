@@ -51,8 +51,8 @@ class CallResolver:
         """Return a call's request type, or None if it is unknown."""
         if call.HasField("saga"):
             return self._child_types(call).request
-        found = self._find(call.method)
-        return None if isinstance(found, DescriptorError) else found.input_type
+        method = self._find(call.method)
+        return None if isinstance(method, DescriptorError) else method.input_type
 
     def fill(self, step: pb.Step, path: str) -> StepTypes:
         """Validate a step's methods and fill in its compensation, lookup and call defaults."""
@@ -175,14 +175,14 @@ class CallResolver:
         return method
 
     def _find(self, full_name: str) -> MethodDescriptor | DescriptorError:
-        found = self._methods.get(full_name)
-        if found is None:
+        method_or_error = self._methods.get(full_name)
+        if method_or_error is None:
             try:
-                found = self._schema.method(full_name)
+                method_or_error = self._schema.method(full_name)
             except DescriptorError as error:
-                found = error
-            self._methods[full_name] = found
-        return found
+                method_or_error = error
+            self._methods[full_name] = method_or_error
+        return method_or_error
 
 
 def _types_of(action: MethodDescriptor | Signature | None) -> StepTypes:

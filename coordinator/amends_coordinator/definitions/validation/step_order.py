@@ -47,10 +47,11 @@ class StepOrder:
 
     def is_forward_only(self, index: int) -> bool:
         """Return whether a step is never rejected: it is retriable, or read-only after the point of no return."""
-        kind = self.steps.steps[index].kind
-        points = _of_kind(self.steps.steps, pb.STEP_KIND_PIVOT) + _of_kind(self.steps.steps, pb.STEP_KIND_RETRIABLE)
-        follows = not self.steps.ancestors[index].isdisjoint(points)
-        return kind == pb.STEP_KIND_RETRIABLE or (kind == pb.STEP_KIND_READ_ONLY and follows)
+        graph = self.steps
+        kind = graph.steps[index].kind
+        points = _of_kind(graph.steps, pb.STEP_KIND_PIVOT) + _of_kind(graph.steps, pb.STEP_KIND_RETRIABLE)
+        follows_point = not graph.ancestors[index].isdisjoint(points)
+        return kind == pb.STEP_KIND_RETRIABLE or (kind == pb.STEP_KIND_READ_ONLY and follows_point)
 
 
 def fill_order(definition: pb.SagaDefinition, violations: ViolationList) -> StepOrder:
@@ -119,7 +120,8 @@ def _fill_list(path: str, steps: Sequence[pb.Step], first_use: dict[str, str], v
         if direct is None:
             direct = set(range(index)) - followed
         followed |= direct
-        ancestors.append(frozenset(direct).union(*(ancestors[predecessor] for predecessor in direct)))
+        indirect = [ancestors[predecessor] for predecessor in direct]
+        ancestors.append(frozenset(direct).union(*indirect))
         step.after[:] = [steps[predecessor].name for predecessor in sorted(direct)]
         step.after_none = index > 0 and not direct
     return StepGraph(path, steps, tuple(ancestors))
@@ -137,22 +139,20 @@ def _direct(
         return None
     direct: set[int] = set()
     for position, name in enumerate(step.after):
-        where = places.get(name)
-        if where is not None and where < index:
-            direct.add(where)
-        elif where is not None:
-            reason = (
-                f"{name} cannot depend on itself"
-                if where == index
-                else f"{name} is a later step; name an earlier one, or move this step after it"
-            )
-            violations.add(f"{path}.after[{position}]", reason)
+        dependency_index = places.get(name)
+        if dependency_index is not None and dependency_index < index:
+            direct.add(dependency_index)
+            continue
+        if dependency_index == index:
+            reason = f"{name} cannot depend on itself"
+        elif dependency_index is not None:
+            reason = f"{name} is a later step; name an earlier one, or move this step after it"
         elif name in first_use:
-            reason = f"{name} is {first_use[name]}, which is in the other step list"
-            violations.add(f"{path}.after[{position}]", f"{reason}; name an earlier step of this list")
+            reason = f"{name} is {first_use[name]}, which is in the other step list; name an earlier step of this list"
         else:
             instead = did_you_mean(name, list(places)[:index]) or "; name an earlier step"
-            violations.add(f"{path}.after[{position}]", f"there is no step {quote(name)}{instead}")
+            reason = f"there is no step {quote(name)}{instead}"
+        violations.add(f"{path}.after[{position}]", reason)
     return direct
 
 
@@ -162,13 +162,14 @@ def _of_kind(steps: Sequence[pb.Step], kind: pb.StepKind.ValueType) -> list[int]
 
 def _check_kinds(graph: StepGraph, violations: ViolationList) -> None:
     steps = graph.steps
-    pivots, retriables = (_of_kind(steps, kind) for kind in (pb.STEP_KIND_PIVOT, pb.STEP_KIND_RETRIABLE))
+    pivots = _of_kind(steps, pb.STEP_KIND_PIVOT)
+    retriables = _of_kind(steps, pb.STEP_KIND_RETRIABLE)
     for index in pivots[1:]:
         first = quote(steps[pivots[0]].name)
         violations.add(f"steps[{index}].kind", f"{first} is already the pivot; make this step retriable")
-    for pivot in pivots[:1]:
-        _check_retriables(graph, pivot, retriables, violations)
-    points = pivots[:1] or retriables
+    if pivots:
+        _check_retriables(graph, pivots[0], retriables, violations)
+    points = pivots[:1] or retriables  # the points of no return
     for index, step in enumerate(steps):
         if step.kind in (pb.STEP_KIND_COMPENSATABLE, pb.STEP_KIND_READ_ONLY):
             _check_rejectable(graph, index, points, violations)

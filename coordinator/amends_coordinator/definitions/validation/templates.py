@@ -73,11 +73,12 @@ class Targets:
             if path_field.containing_oneof is None:
                 continue
             members = self.members.setdefault((target.names(depth), path_field.containing_oneof.name), {})
-            mine = source if depth == len(path) - 1 else None
+            member_source = source if depth == len(path) - 1 else None
             for name, other in members.items():
-                if name != path_field.name and not (mine and other and mine.excludes(other)):
+                are_exclusive = member_source and other and member_source.excludes(other)
+                if name != path_field.name and not are_exclusive:
                     return f"{name} is also bound and shares oneof {path_field.containing_oneof.name}; bind only one"
-            members.setdefault(path_field.name, mine)
+            members.setdefault(path_field.name, member_source)
         return None
 
 
@@ -90,22 +91,25 @@ def check_template(
     targets = Targets()
     for index, binding in enumerate(template.bindings):
         place = f"{path}.bindings[{index}]"
-        found = _target(binding, target, f"{place}.target", violations)
+        bound = _target(binding, target, f"{place}.target", violations)
         shape, source = source_shape(binding, scope, place, violations)
-        if found is None:
+        if bound is None:
             continue
-        clash = targets.clash(found, index)
+        clash = targets.clash(bound, index)
         if clash is None and not binding.HasField("default_value"):
-            clash = targets.oneof_clash(found, source)
+            clash = targets.oneof_clash(bound, source)
         if clash:
             violations.add(f"{place}.target", f"{quote(binding.target)}: {clash}")
-        misfit = mismatch(shape, found.shape) if shape and not (shape in _JSON_SCALARS and takes_json(found)) else None
+        fits_as_json = shape in _JSON_SCALARS and takes_json(bound)
+        misfit = None if shape is None or fits_as_json else mismatch(shape, bound.shape)
         if misfit:
             where = f"{place}.{binding.WhichOneof('source')}"
             violations.add(where, f"{quote(binding.target)}: {misfit}; bind a field of the target's type")
     if template.forwards_message:
         whole = forwarded_binding(template)
-        shape = None if whole is None else source_shape(whole, scope, path, violations)[0]
+        shape = None
+        if whole is not None:
+            shape, _ = source_shape(whole, scope, path, violations)
         if shape != Shape(form="single", name=target.full_name):
             violations.add(f"{path}.forwards_message", f"the bindings must copy the fields of one {target.full_name}")
 
@@ -128,14 +132,9 @@ def check_python_fields(template: pb.MessageTemplate, target: Descriptor, path: 
         elif field.name not in filled | bound and may_generate_id(field):
             violations.add(path, f"{field_name(field)} would get a new default on each attempt; bind it")
         elif field.name not in bound and has_value(literals, field):
+            is_default = marks is not None and field.number in marks.default_fields
             try:
-                check_field(
-                    literals,
-                    (field,),
-                    rule,
-                    path,
-                    constrained=marks is None or field.number not in marks.default_fields,
-                )
+                check_field(literals, (field,), rule, path, constrained=not is_default)
             except PayloadError as error:
                 violations.add(f"{path}.literals", str(error))
 
@@ -174,13 +173,13 @@ def _target(binding: pb.Binding, target: Descriptor, path: str, violations: Viol
         violations.add(path, f"required; name a field of {target.full_name}")
         return None
     try:
-        found = Target(target, binding.target)
+        bound = Target(target, binding.target)
     except PathError as error:
         violations.add(path, str(error))
         return None
-    if found.has_subscript and binding.HasField("default_value"):
+    if bound.has_subscript and binding.HasField("default_value"):
         violations.add(path, "default_value cannot target part of a list or map; remove the binding")
-    return found
+    return bound
 
 
 def check_required(template: pb.MessageTemplate, target: Descriptor, path: str, violations: ViolationList) -> None:
@@ -189,16 +188,16 @@ def check_required(template: pb.MessageTemplate, target: Descriptor, path: str, 
     built: Any = message_class(target).FromString(template.literals.value)
     wholes: list[str] = []  # A message that is copied whole brings its own required fields.
     for binding in template.bindings:
-        found = Target(target, binding.target)
+        bound = Target(target, binding.target)
         if binding.HasField("default_value"):
-            clearer(found.fields)(built)
-        elif found.shape.form != "single":
-            found.holder(built).ClearField(found.fields[-1].name)
-        elif found.shape.message is not None:
+            clearer(bound.fields)(built)
+        elif bound.shape.form != "single":
+            bound.holder(built).ClearField(bound.fields[-1].name)
+        elif bound.shape.message is not None:
             wholes.append(f"{binding.target}.")
-            found.segments[-1].enter(found.holder(built)).SetInParent()
+            bound.segments[-1].enter(bound.holder(built)).SetInParent()
         else:
-            found.writer()(built, empty_scalar(found.segments[-1].value_field))
+            bound.writer()(built, empty_scalar(bound.segments[-1].value_field))
     for name in built.FindInitializationErrors():
         if not name.startswith(tuple(wholes)):
             violations.add(
@@ -217,13 +216,17 @@ def check_filled(
     """
     filled, left_empty = mentioned_fields(call.request, target)
     failure_fields = {binding.target for binding in call.request.bindings if binding.HasField("failure")}
-    if call.by_key or (has_template and not filled <= failure_fields):
+    identifying_fields = filled - failure_fields
+    if call.by_key or (has_template and identifying_fields):
         return
     for name, choice in _choices(target):
         if not choice & (filled | left_empty):
-            # The name of a function step's method does not exist in Python.
-            method = f"STEP.bind({target.name})" if payload_form(target) else call.method.rpartition("/")[2]
-            method = call.saga.name or method
+            if call.saga.name:
+                method = call.saga.name
+            elif payload_form(target):  # The name of a function step's method does not exist in Python.
+                method = f"STEP.bind({target.name})"
+            else:
+                method = call.method.rpartition("/")[2]
             is_undo = path.endswith(".compensation.request")
             violations.add(path, _unfilled_message(name, choice, method, is_undo=is_undo))
 
@@ -231,7 +234,7 @@ def check_filled(
 def _choices(target: Descriptor) -> Iterator[tuple[str, set[str]]]:
     """Yield each plain field, and each oneof with its members, in field number order."""
     seen: set[str] = set()
-    for field in sorted(target.fields, key=lambda each: each.number):
+    for field in sorted(target.fields, key=lambda field: field.number):
         oneof = field.containing_oneof
         if oneof is None or len(oneof.fields) == 1:  # `optional` creates a oneof with one member.
             yield field.name, {field.name}
@@ -241,10 +244,18 @@ def _choices(target: Descriptor) -> Iterator[tuple[str, set[str]]]:
 
 
 def _unfilled_message(name: str, choice: set[str], method: str, *, is_undo: bool) -> str:
-    what, field = (name, name) if choice == {name} else (f"oneof {name}", min(choice))
-    origin = "neither the action's response nor its request has" if is_undo else "the action's request doesn't have"
-    argument = "compensation" if is_undo else "lookup"
-    often, or_else = ("", ", or make it by_key") if is_undo else (", often to saga.action_key", "")
+    what = name if choice == {name} else f"oneof {name}"
+    field = min(choice)
+    if is_undo:
+        origin = "neither the action's response nor its request has"
+        argument = "compensation"
+        often = ""
+        or_else = ", or make it by_key"
+    else:
+        origin = "the action's request doesn't have"
+        argument = "lookup"
+        often = ", often to saga.action_key"
+        or_else = ""
     return (
         f"nothing fills {what}: {origin} a field of that name and type;"
         f" bind it ({argument}={method}({field}=...))"

@@ -34,9 +34,8 @@ def is_wait_kind(step: pb.Step) -> bool:
 def check_wait(step: pb.Step, types: StepTypes, path: str, violations: ViolationList) -> None:
     """Validate the options of one step, before its timeout is filled."""
     if step.HasField("sleep"):
-        DurationRule(path=f"{path}.sleep", default_us=None, longest_us=LONGEST_SAGA_US).fill(
-            step.sleep, violations, given=True
-        )
+        rule = DurationRule(path=f"{path}.sleep", default_us=None, longest_us=LONGEST_SAGA_US)
+        rule.fill(step.sleep, violations, given=True)
     if step.signal.continue_on_timeout and not step.signal.HasField("timeout"):
         violations.add(f"{path}.signal.timeout", "required with continue_on_timeout")
     if step.signal.single_answer and types.response is not None:
@@ -63,18 +62,22 @@ def check_branches(definition: pb.SagaDefinition, schema: Schema, violations: Vi
         return
     branches = _branches(definition, schema, {})
     message_of = FlowReaders(definition, schema).response_type
-    if (overrun := branches.overrun(definition.timeout.ToMicroseconds())) is not None:
-        violations.add("timeout", overrun[1])
+    overrun = branches.overrun(definition.timeout.ToMicroseconds())
+    if overrun is not None:
+        _, problem = overrun
+        violations.add("timeout", problem)
     after_rollback = {step.name: step for step in definition.on_compensated}
     for reader, template, built, path in _templates(definition, schema):
         for binding in template.bindings:
             source = binding.step_response
-            if source.step in waits and (message := message_of(source.step)) is not None:
-                outcomes = branches.outcomes(source.step, reader)
-                if reader in after_rollback and not _is_guarded(after_rollback[reader], source.step):
-                    outcomes |= {NO_RESPONSE}
-                if problem := _invented_value(binding, message, Target(built, binding.target), outcomes):
-                    violations.add(path, problem)
+            message = message_of(source.step) if source.step in waits else None
+            if message is None:
+                continue
+            outcomes = branches.outcomes(source.step, reader)
+            if reader in after_rollback and not _is_guarded(after_rollback[reader], source.step):
+                outcomes |= {NO_RESPONSE}
+            if problem := _invented_value(binding, message, Target(built, binding.target), outcomes):
+                violations.add(path, problem)
 
 
 def _branches(definition: pb.SagaDefinition, schema: Schema, longest_us: dict[str, int]) -> Branches:
@@ -95,11 +98,13 @@ def _is_guarded(step: pb.Step, wait: str) -> bool:
 def _templates(
     definition: pb.SagaDefinition, schema: Schema
 ) -> Iterator[tuple[str, pb.MessageTemplate, Descriptor, str]]:
+    """Yield each template with its step, the type that it builds and its path. The output's step is ""."""
     for group in ("steps", "on_compensated"):
         for index, step in enumerate(getattr(definition, group)):
             for name in ("action", "compensation", "lookup"):
                 if step.HasField(name):
-                    request = schema.signature(call := getattr(step, name)).input_type
+                    call = getattr(step, name)
+                    request = schema.signature(call).input_type
                     yield step.name, call.request, request, f"{group}[{index}].{name}.request"
     if definition.output_type:
         yield "", definition.output, schema.message(definition.output_type), "output"
@@ -111,12 +116,17 @@ def _invented_value(binding: pb.Binding, message: Descriptor, target: Target, ou
     fields = find_path(message, binding.step_response.path)
     answers = outcomes - {TIMED_OUT, NO_RESPONSE, RESPONDED}
     is_answer = bool(answers and fields) and fields[0] in answer_fields(message)
-    others = answers - {fields[0].name} if is_answer else frozenset[str]()
-    if outcomes.isdisjoint({TIMED_OUT, NO_RESPONSE}) and not others:
+    other_answers = answers - {fields[0].name} if is_answer else frozenset[str]()
+    if outcomes.isdisjoint({TIMED_OUT, NO_RESPONSE}) and not other_answers:
         return ""
-    if _shows_absence(target) and not (others and fields[-1].has_default_value):
+    if _shows_absence(target) and not (other_answers and fields[-1].has_default_value):
         return ""
-    why = "time out" if TIMED_OUT in outcomes else "get another answer" if others else "have no response"
+    if TIMED_OUT in outcomes:
+        why = "time out"
+    elif other_answers:
+        why = "get another answer"
+    else:
+        why = "have no response"
     read = f"{source.step}.response" + (f".{source.path}" if source.path else "")
     guard = f"{source.step}.response" + (f".{fields[0].name}" if is_answer else "")
     return (
