@@ -37,13 +37,14 @@ def check_builders(definition: pb.SagaDefinition, schema: Schema, violations: Vi
     if violations:
         return
     types = _payload_types(definition)
-    for method, name in sorted({(method, types[step]) for step, method in builders_of(definition, schema).items()}):
+    builders = {(method, types[step]) for step, method in builders_of(definition, schema).items()}
+    for method, name in sorted(builders):
         try:
-            found = schema.method(method)
+            declared = schema.method(method)
         except DescriptorError as error:
             violations.add("built_by", f"the service must declare builds({name.rpartition('.')[2]}): {error}")
             continue
-        if {found.input_type.full_name, found.output_type.full_name} != {name}:
+        if {declared.input_type.full_name, declared.output_type.full_name} != {name}:
             violations.add("built_by", f"{method} must take and return {name}; rename one of the two classes")
 
 
@@ -54,12 +55,13 @@ def function_services(definition: pb.SagaDefinition, schema: Schema) -> dict[tup
     """
     steps = (*definition.steps, *definition.on_compensated, definition.on_dead_letter)
     methods = [(builder, "") for builder in builders_of(definition, schema).values()]
-    for step in (step for step in steps if not step.participant_input):
-        methods += ((call.method, step.participant) for call in (step.action, step.compensation, step.lookup))
-    services = [(schema.service(method.partition("/")[0]), name) for method, name in methods if method]
+    for step in steps:
+        if not step.participant_input:
+            methods += ((call.method, step.participant) for call in (step.action, step.compensation, step.lookup))
+    services = [(schema.service(method.partition("/")[0]), participant) for method, participant in methods if method]
     return {
-        (service.full_name, name): service.file
-        for service, name in services
+        (service.full_name, participant): service.file
+        for service, participant in services
         if is_derived(service.full_name, service.file.name, ())
     }
 

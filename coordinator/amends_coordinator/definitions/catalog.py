@@ -46,22 +46,24 @@ class Catalog:
 
     def compiled(self, stored: StoredDefinition) -> CompiledDefinition:
         """Return the compiled definition, or raise `DescriptorError` if the stored bytes are invalid."""
-        found = self.find(stored.name, stored.version)
-        if found is not None:
-            return found
+        definition = self.find(stored.name, stored.version)
+        if definition is not None:
+            return definition
         # Only a miss takes the lock, so that cache hits on the event loop never wait for a large schema to compile.
         with self._compiling:
-            found = self.find(stored.name, stored.version)
-            if found is None:
-                found = self._cache[stored.name, stored.version] = self._compile(stored)
+            definition = self.find(stored.name, stored.version)
+            if definition is None:
+                definition = self._compile(stored)
+                self._cache[stored.name, stored.version] = definition
                 if len(self._cache) > self._capacity:
                     self._cache.popitem(last=False)
-            return found
+            return definition
 
     def find(self, name: str, version: DefinitionVersion) -> CompiledDefinition | None:
         """Return the compiled definition if it is cached."""
+        key = (name, version)
         try:
-            self._cache.move_to_end(key := (name, version))
+            self._cache.move_to_end(key)
             return self._cache[key]
         except KeyError:
             return None
@@ -72,23 +74,28 @@ class Catalog:
 
     def family(self, stored: StoredDefinition) -> list[StoredDefinition]:
         """Return a definition, then each one that its sagas may start, at any depth. Raises `DescriptorError`."""
-        found: dict[tuple[str, DefinitionVersion], StoredDefinition] = {}
+        members: dict[tuple[str, DefinitionVersion], StoredDefinition] = {}
         pending = [stored]
         for member in pending:  # the list grows
-            if (member.name, member.version) not in found:
-                plan = self.plan(found.setdefault((member.name, member.version), member))
-                steps = [step.declared for step in plan.by_name.values()] if plan.child_call_count else []
+            key = (member.name, member.version)
+            if key in members:
+                continue
+            members[key] = member
+            plan = self.plan(member)
+            if plan.child_call_count:
+                steps = [step.declared for step in plan.by_name.values()]
                 calls = (call for step in steps for call in (step.action, step.compensation))
                 pending += (call.child.definition for call in calls if call and call.child)
-                pending += filter(None, [plan.on_dead_letter])
-        return list(found.values())
+            if plan.on_dead_letter:
+                pending.append(plan.on_dead_letter)
+        return list(members.values())
 
     def _compile(self, stored: StoredDefinition) -> CompiledDefinition:
         schema = self._schema(parse_definition(stored).descriptors)
-        found = compile_definition(stored, ledger_name=self._ledger_name, schema=schema)
+        definition = compile_definition(stored, ledger_name=self._ledger_name, schema=schema)
         if stored.name.startswith(CLIENT_PREFIX) and stored.name != TEMPLATE_NAME:
             return ClientDefinition(stored, schema, ledger_name=self._ledger_name, compile_template=self.compiled)
-        return found
+        return definition
 
     def _schema(self, descriptors: FileDescriptorSet) -> Schema:
         digest = set_digest(descriptors)

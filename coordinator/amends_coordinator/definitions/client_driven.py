@@ -131,12 +131,14 @@ def _literals_path(role: StepRole, index: int, direction: Direction) -> str:
 
 def _request_path(role: StepRole, path: str) -> str:
     """Translate a field path of the definition into one of the client's request."""
-    found = re.fullmatch(r"(?:steps|on_compensated)\[0\]\.(.+)", path)
-    if found is None or role is StepRole.COMMIT:
+    match = re.fullmatch(r"(?:steps|on_compensated)\[0\]\.(?P<step_field>.+)", path)
+    if match is None or role is StepRole.COMMIT:
         return path
+    step_field = match["step_field"]
     if role is StepRole.EFFECT:
-        return found[1]
-    return {"action.method": "method", "action.request.literals": "request"}.get(found[1], f"options.{found[1]}")
+        return step_field
+    request_fields = {"action.method": "method", "action.request.literals": "request"}
+    return request_fields.get(step_field, f"options.{step_field}")
 
 
 def canonical_request(
@@ -229,7 +231,8 @@ class ClientDefinition(CompiledDefinition):
     def bind(self, saga: Saga, step: StepName, direction: Direction, *, is_large: bool = False) -> bytes:
         added = self._added[step]
         action = saga.intent(step, ACTION)
-        if action is not None and (report := action.effect_report) is not None:
+        report = None if action is None else action.effect_report
+        if report is not None:
             return report
         template, name = self._template(step)
         if direction is ACTION and _is_whole_request(template, name, added.request):
@@ -249,7 +252,8 @@ class ClientDefinition(CompiledDefinition):
         return saga.plan.by_name[step].participant
 
     def schema_of(self, step: str) -> Schema:
-        return self._template(StepName(step))[0].schema
+        template, _ = self._template(StepName(step))
+        return template.schema
 
     def response_reads(self, step: StepName) -> tuple[Path, ...]:
         template, name = self._template(step)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from google.protobuf.message import DecodeError, EncodeError
 
@@ -79,6 +79,13 @@ class _ByCall(dict[tuple[StepName, Direction], T]):
         return self[declared, direction]
 
 
+class _Request(NamedTuple):
+    """How a call's request is built."""
+
+    template: pb.MessageTemplate
+    place: BindingTarget
+
+
 class CompiledDefinition:
     """One version of a definition, ready to run. Immutable and thread-safe.
 
@@ -116,10 +123,14 @@ class CompiledDefinition:
         self.payload_builders = builders_of(definition, schema)
         self.function_services = function_services(definition, schema)
         self._requests = dict(_requests(definition, self.plan, self._types))
-        self._builders = {key: Builder(request, place, scope) for key, (request, place) in self._requests.items()}
+        self._builders = {key: Builder(template, place, scope) for key, (template, place) in self._requests.items()}
         self._output = _output_builder(definition, schema, scope)
-        self._sizes = {key: TemplateSize(request, key[0], scope) for key, (request, _) in self._requests.items()}
+        self._sizes = {
+            (step, direction): TemplateSize(request.template, step, scope)
+            for (step, direction), request in self._requests.items()
+        }
         self.output_size = TemplateSize(definition.output, None, scope)
+        # Each template, with the most messages that one saga builds from it.
         uses = [(size, MAX_ITEMS if step in self.plan.fan_outs else 1) for (step, _), size in self._sizes.items()]
         uses.append((self.output_size, 1))
         self._copy_count = sum(size.copy_count * count for size, count in uses)
@@ -152,14 +163,16 @@ class CompiledDefinition:
 
     def request_template(self, step: StepName, direction: Direction) -> pb.MessageTemplate:
         """Return how a call's request is built. The caller must not change it."""
-        return self._requests[step, direction][0]
+        return self._requests[step, direction].template
 
     def requests_read_by(self, step: StepName, direction: Direction) -> set[StepName]:
         """Return the steps, or the item itself, whose requests a call reads, if those have Python classes."""
-        own = declared_name(step)
-        bindings = self._requests[own, direction][0].bindings if (own, direction) in self._requests else ()
+        declared = declared_name(step)
+        if (declared, direction) not in self._requests:
+            return set()
+        bindings = self._requests[declared, direction].template.bindings
         names = {StepName(binding.step_request.step) for binding in bindings if binding.HasField("step_request")}
-        return {step if name == own else name for name in names if payload_form(self._types[name, ACTION].request)}
+        return {step if name == declared else name for name in names if payload_form(self._types[name, ACTION].request)}
 
     def request_parser(self, step: StepName, direction: Direction) -> tuple[Descriptor, Callable[[bytes], Message]]:
         """Return the type of a call's request, and its parser."""
@@ -169,10 +182,10 @@ class CompiledDefinition:
         self, original: StepName, direction: Direction, *, step: StepName, request: pb.MessageTemplate
     ) -> Builder:
         """Return the builder for a copy of a step that has another name and request template."""
-        place = self._requests[original, direction][1]
-        optional = frozenset(step if name == original else name for name in place.may_lack_response)
+        place = self._requests[original, direction].place
+        may_lack_response = frozenset(step if name == original else name for name in place.may_lack_response)
         scope = replace(self._scope, steps={**self._scope.steps, step: self._scope.steps[original]})
-        return Builder(request, replace(place, step=step, may_lack_response=optional), scope)
+        return Builder(request, replace(place, step=step, may_lack_response=may_lack_response), scope)
 
     def parser_of(self, type_name: str) -> Callable[[bytes], bool]:
         """Return a predicate that tests whether bytes parse as a type."""
@@ -187,7 +200,8 @@ class CompiledDefinition:
 
     def bind_partially(self, saga: Saga, step: StepName, direction: Direction, part: pb.MessageTemplate) -> bytes:
         """Build a call's request from a part of its template. Raises `BindingError`."""
-        return Builder(part, self._requests[step, direction][1], self._scope).build(saga, is_partial=True)
+        place = self._requests[step, direction].place
+        return Builder(part, place, self._scope).build(saga, is_partial=True)
 
     def size_of(self, step: StepName, direction: Direction) -> TemplateSize | None:
         """Return the size of a call's requests, or None if the step builds no such request."""
@@ -201,7 +215,8 @@ class CompiledDefinition:
         """Build the saga's output, or return None if the definition has none."""
         if self._output is None:
             return None
-        return self._output.build(saga, is_large=self.output_size.copy_count * saga.payload_bytes > LARGE_MESSAGE_BYTES)
+        estimated_bytes = self.output_size.copy_count * saga.payload_bytes
+        return self._output.build(saga, is_large=estimated_bytes > LARGE_MESSAGE_BYTES)
 
     def canonical_input(
         self, type_name: str, value: bytes, *, sender: Sender = Sender.SDK, is_new: bool = True, unbuilt: bool = False
@@ -244,7 +259,9 @@ class CompiledDefinition:
             try:
                 if step.when is not None and not step.when(payloads):
                     continue
-                length_us = step.form.read_us(payloads) - (now if step.form.is_until else 0)
+                length_us = step.form.read_us(payloads)
+                if step.form.is_until:
+                    length_us -= now
             except UnreadableResponseError as error:
                 raise PayloadError(f"step {name} cannot sleep: {error}", path=path) from error
             if self.plan.is_forward_only(name):
@@ -451,22 +468,23 @@ def _requests(
     definition: pb.SagaDefinition,
     plan: Plan,
     types: dict[tuple[StepName, Direction], StepMessages],
-) -> Iterator[tuple[tuple[StepName, Direction], tuple[pb.MessageTemplate, BindingTarget]]]:
+) -> Iterator[tuple[tuple[StepName, Direction], _Request]]:
     main_steps = frozenset(step.name for step in plan.steps)
     for step in (*definition.steps, *definition.on_compensated):
         name = StepName(step.name)
         is_on_compensated = name not in main_steps
         for direction, call in calls_of(step):
             call_plan = plan.by_name[name].declared.call(direction)
-            own = frozenset({name} if call_plan.by_key or direction is Direction.LOOKUP else ())
+            runs_unanswered = call_plan.by_key or direction is Direction.LOOKUP
+            unanswered = frozenset({name} if runs_unanswered else ())
             place = BindingTarget(
                 target=types[name, direction].request,
                 step=name,
                 direction=direction,
-                may_lack_response=main_steps if is_on_compensated else own,
+                may_lack_response=main_steps if is_on_compensated else unanswered,
                 may_lack_request=main_steps if is_on_compensated else frozenset(),
             )
-            yield (name, direction), (call.request, place)
+            yield (name, direction), _Request(call.request, place)
 
 
 def _output_builder(definition: pb.SagaDefinition, schema: Schema, scope: BindingScope) -> Builder | None:
@@ -475,6 +493,5 @@ def _output_builder(definition: pb.SagaDefinition, schema: Schema, scope: Bindin
         return None
     target: Descriptor = schema.message(definition.output_type)
     steps = frozenset(StepName(step.name) for step in definition.steps)
-    return Builder(
-        definition.output, BindingTarget(target=target, may_lack_response=steps, may_lack_request=steps), scope
-    )
+    place = BindingTarget(target=target, may_lack_response=steps, may_lack_request=steps)
+    return Builder(definition.output, place, scope)

@@ -118,9 +118,8 @@ class ViolationList:
     def add(self, path: str, description: str) -> None:
         """Record a violation, or raise `InvalidDefinitionError` if there are too many to continue."""
         if len(self._violations) == MAX_VIOLATIONS:
-            self._violations[
-                Violation("", f"the definition has more than {MAX_VIOLATIONS} errors; correct these first")
-            ] = None
+            too_many = Violation("", f"the definition has more than {MAX_VIOLATIONS} errors; correct these first")
+            self._violations[too_many] = None
             self.raise_if_any()
         self._violations[Violation(path, description)] = None
 
@@ -150,6 +149,8 @@ PLACE = re.compile(r"(?P<part>[a-z_]*)(?:\[(?P<index>[0-9]+)\])?")
 
 
 def _place(fault: Violation) -> tuple[int, int]:
-    found = PLACE.match(fault.path)
-    part, index = (found["part"], int(found["index"] or 0)) if found else ("", 0)
-    return (PARTS.index(part) if part in PARTS else len(PARTS), index)
+    match = PLACE.match(fault.path)
+    part = match["part"] if match else ""
+    index = int(match["index"] or 0) if match else 0
+    rank = PARTS.index(part) if part in PARTS else len(PARTS)
+    return rank, index

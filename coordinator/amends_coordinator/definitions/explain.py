@@ -115,7 +115,8 @@ def explain(resolved: pb.SagaDefinition, explained: set[str] | None = None) -> E
     on_dead_letter = None
     for path, call in child_calls(resolved):
         if call.saga.version not in explained:
-            children.append(child := explain(call.saga, explained))
+            child = explain(call.saga, explained)
+            children.append(child)
             warnings += (replace(warning, path=f"{path}.saga.{warning.path}") for warning in child.warnings)
     if resolved.HasField("on_dead_letter"):
         handler = explain(dead_letter_saga(resolved))
@@ -123,15 +124,16 @@ def explain(resolved: pb.SagaDefinition, explained: set[str] | None = None) -> E
         warnings += (
             replace(warning, path=warning.path.replace("steps[0]", "on_dead_letter")) for warning in handler.warnings
         )
+    output: tuple[str, ...] = ()
+    if resolved.output_type:
+        output = tuple(origins(resolved.output, schema.message(resolved.output_type), schema.pool))
     return Explanation(
         name=resolved.name,
         version=resolved.version,
         input_type=resolved.input_type,
         built_by=resolved.built_by,
         output_type=resolved.output_type,
-        output=tuple(origins(resolved.output, schema.message(resolved.output_type), schema.pool))
-        if resolved.output_type
-        else (),
+        output=output,
         timeout=readable(plan.timeout_us),
         failure_policy=plan.failure_policy,
         steps=tuple(_steps("steps", resolved.steps, plan, schema)),
@@ -177,8 +179,12 @@ def _steps(path: str, steps: Iterable[pb.Step], plan: Plan, schema: Schema) -> I
 
 def _flow(step: pb.Step, plan: Plan) -> Iterator[str]:
     """Describe when and how often a step runs."""
-    failure = "it is parked for an operator" if step.name in plan.forward_only else "the saga rolls back"
-    failure = "it is marked failed" if step.best_effort else failure
+    if step.best_effort:
+        failure = "it is marked failed"
+    elif step.name in plan.forward_only:
+        failure = "it is parked for an operator"
+    else:
+        failure = "the saga rolls back"
     if step.HasField("when"):
         yield f"only if {condition_text(step.when)}; else it is skipped, and fields that read it stay empty"
     if step.HasField("for_each"):
@@ -215,8 +221,9 @@ def _form_notes(step: pb.Step, failure: str) -> Iterator[str]:
         case Form.SLEEP if step.HasField("sleep"):
             yield f"sleeps for {readable(step.sleep.ToMicroseconds())}"
         case Form.SLEEP:
-            time = f"{'until' if step.HasField('sleep_until') else 'for'} {_origin(as_binding(time_source(step)))}"
-            yield f"sleeps {time}; if that is unset or too far ahead, {failure}"
+            preposition = "until" if step.HasField("sleep_until") else "for"
+            field = _origin(as_binding(time_source(step)))
+            yield f"sleeps {preposition} {field}; if that is unset or too far ahead, {failure}"
         case Form.UNDO_ONLY:
             yield "undo-only: every rollback runs its compensation"
 
@@ -226,7 +233,8 @@ def condition_text(condition: pb.Condition) -> str:
     if condition.timed_out:
         return f"{condition.timed_out} {'did not time' if condition.negated else 'timed'} out"
     field = f"response.{condition.response}" if condition.response else _origin(as_binding(condition))
-    test = "set" if condition.present else " or ".join(map(clip, condition.values)) or "true"
+    values = " or ".join(map(clip, condition.values))
+    test = "set" if condition.present else (values or "true")
     return f"{field} is {'not ' if condition.negated else ''}{test}"
 
 
@@ -341,12 +349,16 @@ def _decided(step: StepPlan) -> str:
         name = "its compensation" if undo is None else method_name(undo)
         return f"else parked for an operator, and the saga rolls back: {name} needs the missing response"
     if guards.may_have_declined(step):
-        first = (
-            "" if step.replay is None else f"{method_name(step.action)} is replayed to get its stored response, and "
-        )
+        first = ""
+        if step.replay is not None:
+            first = f"{method_name(step.action)} is replayed to get its stored response, and "
         return f"else the saga rolls back: {first}{method_name(undo)} runs only if that response is no rejection"
-    how = "finds it by the action's key" if undo.by_key else "does not need the response"
-    how = "runs even if nothing happened" if is_saga else how
+    if is_saga:
+        how = "runs even if nothing happened"
+    elif undo.by_key:
+        how = "finds it by the action's key"
+    else:
+        how = "does not need the response"
     return f"else undone as if it had happened, and the saga rolls back: {method_name(undo)} {how}"
 
 
@@ -362,9 +374,9 @@ QUOTED_IN_JSON = (FieldDescriptor.CPPTYPE_INT64, FieldDescriptor.CPPTYPE_UINT64,
 
 def origins(template: pb.MessageTemplate, target: Descriptor, pool: DescriptorPool) -> Iterator[str]:
     """Yield each field of a template in Python notation, such as "seat = hold.request.seat", sorted by name."""
-    found = dict(_literals(template, target, pool))
-    found.update((binding.target, _origin(binding)) for binding in template.bindings)
-    yield from (f"{name} = {found[name]}" for name in sorted(found))
+    origin_by_field = dict(_literals(template, target, pool))
+    origin_by_field.update((binding.target, _origin(binding)) for binding in template.bindings)
+    yield from (f"{name} = {origin_by_field[name]}" for name in sorted(origin_by_field))
 
 
 def _origin(binding: pb.Binding) -> str:
@@ -376,9 +388,11 @@ def _origin(binding: pb.Binding) -> str:
     if binding.HasField("item"):
         return f"item.{binding.item}".rstrip(".")
     if binding.HasField("saga"):
-        return f"saga.{pb.SagaField.Name(binding.saga).removeprefix('SAGA_FIELD_').removeprefix('SAGA_').lower()}"
+        name = pb.SagaField.Name(binding.saga).removeprefix("SAGA_FIELD_").removeprefix("SAGA_")
+        return f"saga.{name.lower()}"
     if binding.HasField("failure"):
-        return f"failure.{pb.FailureField.Name(binding.failure).removeprefix('FAILURE_FIELD_').lower()}"
+        name = pb.FailureField.Name(binding.failure).removeprefix("FAILURE_FIELD_")
+        return f"failure.{name.lower()}"
     return "(empty on purpose)"
 
 
@@ -397,7 +411,9 @@ def _literals(template: pb.MessageTemplate, target: Descriptor, pool: Descriptor
 def _warnings(resolved: pb.SagaDefinition, plan: Plan, schema: Schema) -> Iterator[Violation]:
     places = {step.name: f"steps[{index}].signal" for index, step in enumerate(resolved.steps)}
     for name, checks in entry_checks(resolved, schema).items():
-        if not resolved.built_by and (fields := checks.unchecked_fields()):
+        if resolved.built_by:
+            continue
+        if fields := checks.unchecked_fields():
             yield Violation(
                 places.get(name, "input_type"),
                 f"the saga reads {', '.join(fields)}, but no validator checks a payload that is sent as JSON;"
@@ -418,9 +434,8 @@ def _step_warnings(step: pb.Step, planned: StepPlan, schema: Schema) -> Iterator
     action = method_name(step.action)
     calls = {"action": step.action, "compensation": step.compensation, "lookup": step.lookup}
     if planned.guarantee is Guarantee.NONE and planned.kind is not StepKind.READ_ONLY:
-        weak = next(
-            (call for call in calls.values() if call.guarantee == annotations_pb2.GUARANTEE_NONE), step.compensation
-        )
+        unguarded = (call for call in calls.values() if call.guarantee == annotations_pb2.GUARANTEE_NONE)
+        weak = next(unguarded, step.compensation)
         yield (
             "guarantee",
             (
@@ -452,12 +467,12 @@ def _step_warnings(step: pb.Step, planned: StepPlan, schema: Schema) -> Iterator
     yield from (("compensation.request", text) for text in _copied_keys(step))
     for field, call in calls.items():
         if call.method and schema.method(call.method).output_type.full_name == "google.longrunning.Operation":
+            or_poll = ", or add a poll step" if field == "action" else ""
             yield (
                 f"{field}.method",
                 (
                     f"{method_name(call)} returns google.longrunning.Operation, which counts as success even if"
-                    " unfinished or holds an error; call a method that waits for the result"
-                    + (", or add a poll step" if field == "action" else "")
+                    f" unfinished or holds an error; call a method that waits for the result{or_poll}"
                 ),
             )
 
@@ -466,16 +481,16 @@ def _short_windows(step: pb.Step, planned: StepPlan, plan: Plan) -> Iterator[tup
     """Find the calls whose participant may forget an idempotency key while the saga still needs it."""
     keys = (pb.SAGA_FIELD_ACTION_KEY, pb.SAGA_FIELD_ACTION_KEY_UUID)
     undo = planned.compensation
-    by_key = undo is not None and (
-        undo.by_key or any(binding.saga in keys for binding in step.compensation.request.bindings)
-    )
+    binds_action_key = any(binding.saga in keys for binding in step.compensation.request.bindings)
+    by_key = undo is not None and (undo.by_key or binds_action_key)
     for field, call in (("action", planned.action), ("compensation", undo)):
         if call is None or not call.idempotency_window_us or planned.kind is StepKind.READ_ONLY:
             continue
         forgets = f"{method_name(call)} forgets a key after {readable(call.idempotency_window_us)}"
+        is_retried = not (step.at_most_once and field == "action")
         if by_key and call is planned.action and call.idempotency_window_us < plan.timeout_us:
             problem = f"its compensation may look for that key until the saga's timeout ({readable(plan.timeout_us)})"
-        elif call.idempotency_window_us < call.retry.total_timeout_us and not (step.at_most_once and field == "action"):
+        elif is_retried and call.idempotency_window_us < call.retry.total_timeout_us:
             problem = f"its retry budget is {readable(call.retry.total_timeout_us)}"
         else:
             continue
@@ -492,7 +507,8 @@ def _copied_keys(step: pb.Step) -> Iterator[str]:
     for binding in step.compensation.request.bindings:
         _, source_step, path = source_of(binding) or ("", "", "")
         for field, key in keys.items():
-            if source_step == step.name and path == binding.target and f"{field}.".startswith(f"{path}."):
+            copies_key = f"{field}.".startswith(f"{path}.")  # the key's field, or a message around it
+            if source_step == step.name and path == binding.target and copies_key:
                 undo = method_name(step.compensation)
                 yield (
                     f"{field} copies the action's idempotency key, so a service that deduplicates across methods will"

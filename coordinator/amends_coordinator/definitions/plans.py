@@ -57,16 +57,16 @@ _CHILD_RETRY = RetryPlan(
 def plan_of(definition: pb.SagaDefinition, schema: Schema | None = None) -> Plan:
     """Return a resolved definition's plan. `schema` tells whether methods declare their guarantees."""
     schema = schema or Schema(definition.descriptors)
-    read = frozenset(_steps_whose_response_is_read(definition))
+    read_steps = frozenset(_steps_whose_response_is_read(definition))
     flow = FlowReaders(definition, schema)
     return Plan(
         name=definition.name,
         version=DefinitionVersion(definition.version),
-        steps=tuple(_with_flow(_step_plan(step, read, schema), step, flow, schema) for step in definition.steps),
+        steps=tuple(_with_flow(_step_plan(step, read_steps, schema), step, flow, schema) for step in definition.steps),
         timeout_us=definition.timeout.ToMicroseconds(),
         failure_policy=FailurePolicy(failure_policy_of(definition)),
         on_compensated=tuple(
-            _with_flow(_step_plan(step, read, schema), step, flow, schema) for step in definition.on_compensated
+            _with_flow(_step_plan(step, read_steps, schema), step, flow, schema) for step in definition.on_compensated
         ),
         built_by=definition.built_by,
         on_dead_letter=as_stored(dead_letter_saga(definition)) if definition.HasField("on_dead_letter") else None,
@@ -91,13 +91,13 @@ def as_stored(resolved: pb.SagaDefinition, created_time: Instant | None = None) 
 def _steps_whose_response_is_read(definition: pb.SagaDefinition) -> Iterator[str]:
     templates = [definition.output]
     for step in (*definition.steps, *definition.on_compensated):
-        yield from (binding.step_response.step for binding in (step.when, step.for_each, time_source(step)))
-        templates += step.action.request, step.compensation.request, step.lookup.request
+        yield from (source.step_response.step for source in (step.when, step.for_each, time_source(step)))
+        templates += [step.action.request, step.compensation.request, step.lookup.request]
     for template in templates:
         yield from (binding.step_response.step for binding in template.bindings if binding.HasField("step_response"))
 
 
-def _step_plan(step: pb.Step, read: frozenset[str], schema: Schema) -> StepPlan:
+def _step_plan(step: pb.Step, read_steps: frozenset[str], schema: Schema) -> StepPlan:
     number = pb.STEP_KIND_READ_ONLY if step.kind == pb.STEP_KIND_WAIT else step.kind
     kind = StepKind(pb.StepKind.Name(number).removeprefix("STEP_KIND_"))
     guarantee = _guarantee(step)
@@ -116,7 +116,7 @@ def _step_plan(step: pb.Step, read: frozenset[str], schema: Schema) -> StepPlan:
         on_unknown=OnUnknown(pb.OnUnknown.Name(on_unknown).removeprefix("ON_UNKNOWN_")),
         settle_delay_us=step.settle_delay.ToMicroseconds() if step.HasField("settle_delay") else None,
         at_most_once=step.at_most_once,
-        response_read=step.name in read,
+        response_read=step.name in read_steps,
         best_effort=step.best_effort,
     )
 
@@ -158,15 +158,18 @@ def _with_flow(plan: StepPlan, step: pb.Step, flow: FlowReaders, schema: Schema)
 def _guarantee(step: pb.Step) -> Guarantee:
     """Return the weakest guarantee of a step's calls. A barrier covers only the methods of one service."""
     others = [getattr(step, name) for name in ("compensation", "lookup") if step.HasField(name)]
-    found = [_of_call(step.action, earlier=_named(step.guarantee or annotations_pb2.GUARANTEE_KEY))]
+    of_action = _of_call(step.action, earlier=_named(step.guarantee or annotations_pb2.GUARANTEE_KEY))
     # Releases without per-call guarantees considered only the action's method.
-    found += (_of_call(call, earlier=min(found[0], Guarantee.KEY, key=WEAKEST_FIRST.index)) for call in others)
-    if len({call.method.partition("/")[0] for call in (step.action, *others)}) > 1:
-        found.append(Guarantee.KEY)
-    return min(found, key=WEAKEST_FIRST.index)
+    earlier = min(of_action, Guarantee.KEY, key=WEAKEST_FIRST.index)
+    guarantees = [of_action, *(_of_call(call, earlier=earlier) for call in others)]
+    services = {call.method.partition("/")[0] for call in (step.action, *others)}
+    if len(services) > 1:
+        guarantees.append(Guarantee.KEY)
+    return min(guarantees, key=WEAKEST_FIRST.index)
 
 
 def _of_call(call: pb.Call, *, earlier: Guarantee) -> Guarantee:
+    """Return a call's guarantee, or `earlier` if the release that stored the call gave it none."""
     return _named(call.guarantee) if call.guarantee else earlier
 
 
@@ -176,12 +179,12 @@ def _named(guarantee: annotations_pb2.Guarantee.ValueType) -> Guarantee:
 
 def _compensation_plan(step: pb.Step, guarantee: Guarantee, schema: Schema) -> CallPlan:
     bindings = step.compensation.request.bindings
-    reads_own = any(
+    reads_own_response = any(
         binding.HasField("step_response") and binding.step_response.step == step.name for binding in bindings
     )
     # The action's barrier finds the work by the action's key, whatever the request holds.
     by_key = step.compensation.by_key or guarantee is Guarantee.BARRIER
-    return _call_plan(step.compensation, step, schema, needs_response=reads_own, by_key=by_key)
+    return _call_plan(step.compensation, step, schema, needs_response=reads_own_response, by_key=by_key)
 
 
 def _declares_guarantee(call: pb.Call, step: pb.Step, schema: Schema) -> bool:
@@ -221,6 +224,7 @@ def _call_plan(
     method = schema.method(call.method)
     annotation = annotation_of(method)
     declines = call.HasField("rejected_if")
+    rejected = REJECTED_CODES.union(_names(call.added_rejected_codes)) - _names(call.removed_rejected_codes)
     return CallPlan(
         method=call.method,
         timeout_us=call.timeout.ToMicroseconds(),
@@ -234,9 +238,7 @@ def _call_plan(
         ),
         needs_response=needs_response,
         by_key=by_key,
-        rejected_codes=REJECTED_CODES.union(_names(call.added_rejected_codes))
-        - _names(call.removed_rejected_codes)
-        - already_done,
+        rejected_codes=rejected - already_done,
         already_done_codes=already_done,
         nothing_to_undo_codes=(
             _names(call.nothing_to_undo_codes.codes)

@@ -58,9 +58,8 @@ def declared_problems(
             pending.add(step.name)
     if declared.output_type:
         written = schema.message(definition.output_type or "google.protobuf.Empty")
-        for problem in _read_problems(
-            written, declared.schema.message(declared.output_type), "the output", definition.output
-        ):
+        read = declared.schema.message(declared.output_type)
+        for problem in _read_problems(written, read, "the output", definition.output):
             if problem.source not in pending:
                 yield "", problem
 

@@ -28,13 +28,13 @@ class Code:
     def __init__(self, content: bytes) -> None:
         stored = RegisterParticipantRequest.FromString(content)
         self.services = frozenset(stored.services)
-        self.methods = frozenset(
-            f"{name}/{method.name}"
-            for file in stored.descriptors.file
-            for service in file.service
-            if (name := qualified_name(file, service.name)) in self.services
-            for method in service.method
-        )
+        methods: list[str] = []
+        for file in stored.descriptors.file:
+            for service in file.service:
+                service_name = qualified_name(file, service.name)
+                if service_name in self.services:
+                    methods += (f"{service_name}/{method.name}" for method in service.method)
+        self.methods = frozenset(methods)
         schema = Schema(stored.descriptors) if has_python_payloads(stored.descriptors) else None
         self.signatures = {name: schema.method(name) for name in self.methods} if schema else {}
         self._classes = dict(stored.payload_classes.classes)
@@ -48,7 +48,7 @@ def describe_code(services: Iterable[str], files: FileDescriptorSet, classes: Pa
     """Serialize the part of a registration that `Code` needs. Without Python payloads, that is only the methods."""
     stored = RegisterParticipantRequest(services=sorted(set(services)), payload_classes=classes)
     keeps_types = has_python_payloads(files)
-    for file in sorted(readable_files(files).file, key=lambda each: each.name):
+    for file in sorted(readable_files(files).file, key=lambda file: file.name):
         if keeps_types and file.name not in BUILTIN_FILES:
             stored.descriptors.file.append(file)
         elif file.service:

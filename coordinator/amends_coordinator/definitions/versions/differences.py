@@ -82,7 +82,7 @@ class Difference(NamedTuple):
     def field(self) -> str:
         """The field as "Class.field". A message that only holds a union, tuple or collection is passed over."""
         declared = [field for field in self.path if payload_form(field.containing_type) in (DATACLASS, MODEL)]
-        return field_name((declared or self.path)[-1])
+        return field_name(declared[-1] if declared else self.path[-1])
 
     def __str__(self) -> str:
         owner = self.field.partition(".")[0]
@@ -93,10 +93,10 @@ class Difference(NamedTuple):
         """Return the messages in a payload that the field belongs to. Raises `DecodeError`."""
         root = self.path[0].containing_type
         assert root is not None
-        found = [message_class(root).FromString(payload)]
+        messages = [message_class(root).FromString(payload)]
         for field in self.path[:-1]:
-            found = [inner for message in found for inner in values_of(message, field)]
-        return found
+            messages = [inner for message in messages for inner in values_of(message, field)]
+        return messages
 
     def is_sent(self, holder: Any) -> bool:
         """Return whether the class that wrote a message has the field."""
@@ -136,17 +136,23 @@ def class_pairs(written: Descriptor, read: Descriptor) -> Iterator[ClassPair]:
         if class_rules(pair.read) is not None:
             yield pair
         for field in pair.written.fields:
-            own = pair.read.fields_by_number.get(field.number)
-            theirs = value_field(field).message_type
-            ours = own and value_field(own).message_type
-            if own and theirs and ours and class_rules(ours) is not None and len(pairs) < MAX_CLASSES:
-                pairs.append(ClassPair(theirs, ours, (*pair.written_path, field), (*pair.read_path, own)))
+            read_field = pair.read.fields_by_number.get(field.number)
+            if read_field is None:
+                continue
+            written_type = value_field(field).message_type
+            read_type = value_field(read_field).message_type
+            if written_type and read_type and class_rules(read_type) is not None and len(pairs) < MAX_CLASSES:
+                written_path = (*pair.written_path, field)
+                read_path = (*pair.read_path, read_field)
+                pairs.append(ClassPair(written_type, read_type, written_path, read_path))
 
 
 def request_differences(written: Descriptor, code: Code, method: str, *, is_action: bool) -> Iterator[Difference]:
     """Compare the type that a request was written with to the one that `code` reads it with."""
     signature = code.signatures.get(method)
-    for pair in class_pairs(written, signature.input_type) if signature else ():
+    if signature is None:
+        return
+    for pair in class_pairs(written, signature.input_type):
         yield from _pair_differences(pair, code.declared(pair.read).removed_fields, is_action=is_action)
 
 
@@ -164,17 +170,21 @@ def refused_differences(written: Descriptor, read: Descriptor) -> Iterator[Diffe
 def changed_defaults(written: Descriptor, read: Descriptor) -> Iterator[str]:
     """Yield each field whose constant default differs, as "Class.field"."""
     for pair in class_pairs(written, read):
-        for own in pair.read.fields:
-            if (field := pair.written.fields_by_number.get(own.number)) is None:
+        for read_field in pair.read.fields:
+            written_field = pair.written.fields_by_number.get(read_field.number)
+            if written_field is None:
                 continue
-            theirs = rule_of(field)
-            ours = rule_of(own)
+            written_rule = rule_of(written_field)
+            read_rule = rule_of(read_field)
+            inner = value_field(read_field).message_type
             # The bytes of an object also change when its class gains a field.
-            is_object = (inner := value_field(own).message_type) is not None and class_rules(inner) is not None
-            has_other_value = not is_object and theirs.default_value != ours.default_value
-            is_constant = theirs.default_kind in _CONSTANT_DEFAULTS and ours.default_kind in _CONSTANT_DEFAULTS
-            if is_constant and (theirs.default_kind != ours.default_kind or has_other_value):
-                yield field_name(own)
+            is_object = inner is not None and class_rules(inner) is not None
+            has_other_value = not is_object and written_rule.default_value != read_rule.default_value
+            is_constant = (
+                written_rule.default_kind in _CONSTANT_DEFAULTS and read_rule.default_kind in _CONSTANT_DEFAULTS
+            )
+            if is_constant and (written_rule.default_kind != read_rule.default_kind or has_other_value):
+                yield field_name(read_field)
 
 
 def response_difference(path: Path, code: Code, method: str, *, accepts_default: bool) -> Difference | None:
@@ -189,20 +199,24 @@ def response_difference(path: Path, code: Code, method: str, *, accepts_default:
         expected = field.containing_type
         if returned is None or expected is None or not payload_form(expected):
             break
-        if (own := returned.fields_by_number.get(field.number)) is None:
-            is_subset = all(field.number in expected.fields_by_number for field in returned.fields)
+        returned_field = returned.fields_by_number.get(field.number)
+        if returned_field is None:
+            is_subset = all(other.number in expected.fields_by_number for other in returned.fields)
             is_accepted = accepts_default or field.name in code.declared(returned).removed_fields
             falls_back = is_subset and is_accepted and rule_of(field).default_kind in _CONSTANT_DEFAULTS
             is_harmless = falls_back or payload_form(expected) == UNION
             return None if is_harmless else Difference(Kind.NOT_RETURNED, path[:depth])
-        returned = value_field(own).message_type
+        returned = value_field(returned_field).message_type
     return None
 
 
 def _pair_differences(pair: ClassPair, removed: Container[str], *, is_action: bool) -> Iterator[Difference]:
-    for field in pair.written.fields if class_rules(pair.written) else ():
-        yield from _field_differences((*pair.written_path, field), pair.read, removed)
-    for field in pair.read.fields if payload_form(pair.read) != UNION else ():
+    if class_rules(pair.written):
+        for field in pair.written.fields:
+            yield from _field_differences((*pair.written_path, field), pair.read, removed)
+    if payload_form(pair.read) == UNION:
+        return
+    for field in pair.read.fields:
         if field.number not in pair.written.fields_by_number:
             default = rule_of(field).default_kind
             path = (*pair.read_path, field)
@@ -214,13 +228,18 @@ def _pair_differences(pair: ClassPair, removed: Container[str], *, is_action: bo
 
 def _field_differences(path: Path, read: Descriptor, removed: Container[str]) -> Iterator[Difference]:
     field = path[-1]
-    if (own := read.fields_by_number.get(field.number)) is not None:
-        theirs = rule_of(field)
-        ours = rule_of(own)
-        if theirs.nullable and not ours.nullable:
+    read_field = read.fields_by_number.get(field.number)
+    if read_field is not None:
+        written_rule = rule_of(field)
+        read_rule = rule_of(read_field)
+        if written_rule.nullable and not read_rule.nullable:
             yield Difference(Kind.NOT_NULLABLE, path)
-        for kind, sent, accepted in ((Kind.VALUES, theirs.value, ours.value), (Kind.KEYS, theirs.key, ours.key)):
-            if accepted.choices and (lacking := frozenset(sent.choices).difference(accepted.choices)):
+        for kind, sent, accepted in (
+            (Kind.VALUES, written_rule.value, read_rule.value),
+            (Kind.KEYS, written_rule.key, read_rule.key),
+        ):
+            lacking = frozenset(sent.choices).difference(accepted.choices)
+            if accepted.choices and lacking:
                 yield Difference(kind, path, lacking)
     elif payload_form(read) == UNION:
         yield Difference(Kind.MEMBER, path)

@@ -67,14 +67,14 @@ def call_problems(
         return
     written = definition.schema.method(method).input_type
     earlier = [older for older in earlier if method in older.signatures]
-    found, *before = (
-        {
-            difference.key: difference
-            for difference in request_differences(written, reader, method, is_action=direction is ACTION)
-        }
-        for reader in (code, *earlier)
-    )
-    for key, difference in found.items():
+
+    def differences_by_key(reader: Code) -> dict[tuple[object, ...], Difference]:
+        differences = request_differences(written, reader, method, is_action=direction is ACTION)
+        return {difference.key: difference for difference in differences}
+
+    current = differences_by_key(code)
+    before = [differences_by_key(older) for older in earlier]
+    for key, difference in current.items():
         was_never_read = difference.kind is Kind.UNKNOWN and bool(before) and all(key in keys for keys in before)
         if (
             difference.kind is not Kind.REMOVED
@@ -82,9 +82,10 @@ def call_problems(
             and _may_affect(difference, call.request, definition, written)
         ):
             yield Problem(difference.field, str(difference), source_of(difference, call.request))
-    for path in () if direction is Direction.COMPENSATION else definition.response_reads(StepName(remaining.step.name)):
-        if lacking := response_difference(path, code, method, accepts_default=False):
-            yield Problem(lacking.field, str(lacking))
+    if direction is not Direction.COMPENSATION:
+        for path in definition.response_reads(StepName(remaining.step.name)):
+            if lacking := response_difference(path, code, method, accepts_default=False):
+                yield Problem(lacking.field, str(lacking))
     if direction is ACTION and method in code.signatures:  # other calls accept what a validator refuses
         first = earlier[0] if earlier else None
         validated = first.signatures[method].input_type if first else written
@@ -105,7 +106,8 @@ def _may_affect(
         return True
     literals = message_class(written).FromString(request.literals.value)
     attach(literals, request.literal_marks)
-    return any(map(difference.affects, difference.holders(literals.SerializePartialToString())))
+    holders = difference.holders(literals.SerializePartialToString())
+    return any(difference.affects(holder) for holder in holders)
 
 
 def source_of(difference: Difference, request: pb.MessageTemplate) -> str:
@@ -117,30 +119,30 @@ def source_of(difference: Difference, request: pb.MessageTemplate) -> str:
 
 
 def _validator_problems(pair: ClassPair, first: Code | None, code: Code) -> Iterator[Problem]:
-    before, after = ({field.number: rule_of(field) for field in kind.fields} for kind in (pair.written, pair.read))
+    before = {field.number: rule_of(field) for field in pair.written.fields}
+    after = {field.number: rule_of(field) for field in pair.read.fields}
     kept = [field for field in pair.read.fields if field.number in before]
     for field in kept:
-        own = after[field.number]
-        theirs = before[field.number]
-        has_new_validator = (own.validator and not theirs.validator) or own.validator_type not in (
-            "",
-            theirs.validator_type,
-        )
-        if has_new_validator or is_stricter(own, theirs):
+        new_rule = after[field.number]
+        old_rule = before[field.number]
+        gains_validator = new_rule.validator and not old_rule.validator
+        has_other_validator = new_rule.validator_type not in ("", old_rule.validator_type)
+        if gains_validator or has_other_validator or is_stricter(new_rule, old_rule):
             name = f"{pair.read.name}.{field.name}"
             yield Problem(name, f"has a new constraint or validator for the field {name}, which may refuse its value")
             return
-    old, new = (
-        message.GetOptions().Extensions[code_changes_pb2.validator_version] for message in (pair.written, pair.read)
-    )
+    old_version = pair.written.GetOptions().Extensions[code_changes_pb2.validator_version]
+    new_version = pair.read.GetOptions().Extensions[code_changes_pb2.validator_version]
     digest = code.declared(pair.read).validator_digest
     # Version 1 also stands for the class before it declared a version.
-    is_same_version = max(old, 1) == max(new, 1)
+    is_same_version = max(old_version, 1) == max(new_version, 1)
     is_same_code = first is None or first.declared(pair.written).validator_digest in (0, digest)
     is_unchanged = is_same_code and _has_same_rules(before, after)
     has_validators = any(after[field.number].validator for field in kept)
-    if has_validators and not (is_same_version and (old or new or is_unchanged)):
-        yield Problem(pair.read.name, _CHANGED_VALIDATORS.format(name=pair.read.name, version=max(old, 1)))
+    declares_version = old_version or new_version
+    skips_validators = is_same_version and (declares_version or is_unchanged)
+    if has_validators and not skips_validators:
+        yield Problem(pair.read.name, _CHANGED_VALIDATORS.format(name=pair.read.name, version=max(old_version, 1)))
 
 
 def _has_same_rules(before: Mapping[int, PayloadField], after: Mapping[int, PayloadField]) -> bool:
@@ -149,6 +151,6 @@ def _has_same_rules(before: Mapping[int, PayloadField], after: Mapping[int, Payl
     def digested(rule: PayloadField) -> tuple[object, ...]:
         return rule.value.constraints, rule.min_item_count, rule.max_item_count, rule.validator_type, rule.validator
 
-    return all(
-        digested(rule) == digested(after.get(number, PayloadField())) for number, rule in before.items()
-    ) and not any(rule.validator for number, rule in after.items() if number not in before)
+    if any(digested(rule) != digested(after.get(number, PayloadField())) for number, rule in before.items()):
+        return False
+    return not any(rule.validator for number, rule in after.items() if number not in before)

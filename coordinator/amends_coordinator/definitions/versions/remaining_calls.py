@@ -47,15 +47,13 @@ def remaining_calls(
     is_running = sagas.state is SagaState.RUNNING
     # The point of no return is passed before the pivot is called, and the pivot may still be rejected.
     awaits_pivot = any(steps[name].kind == pb.STEP_KIND_PIVOT for name in unanswered)
-    commits = sagas.state is SagaState.COMMITTED or (
-        is_running and sagas.point_of_no_return_passed and not awaits_pivot
-    )
+    must_commit = is_running and sagas.point_of_no_return_passed and not awaits_pivot
+    commits = sagas.state is SagaState.COMMITTED or must_commit
     for progress in (*begun, *(StepProgress("", "", name) for name in later)):
         step = steps[progress.step.rstrip(".")]
         is_cleanup = step.name in cleanups or progress.role == StepRole.ON_COMPENSATED
-        will_run = progress.action in _BEGUN or (
-            progress.action in _OPEN and (not commits if is_cleanup else is_running)
-        )
+        may_start = not commits if is_cleanup else is_running
+        will_run = progress.action in _BEGUN or (progress.action in _OPEN and may_start)
         is_fan_out = step.HasField("for_each") and progress.step == step.name  # only its items are undone
         has_effect = will_run or (progress.action in _MAY_HAVE_HAPPENED and not is_fan_out)
         # A child that has started is an unfinished saga of its own. It may commit even if its parent rolls back.
@@ -66,6 +64,8 @@ def remaining_calls(
             Direction.LOOKUP: will_run or (progress.action == IntentState.UNKNOWN and not progress.compensation),
             Direction.COMPENSATION: (has_effect or awaits_child) and owes_undo and not commits,
         }
-        yield from (RemainingCall(step, way, call, unanswered) for way, call in calls_of(step) if is_needed[way])
+        for direction, call in calls_of(step):
+            if is_needed[direction]:
+                yield RemainingCall(step, direction, call, unanswered)
         if will_run and step.name in builders:  # Like a lookup, it supplies the step's response.
             yield RemainingCall(step, Direction.LOOKUP, pb.Call(method=builders[step.name]), unanswered)

@@ -38,25 +38,25 @@ def carried_input(value: bytes, *, writer: CompiledDefinition, reader: CompiledD
 
 def _lost_fields(written: Any, read: Any) -> Iterator[str]:  # Any: the classes are built at run time
     """Compare two readings of the same bytes. A protobuf field may be renamed, and a Python default may be dropped."""
-    kind = read.DESCRIPTOR
+    read_type = read.DESCRIPTOR
     is_python = payload_form(written.DESCRIPTOR)
     for field, _ in written.ListFields():
-        own = kind.fields_by_name.get(field.name) or kind.fields_by_number.get(field.number)
-        if own is None or not _has_same_values(written, field, read, own):
+        read_field = read_type.fields_by_name.get(field.name) or read_type.fields_by_number.get(field.number)
+        if read_field is None or not _has_same_values(written, field, read, read_field):
             if not (is_python and has_default(written, field, marks_of(written))):
                 yield field_name(field)
         elif value_field(field).message_type is not None:
-            for written_item, read_item in zip(values_of(written, field), values_of(read, own), strict=True):
+            for written_item, read_item in zip(values_of(written, field), values_of(read, read_field), strict=True):
                 yield from _lost_fields(written_item, read_item)
 
 
-def _has_same_values(written: Any, field: FieldDescriptor, read: Any, own: FieldDescriptor) -> bool:
+def _has_same_values(written: Any, field: FieldDescriptor, read: Any, read_field: FieldDescriptor) -> bool:
     """Compare a field's scalars and map keys. Messages are only counted."""
     is_map = value_field(field) is not field
-    if is_map != (value_field(own) is not own):
+    if is_map != (value_field(read_field) is not read_field):
         return False
-    if is_map and set(getattr(written, field.name)) != set(getattr(read, own.name)):
+    if is_map and set(getattr(written, field.name)) != set(getattr(read, read_field.name)):
         return False
-    if value_field(field).message_type and value_field(own).message_type:
-        return len(values_of(written, field)) == len(values_of(read, own))
-    return repr(values_of(written, field)) == repr(values_of(read, own))  # NaN does not equal itself
+    if value_field(field).message_type and value_field(read_field).message_type:
+        return len(values_of(written, field)) == len(values_of(read, read_field))
+    return repr(values_of(written, field)) == repr(values_of(read, read_field))  # NaN does not equal itself
