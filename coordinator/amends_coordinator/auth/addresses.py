@@ -27,7 +27,8 @@ class AllowList:
         self._networks: list[IPv4Network | IPv6Network] = []
         self._patterns: list[str] = []
         for word in text.lower().replace(",", " ").split():
-            for entry in PRIVATE if word == "private" else (word,):
+            entries = PRIVATE if word == "private" else (word,)
+            for entry in entries:
                 try:
                     self._networks.append(ip_network(entry.strip("[]"), strict=False))
                 except ValueError:

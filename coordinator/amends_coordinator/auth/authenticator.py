@@ -52,7 +52,8 @@ class Authenticator:
         now_s = time.time()
         if _expiry_s(pem) <= now_s:  # a connection can outlive its certificate
             raise UnauthenticatedError("the client certificate has expired")
-        entries = tuple(holder for holder in self._file.get().by_certificate(names) if not holder.is_expired(now_s))
+        matching = self._file.get().by_certificate(names)
+        entries = tuple(entry for entry in matching if not entry.is_expired(now_s))
         if not entries:
             raise UnauthenticatedError(f"no principal has the certificate {', '.join(names)}; add one, or send a token")
         return Principal(entries[0].name, entries)

@@ -20,9 +20,9 @@ class Grants:
 
     def may_serve(self, participant: str, served: Collection[str], service: str) -> bool:
         if not served:
-            return any(principal.grants("serves", service) for principal in self._reserving(participant))
-        named = (principal for principal in self._valid() if principal.grants("participants", participant))
-        registrants = [principal for principal in named if any(principal.grants("serves", other) for other in served)]
+            return any(entry.grants("serves", service) for entry in self._reserving(participant))
+        named = (entry for entry in self._valid() if entry.grants("participants", participant))
+        registrants = [entry for entry in named if any(entry.grants("serves", other) for other in served)]
         return bool(registrants) and all(registrant.grants("serves", service) for registrant in registrants)
 
     def reserves(self, participant: str) -> bool:
@@ -35,7 +35,7 @@ class Grants:
 
     def reserves_saga_id(self, saga_id: str) -> bool:
         """Whether any `saga_ids` grant covers an id. An expired one counts, so that no id is lost before a renewal."""
-        return any(principal.grants("saga_ids", saga_id) for principal in self._current().with_saga_ids)
+        return any(entry.grants("saga_ids", saga_id) for entry in self._current().with_saga_ids)
 
     def _valid(self) -> Iterator[Entry]:
         now_s = time.time()

@@ -80,11 +80,15 @@ class KeySet:
 
     def _add(self, data: dict[str, Any]) -> None:
         """Skip what cannot verify a signature: providers publish encryption keys in the same set."""
-        if data.get("use", "sig") == "sig" and "d" not in data:
-            for algorithm in RSA_ALGORITHMS if data.get("kty") == "RSA" and "alg" not in data else (None,):
-                with suppress(jwt.PyJWTError, NotImplementedError, ValueError, LookupError, TypeError):
-                    if (key := jwt.PyJWK(data, algorithm)).algorithm_name in ALGORITHMS:
-                        self.keys.append(key)
+        if data.get("use", "sig") != "sig" or "d" in data:  # only a private key has "d"
+            return
+        fits_any_rsa_algorithm = data.get("kty") == "RSA" and "alg" not in data
+        algorithms = RSA_ALGORITHMS if fits_any_rsa_algorithm else (None,)
+        for algorithm in algorithms:
+            with suppress(jwt.PyJWTError, NotImplementedError, ValueError, LookupError, TypeError):
+                key = jwt.PyJWK(data, algorithm)
+                if key.algorithm_name in ALGORITHMS:
+                    self.keys.append(key)
 
 
 class _FileKeys:
@@ -108,7 +112,8 @@ class _RemoteKeys:
     def __init__(self, url: str) -> None:
         self._url = url
         self._keys: KeySet | None = None
-        self._fetched_s = self._tried_s = -math.inf  # when the last successful fetch began, and the last one ended
+        self._fetched_s = -math.inf  # when the last successful fetch began
+        self._tried_s = -math.inf  # when the last fetch ended
         self._task: asyncio.Task[bool] | None = None
 
     def get(self) -> KeySet | None:
@@ -142,7 +147,8 @@ class _RemoteKeys:
             self._keys = await asyncio.wait_for(to_thread(self._fetch), 2 * FETCH_TIMEOUT_S)
         except (OSError, CredentialsError) as error:
             # The text of a requests error contains the URL, which may hold a secret.
-            _log.warning("cannot fetch JWKS", error=type(error).__name__ if isinstance(error, OSError) else str(error))
+            reason = type(error).__name__ if isinstance(error, OSError) else str(error)
+            _log.warning("cannot fetch JWKS", error=reason)
             return False
         finally:
             self._tried_s = time.monotonic()
@@ -196,7 +202,8 @@ class JwtVerifier:
                 raise UnauthenticatedError(_UNKNOWN_KEY)  # the key that it names did not sign it
         current = await self._source.current()
         latest = current or self._source.get()  # an earlier fetch may have succeeded during the wait
-        if latest is not None and (claims := self._claims(token, header, latest)):
+        claims = None if latest is None else self._claims(token, header, latest)
+        if claims:
             return claims
         if current is None:
             raise KeysUnavailableError("the coordinator cannot fetch the JWT signing keys; see its log")
@@ -226,7 +233,8 @@ class JwtVerifier:
         """Read a claim by its name, which may be a URL, or by a dotted path such as `realm_access.roles`."""
         claim = self._groups_claim
         value: object = payload
-        for part in [claim] if claim in payload else claim.split("."):
+        path = [claim] if claim in payload else claim.split(".")
+        for part in path:
             value = cast("dict[str, object]", value).get(part) if isinstance(value, dict) else None
         if isinstance(value, str):  # only scopes are separated by spaces; a group's name may contain them
             return frozenset(value.split() if claim in {"scope", "scp"} else [value])

@@ -50,7 +50,8 @@ class Usage:
         # Batching is optional, so its streams leave half of the limit to watches.
         self.start_streams = Slots("AMENDS_MAX_STREAMS", (limits.max_streams + 1) // 2, retry_delay_s=1.0)
         self.pending_starts = Slots("AMENDS_MAX_PENDING_STARTS", limits.max_pending_starts, retry_delay_s=0.25)
-        self._rate = self._tokens = float(limits.max_requests_per_s)
+        self._rate = float(limits.max_requests_per_s)
+        self._tokens = self._rate
         self._monotonic_s = monotonic_s
         self._filled_s = monotonic_s()
 
@@ -76,5 +77,6 @@ class UsageTable:
 
     def of(self, name: str) -> Usage:
         if (usage := self._recent.get(name)) is None:
-            usage = self._recent[name] = self._live.setdefault(name, Usage(self._limits))
+            usage = self._live.setdefault(name, Usage(self._limits))
+            self._recent[name] = usage
         return usage

@@ -81,8 +81,10 @@ def require_participants(
         return
     for name in sorted(set(filter(None, names))):
         wanted = _services(plan)
-        found = possible_services(name, wanted)
-        if not (found is None or found & wanted or any(principal.is_granted("calls", service) for service in found)):
+        possible = possible_services(name, wanted)
+        if possible is None or possible & wanted:
+            continue
+        if not any(principal.is_granted("calls", service) for service in possible):
             raise PermissionDeniedError(f"participant {quote(name)} serves no service that {principal.name} may call")
 
 
@@ -101,7 +103,9 @@ def has_calls(principal: Principal) -> bool:
 
 def _services(plan: Plan) -> frozenset[str]:
     called = frozenset(call.method.partition("/")[0] for call in plan.calls() if call.method != EFFECT_METHOD)
-    return called | {plan.built_by} if plan.built_by else called
+    if plan.built_by:
+        return called | {plan.built_by}
+    return called
 
 
 def require_calls(principal: Principal, request: Message) -> None:
@@ -112,7 +116,8 @@ def require_calls(principal: Principal, request: Message) -> None:
 
 def _methods(message: Message) -> Iterator[str]:
     if isinstance(message, Call):
-        yield from filter(None, [message.method])
+        if message.method:
+            yield message.method
         yield from _methods(message.saga)
         return
     for field, value in message.ListFields():
@@ -181,7 +186,9 @@ START = Policy(_OPERATORS | {Role.INITIATOR}, results=True)  # see `require_star
 
 _BY_SERVICE = {
     "amends.v1.SagaService": {
-        "RegisterSagaDefinition": Policy(_OPERATORS, Role.INITIATOR, _definition(lambda r: r.definition.name)),
+        "RegisterSagaDefinition": Policy(
+            _OPERATORS, Role.INITIATOR, _definition(lambda request: request.definition.name)
+        ),
         "GetSagaDefinition": Policy(_VIEWERS, Role.INITIATOR, _get_definition),
         "ListSagaDefinitions": VIEW,
         "StartSaga": START,
@@ -193,7 +200,11 @@ _BY_SERVICE = {
         "AbortSaga": CHANGE_SAGA,
         "SignalSaga": CHANGE_SAGA,
         "OpenSaga": Policy(
-            _OPERATORS, Role.INITIATOR, _definition(lambda r: f"client:{r.name or 'saga'}"), creates=True, results=True
+            _OPERATORS,
+            Role.INITIATOR,
+            _definition(lambda request: f"client:{request.name or 'saga'}"),
+            creates=True,
+            results=True,
         ),
         "ExecuteStep": Policy(_OPERATORS, Role.INITIATOR, _execute_step, results=True),
         "AnnounceStep": DRIVE_SAGA,

@@ -56,8 +56,8 @@ def _lower_case(value: object) -> object:
 
 def _expand_compact_time(value: object) -> object:
     """Rewrite YYYYMMDD[hhmm[ss]], which Pydantic would read as a Unix time in the last century or after 2600."""
-    if found := re.fullmatch(r"(2\d{3})(\d\d)(\d\d)(?:(\d\d)(\d\d)(\d\d)?)?", str(value)):
-        return "{}-{}-{}T{}:{}:{}Z".format(*found.groups("00"))
+    if match := re.fullmatch(r"(2\d{3})(\d\d)(\d\d)(?:(\d\d)(\d\d)(\d\d)?)?", str(value)):
+        return "{}-{}-{}T{}:{}:{}Z".format(*match.groups("00"))
     return value
 
 
@@ -145,9 +145,10 @@ class AuthFile:
             raise CredentialsError(f"{path}: {_describe(error)}") from None
         except ValueError as error:
             raise CredentialsError(f"{path} is not valid TOML: {error}") from None
-        self._by_hash = {entry.token_sha256.lower(): entry for entry in self.entries if entry.token_sha256}
+        with_tokens = [entry for entry in self.entries if entry.token_sha256]
+        self._by_hash = {entry.token_sha256.lower(): entry for entry in with_tokens}
         self.with_saga_ids = [entry for entry in self.entries if entry.saga_ids]
-        if len(self._by_hash) < sum(bool(entry.token_sha256) for entry in self.entries):
+        if len(self._by_hash) < len(with_tokens):
             raise CredentialsError(f"{path}: two principals have the same token_sha256")
 
     def by_token(self, token: str) -> Entry | None:
@@ -175,11 +176,10 @@ def create_token(path: Path, **fields: Any) -> str:
         Entry.model_validate(given)
     except ValidationError as error:
         raise CredentialsError(_describe(error)) from None
-    lines = [
-        f"{key} = {value.isoformat() if isinstance(value, datetime) else json.dumps(value, ensure_ascii=False)}\n"
-        for key, value in given.items()
-    ]
-    table = "".join(["\n[[principal]]\n", *lines])
+    table = "\n[[principal]]\n"
+    for key, value in given.items():
+        text = value.isoformat() if isinstance(value, datetime) else json.dumps(value, ensure_ascii=False)
+        table += f"{key} = {text}\n"
     try:
         # One append keeps the file's comments and owner, and is safe beside another append.
         with open(path, "a+b", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:

@@ -37,7 +37,9 @@ def redacted(type_name: str, value: bytes, schema: Schema, depth: int = 0) -> by
     try:
         if type_name not in known:
             descriptor = schema.message(type_name)
-            known[type_name] = message_class(descriptor), any(map(_may_be_marked, reachable_types(descriptor)))
+            kind = message_class(descriptor)
+            sensitive = any(map(_may_be_marked, reachable_types(descriptor)))
+            known[type_name] = (kind, sensitive)
         kind, sensitive = known[type_name]
         message = kind.FromString(value)
     except (DecodeError, DescriptorError):
@@ -65,7 +67,13 @@ def redact(message: Any, schema: Schema, depth: int = 0) -> None:  # Any: the cl
         if field.GetOptions().debug_redact:
             _mask(message, field)
         elif field.message_type is not None:
-            items: Any = value.values() if is_map(field) else value if is_repeated(field) else [value]
+            items: Any
+            if is_map(field):
+                items = value.values()
+            elif is_repeated(field):
+                items = value
+            else:
+                items = [value]
             for item in items:
                 if isinstance(item, Message):
                     redact(item, schema, depth + 1)
