@@ -110,12 +110,16 @@ def hooks(
     """
 
     def get_null_resume(_consume: bool = False) -> object:
+        # LangGraph passes this hook no question, so it reads the variables of the calling `interrupt()`.
         call = next(frame.f_locals for frame, _ in walk_stack(currentframe()) if frame.f_code is interrupt.__code__)
         scratchpad = call["scratchpad"]
         answer = on_question(call["value"])
         object.__setattr__(scratchpad, "resume", _UnstoredAnswers(scratchpad.resume))
-        _current.length = answer.number if isinstance(answer, Unanswered) else call["idx"]
-        return None if isinstance(answer, Unanswered) else answer
+        if isinstance(answer, Unanswered):
+            _current.length = answer.number
+            return None
+        _current.length = call["idx"]
+        return answer
 
     def on_event(event: tuple[tuple[str, ...], str, Any]) -> None:
         graph, _, payload = event
@@ -123,7 +127,8 @@ def hooks(
             caller: str = get_config().get("metadata", {})[TASK_KEY]
         except (RuntimeError, KeyError):  # the root graph schedules a node
             return
-        if (not graph or caller.startswith("|".join(graph) + "|")) and "input" in payload:
+        is_caller_in_graph = not graph or caller.startswith("|".join(graph) + "|")
+        if is_caller_in_graph and "input" in payload:
             on_call(f"{caller}|{payload['name']}:{payload['id']}", payload["input"])
 
     return {
@@ -146,7 +151,7 @@ def current_run_id() -> UUID | None:
 @contextmanager
 def as_root_graph() -> Generator[None]:
     """Hide the config of a node that calls `run_graph`. LangGraph would store the run on that node's thread."""
-    token = var_child_runnable_config.set({"callbacks": (var_child_runnable_config.get() or {}).get("callbacks")})
+    token = var_child_runnable_config.set({"callbacks": current_config().get("callbacks")})
     try:
         yield
     finally:
@@ -156,14 +161,15 @@ def as_root_graph() -> Generator[None]:
 def starting_call() -> Mapping[str, Any]:
     """Return the variables of the method that reports the start of a runnable. Call this in `on_chain_start`."""
     frames = (frame for frame, _ in walk_stack(currentframe()))
-    callbacks = ("amends.langgraph.", "langchain_core.callbacks.")
-    return next(frame.f_locals for frame in frames if not frame.f_globals.get("__name__", "").startswith(callbacks))
+    skipped = ("amends.langgraph.", "langchain_core.callbacks.")
+    return next(frame.f_locals for frame in frames if not frame.f_globals.get("__name__", "").startswith(skipped))
 
 
 def user_frames(error: BaseException | None) -> list[bool]:
     """Return, for each frame that an exception has passed, whether it is the user's code. The innermost is first."""
     frames = walk_tb(None if error is None else error.__traceback__)
-    return [frame.f_globals.get("__name__", "").partition(".")[0] not in LIBRARIES for frame, _ in frames][::-1]
+    modules = [frame.f_globals.get("__name__", "") for frame, _ in frames]
+    return [module.partition(".")[0] not in LIBRARIES for module in reversed(modules)]
 
 
 def is_detached_interrupt(error: BaseException) -> bool:
@@ -300,18 +306,23 @@ class Trigger(NamedTuple):
 
 def triggers(checkpoint: CheckpointTuple | None) -> dict[str, Trigger]:
     """Return the triggers that are set, by channel."""
-    found: dict[str, Trigger] = {}
-    values = checkpoint.checkpoint["channel_values"] if checkpoint else {}
-    for channel, stored in values.items():
-        if channel.startswith((TRIGGER_PREFIX, JOIN_PREFIX)):
-            value, due = cast("tuple[Any, bool]", stored if isinstance(stored, list | tuple) else (stored, True))
-            sources, _, node = channel.removeprefix(JOIN_PREFIX).rpartition(":")
-            if channel.startswith(TRIGGER_PREFIX):
-                found[channel] = Trigger(node, is_join=False, is_ready=due)
-            elif value:
-                found[channel] = Trigger(node, is_join=True, is_ready=due and len("+".join(value)) == len(sources))
-    sent = sent_nodes(checkpoint) if checkpoint else ()
-    return found | {f"{SENDS_CHANNEL}:{node}": Trigger(node, is_join=False, is_ready=True) for node in sent}
+    if not checkpoint:
+        return {}
+    by_channel: dict[str, Trigger] = {}
+    for channel, stored in checkpoint.checkpoint["channel_values"].items():
+        if not channel.startswith((TRIGGER_PREFIX, JOIN_PREFIX)):
+            continue
+        # The channel of a deferred node stores a pair: its value, and whether the node is due.
+        value, is_due = cast("tuple[Any, bool]", stored if isinstance(stored, list | tuple) else (stored, True))
+        sources, _, node = channel.removeprefix(JOIN_PREFIX).rpartition(":")
+        if channel.startswith(TRIGGER_PREFIX):
+            by_channel[channel] = Trigger(node, is_join=False, is_ready=is_due)
+        elif value:  # A join's name lists its sources as "a+b", and its value has those that have ended.
+            is_ready = is_due and len("+".join(value)) == len(sources)
+            by_channel[channel] = Trigger(node, is_join=True, is_ready=is_ready)
+    for node in sent_nodes(checkpoint):
+        by_channel[f"{SENDS_CHANNEL}:{node}"] = Trigger(node, is_join=False, is_ready=True)
+    return by_channel
 
 
 def waiting_tasks(checkpoint: CheckpointTuple) -> set[str]:
@@ -324,18 +335,28 @@ def is_from_caller(checkpoint: CheckpointTuple, parent: CheckpointTuple) -> bool
     """Whether an input or `update_state` made a checkpoint. An update as `END` applies the writes of finished tasks."""
     if checkpoint.metadata.get("source") != "update":
         return parent.metadata.get("source") == "input" and last_node(checkpoint) == START
-    seen = [{k: v for k, v in saved.checkpoint["versions_seen"].items() if v} for saved in (checkpoint, parent)]
-    return has_edit_of_other_node(parent) or (seen[0] == seen[1] and not sends(parent))
+    has_node_run = _versions_seen(checkpoint) != _versions_seen(parent)
+    return has_edit_of_other_node(parent) or not (has_node_run or sends(parent))
+
+
+def _versions_seen(checkpoint: CheckpointTuple) -> Mapping[str, object]:
+    """Return the channel versions that each node has seen, without the nodes that have seen none."""
+    return {node: versions for node, versions in checkpoint.checkpoint["versions_seen"].items() if versions}
 
 
 def open_tool_calls(checkpoint: CheckpointTuple, calls: set[str | None]) -> set[str | None]:
     """Return the ids of the last message's unanswered tool calls, given those from before a checkpoint's writes."""
-    for value in (value for _, channel, value in checkpoint.pending_writes or () if channel == "messages"):
-        for message in cast("list[object]", value if isinstance(value, list) else [value]):
+    for _, channel, value in checkpoint.pending_writes or ():
+        if channel != "messages":
+            continue
+        messages = cast("list[object]", value if isinstance(value, list) else [value])
+        for message in messages:
             if isinstance(message, ToolMessage):
                 calls = calls - {message.tool_call_id}
+            elif isinstance(message, AIMessage):
+                calls = {call["id"] for call in message.tool_calls}
             else:
-                calls = {call["id"] for call in message.tool_calls} if isinstance(message, AIMessage) else set()
+                calls = set()
     return calls
 
 
@@ -352,21 +373,26 @@ def empty_tasks(checkpoint: CheckpointTuple) -> set[str]:
 
 def handler_questions(checkpoint: CheckpointTuple | None, tasks: Container[str]) -> list[Interrupt]:
     """Return the pending questions of error handlers. A graph's state has only those of its `tasks`."""
-    writes = (checkpoint.pending_writes if checkpoint else None) or ()
+    if not checkpoint:
+        return []
+    writes = checkpoint.pending_writes or ()
     if all(channel != HANDLED_CHANNEL for _, channel, _ in writes):
         return []
     ended = {task_id for task_id, channel, _ in writes if channel not in (INTERRUPT_CHANNEL, RESUME_CHANNEL)}
-    asked = ((task_id, value) for task_id, channel, value in writes if channel == INTERRUPT_CHANNEL)
-    return [
-        interrupt for task_id, value in asked if task_id not in tasks and task_id not in ended for interrupt in value
-    ]
+    questions: list[Interrupt] = []
+    for task_id, channel, value in writes:
+        if channel == INTERRUPT_CHANNEL and task_id not in tasks and task_id not in ended:
+            questions.extend(value)
+    return questions
 
 
 def last_node(checkpoint: CheckpointTuple) -> str | None:
     """Return the node that ran last, which is the default `as_node` of `update_state`. A new entrypoint has none."""
     seen = checkpoint.checkpoint["versions_seen"]
     nodes = (node for node in seen if node == START or not node.startswith("__"))
-    return max(((version, node) for node in nodes for version in seen[node].values()), default=(None, None))[1]
+    versioned_nodes = ((version, node) for node in nodes for version in seen[node].values())
+    _, latest = max(versioned_nodes, default=(None, None))
+    return latest
 
 
 def routed_nodes(channels: Iterable[str]) -> set[str]:
@@ -385,8 +411,8 @@ def sent_nodes(checkpoint: CheckpointTuple) -> set[str]:
 
 def has_edit_of_other_node(checkpoint: CheckpointTuple) -> bool:
     """Whether `update_state` has changed a checkpoint as a node that was not waiting there."""
-    edit = str(uuid5(UUID(checkpoint.checkpoint["id"]), INTERRUPT_CHANNEL))
-    return any(task_id == edit for task_id, _, _ in checkpoint.pending_writes or ())
+    edit_task_id = str(uuid5(UUID(checkpoint.checkpoint["id"]), INTERRUPT_CHANNEL))
+    return any(task_id == edit_task_id for task_id, _, _ in checkpoint.pending_writes or ())
 
 
 def update_pairs(command: Any) -> list[tuple[str, Any]]:
@@ -399,36 +425,46 @@ def apply_update(graph: Any, state: StateSnapshot, checkpoint: CheckpointTuple, 
 
     A key gets None if its channel is of a kind that may keep its value outside this checkpoint.
     """
-    pairs = update_pairs(command)
+    updates = update_pairs(command)
+    updated_keys = dict.fromkeys(key for key, _ in updates)
+    pending = [(key, value) for _, key, value in checkpoint.pending_writes or ()]
+    writes = pending + updates
     values = dict[str, Any]()
-    writes = [*((key, value) for _, key, value in checkpoint.pending_writes or ()), *pairs]
-    for key in (key for key in dict(pairs) if type(graph.channels[key]) in (LastValue, BinaryOperatorAggregate)):
+    for key in updated_keys:
+        if type(graph.channels[key]) not in (LastValue, BinaryOperatorAggregate):
+            continue
         empty: object = cast("Any", LastValue(object)).checkpoint()
-        channel = graph.channels[key].from_checkpoint(checkpoint.checkpoint["channel_values"].get(key, empty))
+        stored = checkpoint.checkpoint["channel_values"].get(key, empty)
+        channel = graph.channels[key].from_checkpoint(stored)
         channel.update([value for written_key, value in writes if written_key == key])
         values[key] = channel.get()
-    for node in (graph.nodes[task.name] for task in state.tasks if task.name not in sent_nodes(checkpoint)):
-        if node.mapper:
+    waiting_nodes = (graph.nodes[task.name] for task in state.tasks if task.name not in sent_nodes(checkpoint))
+    for node in waiting_nodes:
+        if node.mapper:  # It builds the node's input model, which validates the values.
             merged = dict.fromkeys(graph.builder.managed, 0) | state.values | values
             node.mapper({key: merged[key] for key in node.channels if key in merged})
-    return dict.fromkeys(dict(pairs)) | values
+    return updated_keys | values
 
 
 def is_current_tool_call(node: object, send: Send, updated: Mapping[str, Any]) -> bool:
     """Whether a `Send` calls a tool that reads no state, and the updated messages still have that call unanswered."""
-    match vars(node) if isinstance(node, ToolNode) else {}, send.arg:
-        case {"_wrap_tool_call": None, "_awrap_tool_call": None, "_injected_args": tools}, {"tool_call": call}:
-            reads = call["name"] not in tools or tools[call["name"]].state or tools[call["name"]].runtime
+    attributes: dict[str, Any] = vars(node) if isinstance(node, ToolNode) else {}
+    match attributes, send.arg:
+        case {"_wrap_tool_call": None, "_awrap_tool_call": None, "_injected_args": injected}, {"tool_call": call}:
+            tool = call["name"]
+            may_read_state = tool not in injected or injected[tool].state or injected[tool].runtime
             messages: list[Any] = updated.get("messages") or []
-            is_open = any(call in getattr(message, "tool_calls", ()) for message in messages) and all(
-                getattr(message, "tool_call_id", None) != call["id"] for message in messages
-            )
-            return not reads and (is_open or "messages" not in updated)
+            is_requested = any(call in getattr(message, "tool_calls", ()) for message in messages)
+            answered_ids = (getattr(message, "tool_call_id", None) for message in messages)
+            is_open = is_requested and all(answered_id != call["id"] for answered_id in answered_ids)
+            return not may_read_state and (is_open or "messages" not in updated)
         case _:
             return False
 
 
 def command_writes(checkpoint: CheckpointTuple | None) -> list[tuple[str, Any]]:
     """Return the channels and values that `Command` inputs have written."""
-    writes = (checkpoint.pending_writes if checkpoint else None) or ()
+    if not checkpoint:
+        return []
+    writes = checkpoint.pending_writes or ()
     return [(channel, value) for task_id, channel, value in writes if task_id == COMMAND_TASK]

@@ -141,8 +141,8 @@ async def run_graph(  # noqa: PLR0913 - each option has a default and is given b
         metadata=metadata,
     )
     async with invocation.turn(client, wait_timeout), GraphSaga(attached, invocation.thread) as saga:
-        required = map(valid_step_name, [*required_steps, *await invocation.remembered(REQUIRED_KEY)])
-        ending = _Ending(sorted(set(required)), pivot, then)
+        required = [*required_steps, *await invocation.remembered(REQUIRED_KEY)]
+        ending = _Ending(sorted({valid_step_name(step) for step in required}), pivot, then)
         return await _run(client, saga, invocation, ending)
 
 
@@ -162,30 +162,46 @@ async def _run(client: SagaClient, saga: GraphSaga, invocation: Invocation, endi
     if is_open(saga.found):
         await invocation.restore(client)
     error = None
-    if not is_open(saga.found):
+    if is_open(saga.found):
+        missing = await invocation.remembered(COMMIT_KEY) - set(ending.options)
+        if missing:
+            raise GraphRunError(f"pass {' and '.join(sorted(missing))} again: saga {saga.saga_id!r} began with it")
+        error = await _drive(saga, invocation, ending)
+        if error is not None:
+            await _roll_back(saga, error)
+    else:
         await saga.settle()
-    elif missing := await invocation.remembered(COMMIT_KEY) - set(ending.options):
-        raise GraphRunError(f"pass {' and '.join(sorted(missing))} again: saga {saga.saga_id!r} began with it")
-    elif (error := await _drive(saga, invocation, ending)) is not None:
-        await _roll_back(saga, error)
     if isinstance(saga.outcome, Committed) or isinstance(error, SagaNotRunningError):
         error = None  # it is not what ended the saga
     if saga.outcome is None:
         state = await invocation.state()
         return GraphRun(saga.saga_id, None, invocation.values(state), await invocation.returns(state), error)
-    final = await invocation.final() if isinstance(saga.outcome, Committed) else None
-    if isinstance(saga.outcome, Committed) and await (saga.lacks_last_steps() if final else invocation.thread.inputs()):
-        raise GraphRunError(
-            f"saga {saga.saga_id!r} was committed outside run_graph, so the graph's remaining nodes, questions and "
-            "last steps will not run; read its steps with client.get"
-        )
+    final = None
+    if isinstance(saga.outcome, Committed):
+        final = await _committed_state(saga, invocation)
     values = invocation.values(final) if final else await invocation.last_values()
     return GraphRun(saga.saga_id, saga.outcome, values, (), error)
 
 
+async def _committed_state(saga: GraphSaga, invocation: Invocation) -> StateSnapshot | None:
+    """Return the state that a run chose for the commit, if the thread has it. Refuse another client's commit."""
+    final = await invocation.final()
+    if final:
+        is_outside_commit = await saga.lacks_last_steps()
+    else:  # The graph has started, but no run has reached its end.
+        is_outside_commit = bool(await invocation.thread.inputs())
+    if is_outside_commit:
+        raise GraphRunError(
+            f"saga {saga.saga_id!r} was committed outside run_graph, so the graph's remaining nodes, questions and "
+            "last steps will not run; read its steps with client.get"
+        )
+    return final
+
+
 async def _drive(saga: GraphSaga, invocation: Invocation, ending: _Ending) -> Exception | None:
     """Run the graph, and commit if it ends. Return the reason to roll back, if there is one."""
-    await saga.recall(saga.effects if invocation.is_new else await invocation.remembered(LOST_KEY))
+    lost_steps = saga.effects if invocation.is_new else await invocation.remembered(LOST_KEY)
+    await saga.recall(lost_steps)
     if saga.outcome is not None:
         return None
     await invocation.prepare()
@@ -203,10 +219,14 @@ async def _drive(saga: GraphSaga, invocation: Invocation, ending: _Ending) -> Ex
             raise  # LangGraph refused the call, for example an ambiguous answer. That must not cost the saga.
         if not (saga.failures or saga.tasks.state.errors or saga.outcome):
             await invocation.refuse_invalid_answer(error)
-        return next(iter(saga.failures.values()), error) if isinstance(error, GraphRunError) else error
+        if isinstance(error, GraphRunError):  # a failed request, if there is one, is the better reason
+            return next(iter(saga.failures.values()), error)
+        return error
     finally:
         CURRENT.reset(token)
-    if (hidden := next(iter([*saga.failures.values(), *saga.tasks.state.errors.values()]), None)) is not None:
+    caught_errors = [*saga.failures.values(), *saga.tasks.state.errors.values()]
+    hidden = next(iter(caught_errors), None)  # the graph has continued past it
+    if hidden is not None:
         await saga.note_failure(describe(hidden))
     if hidden is not None or saga.outcome is not None:
         return hidden
@@ -225,7 +245,9 @@ async def _roll_back(saga: GraphSaga, error: Exception) -> None:
 async def _check_end(saga: GraphSaga, invocation: Invocation, state: StateSnapshot) -> GraphRunError | None:
     """Return an error if the graph has ended without some of its work."""
     await invocation.check_tasks(state)
-    return await saga.tasks.steps.unfinished() or await saga.check_claims(checkpoint_of(state.config) or "")
+    if error := await saga.tasks.steps.unfinished():
+        return error
+    return await saga.check_claims(checkpoint_of(state.config) or "")
 
 
 async def _pause_or_commit(saga: GraphSaga, invocation: Invocation, ending: _Ending) -> Exception | None:
@@ -240,18 +262,20 @@ async def _pause_or_commit(saga: GraphSaga, invocation: Invocation, ending: _End
     paused = state.tasks or saga.tasks.at_breakpoint or invocation.stays_paused  # no task follows the last node
     if not paused and (error := await _check_end(saga, invocation, state)):
         return error
-    found = await saga.read()
-    if not is_open(found):
+    latest = await saga.read()
+    if not is_open(latest):
         await saga.settle()
     if paused or saga.outcome is not None:
         return None
-    done = {intent.step for intent in found.intents if intent.state in (Intent.STATE_SUCCEEDED, Intent.STATE_RESOLVED)}
-    if missing := [step for step in ending.required_steps if saga.tasks.steps.name_step(step) not in done]:
+    done = {intent.step for intent in latest.intents if intent.state in (Intent.STATE_SUCCEEDED, Intent.STATE_RESOLVED)}
+    missing = [step for step in ending.required_steps if saga.tasks.steps.name_step(step) not in done]
+    if missing:
         return GraphRunError(f"required steps did not succeed: {', '.join(missing)}")
     values = invocation.values(await invocation.choose_final(state))
     try:
         pivot = [ending.pivot(values)] if ending.pivot else []
-        await saga.finish(pivot, ending.then(values) if ending.then else ())
+        last_steps = ending.then(values) if ending.then else ()
+        await saga.finish(pivot, last_steps)
     except (CoordinatorUnavailableError, WaitTimeoutError):
         raise  # the commit may have been accepted
     except Exception as error:  # noqa: BLE001 - the builders are the caller's code

@@ -39,7 +39,8 @@ def valid_step_name(name: str) -> str:
     if not isinstance(cast("object", name), str) or re.fullmatch("[a-z][a-z0-9_]{0,63}", name):
         return name  # The request refuses another type, and the saga remembers that error.
     words = re.sub("[^a-z0-9]+", "_", name.lower()).lstrip("_0123456789") or "step"
-    return f"{words[:47]}_{hashlib.sha256(name.encode(errors='surrogatepass')).hexdigest()[:16]}"
+    digest = hashlib.sha256(name.encode(errors="surrogatepass")).hexdigest()
+    return f"{words[:47]}_{digest[:16]}"
 
 
 class GraphSaga(AttachedSaga):
@@ -69,8 +70,8 @@ class GraphSaga(AttachedSaga):
 
     async def recall(self, lost: set[str]) -> None:
         """Read which steps earlier runs requested. The graph must request those in `lost` again."""
-        for reason in await self._thread.notes(FAILURE_NOTE):
-            await self.abort(reason)
+        if reasons := await self._thread.notes(FAILURE_NOTE):
+            await self.abort(reasons[0])
             return
         self.tasks.steps.lost = lost & self.effects
         await self.tasks.steps.recall(self.effects)
@@ -81,10 +82,12 @@ class GraphSaga(AttachedSaga):
 
     async def check_claims(self, checkpoint_id: str) -> GraphRunError | None:
         """Return an error that names each step with an effect that the final checkpoint does not descend from."""
-        steps, in_flight = await self.tasks.steps.unclaimed(checkpoint_id)
-        actions = [intent for intent in (await self.read()).intents if intent.direction == DIRECTION_ACTION]
+        unclaimed, in_flight = await self.tasks.steps.unclaimed(checkpoint_id)
+        saga = await self.read()
+        actions = [intent for intent in saga.intents if intent.direction == DIRECTION_ACTION]
+        received = {action.step for action in actions}
         rejected = {action.step for action in actions if action.state == Intent.STATE_REJECTED}
-        dropped = (in_flight | (steps & {action.step for action in actions})) - rejected
+        dropped = (in_flight | (unclaimed & received)) - rejected
         return dropped_error(dropped) if dropped else None
 
     def call(self, name: str, *args: Any, **options: Any) -> Any:
@@ -97,15 +100,17 @@ class GraphSaga(AttachedSaga):
         return self._required("abort()", partial(super().abort, reason))
 
     async def commit(self, **_: Any) -> NoReturn:
-        self.failures["commit()"] = error = GraphRunError(
+        error = GraphRunError(
             "a node cannot commit, because other branches may still run; pass pivot= and then= to run_graph"
         )
+        self.failures["commit()"] = error
         raise error
 
     def defer(self, *_: Any, **__: Any) -> NoReturn:
-        self.failures["defer()"] = error = GraphRunError(
+        error = GraphRunError(
             "a node cannot defer a step, because it cannot commit; pass pivot= and then= to run_graph"
         )
+        self.failures["defer()"] = error
         raise error
 
     async def read(self) -> Saga:
@@ -114,18 +119,20 @@ class GraphSaga(AttachedSaga):
     async def finish(self, pivot: Iterable[Call[Any, Any]], then: Iterable[Call[Any, Any]]) -> None:
         """Commit with the last steps. `pivot` has at most one."""
         defer = super().defer
-        first = next((defer("commit_pivot", call) for call in pivot), None)
-        rest = [defer(f"commit_{number}", call) for number, call in enumerate(then, 1)]
-        if step := first or next(iter(rest), None):
-            await self._thread.note(LAST_STEP_NOTE, "", step.name)
-        await self._commit(self._requests.commit(first, rest))
+        pivot_step = next((defer("commit_pivot", call) for call in pivot), None)
+        later_steps = [defer(f"commit_{number}", call) for number, call in enumerate(then, 1)]
+        first_step = pivot_step or next(iter(later_steps), None)
+        if first_step:
+            await self._thread.note(LAST_STEP_NOTE, "", first_step.name)
+        await self._commit(self._requests.commit(pivot_step, later_steps))
 
     async def lacks_last_steps(self) -> bool:
         """Whether another client has committed the saga without the steps that `finish` has tried to add."""
-        for step in await self._thread.notes(LAST_STEP_NOTE):
-            found = await self.read()
-            return not found.purged and all(intent.step != step for intent in found.intents)
-        return False
+        noted_steps = await self._thread.notes(LAST_STEP_NOTE)
+        if not noted_steps:
+            return False
+        saga = await self.read()
+        return not saga.purged and all(intent.step != noted_steps[0] for intent in saga.intents)
 
     async def settle(self) -> None:
         """Wait for the outcome of a saga that is already decided."""
@@ -137,8 +144,10 @@ class GraphSaga(AttachedSaga):
         if not options.get("read_only"):
             return await self._act(name, self.tasks.steps.call_key(name), send)
         read = self._requests.execute(name, method, request, None, None, {"read_only": True}).message
-        key = self.tasks.steps.call_key(f"{name} {self._thread.digest([read.method, read.request.value])}")
-        name = await self.tasks.watchdog.guard(self.tasks.steps.name_read(self.tasks.steps.name_step(name, key), key))
+        digest = self._thread.digest([read.method, read.request.value])
+        key = self.tasks.steps.call_key(f"{name} {digest}")
+        step = self.tasks.steps.name_step(name, key)
+        name = await self.tasks.watchdog.guard(self.tasks.steps.name_read(step, key))
         return await self._send(name, key, send)
 
     async def _act(self, step: str, key: str, send: Callable[[str], Awaitable[Any]]) -> Any:
@@ -176,7 +185,8 @@ class GraphSaga(AttachedSaga):
 
     async def _tracked(self, name: str, request: Awaitable[Any]) -> Any:
         if asyncio.get_running_loop() is not self.loop:  # a sync node has called `asyncio.run`
-            return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self._tracked(name, request), self.loop))
+            future = asyncio.run_coroutine_threadsafe(self._tracked(name, request), self.loop)
+            return await asyncio.wrap_future(future)
         try:
             result = await request
         except StepRejected:

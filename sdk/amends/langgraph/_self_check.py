@@ -83,18 +83,33 @@ async def _probe_tasks() -> bool:
     builder: Any = StateGraph(cast("Any", dict))
     builder.add_node(first).add_node(second).add_node(last).add_edge(START, "first")
     builder.add_conditional_edges("first", route).add_edge(["first", "second"], "last")
-    graph = builder.compile(saver := InMemorySaver(), cache=InMemoryCache[Any](), interrupt_after=["first"])
-    config: Any = {"configurable": {"thread_id": "1", **lg.hooks(answers.get, lambda _, a: calls.append(a))}}
+    saver = InMemorySaver()
+    graph = builder.compile(saver, cache=InMemoryCache[Any](), interrupt_after=["first"])
+    hooks = lg.hooks(answers.get, lambda _task, arguments: calls.append(arguments))
+    config: Any = {"configurable": {"thread_id": "1", **hooks}}
     await graph.ainvoke({}, config)
-    (asked,) = (await graph.ainvoke(Command(goto="second"), config))[lg.INTERRUPT_CHANNEL]
+    output = await graph.ainvoke(Command(goto="second"), config)
+    (asked,) = output[lg.INTERRUPT_CHANNEL]
     head = cast("CheckpointTuple", await saver.aget_tuple(config))
-    waiting = [("last", False, True), ("last", True, False), ("second", False, True)]
     (paused,) = lg.waiting_tasks(head)
-    stored = [value for _, channel, value in head.pending_writes or () if channel == lg.RESUME_CHANNEL and value]
-    found = calls, seen, sorted(lg.triggers(head).values()), len(lg.command_writes(head)), asked.id, stored
-    question = lg.interrupt_id(f"second:{paused}", 7)
-    expected = [((1,), dict[str, object]())] * 2, [True, True, 3, 3, "yes"], waiting, 1, question, list[object]()
-    return found == expected and lg.is_by_id({asked.id: True})
+    writes = head.pending_writes or ()
+    stored_answers = [value for _, channel, value in writes if channel == lg.RESUME_CHANNEL and value]
+    triggers = sorted(lg.triggers(head).values())
+    expected_triggers = [
+        lg.Trigger("last", is_join=False, is_ready=True),
+        lg.Trigger("last", is_join=True, is_ready=False),
+        lg.Trigger("second", is_join=False, is_ready=True),
+    ]
+    call_arguments = ((1,), dict[str, object]())
+    return (
+        asked.id == lg.interrupt_id(f"second:{paused}", 7)
+        and len(lg.command_writes(head)) == 1
+        and calls == [call_arguments, call_arguments]
+        and seen == [True, True, 3, 3, "yes"]
+        and triggers == expected_triggers
+        and not stored_answers
+        and lg.is_by_id({asked.id: True})
+    )
 
 
 async def _probe_resume() -> bool:
@@ -106,12 +121,14 @@ async def _probe_resume() -> bool:
 
     async def echo(state: object) -> object:
         lg.map_writes(get_config(), list)
-        return state if get_config().get("configurable", {})[lg.DURABILITY_KEY] == "async" else None
+        durability = get_config().get("configurable", {})[lg.DURABILITY_KEY]
+        return state if durability == "async" else None
 
     def around(node: object) -> Any:
         return cast("Any", StateGraph)(dict).add_node("node", node).add_edge(START, "node")
 
-    graph = around(around(echo).compile(checkpointer=True)).compile(interrupt_before=["node"])
+    subgraph = around(echo).compile(checkpointer=True)
+    graph = around(subgraph).compile(interrupt_before=["node"])
     config: Any = {"configurable": {"thread_id": "1", lg.CHECKPOINTER_KEY: InMemorySaver()}, "callbacks": [Handler()]}
     inputs = {"order": 1}, None, {"order": 2}, None
     results = [await graph.ainvoke(given, config, durability="async") for given in inputs]
@@ -131,7 +148,8 @@ async def _probe_checkpoints() -> bool:
     state = cast("Any", TypedDict)("State", {"key": int, "delta": Annotated[list[int], DeltaChannel(max)]})
     builder: Any = StateGraph(state)
     builder.add_node(empty).add_node(fail, error_handler=ask).add_edge(START, "empty").add_edge(START, "fail")
-    graph = builder.compile(saver := InMemorySaver())
+    saver = InMemorySaver()
+    graph = builder.compile(saver)
     config = cast("Any", {"configurable": {"thread_id": "1"}})
     await graph.ainvoke({"key": 1}, config)
     paused = await graph.aget_state(config)
@@ -140,12 +158,13 @@ async def _probe_checkpoints() -> bool:
     edited = cast("CheckpointTuple", await saver.aget_tuple(head.config))
     await graph.ainvoke(Command(resume=True), config)
     channels = {channel for saved in saver.list(config) for _, channel, _ in saved.pending_writes or ()}
+    questions = lg.handler_questions(head, {task.id for task in paused.tasks})
     return (
         {lg.NO_WRITES_CHANNEL, lg.RESUME_CHANNEL} <= channels
-        and [question.value for question in lg.handler_questions(head, {task.id for task in paused.tasks})]
-        == ["handler"]
+        and [question.value for question in questions] == ["handler"]
         and lg.DELTA_COUNTERS_KEY in lg.fork_metadata(head)
-        and (lg.last_node(head), lg.has_edit_of_other_node(edited)) == (START, True)
+        and lg.last_node(head) == START
+        and lg.has_edit_of_other_node(edited)
         and lg.apply_update(graph, paused, head, Command(update={"key": 2})) == {"key": 2}
         and lg.effective_input({"key": 1, "other": 2}, graph) == {"key": 1}
     )
@@ -187,8 +206,9 @@ async def _probe_agent() -> bool:
 
     if (create := getattr(langgraph.prebuilt, "create_react_agent", None)) is None:
         return True  # It is deprecated. Without it, nothing gives that reply.
+    saver = InMemorySaver()
     with warnings.catch_warnings(action="ignore"):
-        agent = create(model, [order], checkpointer=(saver := InMemorySaver()), interrupt_before=["tools"])
+        agent = create(model, [order], checkpointer=saver, interrupt_before=["tools"])
     config: Any = {"configurable": {"thread_id": "1"}}
     limited = {"configurable": {"thread_id": "2"}, "recursion_limit": 2}
     updates = await agent.ainvoke({"messages": ["go"]}, limited, stream_mode="updates")

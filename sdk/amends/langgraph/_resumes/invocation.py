@@ -77,6 +77,21 @@ class _Answer(NamedTuple):
     value: object
 
 
+class _Update(NamedTuple):
+    """The note of the first run that sent a `Command` with an `update`.
+
+    Attributes:
+        writes_before: How many writes of commands the checkpoint had at that time.
+        other_commands: How many other updates and answers the saga had at that time.
+    """
+
+    key: str
+    run: str
+    checkpoint_id: str | None
+    writes_before: int
+    other_commands: int
+
+
 class _Pause(NamedTuple):
     """The saga's latest checkpoint in any subgraph, and the ids of the pending questions."""
 
@@ -107,14 +122,14 @@ class Invocation:
         self._starts = not (given is None or isinstance(given, Command))
         self.stays_paused = False
         self._input: Any = given
-        self._shown: list[str] = []
-        self._fresh: dict[str, object] = {}
-        self._untracked: dict[str, object] = {}
-        self._pending: tuple[Interrupt, ...] = ()
-        self._is_returned = False
-        self._breakpoints = set[str]()
-        self._returning: _Pause | None = None
-        self._own: CheckpointTuple | None = None
+        self._shown_ids: list[str] = []  # the pending questions, if a call had returned them before this one began
+        self._fresh_answers: dict[str, object] = {}  # this call's answers, by slot
+        self._untracked: dict[str, object] = {}  # see `values`
+        self._pending: tuple[Interrupt, ...] = ()  # the questions at which this call resumes
+        self._is_returned = False  # whether an earlier call has returned that pause
+        self._breakpoints = set[str]()  # the subgraphs that must stay at their latest checkpoint
+        self._returning: _Pause | None = None  # the pause that this call returns
+        self._saga_head: CheckpointTuple | None = None  # the saga's latest checkpoint before this call
         with as_root_graph():
             self._merged = merge_configs(graph.config, config)
         self.thread = Thread(getattr(graph, "checkpointer", None), self._merged, saga_id)
@@ -123,23 +138,28 @@ class Invocation:
         self.labels = {THREAD_LABEL: self.thread.id[:256]}
         self._metadata = {SAGA_KEY: saga_id}
         if self._starts:
-            self.labels[INPUT_LABEL] = self._metadata[INPUT_KEY] = self.thread.digest(self._input)
-        self._addressed = checkpoint_of(config) and self.thread.digest([checkpoint_of(config), self._input])
+            input_digest = self.thread.digest(self._input)
+            self.labels[INPUT_LABEL] = input_digest
+            self._metadata[INPUT_KEY] = input_digest
+        # This digest identifies the repeats of a call whose config names a checkpoint.
+        checkpoint_id = checkpoint_of(config)
+        self._addressed = checkpoint_id and self.thread.digest([checkpoint_id, self._input])
 
     @property
     def is_new(self) -> bool:
         """Whether the thread has no checkpoint of this saga."""
-        return self._own is None
+        return self._saga_head is None
 
     async def remembered(self, key: str) -> set[str]:
         """Return the words that earlier runs have passed to `remember` under a key."""
         noted = [value for noted_key, value in await self.thread.notes(REMEMBERED_NOTE) if noted_key == key]
-        return set(" ".join([recorded(self._own, key), *noted]).split())
+        return set(" ".join([recorded(self._saga_head, key), *noted]).split())
 
     async def remember(self, key: str, words: Iterable[str]) -> None:
         """Keep words for later runs. A start has no checkpoint for a note yet, and a resume may write no metadata."""
-        self._metadata[key] = value = " ".join(words)
-        if not self.is_new and value != recorded(self._own, key):
+        value = " ".join(words)
+        self._metadata[key] = value
+        if not self.is_new and value != recorded(self._saga_head, key):
             await self.thread.note(REMEMBERED_NOTE, f"{key} {value}", [key, value])
 
     async def inspect(self, client: SagaClient) -> None:
@@ -153,15 +173,21 @@ class Invocation:
                 "a goto would not replace the waiting nodes, and could pass a breakpoint or drop a Send; "
                 "to skip a node, call update_state with it as as_node, or abort the saga"
             )
-        if not self._starts and given is not None and given.resume is None and not given.update:
+        is_command = not self._starts and given is not None
+        if is_command and given.resume is None and not given.update:
             raise GraphRunError("the Command is empty: resume=None is no answer; pass None to continue without one")
         if checkpoint_of(self._graph.config or {}) or address.get("checkpoint_ns"):
             raise GraphRunError(TIME_TRAVEL)
         latest = await thread.get()
         await self._is_late_repeat(latest.config if latest else {})
-        self._own = await thread.latest_of(self._saga_id)
-        if self._own is not None:
-            return
+        self._saga_head = await thread.latest_of(self._saga_id)
+        if self._saga_head is None:
+            await self._check_new_saga(client, latest)
+
+    async def _check_new_saga(self, client: SagaClient, latest: CheckpointTuple | None) -> None:
+        """Refuse the first call of a saga unless it is a start, and the thread's earlier runs are over."""
+        thread = self.thread
+        address = self._merged.get("configurable", {})
         owner = recorded(await thread.origin(), SAGA_KEY)
         if not self._starts:
             holder = f"belongs to saga {owner!r}" if owner else "was not started by run_graph"
@@ -172,7 +198,9 @@ class Invocation:
         run_id = self._merged.get("metadata", {}).get("run_id", address.get("run_id"))
         if run_id is not None and owner != self._saga_id and str(run_id) == recorded(latest, "run_id"):
             raise GraphRunError("LangGraph would ignore the input of a run with the last one's run_id; use a new one")
-        waiting = await self._leftovers(owner) if latest is not None and owner != self._saga_id else []
+        if latest is None or owner == self._saga_id:
+            return
+        waiting = await self._leftovers(owner)
         if not waiting or await thread.inputs():  # an equal start may have begun meanwhile, and have its own joins
             return
         if not (owner and await self._has_rolled_back(client, owner)):
@@ -197,25 +225,30 @@ class Invocation:
         if not await self._has_rolled_back(client, saga_id):
             return None
         thread = Thread(self.thread.saver, self._merged, saga_id)
-        requests = sorted(((max(places), step) for step, places in await thread.notes(STEP_NOTE)), reverse=True)
-        first = {step: checkpoint_id for checkpoint_id, step in requests}
-        undone = set(first)
+        requests = [(max(checkpoint_ids), step) for step, checkpoint_ids in await thread.notes(STEP_NOTE)]
+        # The earliest request of a step comes last, and so replaces the others.
+        first_requests = {step: checkpoint_id for checkpoint_id, step in sorted(requests, reverse=True)}
+        undone = set(first_requests)
         with suppress(SagaNotFoundError):
             saga = await client.get(saga_id)
             if saga.state == Saga.STATE_COMPENSATED and THREAD_LABEL in saga.labels:
                 undone.clear()
-            undone |= {one.step for one in saga.intents if one.direction == DIRECTION_COMPENSATION or one.resolution}
+            for intent in saga.intents:
+                if intent.direction == DIRECTION_COMPENSATION or intent.resolution:
+                    undone.add(intent.step)
         start = min((saved.checkpoint["id"] for saved in await thread.inputs()), default="")
-        return min((first.get(step, start) for step in undone), default=NOTHING_UNDONE)  # other clients store no note
+        cutoffs = (first_requests.get(step, start) for step in undone)  # other clients store no note
+        return min(cutoffs, default=NOTHING_UNDONE)
 
     async def _is_late_repeat(self, latest: RunnableConfig) -> bool:
         """Whether the call's `checkpoint_id` was the latest at its first try and no longer is. Refuse any other one."""
-        if (chosen := checkpoint_of(self._config)) in (None, checkpoint_of(latest)):
+        chosen = checkpoint_of(self._config)
+        if chosen in (None, checkpoint_of(latest)):
             return False
-        if self._starts and any(
-            checkpoint_of(saved.parent_config or {}) == chosen for saved in await self.thread.inputs()
-        ):
-            return True
+        if self._starts:
+            inputs = await self.thread.inputs()
+            if any(checkpoint_of(saved.parent_config or {}) == chosen for saved in inputs):
+                return True
         if self._addressed not in await self.thread.notes(ADDRESSED_NOTE):
             raise GraphRunError(TIME_TRAVEL)
         return True
@@ -236,16 +269,17 @@ class Invocation:
                 if await saga_is_open():  # otherwise an invalid state may have ended it, and it has an outcome
                     raise
             else:
-                pending = [interrupt.id for interrupt in await self._unanswered(state) or state.interrupts]
+                interrupts = await self._unanswered(state) or state.interrupts
+                pending = [interrupt.id for interrupt in interrupts]
                 returned = {key for _, questions in await self.thread.notes(RETURNED_NOTE) for key in questions}
-                self._shown = pending if returned.intersection(pending) else []
+                self._shown_ids = pending if returned.intersection(pending) else []
         async with self._turn.take(saga_is_open, wait):
             if not self._turn.is_start:
-                self._own = await self.thread.latest_of(self._saga_id)
+                self._saga_head = await self.thread.latest_of(self._saga_id)
             elif self._turn.waited:
                 await self.inspect(client)  # another saga may have taken the thread
             if resume is not None and self._turn.overlapped:
-                await self._check_first(_answers_by_id(resume, self._shown))  # the saga may have ended
+                await self._check_first(_answers_by_id(resume, self._shown_ids))  # the saga may have ended
             yield
         if self._returning is not None:  # as late as possible, because nothing shows whether a killed call has returned
             await self.thread.note(RETURNED_NOTE, str(self._returning), list(self._returning))
@@ -272,7 +306,8 @@ class Invocation:
         """Identify the pause at which the saga's last run has stopped, or to which `update_state` has led."""
         heads = (await self.thread.heads(self._saga_id)).values()
         latest = max([self._edits.breakpoint, *(head.checkpoint["id"] for head in heads)])
-        return _Pause(latest, sorted(interrupt.id for interrupt in await self._unanswered(state)))
+        unanswered = await self._unanswered(state)
+        return _Pause(latest, sorted(interrupt.id for interrupt in unanswered))
 
     async def check_saga(self, saga: Saga) -> None:
         """Refuse a saga that another thread or input began, or that `attach` created. A purged one has no labels."""
@@ -306,16 +341,17 @@ class Invocation:
 
     async def prepare(self) -> None:
         """Turn the input for a thread that already runs this saga into one that is safe to repeat."""
-        if self._own is None:
+        if self._saga_head is None:
             return
         state = await self._resumable_state()
         pause = await self._pause(state)
         returned = [_Pause(*note) for note in await self.thread.notes(RETURNED_NOTE)]
         self._pending = state.interrupts
         self._is_returned = pause in returned
-        has_failed = all(other.checkpoint_id != pause.checkpoint_id for other in returned)
+        has_failed = all(other.checkpoint_id != pause.checkpoint_id for other in returned)  # no call returned from here
         must_wait = has_failed and await self._may_be_at_breakpoint(state)
-        if self._starts or await self._is_late_repeat(state.config) or (self._input is None and self._turn.overlapped):
+        is_overlapping_resume = self._input is None and self._turn.overlapped
+        if self._starts or await self._is_late_repeat(state.config) or is_overlapping_resume:
             await self._repeat(state)
         elif self._input is None:
             self.stays_paused = must_wait
@@ -335,15 +371,18 @@ class Invocation:
                 f"the saga's first checkpoint was deleted from thread {self.thread.id!r}; abort the saga"
             )
         state = await self.state(latest=True)
-        chosen = set(await self.thread.notes(FINAL_NOTE)) - {checkpoint_of(state.config)}
-        if chosen and (state.metadata or {}).get("source") == "update":
+        other_finals = set(await self.thread.notes(FINAL_NOTE)) - {checkpoint_of(state.config)}
+        if other_finals and _is_edit(state):
             raise GraphRunError("the commit has begun with the state from before update_state; abort the saga")
         await self.check_tasks(state)
-        for namespace, head in (await self._subgraph_heads(state)).items():
-            if (await self.thread.edits(namespace))[-1].checkpoint["id"] < head.checkpoint["id"]:
+        heads = await self._subgraph_heads(state)
+        for namespace, head in heads.items():
+            *_, edited = await self.thread.edits(namespace)
+            if edited.checkpoint["id"] < head.checkpoint["id"]:
                 raise GraphRunError(f"subgraph {namespace!r} was forked outside run_graph; {TIME_TRAVEL}")
             await self._edits.check(namespace)
-        if RESUME_CHANNEL in dict(command_writes(await self.thread.get("", checkpoint_of(state.config)))):
+        saved = await self.thread.get("", checkpoint_of(state.config))
+        if RESUME_CHANNEL in dict(command_writes(saved)):
             raise GraphRunError(
                 "the thread was answered outside run_graph, and LangGraph would reuse that answer; "
                 "call update_state(config, None) and resume with None to get the questions again"
@@ -352,10 +391,10 @@ class Invocation:
 
     async def check_tasks(self, state: StateSnapshot) -> None:
         """Refuse a state that has lost a task. LangGraph would skip it, although it may be an approval."""
-        later = await self.thread.get("", checkpoint_of(state.config))
-        lost = lost_nodes(later, {task.id: task.name for task in state.tasks}) - set(self._graph.nodes)
+        saved = await self.thread.get("", checkpoint_of(state.config))
+        lost = lost_nodes(saved, {task.id: task.name for task in state.tasks}) - set(self._graph.nodes)
         channels = cast("Any", self._graph).channels
-        lost |= {trigger.node for name, trigger in triggers(later).items() if trigger.is_join and name not in channels}
+        lost |= {trigger.node for name, trigger in triggers(saved).items() if trigger.is_join and name not in channels}
         if lost:
             raise lost_node_error(lost)
         await self._edits.check("")
@@ -372,11 +411,11 @@ class Invocation:
     async def owns_thread(self) -> bool:
         """Whether the thread's latest checkpoint continues the saga's last one."""
         # In this order, the checkpoints that a duplicate run writes meanwhile do no harm.
-        own = await self.thread.latest_of(self._saga_id)
+        saga_head = await self.thread.latest_of(self._saga_id)
         origin = await self.thread.origin()
-        if own is None or origin is None or recorded(origin, SAGA_KEY) != self._saga_id:
+        if saga_head is None or origin is None or recorded(origin, SAGA_KEY) != self._saga_id:
             return False
-        return origin.checkpoint["id"] >= own.checkpoint["id"]
+        return origin.checkpoint["id"] >= saga_head.checkpoint["id"]
 
     async def invoke(self, tasks: Tasks, configurable: dict[str, object]) -> None:
         """Run the graph until it pauses or ends."""
@@ -385,23 +424,25 @@ class Invocation:
         self._turn.invoked = True
         tasks.breakpoints = self._breakpoints
         tasks.subgraph_nodes = {name for name, node in self._graph.nodes.items() if isinstance(node.bound, Pregel)}
-        stored = await self._accepted(*self._fresh)
-        answers = {
-            key: self._fresh.get(answer.slot, answer.value) for key, answer in stored.items()
-        }  # keeps a tuple a tuple
+        stored = await self._accepted(*self._fresh_answers)
+        # This call's answers come from memory, because a stored tuple comes back as a list.
+        answers = {key: self._fresh_answers.get(answer.slot, answer.value) for key, answer in stored.items()}
         # Only a resume without an answer, from a caller who has seen the questions, lets a node withdraw its question.
-        withdraws = self._is_returned and all(interrupt.id not in answers for interrupt in self._pending)
-        await tasks.state.questions.recall(self.thread, answers, list(self._fresh), () if withdraws else self._pending)
-        ours: RunnableConfig = {"metadata": self._metadata, "callbacks": tasks.handlers}
+        may_withdraw = self._is_returned and all(interrupt.id not in answers for interrupt in self._pending)
+        held = () if may_withdraw else self._pending
+        await tasks.state.questions.recall(self.thread, answers, list(self._fresh_answers), held)
+        overrides: RunnableConfig = {"metadata": self._metadata, "callbacks": tasks.handlers}
         options = {**self._options, "durability": "async"}  # each task waits for its checkpoint in `Writes`
         channels = cast("Any", self._graph).channels
-        if untracked := [key for key in self._graph.stream_channels_list if isinstance(channels[key], UntrackedValue)]:
+        untracked = [key for key in self._graph.stream_channels_list if isinstance(channels[key], UntrackedValue)]
+        if untracked:
             options |= {"output_keys": untracked, "stream_mode": "values", "version": "v1"}
-        ours["configurable"] = {**configurable, CHECKPOINTER_KEY: tasks.state.writes.watch(self.thread.saver)}
+        overrides["configurable"] = {**configurable, CHECKPOINTER_KEY: tasks.state.writes.watch(self.thread.saver)}
         with as_root_graph(), tasks.following():
             hooked = hooks(tasks.on_question, tasks.on_call, self._graph.store)
-            config = merge_configs({"configurable": hooked}, self._config, ours)
-            config["configurable"] = {k: v for k, v in config.get("configurable", {}).items() if k != "checkpoint_id"}
+            config = merge_configs({"configurable": hooked}, self._config, overrides)
+            address = config.get("configurable", {})
+            config["configurable"] = {key: value for key, value in address.items() if key != "checkpoint_id"}
             config["configurable"] |= await self._starting_point()
             output = await cast("Any", self._graph).ainvoke(_copy_input(self._input), config, **options)
         tasks.state.writes.check()
@@ -410,10 +451,13 @@ class Invocation:
     async def _starting_point(self) -> dict[str, str]:
         """Start a new saga from the last one's final state, if a duplicate run has written another after it."""
         latest = await self.thread.get() if self.is_new else None
-        if latest is None or (owner := recorded(latest, SAGA_KEY)) in ("", self._saga_id):
+        owner = recorded(latest, SAGA_KEY)
+        if latest is None or owner in ("", self._saga_id):
             return {}
-        chosen = await Thread(self.thread.saver, self._merged, owner).notes(FINAL_NOTE)
-        return {"checkpoint_id": chosen[0]} if chosen and chosen[0] != latest.checkpoint["id"] else {}
+        finals = await Thread(self.thread.saver, self._merged, owner).notes(FINAL_NOTE)
+        if finals and finals[0] != latest.checkpoint["id"]:
+            return {"checkpoint_id": finals[0]}
+        return {}
 
     def values(self, state: StateSnapshot) -> Any:
         """Return a state's values, with the `UntrackedValue` keys that this call has set. No checkpoint has those."""
@@ -424,32 +468,36 @@ class Invocation:
         if not is_invalid_resume(error):
             return
         answers = await self._answers()
-        pending = (await self.state()).interrupts
-        typed = [interrupt.id for interrupt in pending if interrupt.response_schema is not None]
-        if slots := [answers[key].slot for key in typed if key in answers]:
+        state = await self.state()
+        typed = [interrupt.id for interrupt in state.interrupts if interrupt.response_schema is not None]
+        slots = [answers[key].slot for key in typed if key in answers]
+        if slots:
             for slot in slots:
                 await self.thread.note(INVALID_NOTE, slot, slot)
             raise GraphRunError("the answer does not match the interrupt's response_schema; answer again") from error
 
     async def state(self, *, latest: bool = False) -> StateSnapshot:
         """Return the graph's state. Unless `latest`, it is the saga's last one if a later saga has the thread."""
-        if not latest and not await self.owns_thread() and (own := await self.thread.latest_of(self._saga_id)):
-            return await self._graph.aget_state(own.config)
+        if not latest and not await self.owns_thread():
+            saga_head = await self.thread.latest_of(self._saga_id)
+            if saga_head:
+                return await self._graph.aget_state(saga_head.config)
         state = await self._graph.aget_state(self.thread.at())
-        hidden = handler_questions(await self.thread.get("", checkpoint_of(state.config)), {t.id for t in state.tasks})
+        saved = await self.thread.get("", checkpoint_of(state.config))
+        hidden = handler_questions(saved, {task.id for task in state.tasks})
         # LangGraph lists a question of a nested `@task` once for each caller.
-        return state._replace(
-            interrupts=tuple({interrupt.id: interrupt for interrupt in (*state.interrupts, *hidden)}.values())
-        )
+        by_id = {interrupt.id: interrupt for interrupt in (*state.interrupts, *hidden)}
+        return state._replace(interrupts=tuple(by_id.values()))
 
     async def last_values(self) -> Any:
         """Return the state of a saga that has ended, even if an invalid state is what ended it."""
         try:
             return (await self.state()).values
         except Exception:  # `aget_state` runs the reducers and validators, which may raise anything
-            if (own := await self.thread.latest_of(self._saga_id)) is None:
+            saga_head = await self.thread.latest_of(self._saga_id)
+            if saga_head is None:
                 raise
-            stored = own.checkpoint["channel_values"]
+            stored = saga_head.checkpoint["channel_values"]
             return {key: stored[key] for key in self._graph.stream_channels_list if key in stored}
 
     async def choose_final(self, state: StateSnapshot) -> StateSnapshot:
@@ -475,24 +523,29 @@ class Invocation:
         self.stays_paused = bool(await self._unanswered(state)) or await self._may_be_at_breakpoint(state)
 
     async def _may_be_at_breakpoint(self, state: StateSnapshot) -> bool:
-        before, after = (
-            self._options.get(option) or getattr(self._graph, f"{option}_nodes", None) or ()
-            for option in ("interrupt_before", "interrupt_after")
-        )
-        waits = after or any(before == "*" or task.name in before for task in state.tasks)
-        return bool((waits and not state.interrupts) or await self._waiting_subgraphs(state))
+        before = self._breakpoint_nodes("interrupt_before")
+        after = self._breakpoint_nodes("interrupt_after")
+        has_breakpoint = after or any(before == "*" or task.name in before for task in state.tasks)
+        if has_breakpoint and not state.interrupts:
+            return True
+        return bool(await self._waiting_subgraphs(state))
+
+    def _breakpoint_nodes(self, option: str) -> Any:
+        """Return the nodes, or "*", of a breakpoint option of the call or else of the graph."""
+        return self._options.get(option) or getattr(self._graph, f"{option}_nodes", None) or ()
 
     async def _waiting_subgraphs(self, state: StateSnapshot) -> set[str]:
         """Return the subgraphs that have not gone past their latest checkpoint, where they may have a breakpoint."""
         passed = await self.thread.notes(PASSED_NOTE)
         heads = {namespace: await self.thread.get(namespace) for namespace in await self._subgraph_heads(state)}
-        return {
-            namespace
-            for namespace, head in heads.items()
-            if head is not None
-            and head.metadata.get("source") != "input"
-            and all([namespace, place] not in passed for place in (next_superstep(head), head.checkpoint["id"]))
-        }
+        waiting = set[str]()
+        for namespace, head in heads.items():
+            if head is None or head.metadata.get("source") == "input":
+                continue
+            # A node that starts notes its superstep, and a resume notes its checkpoint.
+            if [namespace, next_superstep(head)] not in passed and [namespace, head.checkpoint["id"]] not in passed:
+                waiting.add(namespace)
+        return waiting
 
     async def _claim_answers(self, state: StateSnapshot, command: Command[Any]) -> None:
         """Let the first answer to an interrupt win, and refuse a new answer that no interrupt would get.
@@ -501,19 +554,12 @@ class Invocation:
         """
         pending = [interrupt.id for interrupt in state.interrupts]
         resume = cast("object", command.resume)
-        answers = _answers_by_id(resume, self._shown)
+        answers = _answers_by_id(resume, self._shown_ids)
         digests = {key: self.thread.digest(answer) for key, answer in answers.items()}
-        given = {key: answer.digest for key, answer in (await self._answers()).items()}
-        asked = {key for key, *_ in await self.thread.notes(QUESTION_NOTE)}.intersection(pending)
-        if (state.metadata or {}).get("source") != "update":  # otherwise a plain answer may be for a dropped question
-            given[""] = digests[""] if digests.get("") in given.values() else ""
-        if any(key not in asked and given.get(key) != digest for key, digest in digests.items()):
-            raise GraphRunError(
-                "no interrupt waits for this answer: another run has answered it, or run_graph has not returned it "
-                "since a crash or update_state; resume with None to get the pending questions"
-            )
-        if not (fresh := {key: answers[key] for key in pending if key in answers}):
-            updates = {key.partition(" ")[0] for key, *_ in await self.thread.notes(UPDATE_NOTE)}
+        await self._check_asked(state, digests)
+        fresh = {key: answers[key] for key in pending if key in answers}
+        if not fresh:
+            updates = {key.partition(" ")[0] for key, *_ in await self.thread.notes(UPDATE_NOTE)}  # their digests
             if command.update and self.thread.digest(command.update) not in updates:
                 raise GraphRunError("this answer is a repeat, but its update is new; send the update without an answer")
             await self._repeat(state)
@@ -530,19 +576,39 @@ class Invocation:
             )
         await self._check_first(fresh)
         self._breakpoints = await self._waiting_subgraphs(state)
-        self.stays_paused = bool(self._breakpoints) and fresh.keys() <= (await self._accepted()).keys()
+        if self._breakpoints:  # a repeated answer must not pass them
+            accepted = await self._accepted()
+            self.stays_paused = fresh.keys() <= accepted.keys()
         if command.update and await self._is_applied(state, command, sorted(answers)):
             command = replace(command, update=None)
         invalid = await self.thread.notes(INVALID_NOTE)
         for key, answer in fresh.items():
             # A note cannot be replaced, so each invalid answer moves its interrupt to a new slot.
-            slot = key + "+" * len({slot for slot in invalid if slot.startswith(key)})
+            invalid_slots = {slot for slot in invalid if slot.startswith(key)}
+            slot = key + "+" * len(invalid_slots)
             await self.thread.note(ANSWER_NOTE, slot, [slot, digests[key], answer])
-            self._fresh[slot] = answer
+            self._fresh_answers[slot] = answer
         # LangGraph matches answers to questions by order, so `Tasks.on_question` delivers them instead.
         self._input = replace(command, resume=None) if command.update else None
 
+    async def _check_asked(self, state: StateSnapshot, digests: dict[str, str]) -> None:
+        """Refuse an answer that is neither for a pending question nor a repeat. `digests` are by interrupt id."""
+        earlier = await self._answers()
+        given = {key: answer.digest for key, answer in earlier.items()}
+        noted = {key for key, *_ in await self.thread.notes(QUESTION_NOTE)}
+        asked = noted.intersection(interrupt.id for interrupt in state.interrupts)
+        # A plain answer has the id "", and may repeat any answer. After an edit, it may be for a dropped question.
+        if not _is_edit(state):
+            is_repeat = digests.get("") in given.values()
+            given[""] = digests[""] if is_repeat else ""
+        if any(key not in asked and given.get(key) != digest for key, digest in digests.items()):
+            raise GraphRunError(
+                "no interrupt waits for this answer: another run has answered it, or run_graph has not returned it "
+                "since a crash or update_state; resume with None to get the pending questions"
+            )
+
     async def _check_first(self, answers: dict[str, object]) -> None:
+        """Refuse an answer to an interrupt that already has a different one."""
         given = await self._answers()
         if any(key in given and given[key].digest != self.thread.digest(answer) for key, answer in answers.items()):
             raise GraphRunError("another run has given this interrupt a different answer; repeat that one, or abort")
@@ -550,13 +616,14 @@ class Invocation:
     async def _answers(self) -> dict[str, _Answer]:
         """Return the stored answers by interrupt id, without those that have failed their `response_schema`."""
         invalid = await self.thread.notes(INVALID_NOTE)
-        stored = map(_Answer._make, await self.thread.notes(ANSWER_NOTE))
+        stored = (_Answer(*note) for note in await self.thread.notes(ANSWER_NOTE))
         return {answer.slot.rstrip("+"): answer for answer in stored if answer.slot not in invalid}
 
     async def _accepted(self, *slots: str) -> dict[str, _Answer]:
         """Return the answers in `slots` and those whose call has started a node. Others may have lost their update."""
-        accepted = {*slots, *(slot for (slot,) in await self.thread.notes(ACCEPTED_NOTE))}
-        return {key: answer for key, answer in (await self._answers()).items() if answer.slot in accepted}
+        accepted = {slot for (slot,) in await self.thread.notes(ACCEPTED_NOTE)}.union(slots)
+        answers = await self._answers()
+        return {key: answer for key, answer in answers.items() if answer.slot in accepted}
 
     async def _is_applied(
         self, state: StateSnapshot, command: Command[Any], interrupts: list[str], *, must_wait: bool = False
@@ -566,7 +633,8 @@ class Invocation:
         checkpoint_id = checkpoint_of(state.config)
         run = uuid4().hex
         # Without an answer, nothing ties the command to a checkpoint, and it may have moved the graph past one.
-        key = f"{thread.digest(command.update)} {checkpoint_id if interrupts else ''} {interrupts}"
+        place = checkpoint_id if interrupts else ""
+        key = f"{thread.digest(command.update)} {place} {interrupts}"
         if all(noted != key for noted, *_ in await thread.notes(UPDATE_NOTE)):
             if must_wait:
                 raise GraphRunError(
@@ -574,15 +642,17 @@ class Invocation:
                     "resume with None to get that pause, and send the Command again"
                 )
             await self._edits.check_update(state, command, await self._subgraph_heads(state))
-        others = sum(noted != key for noted, *_ in await thread.notes(UPDATE_NOTE) + await thread.notes(ANSWER_NOTE))
-        await thread.note(UPDATE_NOTE, key, [key, run, checkpoint_id, await self._count_updates(checkpoint_id), others])
-        first, place, before, earlier = next(rest for noted, *rest in await thread.notes(UPDATE_NOTE) if noted == key)
-        if first == run:
+        commands = await thread.notes(UPDATE_NOTE) + await thread.notes(ANSWER_NOTE)
+        other_commands = len([noted for noted, *_ in commands if noted != key])
+        update = _Update(key, run, checkpoint_id, await self._count_updates(checkpoint_id), other_commands)
+        await thread.note(UPDATE_NOTE, key, list(update))
+        first = next(_Update(noted, *rest) for noted, *rest in await thread.notes(UPDATE_NOTE) if noted == key)
+        if first.run == run:
             return False
-        if interrupts or others == earlier:
-            if await self._count_updates(place) > before:
+        if interrupts or other_commands == first.other_commands:
+            if await self._count_updates(first.checkpoint_id) > first.writes_before:
                 return True
-            if place == checkpoint_id:
+            if first.checkpoint_id == checkpoint_id:
                 return False
         raise GraphRunError(
             "the saga already got this update, and has continued since; to apply it again, send it with an answer "
@@ -591,6 +661,11 @@ class Invocation:
 
     async def _count_updates(self, checkpoint_id: str | None) -> int:
         return len(command_writes(await self.thread.get("", checkpoint_id)))
+
+
+def _is_edit(state: StateSnapshot) -> bool:
+    """Whether `update_state` made a state."""
+    return (state.metadata or {}).get("source") == "update"
 
 
 def _copy_input(given: Any) -> object:

@@ -27,13 +27,16 @@ if TYPE_CHECKING:
 
     from amends.langgraph._thread.checkpoints import StartMark, Thread
 
-TURN_NOTE, RELEASE_NOTE = "amends_turn", "amends_release"
-"""Each has a turn and its run. The first adds the time of a renewal, and the second whether the graph was invoked."""
+TURN_NOTE = "amends_turn"
+"""Has a turn, its run, and the time of a renewal."""
+RELEASE_NOTE = "amends_release"
+"""Has a turn, its run, and whether that run invoked the graph."""
 LEASE_S = 10.0
 RENEW_S = 3.0
 POLL_S = 0.05
 POLLS_PER_SAGA_READ = 10
 START = (0, "")
+"""The turn and the run that the checkpoint of the saga's input stands for."""
 
 
 class Turn:
@@ -47,7 +50,10 @@ class Turn:
     """
 
     def __init__(self, thread: Thread) -> None:
-        self.invoked = self.is_start = self.waited = self.overlapped = False
+        self.invoked = False
+        self.is_start = False
+        self.waited = False
+        self.overlapped = False
         self._thread = thread
         self._run = uuid4().hex
         self._claims: dict[Thread | StartMark, tuple[int, str]] = {}
@@ -57,7 +63,8 @@ class Turn:
         """Wait for the lease and hold it. A saga that has ended needs none."""
         renewal = None
         try:
-            if await self._acquire(is_open, time.monotonic() + (math.inf if wait is None else wait.total_seconds())):
+            wait_s = math.inf if wait is None else wait.total_seconds()
+            if await self._acquire(is_open, time.monotonic() + wait_s):
                 renewal = asyncio.create_task(self._renew())
             yield
         finally:
@@ -66,6 +73,7 @@ class Turn:
             await asyncio.shield(self._release())
 
     async def _acquire(self, is_open: Callable[[], Awaitable[bool]], deadline: float) -> bool:
+        """Return True once this run may proceed, or False if the saga has ended."""
         waited_for = set[int]()
         polls = count()
         while True:
@@ -79,7 +87,8 @@ class Turn:
                 self.overlapped = any(invoked and number in waited_for for number, _, invoked in releases)
                 self.is_start = not inputs
                 return True
-            if [turn, holder] in (release[:2] for release in releases) or abs(time.time() - renewed) > LEASE_S:
+            is_released = any(number == turn and run == holder for number, run, _ in releases)
+            if is_released or abs(time.time() - renewed) > LEASE_S:
                 self._claims[place] = (turn + 1, self._run)
                 try:
                     await place.note(TURN_NOTE, str(turn + 1), [*self._claims[place], time.time()])
@@ -88,12 +97,13 @@ class Turn:
                         raise
                     self.is_start = True  # the write of the input decides whether a failing checkpointer ends the saga
                     return True
-            elif (poll := next(polls)) % POLLS_PER_SAGA_READ == 0 and not await is_open():
-                self.overlapped = poll > 0 or bool(self._claims)
-                return False
-            elif time.monotonic() >= deadline:
-                raise WaitTimeoutError("another run_graph call of this saga is still running; call again later")
             else:
+                poll = next(polls)
+                if poll % POLLS_PER_SAGA_READ == 0 and not await is_open():
+                    self.overlapped = poll > 0 or bool(self._claims)
+                    return False
+                if time.monotonic() >= deadline:
+                    raise WaitTimeoutError("another run_graph call of this saga is still running; call again later")
                 self.waited = True
                 waited_for.add(turn)
                 await asyncio.sleep(POLL_S)
@@ -116,5 +126,6 @@ class Turn:
     async def _release(self) -> None:
         """Release the last claims. That has no effect if another run has won their turns."""
         with suppress(Exception):  # the lease then expires
-            for place, claim in (await self._held()).items():
+            held = await self._held()
+            for place, claim in held.items():
                 await place.note(RELEASE_NOTE, self._run, [*claim, self.invoked])

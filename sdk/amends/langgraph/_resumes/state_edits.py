@@ -33,7 +33,7 @@ from amends.langgraph._internals import (
     update_pairs,
     waiting_tasks,
 )
-from amends.langgraph._tasks.records import Record, node_of
+from amends.langgraph._tasks.records import Record, id_of, node_of
 from amends.langgraph._tasks.run_state import CLAIM_NOTE
 from amends.langgraph._thread import GraphRunError
 from amends.langgraph._thread.checkpoints import checkpoint_of
@@ -79,14 +79,17 @@ class Edits:
         started = {node_of(namespace.partition("|")[0]) for namespace in subgraphs}
         for name in {task.name for task in state.tasks if task.result is None}:
             node = graph.nodes[name].bound
-            if not all(is_current_tool_call(node, send, values) for send in sends(checkpoint) if send.node == name):
+            node_sends = (send for send in sends(checkpoint) if send.node == name)
+            if not all(is_current_tool_call(node, send, values) for send in node_sends):
                 raise GraphRunError(
                     f"{name} has its input from a Send, and would ignore this update; "
                     "put the value in the answer, or call update_state and resume with None"
                 )
-            if name in started and isinstance(node, Pregel) and (own := keys & set(cast("Any", node).channels)):
+            if name not in started or not isinstance(node, Pregel):
+                continue
+            if shared := keys & set(cast("Any", node).channels):
                 raise GraphRunError(
-                    f"the paused subgraph {name} has its own copy of {_names(own)}, and would ignore this update; "
+                    f"the paused subgraph {name} has its own copy of {_names(shared)}, and would ignore this update; "
                     "put the value in the answer, or call update_state on the subgraph's config"
                 )
 
@@ -95,71 +98,88 @@ class Edits:
         lineage = await self._thread.edits(namespace)
         if len(lineage) == 1:
             return
+        edited = lineage[-1]
         path = "|".join(node_of(part) for part in namespace.split("|") if not part.isdigit())
-        graph: Any = dict(cast("Any", self._graph).get_subgraphs(recurse=True)).get(path, self._graph)
-        if unknown := routed_nodes(key for _, key, _ in lineage[1].pending_writes or ()) - set(graph.nodes):
+        subgraphs = dict(cast("Any", self._graph).get_subgraphs(recurse=True))
+        graph: Any = subgraphs.get(path, self._graph)
+        # The writes of the latest edit are stored with its parent.
+        targets = routed_nodes(channel for _, channel, _ in lineage[1].pending_writes or ())
+        if unknown := targets - set(graph.nodes):
             raise GraphRunError(f"the graph has no node {_names(unknown)}; call update_state with another goto")
         states = [await self._graph.aget_state(saved.config) for saved in lineage]
         if lost := await self._lost_tasks(graph, lineage, states):
-            remedy = (
-                f"repeat the edit on checkpoint {lineage[-1].checkpoint['id']} with Command(update=..., goto=...) as "
-                "its values, to schedule these nodes again, or abort the saga"
-                if hasattr(graph, "builder")
-                else "an edit ends an @entrypoint, so abort the saga, and pass new values in an answer"
-            )
+            if hasattr(graph, "builder"):
+                remedy = (
+                    f"repeat the edit on checkpoint {edited.checkpoint['id']} with Command(update=..., goto=...) as "
+                    "its values, to schedule these nodes again, or abort the saga"
+                )
+            else:
+                remedy = "an edit ends an @entrypoint, so abort the saga, and pass new values in an answer"
             raise GraphRunError(
                 f"the graph was waiting for {_names(lost)}, whose task or result update_state has dropped; {remedy}"
             )
         if not namespace:
             self._check_updates(lineage)
         nodes = {task.name for task in states[0].tasks}
-        await self._check_restarts(namespace, lineage[-1], nodes)
-        before = (not namespace and self._before) or graph.interrupt_before_nodes
-        if any(before == "*" or node in before for node in nodes - {task.name for task in states[-1].tasks}):
+        await self._check_restarts(namespace, edited, nodes)
+        before = self._before if self._before and not namespace else graph.interrupt_before_nodes
+        new_nodes = nodes - {task.name for task in states[-1].tasks}
+        if any(before == "*" or node in before for node in new_nodes):
             self.breakpoint = max(self.breakpoint, lineage[0].checkpoint["id"])
 
     async def _lost_tasks(self, graph: Any, lineage: list[CheckpointTuple], states: list[StateSnapshot]) -> set[str]:
-        """Return the nodes that have lost a task or its result, unless an edit stands in for them or reroutes them."""
+        """Return the nodes that have lost a task or its result, unless an edit stands in for them or reroutes them.
+
+        `lineage` and its `states` start with the latest edit, and end with the checkpoint from before the edits.
+        """
+        edited = lineage[-1]
         # `as_node=name` stores a result for a task that has not run, unless it forks or writes nothing. It also gives
         # a node an empty first entry in `versions_seen`, which `as_node=END` does only for a `Send`.
-        seen, seen_before = (saved.checkpoint["versions_seen"] for saved in (lineage[0], lineage[-1]))
+        seen = lineage[0].checkpoint["versions_seen"]
+        seen_before = edited.checkpoint["versions_seen"]
         named = {node for node in seen if not seen[node] and node not in seen_before}
         records = [Record(*note) for note in await self._thread.notes(CLAIM_NOTE)]
-        ran = {record.task.rpartition(":")[2] for record in records if not record.failed}
+        succeeded_ids = {id_of(record.task) for record in records if not record.failed}
         waiting = Counter[str]()
         replaced = Counter[str]()
         for checkpoint, state in zip(lineage[1:], states[1:], strict=True):
-            before = [task for task in state.tasks if task.id not in empty_tasks(checkpoint)]
-            waiting |= Counter(task.name for task in before)
-            replaced |= Counter(task.name for task in before if task.result is not None and task.id not in ran)
+            tasks = [task for task in state.tasks if task.id not in empty_tasks(checkpoint)]
+            waiting |= Counter(task.name for task in tasks)
+            replaced |= Counter(task.name for task in tasks if task.result is not None and task.id not in succeeded_ids)
             named -= sent_nodes(checkpoint)
-        default = last_node(lineage[-1])  # an edit without `as_node` is not meant to stand in for a node
-        kept = [node for node in (replaced | Counter(named)).elements() if default not in (node, None)]
-        lost = set(waiting - Counter([*kept, *(task.name for task in states[0].tasks)]))
-        if not lost or any(map(waiting_tasks, lineage)):
+        default = last_node(edited)  # an edit without `as_node` is not meant to stand in for a node
+        as_nodes = replaced | Counter(named)
+        stood_in_for = [node for node in as_nodes.elements() if default not in (node, None)]
+        still_waiting = [task.name for task in states[0].tasks]
+        lost = set(waiting - Counter(stood_in_for + still_waiting))
+        if not lost or any(waiting_tasks(saved) for saved in lineage):
             return lost
         # No question is pending. An edit as the last node runs its conditional edge again, but not its `goto`.
-        if lineage[-1].parent_config and not named and all(map(has_edit_of_other_node, lineage[1:])):
-            gotos = {record.task.rpartition(":")[2] for record in records if record.has_goto}
-            last = (await self._graph.aget_state(lineage[-1].parent_config)).tasks
-            if last and all(task.name == default and task.id not in gotos for task in last):
-                return set() if hasattr(graph, "builder") and graph.builder.branches.get(default) else lost
-        return lost - set(kept)
+        if edited.parent_config and not named and all(has_edit_of_other_node(saved) for saved in lineage[1:]):
+            goto_ids = {id_of(record.task) for record in records if record.has_goto}
+            previous = await self._graph.aget_state(edited.parent_config)
+            if previous.tasks and all(task.name == default and task.id not in goto_ids for task in previous.tasks):
+                has_conditional_edge = hasattr(graph, "builder") and graph.builder.branches.get(default)
+                return set() if has_conditional_edge else lost
+        return lost - set(stood_in_for)
 
     def _check_updates(self, lineage: list[CheckpointTuple]) -> None:
         """Refuse an edit that has dropped the `update` of a `Command`, unless an edit has written it again."""
         channels = cast("Any", self._graph).channels
-        later = set[object]()
+        rewritten = set[tuple[str, str | None]]()
         lost = set[str]()
-        digest = self._thread.digest
         for checkpoint in lineage[1:]:
-            writes = [
-                (task == COMMAND_TASK, key, isinstance(channels[key], LastValue) or digest(_without_ids(value)))
-                for task, key, value in checkpoint.pending_writes or ()
-                if key in self._graph.stream_channels_list
-            ]
-            later |= {(key, value) for is_command, key, value in writes if not is_command}
-            lost |= {key for _, key, value in writes if (key, value) not in later}
+            commanded = set[tuple[str, str | None]]()
+            for task, key, value in checkpoint.pending_writes or ():
+                if key not in self._graph.stream_channels_list:
+                    continue
+                # Any later write replaces a key without a reducer. With a reducer, it must have the same value.
+                digest = None if isinstance(channels[key], LastValue) else self._thread.digest(_without_ids(value))
+                if task == COMMAND_TASK:
+                    commanded.add((key, digest))
+                else:
+                    rewritten.add((key, digest))
+            lost |= {key for key, _ in commanded - rewritten}
         if lost:
             raise GraphRunError(
                 f"update_state has dropped the update of {_names(lost)} that a Command made at this pause; "
@@ -168,7 +188,8 @@ class Edits:
 
     async def _check_restarts(self, namespace: str, edited: CheckpointTuple, nodes: set[str]) -> None:
         """Refuse an edit that restarts a subgraph with `checkpointer=True`. Its reducers would count twice."""
-        for name, head in (await self._thread.heads(self._saga_id)).items():
+        heads = await self._thread.heads(self._saga_id)
+        for name, head in heads.items():
             is_inside = head.metadata.get("parents", {}).get(namespace) == edited.checkpoint["id"]
             if is_inside and ":" not in name and nodes.intersection(name.split("|")):
                 raise GraphRunError(

@@ -29,8 +29,10 @@ class ToolCall(NamedTuple):
 
 def are_parallel(first: list[Position], second: list[Position]) -> bool:
     """Whether two paths from the root graph part within one superstep."""
-    partings = ((one, other) for one, other in zip(first, second, strict=False) if one != other)
-    return next((one[:2] == other[:2] for one, other in partings), False)
+    for position, other in zip(first, second, strict=False):
+        if position != other:
+            return position.checkpoint_id == other.checkpoint_id and position.superstep == other.superstep
+    return False
 
 
 @dataclass(slots=True, eq=False)
@@ -102,16 +104,19 @@ class Attempt:
 
     def key(self, digest: str) -> str:
         """Name the next question or read with this digest. A restarted task gets the same names."""
-        return f"{self.place} {digest} {next(self.counters.setdefault(digest, count()))}"
+        counter = self.counters.setdefault(digest, count())
+        return f"{self.place} {digest} {next(counter)}"
 
     def subgraph_number(self, namespace: str) -> int:
         """Return a subgraph's number among those that this attempt has invoked."""
-        return (int(last) if (last := namespace.rpartition("|")[2]).isdigit() else 0) - self.subgraphs_before
+        last_part = namespace.rpartition("|")[2]
+        number_in_task = int(last_part) if last_part.isdigit() else 0  # the first subgraph's namespace has no number
+        return number_in_task - self.subgraphs_before
 
     def retried_by(self, task: str) -> list[Attempt]:
         """Return the earlier calls of a `@task` with the same arguments, whose errors the attempt has caught."""
-        same = (child for child in self.children.copy().values() if child.arguments == self.calls[task])
-        return [other for other in same if node_of(other.task) == node_of(task) and other.is_caught]
+        same_arguments = (child for child in self.children.copy().values() if child.arguments == self.calls[task])
+        return [child for child in same_arguments if node_of(child.task) == node_of(task) and child.is_caught]
 
     def nodes(self, run_id: UUID | None) -> list[Attempt]:
         """Return the tasks of the subgraph that has this run id."""
@@ -120,4 +125,6 @@ class Attempt:
     @property
     def nesting(self) -> list[Attempt]:
         """The attempts from the root graph down to this one."""
-        return [*(self.parent.nesting if self.parent else ()), self]
+        if self.parent is None:
+            return [self]
+        return [*self.parent.nesting, self]

@@ -52,7 +52,8 @@ class Tasks(GraphCallbackHandler):
     run_inline = raise_error = True
 
     def __init__(self, thread: Thread, check_running: Callable[[], object]) -> None:
-        self.started = self.at_breakpoint = False
+        self.started = False
+        self.at_breakpoint = False
         self.breakpoints = set[str]()
         self.subgraph_nodes = set[str]()
         self.loop = asyncio.get_running_loop()
@@ -93,19 +94,7 @@ class Tasks(GraphCallbackHandler):
         digest = None
         if task is not None and (attempt is None or attempt.task != task):  # otherwise it is a runnable in the node
             attempt = Attempt(task, metadata["langgraph_step"], run_id, parent, self._callers.get(task, attempt))
-            if attempt.parent is not None and not attempt.graph:  # a root graph has none of the `hooks`
-                raise self.state.refuse(attempt.parent, reasons.SEPARATE)
-            attempt.place = _internals.slot_of(metadata)
-            attempt.subgraphs_before = self._subgraphs.skip_failed_calls(task, call, _internals.SUBGRAPH_COUNTER)
-            self._subgraphs.skip_failed_calls(task, call, _internals.CALL_COUNTER)
-            if attempt.parent is not None and _internals.is_call(metadata):
-                attempt.arguments = attempt.parent.calls.setdefault(task, "")
-            if attempt.parent is not None:
-                number = attempt.parent.subgraph_number(attempt.graph) if attempt.arguments is None else ""
-                attempt.place = f"{attempt.parent.place}|{number} {attempt.place}"
-            self._protect_state(attempt, call.get("config") or {})
-            self._retry_inputs.keep(run_id, task, inputs)
-            self._begin(attempt)
+            self._start_task(attempt, inputs, metadata, call)
         elif isinstance(inputs, Command) and inputs.resume is not None and not _internals.is_by_id(inputs.resume):
             self._plain_runs.add(run_id)
         elif attempt is not None and not isinstance(inputs, Command | None):  # it may be a subgraph
@@ -119,6 +108,24 @@ class Tasks(GraphCallbackHandler):
             job = id(call.get("self")), details.get("name"), digest
             self.state.tree.start(run_id, job, details, _internals.current_run_id(), call.get("self"))
             self._keep_retry_input(run_id, parent, cast("object", inputs))
+
+    def _start_task(self, attempt: Attempt, inputs: Any, metadata: Mapping[str, Any], call: Mapping[str, Any]) -> None:
+        """Complete a new attempt and begin it. `call` is the result of `starting_call`."""
+        task = attempt.task
+        caller = attempt.parent
+        if caller is not None and not attempt.graph:  # a root graph has none of the `hooks`
+            raise self.state.refuse(caller, reasons.SEPARATE)
+        attempt.place = _internals.slot_of(metadata)
+        attempt.subgraphs_before = self._subgraphs.skip_failed_calls(task, call, _internals.SUBGRAPH_COUNTER)
+        self._subgraphs.skip_failed_calls(task, call, _internals.CALL_COUNTER)
+        if caller is not None:
+            if _internals.is_call(metadata):
+                attempt.arguments = caller.calls.setdefault(task, "")
+            number = caller.subgraph_number(attempt.graph) if attempt.arguments is None else ""
+            attempt.place = f"{caller.place}|{number} {attempt.place}"
+        self._protect_state(attempt, call.get("config") or {})
+        self._retry_inputs.keep(attempt.run_id, task, inputs)
+        self._begin(attempt)
 
     def on_tool_start(self, serialized: Any, input_str: str, *, run_id: UUID, **details: Any) -> None:
         parent = self._parent(details)
@@ -137,10 +144,12 @@ class Tasks(GraphCallbackHandler):
 
     def on_question(self, question: object) -> object:
         """Return the answer for an `interrupt()`, or note that it is about to raise."""
-        if (attempt := self.state.attempts.get(run_id := _internals.current_run_id())) is None:
+        run_id = _internals.current_run_id()
+        if (attempt := self.state.attempts.get(run_id)) is None:
             raise self.state.errors.setdefault("", GraphRunError(reasons.DETACHED.format("interrupt()")))
         self.state.check_not_asked()
-        key = attempt.key(self.state.digest([question, self.state.tool_calls.get(run_id, ToolCall()).digest]))
+        tool_call = self.state.tool_calls.get(run_id, ToolCall())
+        key = attempt.key(self.state.digest([question, tool_call.digest]))
         position = next(attempt.positions)
         self._subgraphs.use_inputs(attempt)
         if (answer := self.state.questions.deliver(key)) is not None:
@@ -153,16 +162,19 @@ class Tasks(GraphCallbackHandler):
 
     def on_call(self, task: str, arguments: object) -> None:
         """Note a `@task` call. LangGraph reports no start if it has the result from before a restart."""
-        if (caller := self.state.attempts.get(_internals.current_run_id())) is not None:
-            self._callers[task] = caller
-            caller.sources[task] = _internals.current_run_id()
-            caller.calls[task] = digest = self.state.digest(arguments)
-            for failed in caller.retried_by(task):
-                self.state.tree.replace(failed.run_id)
-                caller.sources[failed.task] = failed.run_id
-            replayed = {record.arguments for record in self.state.records.last(task) if not record.failed}
-            if replayed - {digest} and self.state.has_note(USED_NOTE, caller.task, task):
-                self.state.refuse(caller, reasons.CHANGED_INPUT)
+        run_id = _internals.current_run_id()
+        if (caller := self.state.attempts.get(run_id)) is None:
+            return
+        self._callers[task] = caller
+        caller.sources[task] = run_id
+        digest = self.state.digest(arguments)
+        caller.calls[task] = digest
+        for failed in caller.retried_by(task):
+            self.state.tree.replace(failed.run_id)
+            caller.sources[failed.task] = failed.run_id
+        replayed = {record.arguments for record in self.state.records.last(task) if not record.failed}
+        if replayed - {digest} and self.state.has_note(USED_NOTE, caller.task, task):
+            self.state.refuse(caller, reasons.CHANGED_INPUT)
 
     def on_interrupt(self, event: GraphInterruptEvent) -> None:
         if (attempt := self.state.attempts.get(event.run_id)) is not None:  # only a root graph reports this event
@@ -172,7 +184,8 @@ class Tasks(GraphCallbackHandler):
     def on_resume(self, event: GraphResumeEvent) -> None:
         if (attempt := self.state.attempts.get(event.run_id)) is None:
             return
-        self._subgraphs.use_namespace(attempt, namespace := "|".join(event.checkpoint_ns))
+        namespace = "|".join(event.checkpoint_ns)
+        self._subgraphs.use_namespace(attempt, namespace)
         attempt.resumed.append((namespace, event.checkpoint_id))
         attempt.sources[namespace] = event.run_id
         if event.run_id in self._plain_runs:  # its answer replaces a stored one
@@ -185,14 +198,16 @@ class Tasks(GraphCallbackHandler):
         self.state.note(PASSED_NOTE, namespace, event.checkpoint_id)  # no node may follow
 
     def on_chain_end(self, outputs: Any, *, run_id: UUID, **details: Any) -> None:
-        if (attempt := self.state.attempts.get(run_id)) and attempt.run_id in (run_id, details.get("parent_run_id")):
+        attempt = self.state.attempts.get(run_id)
+        if attempt and attempt.run_id in (run_id, details.get("parent_run_id")):
             attempt.routes |= _routes(outputs)  # the node's result, or that of its conditional edge
             attempt.has_goto = bool(_routes(outputs))  # the node's result comes last
             if _internals.is_out_of_steps(outputs):
                 self.state.refuse(attempt, reasons.OUT_OF_STEPS)
             if attempt.run_id == run_id and (held := self.state.questions.held(*attempt.prefixes)):
                 # The task has restarted for another task's answer, and has not asked again.
-                self.on_chain_error(error := GraphInterrupt(held), run_id=run_id)
+                error = GraphInterrupt(held)
+                self.on_chain_error(error, run_id=run_id)
                 raise error
         self._end(run_id, None)
 
@@ -218,7 +233,8 @@ class Tasks(GraphCallbackHandler):
         attempt = self.state.attempts.get(_internals.current_run_id())
         token = uuid4().hex
         unfinished = attempt.unfinished if attempt else {}
-        unfinished[token] = reasons.NOT_AWAITED.format(call, node_of(attempt.task if attempt else ""))
+        node = node_of(attempt.task) if attempt else ""
+        unfinished[token] = reasons.NOT_AWAITED.format(call, node)
         return lambda: unfinished.pop(token)
 
     async def wait_for_checkpoint(self, run_id: UUID) -> None:
@@ -232,8 +248,9 @@ class Tasks(GraphCallbackHandler):
         if address.get(_internals.DURABILITY_KEY) == "exit" and self.state.writes.has_checkpointer(attempt.graph):
             raise self.state.refuse(attempt.nesting[0], reasons.UNSTORED)
         parents = dict(address.get(_internals.CHECKPOINT_MAP_KEY, {}))
-        if (own := parents.pop(attempt.graph, "")) not in parents.values():
-            attempt.checkpoint_id = own
+        checkpoint_id = parents.pop(attempt.graph, "")
+        if checkpoint_id not in parents.values():
+            attempt.checkpoint_id = checkpoint_id
         if address and attempt.arguments is not None:
             _internals.map_writes(config, copied)  # a sync subgraph calls the checkpointer only in a background thread
 
@@ -257,7 +274,8 @@ class Tasks(GraphCallbackHandler):
     def _parent(self, details: dict[str, Any]) -> UUID | None:
         """Return the run that starts a runnable. The event names none if the config has replaced the callbacks."""
         parent = self.state.tree.parent(details.get("parent_run_id"), _internals.current_run_id())
-        return parent if parent in self.state.attempts or parent == self._root else _internals.current_run_id()
+        is_followed = parent in self.state.attempts or parent == self._root
+        return parent if is_followed else _internals.current_run_id()
 
     def _interrupted(self, attempt: Attempt) -> None:
         for level in attempt.nesting:
@@ -276,20 +294,26 @@ class Tasks(GraphCallbackHandler):
         # LangGraph restarts a node that was paused or cancelled. It restarts a `@task` only with its caller.
         restarts = isinstance(error, GraphInterrupt | GraphDrained) or not isinstance(error, Exception | None)
         if attempt.arguments is not None or not restarts:
-            del self.state.attempts[run_id]
-            if error is not None:
-                attempt.error = error
-                attempt.frames = len(_internals.user_frames(error))
-                attempt.routes |= _routes(cast("Any", error).args) if isinstance(error, ParentCommand) else set()
-                if self.state.questions.held(*attempt.prefixes):
-                    attempt.unfinished.setdefault(attempt.task, reasons.VANISHED.format(node_of(attempt.task)))
-                if attempt.tools:
-                    attempt.unfinished.setdefault(attempt.task, reasons.CUT_OFF.format(node_of(attempt.task)))
-            elif attempt.subgraphs:
-                attempt.unfinished.setdefault(attempt.task, reasons.UNREAD.format(node_of(attempt.task)))
-            self._check_mutations(attempt, run_id, error)
-            self.steps.ended.append(attempt)
-            self._store_from_thread()
+            self._end_attempt(attempt, error)
+
+    def _end_attempt(self, attempt: Attempt, error: BaseException | None) -> None:
+        """Note the work that an attempt leaves unfinished, and queue its record."""
+        del self.state.attempts[attempt.run_id]
+        node = node_of(attempt.task)
+        if error is not None:
+            attempt.error = error
+            attempt.frames = len(_internals.user_frames(error))
+            if isinstance(error, ParentCommand):
+                attempt.routes |= _routes(cast("Any", error).args)
+            if self.state.questions.held(*attempt.prefixes):
+                attempt.unfinished.setdefault(attempt.task, reasons.VANISHED.format(node))
+            if attempt.tools:
+                attempt.unfinished.setdefault(attempt.task, reasons.CUT_OFF.format(node))
+        elif attempt.subgraphs:
+            attempt.unfinished.setdefault(attempt.task, reasons.UNREAD.format(node))
+        self._check_mutations(attempt, attempt.run_id, error)
+        self.steps.ended.append(attempt)
+        self._store_from_thread()
 
     def _keep_retry_input(self, run_id: UUID, parent: UUID | None, state: object) -> None:
         if self.state.tree.retries(parent):  # in a batch, one parent's tries can have different inputs
@@ -316,7 +340,8 @@ class _Store(BaseCallbackHandler):
         self._tasks = tasks
 
     async def on_chain_start(self, serialized: Any, inputs: Any, **details: Any) -> None:
-        if is_async := asyncio.get_running_loop() is self._tasks.loop:
+        is_async = asyncio.get_running_loop() is self._tasks.loop
+        if is_async:
             self._tasks.on_chain_start(serialized, inputs, **details)
         await self._tasks.wait_for_checkpoint(details["run_id"])
         if is_async:
@@ -337,10 +362,13 @@ def _routes(result: object) -> set[str]:
     """Return the nodes that the `Command` and `Send` objects in a result name."""
     items = cast("list[object]", result if isinstance(result, list | tuple) else [result])
     nodes = {item.node for item in items if isinstance(item, Send)}
-    for goto in (cast("Any", item).goto for item in items if isinstance(item, Command)):
+    gotos = (cast("Any", item).goto for item in items if isinstance(item, Command))
+    for goto in gotos:
         is_many = isinstance(goto, Collection) and not isinstance(goto, str)  # an iterator is left to LangGraph
         targets = cast("list[object]", goto if is_many else [goto])
-        nodes |= {
-            target.node if isinstance(target, Send) else target for target in targets if isinstance(target, Send | str)
-        }
+        for target in targets:
+            if isinstance(target, Send):
+                nodes.add(target.node)
+            elif isinstance(target, str):
+                nodes.add(target)
     return nodes

@@ -59,13 +59,13 @@ class Questions:
         self._fresh = fresh
         pending = {interrupt.id: interrupt for interrupt in held}
         self._delivered = {key for (key,) in await thread.notes(DELIVERED_NOTE)}
-        for asked, task, key, number, *first in await thread.notes(QUESTION_NOTE):
+        for asked_id, task, key, number, *first in await thread.notes(QUESTION_NOTE):
             self._first[key] = FirstAsked(*first)
             self._numbers.setdefault(task, {})[key] = number
-            if asked in answers:
-                self._answers[key] = answers[asked]
-            elif asked in pending:
-                self._held[key] = pending[asked]
+            if asked_id in answers:
+                self._answers[key] = answers[asked_id]
+            elif asked_id in pending:
+                self._held[key] = pending[asked_id]
 
     def held(self, *prefixes: str) -> list[Interrupt]:
         """Return the questions that must stay pending, among the keys with a prefix."""
@@ -89,7 +89,8 @@ class Questions:
         """Return a question's number in its task. Each has its own, so that an interrupt id names one question."""
         with self._lock:
             numbers = self._numbers.setdefault(task, {})
-            number = numbers.setdefault(key, max(numbers.values(), default=-1) + 1)
+            next_number = max(numbers.values(), default=-1) + 1
+            number = numbers.setdefault(key, next_number)
             first = self._first.setdefault(key, FirstAsked(len(self._first), position))
         self._note(QUESTION_NOTE, interrupt_id(task, number), task, key, number, *first)
         return number
@@ -97,8 +98,9 @@ class Questions:
     def unused(self, *prefixes: str) -> list[object]:
         """Return the answers that no question has got and no other answer replaces, among the keys with a prefix."""
         delivered = {key for key in self._answers.keys() & self._delivered.copy() if key.startswith(prefixes)}
-        keys = (key for key in self._answers if key.startswith(prefixes) and key not in delivered)
-        return [self._answers[key] for key in keys if not any(self._replaces(answered, key) for answered in delivered)]
+        undelivered = (key for key in self._answers if key.startswith(prefixes) and key not in delivered)
+        unused = (key for key in undelivered if not any(self._replaces(other, key) for other in delivered))
+        return [self._answers[key] for key in unused]
 
     def _replaces(self, key: str, other: str) -> bool:
         """Whether the answer to a question also settles another version of it, or a repeat of it in a retry."""
@@ -106,7 +108,7 @@ class Questions:
         other_place, other_digest, _ = other.rsplit(" ", 2)
         first = self._first[key]
         other_first = self._first[other]
-        is_version = (place, first.position) == (other_place, other_first.position)
+        is_version = place == other_place and first.position == other_first.position
         if is_version and first.order > other_first.order:
             return True
         return (is_version or digest == other_digest) and self._answers[key] == self._answers[other]

@@ -54,6 +54,14 @@ class Record(NamedTuple):
     unfinished: list[str]
     has_goto: bool
 
+    @property
+    def root_superstep(self) -> int:
+        return self.supersteps[0]
+
+    @property
+    def superstep(self) -> int:
+        return self.supersteps[1]
+
 
 class Records:
     """The records of all runs of one saga."""
@@ -66,7 +74,8 @@ class Records:
         self._may_be_unfinished: dict[str, None] = {}
 
     def add(self, record: Record) -> None:
-        if record not in (known := self._records.setdefault(record.task, [])):
+        known = self._records.setdefault(record.task, [])
+        if record not in known:
             self._steps.update(record.steps)
             self._taken.update(record.children.items())
             known.append(record)
@@ -75,9 +84,13 @@ class Records:
 
     def ran_after(self, namespace: str, superstep: int) -> dict[str, str]:
         """Return the names of a subgraph's nodes that have ended in this superstep or a later one, by task id."""
-        records = (record for records in self._records.copy().values() for record in records)
-        later = (record.task.rpartition("|") for record in records if record.supersteps[1] >= superstep)
-        return {task.partition(":")[2]: node_of(task) for graph, _, task in later if graph == namespace}
+        nodes: dict[str, str] = {}
+        for task, records in self._records.copy().items():
+            graph, _, name = task.rpartition("|")
+            if graph == namespace and any(record.superstep >= superstep for record in records):
+                node, _, task_id = name.partition(":")
+                nodes[task_id] = node
+        return nodes
 
     def last(self, task: str) -> list[Record]:
         """Return the record of a task's last attempt. Concurrent runs may each have one."""
@@ -86,22 +99,29 @@ class Records:
 
     def unfinished(self, before: float) -> Iterator[str]:
         """Yield the reasons in the records that no other has taken over, up to a superstep of the root graph."""
-        for record in (inner for task in self._may_be_unfinished.copy() for inner in self.last(task)):
-            is_taken = (record.task, record.number) in self._taken
-            if record.arguments is None and record.supersteps[0] < before and not is_taken:
-                yield from self.reasons(record)
+        for task in self._may_be_unfinished.copy():
+            for record in self.last(task):
+                is_taken = (record.task, record.number) in self._taken
+                if record.arguments is None and record.root_superstep < before and not is_taken:
+                    yield from self.reasons(record)
 
     def reasons(self, record: Record) -> Iterator[str]:
+        """Yield why the graph must not continue from an attempt, or from one of its `@task` calls."""
         yield from record.unfinished
-        yield from (FAILED.format(node_of(task)) for task in record.calls if not self.last(task))
-        for call in (inner for task in record.calls for inner in self.last(task)):
-            yield from self.reasons(call)
-            if call.failed and call.task not in record.caught:
-                yield FAILED.format(node_of(call.task))
+        for task in record.calls:
+            if not self.last(task):
+                yield FAILED.format(node_of(task))
+        for task in record.calls:
+            for call in self.last(task):
+                yield from self.reasons(call)
+                if call.failed and call.task not in record.caught:
+                    yield FAILED.format(node_of(call.task))
 
     def finished_with(self, step: str) -> set[str]:
         """Return the tasks that have succeeded and claim a step."""
-        tasks = self._records.copy() if step in self._steps else ()
+        if step not in self._steps:
+            return set()
+        tasks = self._records.copy()
         return {task for task in tasks if step in self.claimed_by(task) and not self.last(task)[0].failed}
 
     def finished_calls(self, calls: dict[str, str], step: str) -> set[str]:
@@ -110,9 +130,14 @@ class Records:
         return {task for task in claiming if not self.last(task)[0].failed}
 
     def claims(self, record: Record) -> set[str]:
-        return set(record.steps).union(*(self.claimed_by(*call) for call in record.calls.items()))
+        """Return the steps of an attempt and of its `@task` calls."""
+        steps = set(record.steps)
+        for task, arguments in record.calls.items():
+            steps |= self.claimed_by(task, arguments)
+        return steps
 
     def claimed_by(self, task: str, arguments: str | None = None) -> set[str]:
+        """Return the steps that all last attempts of a task claim. One with other arguments claims none."""
         claims = [self.claims(record) if record.arguments == arguments else set[str]() for record in self.last(task)]
         return claims[0].intersection(*claims) if claims else set()
 
@@ -120,3 +145,8 @@ class Records:
 def node_of(task: str) -> str:
     """Return the name of the node or function in a task's namespace."""
     return task.rpartition("|")[2].partition(":")[0]
+
+
+def id_of(task: str) -> str:
+    """Return LangGraph's task id, with which a task's namespace ends."""
+    return task.rpartition(":")[2]

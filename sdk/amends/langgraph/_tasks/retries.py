@@ -38,7 +38,8 @@ class RetryInputs:
         job, state, before = self._tries.pop(run_id, (None, None, None))
         if before is None or (error is None and job not in self._mutated):
             return False
-        keys = {key for key, _ in self._thread.checksums(effective_input(state, None)).items() ^ before.items()}
+        after = self._thread.checksums(effective_input(state, None))
+        keys = {key for key, _ in after.items() ^ before.items()}
         repeated = keys & self._mutated.setdefault(job, set())
         self._mutated[job] |= keys
         return bool(repeated)
@@ -82,15 +83,18 @@ class Runs:
             self._fallbacks.add(run_id)
         elif isinstance(runnable, RunnableRetry):
             self._retries.add(run_id)
-        is_retry = parent in self._fallbacks or any(tag.startswith(RETRY_TAG) for tag in details.get("tags") or ())
+        tags = details.get("tags") or ()
+        is_retry = parent in self._fallbacks or any(tag.startswith(RETRY_TAG) for tag in tags)
         siblings = self._children.setdefault(parent, {})
-        for error in map(self.failed.get, siblings.copy()):
+        for sibling in siblings.copy():
+            error = self.failed.get(sibling)
             if is_retry and isinstance(error, GraphInterrupt):
                 raise error
         # A batch continues with an input that has failed only to retry it or to fall back.
         replaces_all = is_retry or current not in (parent, None)
-        failed = ((sibling, its) for sibling, its in siblings.copy().items() if sibling in self.failed)
-        self._replaced.update([sibling for sibling, its in failed if replaces_all or its == job])
+        for sibling, sibling_job in siblings.copy().items():
+            if sibling in self.failed and (replaces_all or sibling_job == job):
+                self._replaced.add(sibling)
         siblings[run_id] = job
 
     def retries(self, run_id: UUID | None) -> bool:

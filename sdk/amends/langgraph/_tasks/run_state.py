@@ -57,12 +57,15 @@ class RunState:
         self._by_kind: dict[str, dict[tuple[object, ...], None]] = {}
         self._unstored = deque[tuple[str, tuple[object, ...]]]()
 
-    def enter(self, run_id: UUID, parent: UUID | None, attempt: Attempt | None, own: ToolCall | None = None) -> None:
-        """Add a run to its attempt. It belongs to its parent's tool call, unless it has its `own`."""
+    def enter(
+        self, run_id: UUID, parent: UUID | None, attempt: Attempt | None, tool_call: ToolCall | None = None
+    ) -> None:
+        """Add a run to its attempt. Without a `tool_call`, it belongs to that of its parent."""
         if attempt is not None:
             self.attempts[run_id] = attempt
             self.tree.add(run_id, parent)
-            if (tool_call := own or self.tool_calls.get(parent)) and attempt.run_id != run_id:
+            tool_call = tool_call or self.tool_calls.get(parent)
+            if tool_call and attempt.run_id != run_id:
                 self.tool_calls[run_id] = tool_call
 
     def refuse(self, attempt: Attempt, reason: str) -> GraphRunError:

@@ -34,12 +34,12 @@ class StepClaims:
         self._tree = state.tree
         self._records = state.records
         self.lost = set[str]()
-        self._unsent = set[str]()
+        self._unsent = set[str]()  # the steps that earlier runs noted, and that have had no effect
         self.ended: list[Attempt] = []
-        self._holders: dict[str, set[UUID | None]] = {}
-        self._paths: dict[str, list[Position]] = {}
-        self._requesters: dict[str, set[str]] = {}
-        self._first_reads: dict[str, str] = {}
+        self._holders: dict[str, set[UUID | None]] = {}  # by step, the run that last got its result, with its ancestors
+        self._paths: dict[str, list[Position]] = {}  # by step, where this run last requested it
+        self._requesters: dict[str, set[str]] = {}  # by step, the tasks that must claim it
+        self._first_reads: dict[str, str] = {}  # by read-only step, the key of its first call
         self._has_ended = False
 
     async def recall(self, effects: set[str]) -> None:
@@ -47,24 +47,26 @@ class StepClaims:
         await self._state.recall_notes()
         self._first_reads = dict(await self._thread.notes(READ_NOTE))
         self._has_ended = bool(await self._thread.notes(COMMIT_NOTE))  # a stored note may have no end mark
-        for step, path in await self._read():
+        for step, places in await self._read():
             self.lost.discard(step)
             if step in effects:
-                self._requesters.setdefault(step, set()).update(path.values())
+                self._requesters.setdefault(step, set()).update(places.values())
             else:
                 self._unsent.add(step)
 
     def call_key(self, label: str) -> str:
         """Name the current task's next call with this label. A restarted task gets the same names."""
-        attempt = self._state.attempts.get(run_id := current_run_id())
+        run_id = current_run_id()
+        attempt = self._state.attempts.get(run_id)
         tool_call = self._state.tool_calls.get(run_id, ToolCall())
         return attempt.key(f"{label} {tool_call.digest}") if attempt else uuid4().hex
 
     def name_step(self, step: str, key: str | None = None) -> str:
         """Return the name for a call. It gets a suffix if another call was rejected, so that the step runs again."""
         rejected = self._state.noted(REJECTED_NOTE)
+        rejected_names = {rejected_name for rejected_name, _ in rejected}
         name = step
-        while (name, key) not in rejected and any(rejected_name == name for rejected_name, _ in rejected):
+        while name in rejected_names and (name, key) not in rejected:
             name = f"{step[:47]}_{self._state.digest(name)}"
         return name
 
@@ -89,9 +91,10 @@ class StepClaims:
         attempt, path = self._locate(step)
         self._state.check_not_asked()
         self._subgraphs.use_inputs(attempt)
-        other = self._paths.get(step, path)
+        earlier_path = self._paths.get(step, path)
         self._paths[step] = path
-        if are_parallel(path, other) and all(map(self._tree.counts, self._holders.get(step, ()))):
+        holders = self._holders.get(step, ())
+        if are_parallel(path, earlier_path) and all(self._tree.counts(run_id) for run_id in holders):
             raise GraphRunError(f"parallel tasks both call step {step!r}, which would run once; give each its own name")
         # A `@task` shares its caller's checkpoint, and the caller stands for it here.
         places = {position.checkpoint_id: position.task for position in reversed(path)}
@@ -111,7 +114,8 @@ class StepClaims:
         # Only the retry of a runnable that has failed may repeat a step of this run.
         earlier = self._holders.get(step)
         self._holders[step] = runs
-        if (earlier and earlier.isdisjoint(self._tree.failed.copy())) or await self._is_finished(step, attempt):
+        is_repeat = earlier and earlier.isdisjoint(self._tree.failed.copy())
+        if is_repeat or await self._is_finished(step, attempt):
             raise self._state.refuse(attempt, REPEATED.format(step))
 
     def discard(self, step: str) -> None:
@@ -136,7 +140,9 @@ class StepClaims:
         return self.unfinished_before(math.inf)
 
     def unfinished_before(self, before: float) -> GraphRunError | None:
-        return next(map(GraphRunError, self._records.unfinished(before)), None)
+        """Return an error for the first unfinished work before a superstep of the root graph."""
+        reason = next(self._records.unfinished(before), None)
+        return None if reason is None else GraphRunError(reason)
 
     async def store(self) -> None:
         """Store the records of the attempts that have ended, before LangGraph stores their results."""
@@ -147,38 +153,46 @@ class StepClaims:
 
     async def _is_finished(self, step: str, attempt: Attempt) -> bool:
         """Whether a task that has succeeded, in any run, claims the step and leads to this attempt."""
-        own = {level.task for level in attempt.nesting}
-        if any(self._records.finished_calls(self._calls(level), step) - own for level in attempt.nesting):
+        enclosing = {level.task for level in attempt.nesting}
+        if any(self._records.finished_calls(self._calls(level), step) - enclosing for level in attempt.nesting):
             return True
-        if not (holders := self._records.finished_with(step) - own):
+        holders = self._records.finished_with(step) - enclosing
+        if not holders:
             return False
-        earlier = await self._requesters_of("", self._paths[step][0].checkpoint_id)
+        root_position = self._paths[step][0]
+        earlier = await self._requesters_of("", root_position.checkpoint_id)
         for caller, level in pairwise(attempt.nesting):
             earlier |= {node.task for node in caller.nodes(level.parent_run_id) if node.superstep < level.superstep}
-        for namespace, checkpoint_id in [resumed for level in attempt.nesting for resumed in self._resumed(level)]:
+        resumed = [checkpoint for level in attempt.nesting for checkpoint in self._resumed(level)]
+        for namespace, checkpoint_id in resumed:
             earlier |= await self._requesters_of(namespace, checkpoint_id)
         return bool(holders & earlier)
 
     def _calls(self, attempt: Attempt) -> dict[str, str]:
         """Return the attempt's `@task` calls, without those that a retry or a fallback has replaced."""
         calls = attempt.calls.copy()
-        return {task: call for task, call in calls.items() if self._tree.counts(attempt.sources.get(task))}
+        return {task: arguments for task, arguments in calls.items() if self._tree.counts(attempt.sources.get(task))}
 
     def _resumed(self, attempt: Attempt) -> list[tuple[str, str]]:
         """Return the checkpoints that the attempt has resumed, without those of a runnable that was replaced."""
-        return [entry for entry in attempt.resumed if self._tree.counts(attempt.sources.get(entry[0]))]
+        return [
+            (namespace, checkpoint_id)
+            for namespace, checkpoint_id in attempt.resumed
+            if self._tree.counts(attempt.sources.get(namespace))
+        ]
 
     def _locate(self, step: str) -> tuple[Attempt, list[Position]]:
         run_id = current_run_id()
         address = current_config().get("configurable", {})
-        if (attempt := self._state.attempts.get(run_id)) is None or str(address.get("thread_id")) != self._thread.id:
+        attempt = self._state.attempts.get(run_id)
+        if attempt is None or str(address.get("thread_id")) != self._thread.id:
             raise GraphRunError(DETACHED.format(f"step {step!r}"))
         checkpoints: dict[str, str] = address[CHECKPOINT_MAP_KEY]
-        # A retried caller gives its `@task` calls new ids. Those are not parallel to the calls of its earlier attempt.
-        path = [
-            Position(checkpoints[level.graph], level.superstep if level.arguments is None else level.parent, level.task)
-            for level in attempt.nesting
-        ]
+        path: list[Position] = []
+        for level in attempt.nesting:
+            # A retried caller gives its `@task` calls new ids. Those are not parallel to its earlier attempt's calls.
+            superstep = level.superstep if level.arguments is None else level.parent
+            path.append(Position(checkpoints[level.graph], superstep, level.task))
         if run_id in self._state.tool_calls:  # the tool calls of one message share a task
             path.append(Position("", attempt.run_id, self._state.tool_calls[run_id].id))
         return attempt, path
@@ -186,31 +200,28 @@ class StepClaims:
     async def _store(self, attempt: Attempt) -> None:
         children = {task: child.number for task, child in attempt.children.items() if task not in attempt.calls}
         steps = {step for step, run_id in attempt.steps.items() if self._tree.counts(run_id)}
-        kept = (task for task in children if self._tree.counts(attempt.children[task].run_id))
-        steps = steps.union(*map(self._records.claimed_by, kept))
+        for task in children:
+            if self._tree.counts(attempt.children[task].run_id):
+                steps |= self._records.claimed_by(task)
         for namespace, checkpoint_id in self._resumed(attempt):
             steps |= await self._claims_of(namespace, checkpoint_id)
         attempt.number = 1 + max((record.number for record in self._records.last(attempt.task)), default=0)
-        inherited = (
-            reason
-            for task in children
-            for record in self._records.last(task)
-            for reason in self._records.reasons(record)
-        )
-        refusals = [str(self._state.errors[task]) for task in (attempt.task, "") if task in self._state.errors]
-        skipped = self._subgraphs.skipped(attempt)
+        failed = not isinstance(attempt.error, ParentCommand | None)  # a handoff is no failure
+        calls = self._calls(attempt)
+        caught = [task for task in attempt.calls if task in attempt.children and attempt.children[task].is_caught]
+        unfinished = await self._unfinished_work(attempt, children)
         record = Record(
-            attempt.task,
-            attempt.number,
-            sorted(steps),
-            [attempt.nesting[0].superstep, attempt.superstep],
-            attempt.arguments,
-            not isinstance(attempt.error, ParentCommand | None),
-            self._calls(attempt),
-            [task for task in attempt.calls if task in attempt.children and attempt.children[task].is_caught],
-            children,
-            [*refusals, *attempt.unfinished.values(), *inherited, *[saved async for saved in skipped]],
-            attempt.has_goto or attempt.error is not None,
+            task=attempt.task,
+            number=attempt.number,
+            steps=sorted(steps),
+            supersteps=[attempt.nesting[0].superstep, attempt.superstep],
+            arguments=attempt.arguments,
+            failed=failed,
+            calls=calls,
+            caught=caught,
+            children=children,
+            unfinished=unfinished,
+            has_goto=attempt.has_goto or attempt.error is not None,
         )
         self._records.add(record)
         await self._thread.note(CLAIM_NOTE, str(attempt.run_id), list(record))
@@ -218,10 +229,22 @@ class StepClaims:
             self._state.errors[attempt.task] = error
             raise error
 
+    async def _unfinished_work(self, attempt: Attempt, children: dict[str, int]) -> list[str]:
+        """Return the reasons why the graph must not continue from an attempt, with those of its subgraph tasks."""
+        errors = self._state.errors
+        reasons = [str(errors[task]) for task in (attempt.task, "") if task in errors]
+        reasons.extend(attempt.unfinished.values())
+        for task in children:
+            for record in self._records.last(task):
+                reasons.extend(self._records.reasons(record))
+        reasons.extend([reason async for reason in self._subgraphs.skipped(attempt)])
+        return reasons
+
     def _fault(self, attempt: Attempt, record: Record) -> GraphRunError | None:
+        """Return an error if an attempt has left work unfinished, or does not claim a step that it requested."""
         if record.unfinished:
             return GraphRunError(record.unfinished[0])
-        calls_have_ended = all(map(self._records.last, attempt.calls))
+        calls_have_ended = all(self._records.last(task) for task in attempt.calls)
         if attempt.error is not None or not calls_have_ended:
             return None
         requested = {step for step, tasks in self._requesters.items() if attempt.task in tasks}
@@ -229,7 +252,11 @@ class StepClaims:
         return dropped_error(dropped) if dropped else None
 
     async def _claims_of(self, namespace: str, checkpoint_id: str) -> set[str]:
-        return set[str]().union(*map(self._records.claimed_by, await self._requesters_of(namespace, checkpoint_id)))
+        """Return the steps that a checkpoint claims."""
+        steps = set[str]()
+        for task in await self._requesters_of(namespace, checkpoint_id):
+            steps |= self._records.claimed_by(task)
+        return steps
 
     async def _requesters_of(self, namespace: str, checkpoint_id: str) -> set[str]:
         """Return the tasks that requested a step, and ran from a checkpoint or from its ancestors.
@@ -237,11 +264,15 @@ class StepClaims:
         A task does not count if `update_state` has discarded its result and scheduled its node again.
         """
         restarted = await self._thread.restarted_nodes(namespace, checkpoint_id)
-        places = (place for _, path in await self._read() for place in path.items())
-        return {task for start, task in places if start in restarted and node_of(task) not in restarted[start]}
+        tasks = set[str]()
+        for _, places in await self._read():
+            for start, task in places.items():
+                if start in restarted and node_of(task) not in restarted[start]:
+                    tasks.add(task)
+        return tasks
 
     async def _read(self) -> list[tuple[str, dict[str, str]]]:
         """Refresh the records. Return each requested step with the checkpoints and tasks that lead to it."""
-        for record in map(Record._make, await self._thread.notes(CLAIM_NOTE)):
-            self._records.add(record)
+        for note in await self._thread.notes(CLAIM_NOTE):
+            self._records.add(Record(*note))
         return await self._thread.notes(STEP_NOTE)

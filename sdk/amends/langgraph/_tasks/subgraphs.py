@@ -18,7 +18,7 @@ from langgraph.errors import GraphDrained, GraphInterrupt, GraphRecursionError, 
 from amends.langgraph._internals import skip_calls, triggers
 from amends.langgraph._tasks import rollback_reasons as reasons
 from amends.langgraph._tasks.attempts import Attempt
-from amends.langgraph._tasks.records import node_of
+from amends.langgraph._tasks.records import id_of, node_of
 from amends.langgraph._tasks.run_state import (
     INPUT_NOTE,
     PASSED_NOTE,
@@ -48,10 +48,15 @@ class Subgraphs:
         self._state.note(PASSED_NOTE, attempt.graph, attempt.superstep)
 
     def note_pause(self, attempt: Attempt, run_id: UUID, error: GraphInterrupt) -> None:
-        if run_id in attempt.inputs and not error.args[0]:  # a subgraph has stopped at a breakpoint
+        """Note a paused subgraph's input at a breakpoint, and the number of tries if it has paused in a retry."""
+        if run_id not in attempt.inputs:
+            return
+        interrupts = error.args[0]
+        is_breakpoint = not interrupts
+        if is_breakpoint:
             self._state.note(STOPPED_NOTE, attempt.task, attempt.inputs[run_id])
-        if run_id in attempt.inputs and not all(map(self._state.tree.counts, attempt.inputs.copy())):
-            self._state.note(TRIES_NOTE, attempt.task, attempt.subgraphs_before, len(attempt.inputs), not error.args[0])
+        if not all(self._state.tree.counts(subgraph) for subgraph in attempt.inputs.copy()):
+            self._state.note(TRIES_NOTE, attempt.task, attempt.subgraphs_before, len(attempt.inputs), is_breakpoint)
 
     def use_namespace(self, caller: Attempt, namespace: str) -> None:
         """Refuse a namespace that another task still needs. With `checkpointer=True`, it has no task ids."""
@@ -69,14 +74,15 @@ class Subgraphs:
             if level.parent is not None:
                 if level.graph in level.parent.changed:
                     raise self._state.refuse(level.parent, reasons.CHANGED_INPUT)
-                self._state.note(USED_NOTE, level.parent.task, level.graph if level.arguments is None else level.task)
+                callee = level.graph if level.arguments is None else level.task
+                self._state.note(USED_NOTE, level.parent.task, callee)
 
     def check_input(self, caller: Attempt, namespace: str, run_id: UUID | None) -> None:
         """Refuse a new input for a resumed subgraph once it has a question or a step. LangGraph would ignore it."""
         if run_id not in caller.inputs:
             return
         call = (caller.task, namespace)
-        earlier = {value[2] for value in self._state.noted(INPUT_NOTE) if value[:2] == call}
+        earlier = {digest for task, graph, digest in self._state.noted(INPUT_NOTE) if (task, graph) == call}
         if earlier - {caller.inputs[run_id]}:
             caller.changed.add(namespace)
             if self._state.has_note(USED_NOTE, *call):
@@ -84,8 +90,10 @@ class Subgraphs:
 
     def skip_failed_calls(self, task: str, call: Mapping[str, Any], counter: str) -> int:
         """Make a resumed task continue the subgraphs or `@task` calls of its last retry. Return the first number."""
-        earlier = max((note[-1] for note in self._state.noted(RETRIED_NOTE) if note[:2] == (task, counter)), default=0)
-        if first := skip_calls(call.get("config") or {}, counter, earlier):
+        retries = self._state.noted(RETRIED_NOTE)
+        numbers = [number for *note_key, number in retries if note_key == [task, counter]]
+        first = skip_calls(call.get("config") or {}, counter, max(numbers, default=0))
+        if first:
             self._state.note(RETRIED_NOTE, task, counter, first)
         return first
 
@@ -93,15 +101,16 @@ class Subgraphs:
         """A handoff or an error cancels the other tasks of its superstep, or drops their results and successors."""
         superstep = max((node.superstep for node in nodes), default=0)
         last = [node for node in nodes if node.superstep == superstep]
-        unknown = {node for ran in nodes for node in ran.routes} - {END, *(node_of(node.task) for node in nodes)}
+        targets = {target for node in nodes for target in node.routes}
+        unknown = targets - {END, *(node_of(node.task) for node in nodes)}
         if unknown and error is None:  # the subgraph may have no checkpoints that show this
             attempt.unfinished.setdefault(attempt.task, reasons.UNKNOWN.format(", ".join(sorted(unknown))))
         if last and isinstance(error, GraphDrained | GraphRecursionError | None):
             self._state.note(PASSED_NOTE, last[0].graph, last[0].superstep + 1)
-        elif any(node_run.error is not None or node_run.run_id in self._state.attempts for node_run in last):
-            for node_run in last:
-                if node_run.error is not error and isinstance(node_run.error, ParentCommand | None):
-                    attempt.unfinished.setdefault(node_run.task, reasons.CUT_OFF.format(node_of(node_run.task)))
+        elif any(node.error is not None or node.run_id in self._state.attempts for node in last):
+            for node in last:
+                if node.error is not error and isinstance(node.error, ParentCommand | None):
+                    attempt.unfinished.setdefault(node.task, reasons.CUT_OFF.format(node_of(node.task)))
             attempt.left.add((last[0].graph, last[0].superstep))
 
     async def skipped(self, attempt: Attempt) -> AsyncIterator[str]:
@@ -113,8 +122,8 @@ class Subgraphs:
                 continue
             ran = self._records.ran_after(namespace, next_superstep(resumed))
             if (namespace, next_superstep(resumed)) in attempt.left:  # a branch may have ended before the pause
-                for key in ran.keys() - {task.rpartition(":")[2] for task in attempt.children}:
-                    yield reasons.CUT_OFF.format(ran[key])
+                for task_id in ran.keys() - {id_of(task) for task in attempt.children}:
+                    yield reasons.CUT_OFF.format(ran[task_id])
             elif attempt.error is None and all(graph != namespace for graph, _ in attempt.left):
                 if lost := lost_nodes(resumed, ran):
                     yield str(lost_node_error(lost))
@@ -128,8 +137,11 @@ class Subgraphs:
         stopped = {digest for task, digest in self._state.noted(STOPPED_NOTE) if task == attempt.task}
         if attempt.inputs and stopped - set(attempt.inputs.values()):
             yield reasons.CHANGED_INPUT.format(node_of(attempt.task))
-        for task, before, tries, is_breakpoint in self._state.noted(TRIES_NOTE) if attempt.error is None else ():
-            is_skipped = (task, before) == (attempt.task, attempt.subgraphs_before) and len(attempt.inputs) < tries
+        if attempt.error is not None:
+            return
+        for task, subgraphs_before, tries, is_breakpoint in self._state.noted(TRIES_NOTE):
+            is_same_attempt = task == attempt.task and subgraphs_before == attempt.subgraphs_before
+            is_skipped = is_same_attempt and len(attempt.inputs) < tries
             if is_skipped and (is_breakpoint or self._state.questions.unused(*attempt.prefixes)):
                 yield reasons.EARLIER_TRY.format(node_of(attempt.task))
 
@@ -139,12 +151,17 @@ class Subgraphs:
         A branch that is not taken leaves its join waiting. A renamed join disappears, or waits beside a later one.
         """
         lineage = [saved async for saved in self._thread.lineage(namespace)]
-        joins = {
-            channel: (trigger.node, saved.checkpoint["id"])
-            for saved in lineage
-            for channel, trigger in triggers(saved).items()
-            if trigger.is_join
-            and trigger.node not in self._records.ran_after(namespace, next_superstep(saved)).values()
-        }
-        waiting = len({since for _, since in joins.values()}) == 1 and joins.keys() <= triggers(lineage[0]).keys()
-        return set() if waiting else {node for node, _ in joins.values()}
+        nodes: dict[str, str] = {}  # by channel
+        waiting_since: dict[str, str] = {}  # by channel, the id of its oldest checkpoint
+        for saved in lineage:
+            for channel, trigger in triggers(saved).items():
+                if not trigger.is_join:
+                    continue
+                ran = self._records.ran_after(namespace, next_superstep(saved))
+                if trigger.node not in ran.values():
+                    nodes[channel] = trigger.node
+                    waiting_since[channel] = saved.checkpoint["id"]
+        began_together = len(set(waiting_since.values())) == 1
+        if began_together and nodes.keys() <= triggers(lineage[0]).keys():
+            return set()
+        return set(nodes.values())

@@ -90,9 +90,11 @@ class Writes:
     def _ids(self, config: Any) -> set[str]:
         return self._stored.setdefault(config["configurable"].get("checkpoint_ns", ""), set())
 
-    def _loaded(self, config: Any, found: CheckpointTuple | None) -> CheckpointTuple | None:
-        self._ids(config).update([found.checkpoint["id"]] if found else [])
-        return found
+    def _loaded(self, config: Any, saved: CheckpointTuple | None) -> CheckpointTuple | None:
+        ids = self._ids(config)  # Even a read that finds nothing shows that the graph has a checkpointer.
+        if saved:
+            ids.add(saved.checkpoint["id"])
+        return saved
 
     @contextmanager
     def _writing(self, config: Any, *checkpoint_ids: str) -> Generator[None]:

@@ -57,7 +57,8 @@ class Thread:
         self.saver: BaseCheckpointSaver[Any] = checkpointer
         serde = self.saver.serde
         self._serde = serde.serde if isinstance(serde, EncryptedSerializer) else serde  # ciphertexts never repeat
-        if (thread_id := config.get("configurable", {}).get("thread_id")) is None:
+        thread_id = config.get("configurable", {}).get("thread_id")
+        if thread_id is None:
             raise GraphRunError('config needs {"configurable": {"thread_id": ...}}')
         self.id = str(thread_id)
         self._saga_id = saga_id
@@ -89,10 +90,7 @@ class Thread:
         if isinstance(value, BaseTool | Message) and not stored:
             attributes = value.name if isinstance(value, BaseTool) else value.SerializeToString(deterministic=True)
         elif isinstance(value, BaseModel):
-            kept = {key: content for key, content in value if key != "id" or not isinstance(value, BaseMessage)}
-            attributes = (
-                {key: self._field_digest(value, key, content) for key, content in kept.items()} if classes else kept
-            )
+            attributes = self._model_attributes(value, classes=classes)
         elif is_dataclass(value):
             attributes = {field.name: getattr(value, field.name) for field in fields(value)}
         elif classes and hasattr(value, "_asdict"):  # a named tuple
@@ -100,7 +98,8 @@ class Thread:
         elif isinstance(value, float | Decimal) and abs(float(value)) < MAX_EXACT_FLOAT and value == int(value):
             item = int(value)
         if attributes is not None:
-            item = [f"{type(item).__module__}.{type(item).__qualname__}", attributes] if classes else attributes
+            class_name = f"{type(item).__module__}.{type(item).__qualname__}"
+            item = [class_name, attributes] if classes else attributes
         kind = type(cast("object", item))
         if issubclass(kind, dict):
             item = {"keys": sorted(map(digest, item.items()))}
@@ -108,16 +107,24 @@ class Thread:
             item = {"members": sorted(map(digest, item))}
         elif issubclass(kind, list | tuple):
             item = list(map(digest, item))
-        return hashlib.sha256(repr(self._serde.dumps_typed(item)).encode()).hexdigest()[:16]
+        serialized = repr(self._serde.dumps_typed(item)).encode()
+        return hashlib.sha256(serialized).hexdigest()[:16]
 
     def checksums(self, state: object) -> dict[object, int]:
         """Hash each storable key of a state. This is faster than `digest`, but compares an object only with itself."""
-        found: dict[object, int] = {}
+        checksums: dict[object, int] = {}
         values = cast("dict[object, object]", state) if isinstance(state, dict) else {"": state}
         for key, value in values.copy().items():
             with suppress(Exception):
-                found[key] = hash(self._serde.dumps_typed(value))
-        return found
+                checksums[key] = hash(self._serde.dumps_typed(value))
+        return checksums
+
+    def _model_attributes(self, model: BaseModel, *, classes: bool) -> dict[str, Any]:
+        """Return a model's fields, as digests if `classes` count. The id of a message is left out."""
+        kept = {key: value for key, value in model if key != "id" or not isinstance(model, BaseMessage)}
+        if not classes:
+            return kept
+        return {key: self._field_digest(model, key, value) for key, value in kept.items()}
 
     def _field_digest(self, model: BaseModel, key: str, value: object) -> str:
         """A model is stored as a dict, and gets back only the classes that its fields declare."""
@@ -132,28 +139,33 @@ class Thread:
 
     async def latest_of(self, saga_id: str) -> CheckpointTuple | None:
         """Return the latest checkpoint that a run of this saga wrote."""
-        found = [saved async for saved in self.saver.alist(self.at(), filter={SAGA_KEY: saga_id}, limit=1)]
-        return found[0] if found else None
+        latest = [saved async for saved in self.saver.alist(self.at(), filter={SAGA_KEY: saga_id}, limit=1)]
+        return latest[0] if latest else None
 
     async def check_write(self, parent: RunnableConfig) -> None:
         """Refuse a checkpoint that would hide those of a later saga. A node can outlive its saga's abort or commit."""
         namespace = parent.get("configurable", {}).get("checkpoint_ns", "")
-        head = None if ":" in namespace else await self.get(namespace)  # no other saga has a namespace with a task id
-        if head is not None and head.checkpoint["id"] != checkpoint_of(parent):
-            if recorded(head, UNDONE_KEY) == self._saga_id:
-                raise GraphRunError(TAKEN_OVER)
-            inputs = [saved async for saved in self.saver.alist(self.at(), filter={"source": "input"}, limit=1)]
-            if any(recorded(saved, SAGA_KEY) != self._saga_id for saved in inputs) and await self.inputs():
-                raise GraphRunError(TAKEN_OVER)
-            if namespace and await self.notes(FINAL_NOTE):  # the next saga would continue the subgraph from this one
-                raise GraphRunError(TAKEN_OVER)
+        if ":" in namespace:  # no other saga has a namespace with a task id
+            return
+        head = await self.get(namespace)
+        if head is None or head.checkpoint["id"] == checkpoint_of(parent):
+            return
+        if recorded(head, UNDONE_KEY) == self._saga_id:
+            raise GraphRunError(TAKEN_OVER)
+        last_input = [saved async for saved in self.saver.alist(self.at(), filter={"source": "input"}, limit=1)]
+        has_other_input = any(recorded(saved, SAGA_KEY) != self._saga_id for saved in last_input)
+        if has_other_input and await self.inputs():
+            raise GraphRunError(TAKEN_OVER)
+        if namespace and await self.notes(FINAL_NOTE):  # the next saga would continue the subgraph from this one
+            raise GraphRunError(TAKEN_OVER)
 
     async def heads(self, saga_id: str) -> dict[str, CheckpointTuple]:
         """Return the latest checkpoint of the graph and of each subgraph, by namespace. "" stands for any saga."""
         thread: RunnableConfig = {"configurable": {"thread_id": self.id}}
         heads: dict[str, CheckpointTuple] = {}
         async for saved in self.saver.alist(thread, filter={SAGA_KEY: saga_id} if saga_id else None):
-            heads.setdefault(saved.config.get("configurable", {})["checkpoint_ns"], saved)
+            namespace = saved.config.get("configurable", {})["checkpoint_ns"]
+            heads.setdefault(namespace, saved)
         return heads
 
     async def unknown_nodes(self, root_nodes: Iterable[str]) -> set[str]:
@@ -161,7 +173,7 @@ class Thread:
         thread: RunnableConfig = {"configurable": {"thread_id": self.id}}
         routed = set[tuple[str, str]]()
         known = {("", node) for node in root_nodes}
-        passed = set[str | None]()
+        passed = set[str | None]()  # the checkpoints whose superstep has ended
         async for saved in self.saver.alist(thread, filter={SAGA_KEY: self._saga_id}):  # children come first
             namespace: str = saved.config.get("configurable", {})["checkpoint_ns"]
             seen = (*routed_nodes(saved.checkpoint["channel_versions"]), *saved.checkpoint["versions_seen"])
@@ -172,38 +184,44 @@ class Thread:
                 writes = (channel for _, channel, _ in saved.pending_writes or ())
                 routed.update((namespace, node) for node in routed_nodes(writes))
             if saved.metadata.get("source") == "loop":
-                passed.add(parent := checkpoint_of(saved.parent_config or {}))
+                parent = checkpoint_of(saved.parent_config or {})
+                passed.add(parent)
                 self._parents[namespace, saved.checkpoint["id"]] = parent
         return {node for _, node in routed - known}
 
     async def lineage(self, namespace: str = "", checkpoint_id: str | None = None) -> AsyncIterator[CheckpointTuple]:
         """Yield a checkpoint and its ancestors, back to the input that started the graph."""
         current: RunnableConfig | None = self.at(checkpoint_id, namespace)
-        while current is not None and (found := await self.saver.aget_tuple(current)) is not None:
-            yield found
-            current = None if found.metadata.get("source") == "input" else found.parent_config
+        while current is not None:
+            saved = await self.saver.aget_tuple(current)
+            if saved is None:
+                return
+            yield saved
+            current = None if saved.metadata.get("source") == "input" else saved.parent_config
 
     async def edits(self, namespace: str) -> list[CheckpointTuple]:
         """Return the latest checkpoints of `update_state`, newest first, and then the one that they have edited."""
-        found: list[CheckpointTuple] = []
+        checkpoints: list[CheckpointTuple] = []
         async for saved in self.lineage(namespace):
-            found.append(saved)
+            checkpoints.append(saved)
             if SAGA_KEY in saved.metadata:
                 break
-        return found
+        return checkpoints
 
     async def restarted_nodes(self, namespace: str, checkpoint_id: str) -> dict[str, set[str]]:
         """Map a checkpoint and each ancestor to its nodes that `update_state` has scheduled again."""
-        found = dict[str, set[str]]()
+        restarted = dict[str, set[str]]()
         nodes = set[str]()
-        while parent := self._parents.get((namespace, checkpoint_id)):
-            found[checkpoint_id] = nodes
+        while parent := self._parents.get((namespace, checkpoint_id)):  # no edit made these checkpoints
+            restarted[checkpoint_id] = nodes
             checkpoint_id = parent
         async for saved in self.lineage(namespace, checkpoint_id):
-            found[saved.checkpoint["id"]] = nodes
-            is_edit = saved.metadata.get("source") == "update"
-            nodes = nodes | {one.node for one in triggers(saved).values() if one.is_ready} if is_edit else set[str]()
-        return found
+            restarted[saved.checkpoint["id"]] = nodes
+            if saved.metadata.get("source") == "update":
+                nodes = nodes | {trigger.node for trigger in triggers(saved).values() if trigger.is_ready}
+            else:
+                nodes = set[str]()
+        return restarted
 
     async def origin(self) -> CheckpointTuple | None:
         """Walk back from the latest checkpoint to one that names a saga. Those of `update_state` name none."""
@@ -211,12 +229,13 @@ class Thread:
 
     async def inputs(self) -> list[CheckpointTuple]:
         """Return the checkpoints of the saga's input, oldest first. Starts that overlap each write one."""
-        found = self.saver.alist(self.at(), filter={SAGA_KEY: self._saga_id, "source": "input"})
-        return [saved async for saved in found][::-1]
+        newest_first = self.saver.alist(self.at(), filter={SAGA_KEY: self._saga_id, "source": "input"})
+        return [saved async for saved in newest_first][::-1]
 
     async def note(self, kind: str, key: str, value: object) -> None:
         """Store a note, unless its key has one: a checkpointer keeps the first write of a task id."""
-        self._input = place = self._input or next((saved.config for saved in await self.inputs()), None)
+        place = self._input or next((saved.config for saved in await self.inputs()), None)
+        self._input = place
         if place is None:
             raise GraphRunError(f"thread {self.id!r} has no checkpoint of the saga's input")
         await self.saver.aput_writes(place, [(kind, value)], _task_id(kind, key))
@@ -251,8 +270,8 @@ class StartMark:
 
     async def note(self, kind: str, key: str, value: object) -> None:
         """As `Thread.note`."""
-        self._place = place = self._place or await self._thread.mark(self._namespace)
-        await self._thread.saver.aput_writes(place, [(kind, value)], _task_id(kind, key))
+        self._place = self._place or await self._thread.mark(self._namespace)
+        await self._thread.saver.aput_writes(self._place, [(kind, value)], _task_id(kind, key))
 
     async def notes(self, kind: str) -> list[Any]:
         if (mark := await self._thread.get(self._namespace)) is None:
@@ -277,7 +296,9 @@ def lost_nodes(checkpoint: CheckpointTuple | None, tasks: Mapping[str, str]) -> 
         return set()
     nodes = {trigger.node for trigger in triggers(checkpoint).values() if trigger.is_ready or not trigger.is_join}
     waiting = waiting_tasks(checkpoint)
-    return nodes - set(tasks.values()) or (set() if waiting & set(tasks) else waiting)
+    if lost := nodes - set(tasks.values()):
+        return lost
+    return set() if waiting & set(tasks) else waiting
 
 
 def lost_node_error(nodes: Iterable[str]) -> GraphRunError:

@@ -72,11 +72,13 @@ class Watchdog:
         loop = asyncio.get_running_loop()
         while True:
             await asyncio.sleep(self._patience_s / 5)
-            if len(before := set(waits)) >= THREAD_COUNT:
+            before = set(waits)
+            if len(before) >= THREAD_COUNT:
                 probe = loop.run_in_executor(None, int)
                 try:
                     await asyncio.wait([probe], timeout=self._patience_s)
                 finally:
+                    # The probe has got no thread, and none of the waits has ended.
                     is_stuck = probe.cancel() and before <= waits
                 if is_stuck:
                     self._patience_s = PATIENCE_S / 100

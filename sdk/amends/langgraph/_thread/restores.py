@@ -16,7 +16,7 @@ from itertools import pairwise
 from typing import Any, cast
 from uuid import UUID
 
-from langgraph.checkpoint.base import CheckpointTuple, copy_checkpoint
+from langgraph.checkpoint.base import Checkpoint, CheckpointTuple, copy_checkpoint
 
 from amends.langgraph._internals import (
     SENDS_CHANNEL,
@@ -43,46 +43,86 @@ async def restore(
         keys: The keys without a reducer. The caller's later writes to them stay.
         namespace: The graph's namespace.
     """
-    cutoffs = dict[str, str]()
-    path = list[CheckpointTuple]()
-    base = await thread.get(namespace)
-    while base is not None and UNDONE_KEY not in base.metadata and not (cutoffs and _is_plain_run(base)):
-        if (saga_id := recorded(base, SAGA_KEY)) and saga_id not in cutoffs:
-            if (cutoff := await cutoff_of(saga_id)) is None:
-                break
-            cutoffs[saga_id] = cutoff
-        path.append(base)
-        base = await thread.saver.aget_tuple(base.parent_config) if base.parent_config else None
+    path, cutoffs = await _walk_back(thread, cutoff_of, namespace)
     if not cutoffs:
         return
-    for name in {name for cutoff in cutoffs if not namespace for name in await thread.heads(cutoff)}:
-        if name and ":" not in name:  # before the root graph, so that a repeat finds the subgraph after a crash
-            await restore(thread, cutoff_of, (), name)
-    while SAGA_KEY not in path[-1].metadata:
+    is_root = not namespace
+    if is_root:  # The subgraphs come first, so that a repeat finds them after a crash.
+        namespaces = {name for saga_id in cutoffs for name in await thread.heads(saga_id)}
+        for name in namespaces:
+            if name and ":" not in name:  # a subgraph with `checkpointer=True`
+                await restore(thread, cutoff_of, (), name)
+    head = path[-1]
+    end = next((index for index, saved in enumerate(path) if _is_plain_run(saved)), len(path))
+    saga_runs = path[:end]
+    plain_runs = path[end:]
+    start, values = _before_undone_work(saga_runs, min(cutoffs.values()), keys, is_root=is_root)
+    if plain_runs:  # `graph.ainvoke` has continued from the undone work
+        start = head
+        latest = head.checkpoint["channel_values"]
+        undone = saga_runs[-1].checkpoint["channel_values"]
+        values = _revert(thread, latest, undone, values)
+        given = _caller_writes(plain_runs, keys)
+        values |= {key: latest[key] for key in given.keys() & latest}
+    await _store_fork(thread, namespace, start, values, head=head.checkpoint, undone_saga_id=next(iter(cutoffs)))
+
+
+async def _walk_back(
+    thread: Thread, cutoff_of: Callable[[str], Awaitable[str | None]], namespace: str
+) -> tuple[list[CheckpointTuple], dict[str, str]]:
+    """Walk back from a graph's latest checkpoint through the sagas that have rolled back.
+
+    Returns:
+        The checkpoints from the first one of those sagas on, oldest first, and the cutoff of each saga, newest first.
+    """
+    cutoffs = dict[str, str]()
+    path = list[CheckpointTuple]()
+    saved = await thread.get(namespace)
+    while saved is not None and UNDONE_KEY not in saved.metadata:
+        if cutoffs and _is_plain_run(saved):  # it ran before those sagas
+            break
+        saga_id = recorded(saved, SAGA_KEY)
+        if saga_id and saga_id not in cutoffs:
+            cutoff = await cutoff_of(saga_id)
+            if cutoff is None:
+                break
+            cutoffs[saga_id] = cutoff
+        path.append(saved)
+        saved = await thread.saver.aget_tuple(saved.parent_config) if saved.parent_config else None
+    while path and SAGA_KEY not in path[-1].metadata:
         path.pop()
     path.reverse()
-    head = path[-1].checkpoint
-    end = next((n for n, saved in enumerate(path) if _is_plain_run(saved)), len(path))
-    start, values = _before_undone_work(path[:end], min(cutoffs.values()), keys, is_root=not namespace)
-    if path[end:]:  # `graph.ainvoke` has continued from the undone work
-        start = path[-1]
-        undone = path[end - 1].checkpoint["channel_values"]
-        values = _revert(thread, head["channel_values"], undone, values)
-        given = _caller_writes(path[end:], keys)
-        values |= {key: head["channel_values"][key] for key in given.keys() & head["channel_values"]}
+    return path, cutoffs
+
+
+async def _store_fork(
+    thread: Thread,
+    namespace: str,
+    start: CheckpointTuple,
+    values: dict[str, Any],
+    *,
+    head: Checkpoint,
+    undone_saga_id: str,
+) -> None:
+    """Store a copy of `start` that has these values and waits for no node. It replaces `head` as the latest."""
+    scheduling_channels = (*triggers(start), SENDS_CHANNEL)
+    values = {key: value for key, value in values.items() if key not in scheduling_channels}
     fork = copy_checkpoint(start.checkpoint)
+    fork["channel_values"] = values
     stored = start.checkpoint["channel_values"]
-    fork["channel_values"] = values = {k: v for k, v in values.items() if k not in (*triggers(start), SENDS_CHANNEL)}
-    version = thread.saver.get_next_version(max(head["channel_versions"].values(), default=None), None)
-    changed: dict[str, Any] = {k: version for k in stored | values if stored.get(k, ...) is not values.get(k, ...)}
-    fork["channel_versions"].update(changed)
+    changed_keys = [key for key in stored | values if stored.get(key, ...) is not values.get(key, ...)]
+    head_version = max(head["channel_versions"].values(), default=None)
+    new_versions: dict[str, Any] = dict.fromkeys(changed_keys, thread.saver.get_next_version(head_version, None))
+    fork["channel_versions"].update(new_versions)
     # The id follows that of the head directly, so a duplicate start writes the same fork and hides no later checkpoint.
     fork["id"] = str(UUID(int=UUID(head["id"]).int + 1))
-    metadata = cast("Any", {**fork_metadata(start), UNDONE_KEY: next(iter(cutoffs))})
-    await thread.saver.aput(thread.at(checkpoint_of(start.parent_config or {}), namespace), fork, metadata, changed)
+    metadata = cast("Any", {**fork_metadata(start), UNDONE_KEY: undone_saga_id})
+    parent = thread.at(checkpoint_of(start.parent_config or {}), namespace)
+    await thread.saver.aput(parent, fork, metadata, new_versions)
 
 
 def _is_plain_run(checkpoint: CheckpointTuple) -> bool:
+    """Whether a run outside `run_graph` wrote a checkpoint."""
     return SAGA_KEY not in checkpoint.metadata and checkpoint.metadata.get("source") != "update"
 
 
@@ -90,11 +130,14 @@ def _before_undone_work(
     path: Sequence[CheckpointTuple], cutoff: str, keys: Container[str], *, is_root: bool
 ) -> tuple[CheckpointTuple, dict[str, Any]]:
     """Return the last checkpoint up to `cutoff` with no unanswered tool call, and its values with the later edits."""
-    start = 1 if is_root and path[1:] and is_from_caller(path[1], path[0]) else 0  # a subgraph's input is a node's work
-    calls = set[str | None]()
-    for number, (parent, saved) in enumerate(pairwise(path), 1):
-        if not (calls := open_tool_calls(parent, calls)) and saved.checkpoint["id"] <= cutoff:
-            start = number
+    # The caller's input stays. A subgraph's input is a node's work.
+    keeps_input = is_root and len(path) > 1 and is_from_caller(path[1], path[0])
+    start = 1 if keeps_input else 0
+    open_calls = set[str | None]()
+    for index, (parent, saved) in enumerate(pairwise(path), 1):
+        open_calls = open_tool_calls(parent, open_calls)
+        if not open_calls and saved.checkpoint["id"] <= cutoff:
+            start = index
     is_pruned = path[0].checkpoint["id"] > cutoff and path[0].metadata.get("source") != "input"
     values = {} if is_pruned else path[start].checkpoint["channel_values"]
     return path[start], values | _caller_writes(path[start:], keys)
@@ -103,28 +146,30 @@ def _before_undone_work(
 def _caller_writes(path: Sequence[CheckpointTuple], keys: Container[str]) -> dict[str, Any]:
     """Return what inputs, `update_state` and `Command` have written to `keys` since the first checkpoint."""
     edits = dict(command_writes(path[0]))
-    for parent, each in pairwise(path):
-        before = parent.checkpoint["channel_versions"]
-        after = each.checkpoint["channel_versions"]
-        values = each.checkpoint["channel_values"] if is_from_caller(each, parent) else {}
-        edits |= {key: values[key] for key in values if after.get(key) != before.get(key)} | dict(command_writes(each))
-    return {key: edits[key] for key in edits if key in keys}
+    for parent, saved in pairwise(path):
+        if is_from_caller(saved, parent):
+            before = parent.checkpoint["channel_versions"]
+            after = saved.checkpoint["channel_versions"]
+            values = saved.checkpoint["channel_values"]
+            edits |= {key: value for key, value in values.items() if after.get(key) != before.get(key)}
+        edits.update(command_writes(saved))
+    return {key: value for key, value in edits.items() if key in keys}
 
 
 def _revert(thread: Thread, latest: dict[Any, Any], undone: dict[Any, Any], earlier: dict[Any, Any]) -> dict[Any, Any]:
     """Return `latest` with the `earlier` value wherever it still has the `undone` one, also within dicts and lists."""
     values = latest.copy()
     for key in latest.keys() & undone.keys():
-        now = latest[key]
-        old = undone[key]
-        kinds = {type(cast("object", value)) for value in (now, old, earlier.get(key, old))}
-        if thread.digest(now) == thread.digest(old):
+        latest_value = latest[key]
+        undone_value = undone[key]
+        kinds = {type(cast("object", value)) for value in (latest_value, undone_value, earlier.get(key, undone_value))}
+        if thread.digest(latest_value) == thread.digest(undone_value):
             if key in earlier:
                 values[key] = earlier[key]
             else:
                 del values[key]
         elif kinds == {dict}:
-            values[key] = _revert(thread, now, old, earlier.get(key, {}))
-        elif kinds == {list} and thread.digest(now[: len(old)]) == thread.digest(old):
-            values[key] = earlier.get(key, []) + now[len(old) :]
+            values[key] = _revert(thread, latest_value, undone_value, earlier.get(key, {}))
+        elif kinds == {list} and thread.digest(latest_value[: len(undone_value)]) == thread.digest(undone_value):
+            values[key] = earlier.get(key, []) + latest_value[len(undone_value) :]
     return values
