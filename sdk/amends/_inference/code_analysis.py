@@ -42,6 +42,7 @@ _MUTATORS = _MUTATING_FUNCTIONS | frozenset({
     "popitem", "remove", "reverse", "setdefault", "sort", "symmetric_difference_update", "update",
 })  # fmt: skip
 _MUTATING_OPCODES = ("STORE_SUBSCR", "DELETE_SUBSCR", "STORE_SLICE")
+_STATEFUL_OPCODES = ("STORE_GLOBAL", "STORE_DEREF", "STORE_ATTR", "IMPORT_NAME")
 _IMPLICIT_METHODS = frozenset({"__init__", "__call__", "__enter__", "__aenter__"})
 _SETTERS = frozenset({"setattr", "__setattr__"})
 _DATA = (str, bytes, int, float, Decimal, UUID, date, time, timedelta, tuple, list, dict, set, frozenset, Enum, Message)
@@ -71,17 +72,18 @@ def is_constant(factory: object, is_constant_class: Callable[[type], bool], seen
     """Return whether every call of a default factory surely returns an equal value."""
     if isinstance(factory, partial):
         bound = cast("Any", factory)
+        if not is_constant(bound.func, is_constant_class, seen):
+            return False
         arguments = (*bound.args, *bound.keywords.values())
-        return is_constant(bound.func, is_constant_class, seen) and all(
-            _is_constant_value(argument, is_constant_class, seen) for argument in arguments
-        )
+        return all(_is_constant_value(argument, is_constant_class, seen) for argument in arguments)
     if isinstance(factory, MethodType) or hasattr(factory, "cache_info"):  # a class method, or `functools.cache`
         inner = getattr(factory, "__func__", None) or getattr(factory, "__wrapped__", None)
-        return isinstance(getattr(factory, "__self__", type), type) and is_constant(inner, is_constant_class, seen)
+        has_no_instance = isinstance(getattr(factory, "__self__", type), type)
+        return has_no_instance and is_constant(inner, is_constant_class, seen)
     if isinstance(factory, type):
         kind = cast("type[object]", factory)
-        constructors = (varies(member, kind) for member in _members(kind, {"__new__", "__init__"}))
-        return is_constant_class(kind) or kind in _PURE_CALLABLES or (issubclass(kind, _DATA) and not any(constructors))
+        varying = (varies(constructor, kind) for constructor in _members(kind, {"__new__", "__init__"}))
+        return is_constant_class(kind) or kind in _PURE_CALLABLES or (issubclass(kind, _DATA) and not any(varying))
     if isinstance(factory, BuiltinMethodType) and factory.__name__ == "copy":
         return True
     if getattr(factory, "__module__", "") in _PURE_MODULES or factory in _PURE_CALLABLES or factory in seen:
@@ -92,16 +94,19 @@ def is_constant(factory: object, is_constant_class: Callable[[type], bool], seen
 def _is_constant_function(
     factory: FunctionType, is_constant_class: Callable[[type], bool], seen: tuple[object, ...]
 ) -> bool:
-    steps = list(_instructions(factory.__code__))
-    members = (member for loaded in _loaded(factory, steps) for member in _members(loaded, _names(steps)))
-    has_state = any(step.opname in ("STORE_GLOBAL", "STORE_DEREF", "STORE_ATTR", "IMPORT_NAME") for step in steps)
-    if has_state or not all(is_constant(member, is_constant_class, (*seen, factory)) for member in members):
+    instructions = list(_instructions(factory.__code__))
+    if any(instruction.opname in _STATEFUL_OPCODES for instruction in instructions):
         return False
-    if not any(step.opname.startswith("CALL") for step in steps):
-        return not _reads_property(factory, steps)
-    return (_CLOCKS | _MUTATORS).isdisjoint(_names(steps)) and all(
-        _is_constant_value(value, is_constant_class, (*seen, factory)) for value in _loaded(factory, steps)
-    )
+    names = _names(instructions)
+    seen = (*seen, factory)
+    members = (member for loaded in _loaded(factory, instructions) for member in _members(loaded, names))
+    if not all(is_constant(member, is_constant_class, seen) for member in members):
+        return False
+    if not _has_call(instructions):
+        return not _reads_property(factory, instructions)
+    if names & (_CLOCKS | _MUTATORS):
+        return False
+    return all(_is_constant_value(value, is_constant_class, seen) for value in _loaded(factory, instructions))
 
 
 def _is_constant_value(value: object, is_constant_class: Callable[[type], bool], seen: tuple[object, ...]) -> bool:
@@ -113,18 +118,18 @@ def _is_constant_value(value: object, is_constant_class: Callable[[type], bool],
     )
 
 
-def _reads_property(function: FunctionType, steps: list[dis.Instruction]) -> bool:
+def _reads_property(function: FunctionType, instructions: list[dis.Instruction]) -> bool:
     """Return whether code reads an attribute that is computed on access, as that of a request's context is."""
     owner: object = None
-    for step in steps:
-        if step.opname in ("LOAD_GLOBAL", "LOAD_DEREF"):
-            owner = _lookup(function, step.argval)
+    for instruction in instructions:
+        if instruction.opname in ("LOAD_GLOBAL", "LOAD_DEREF"):
+            owner = _lookup(function, instruction.argval)
             continue
         is_fixed = owner is None or issubclass(type(owner), (*_DATA, type, ModuleType))
-        if not _is_attribute(step):
+        if not _is_attribute(instruction):
             owner = None
-        elif is_fixed or not isinstance(inspect.getattr_static(owner, step.argval, property()), property):
-            owner = getattr(owner, step.argval, None)
+        elif is_fixed or not isinstance(inspect.getattr_static(owner, instruction.argval, property()), property):
+            owner = getattr(owner, instruction.argval, None)
         else:
             return True
     return False
@@ -138,16 +143,16 @@ def reads_configuration(factory: object, returns_setting: Callable[[Callable[[],
     """
     if not isinstance(factory, FunctionType):
         return False
-    steps = list(_instructions(factory.__code__))
-    names = _names(steps)
+    instructions = list(_instructions(factory.__code__))
+    names = _names(instructions)
     if names & {"environ", "getenv"}:
         return names <= _ENVIRONMENT_NAMES or returns_setting(factory)
-    if any(step.opname.startswith("CALL") for step in steps):
+    if _has_call(instructions):
         return False
-    are_settings = all(step.argval.isupper() for step in steps if _is_attribute(step))
-    kinds = [type(value) for value in _loaded(factory, steps) if value is not None]
+    are_settings = all(instruction.argval.isupper() for instruction in instructions if _is_attribute(instruction))
+    kinds = [type(value) for value in _loaded(factory, instructions) if value is not None]
     has_holder = any(issubclass(kind, dict) or not issubclass(kind, (*_DATA, type)) for kind in kinds)
-    return has_holder and (are_settings or not _reads_property(factory, steps))
+    return has_holder and (are_settings or not _reads_property(factory, instructions))
 
 
 def effects_of(hook: object, owner: type, fields: Mapping[str, Collection[type]]) -> Effects:
@@ -156,7 +161,8 @@ def effects_of(hook: object, owner: type, fields: Mapping[str, Collection[type]]
     `fields` has the mutable classes in each field's annotation.
     """
     everything = frozenset(fields)
-    functions = list(_reachable(hook, (owner, *(kind for kinds in fields.values() for kind in kinds)), set()))
+    field_classes = (kind for kinds in fields.values() for kind in kinds)
+    functions = list(_reachable(hook, (owner, *field_classes), set()))
     if not functions:
         return Effects(everything, everything)
     read = set[str]()
@@ -164,16 +170,22 @@ def effects_of(hook: object, owner: type, fields: Mapping[str, Collection[type]]
     varying = set[str]()
     mutates = False
     for function in functions:
-        steps = list(_instructions(function.__code__))
-        names = _names(steps)
-        is_own = function is functions[0] or function in _members(owner, {function.__name__})
-        read |= everything if names & {"getattr", "asdict", "model_dump", "__dict__", "vars"} else names | _texts(steps)
-        changed |= everything if names & {"__dict__", "vars"} and _mutates(steps, is_own=True) else set()
-        mutates = mutates or _mutates(steps, is_own=is_own)
-        for stored, is_varying in _stores(function, owner, steps, everything):
+        instructions = list(_instructions(function.__code__))
+        names = _names(instructions)
+        is_method = function is functions[0] or function in _members(owner, {function.__name__})
+        if names & {"getattr", "asdict", "model_dump", "__dict__", "vars"}:
+            read |= everything
+        else:
+            read |= names | _texts(instructions)
+        if names & {"__dict__", "vars"} and _mutates(instructions, is_method=True):
+            changed |= everything
+        mutates = mutates or _mutates(instructions, is_method=is_method)
+        for stored, is_varying in _stores(function, owner, instructions, everything):
             changed |= stored
-            varying |= stored if is_varying else set()
-    changed |= {name for name in read & everything if mutates and fields[name]}
+            if is_varying:
+                varying |= stored
+    if mutates:  # Any mutable field that was read may be the object that changed.
+        changed |= {name for name in read & everything if fields[name]}
     return Effects(everything & (read | changed), everything & changed, everything & varying)
 
 
@@ -187,12 +199,13 @@ def may_read(method: object, owner: type, fields: Collection[str], seen: tuple[o
         return True  # The last case is `super()`.
     if function in seen:
         return False
-    own = function.__code__.co_varnames[0]
-    for step, after in pairwise(_instructions(function.__code__)):
-        if own not in _arguments(step):
+    self_name = function.__code__.co_varnames[0]
+    for instruction, after in pairwise(_instructions(function.__code__)):
+        if self_name not in _arguments(instruction):
             continue
         is_access = _is_attribute(after) or after.opname in ("STORE_ATTR", "RETURN_VALUE")
-        if not is_access or own in _parts(step.argval)[:-1] or after.argval in (*fields, "__dict__"):
+        is_other_use = not is_access or self_name in _parts(instruction.argval)[:-1]
+        if is_other_use or after.argval in (*fields, "__dict__"):
             return True
         member = inspect.getattr_static(owner, after.argval, None) if _is_attribute(after) else None
         kind = type(cast("object", member))
@@ -209,26 +222,37 @@ def digest_of(function: object, owner: type, packages: Collection[str] = ()) -> 
     """
     parts: set[str] = set()
     for callee in _reachable(function, (owner,), set(), packages):
-        steps = list(_instructions(callee.__code__))
-        names = {step.argval for step in steps if step.opcode in dis.hasname} | set(callee.__code__.co_freevars)
-        rebound = {step.argval for step in steps if step.opname == "STORE_GLOBAL"}
+        instructions = list(_instructions(callee.__code__))
+        names = {instruction.argval for instruction in instructions if instruction.opcode in dis.hasname}
+        names |= set(callee.__code__.co_freevars)
+        rebound = {instruction.argval for instruction in instructions if instruction.opname == "STORE_GLOBAL"}
         constants: list[tuple[str, str]] = []
         for name in sorted(names - rebound):
             value = _lookup(callee, name) or inspect.getattr_static(owner, name, None)
             is_log = issubclass(value.__class__, (list, dict, set)) and not name.isupper()
             if not is_log and (text := _stable_text(value)):
                 constants.append((name, text))
-        parts.add(repr((outline_of(callee) or _bytecode_outline(steps), constants)))
+        outline = outline_of(callee) or _bytecode_outline(instructions)
+        parts.add(repr((outline, constants)))
     return hashlib.sha256(repr(sorted(parts)).encode()).digest()
 
 
-def _bytecode_outline(steps: list[dis.Instruction]) -> str:
+def _bytecode_outline(instructions: list[dis.Instruction]) -> str:
     """Describe a function that has no source. The result differs between Python versions."""
-    constants = [step.argval for step in steps if step.opname in ("LOAD_CONST", "LOAD_SMALL_INT", "COMPARE_OP")]
+    constants: list[object] = []
+    operators: list[tuple[str, int | None]] = []
+    branches: list[str] = []
+    for instruction in instructions:
+        opname = instruction.opname
+        if opname in ("LOAD_CONST", "LOAD_SMALL_INT", "COMPARE_OP"):
+            constants.append(instruction.argval)
+        elif opname in ("BINARY_OP", "CONTAINS_OP", "IS_OP"):
+            operators.append((opname, instruction.arg))
+        elif "_IF_" in opname:
+            branches.append(opname.rpartition("_IF_")[2])
+    # A string with a space is a message.
     texts = [_stable_text(value) for value in constants if not (isinstance(value, str) and " " in value)]
-    operators = [(step.opname, step.arg) for step in steps if step.opname in ("BINARY_OP", "CONTAINS_OP", "IS_OP")]
-    branches = [step.opname.rpartition("_IF_")[2] for step in steps if "_IF_" in step.opname]
-    return repr((sorted(_names(steps)), operators, branches, texts))
+    return repr((sorted(_names(instructions)), operators, branches, texts))
 
 
 def only_checks(validator: object, kinds: Collection[type] = ()) -> bool:
@@ -237,32 +261,38 @@ def only_checks(validator: object, kinds: Collection[type] = ()) -> bool:
     if not isinstance(function, FunctionType):
         return False
     code = function.__code__
-    value = next((name for name in code.co_varnames[: code.co_argcount] if name not in ("cls", "self")), None)
-    steps = list(dis.get_instructions(code))
-    is_self = value is None or code.co_varnames[0] == "self"
-    value = "self" if is_self else value
-    for before, step in pairwise(steps):
-        if step.opname.startswith(("STORE_FAST", "STORE_DEREF")) and value in _arguments(step):
+    parameters = code.co_varnames[: code.co_argcount]
+    checked = next((name for name in parameters if name not in ("cls", "self")), None)
+    is_self = checked is None or parameters[0] == "self"
+    if is_self:
+        checked = "self"
+    for before, instruction in pairwise(dis.get_instructions(code)):
+        if instruction.opname.startswith(("STORE_FAST", "STORE_DEREF")) and checked in _arguments(instruction):
             return False
-        loads_value = before.opname.startswith(("LOAD_FAST", "LOAD_DEREF")) and before.argval == value
-        if step.opname.startswith("RETURN") and (step.is_jump_target or not loads_value or step.arg is not None):
-            return False
+        if instruction.opname.startswith("RETURN"):
+            follows_load = before.opname.startswith(("LOAD_FAST", "LOAD_DEREF")) and before.argval == checked
+            returns_constant = instruction.arg is not None
+            if instruction.is_jump_target or not follows_load or returns_constant:
+                return False
+    if is_self:
+        return True
     reached = _reachable(function, (object, *kinds), set())
-    return is_self or not any(_mutates(list(_instructions(callee.__code__)), is_own=False) for callee in reached)
+    return not any(_mutates(list(_instructions(callee.__code__)), is_method=False) for callee in reached)
 
 
 def varies(function: object, owner: type = object) -> bool:
     """Return whether a function seems to make a new id or read the clock."""
     return any(
-        _loads_varying(callee, step)
+        _loads_varying(callee, instruction)
         for callee in _reachable(function, (owner,), set())
-        for step in _instructions(callee.__code__)
+        for instruction in _instructions(callee.__code__)
     )
 
 
 def may_use(function: object, names: Mapping[str, Collection[str]]) -> bool:
     """Return whether a function, or the application's code that it refers to, uses one of each module's `names`."""
-    targets = {id(vars(sys.modules[path]).get(name)) for path in names if path in sys.modules for name in names[path]}
+    modules = {path: sys.modules[path] for path in names if path in sys.modules}
+    targets = {id(vars(module).get(name)) for path, module in modules.items() for name in names[path]}
     package = str(getattr(function, "__module__", "")).partition(".")[0]
     seen = dict[int, object]()
     pending = [(function, set[str]())]
@@ -289,11 +319,13 @@ def may_use(function: object, names: Mapping[str, Collection[str]]) -> bool:
 def may_use_through(given: Any, names: Mapping[str, Collection[str]], used: set[str]) -> bool:
     """Like `may_use`, for the part of a function's code that has the names `used`."""
     function = _unbound(inspect.unwrap(given))
-    return function is None or any(
-        may_use(candidate, names)
-        for value in _referred(function, used)
-        for candidate in (value, *_members(value, used))
-    )
+    if function is None:
+        return True
+    for value in _referred(function, used):
+        candidates = (value, *_members(value, used))
+        if any(may_use(candidate, names) for candidate in candidates):
+            return True
+    return False
 
 
 def is_handwritten(method: FunctionType) -> bool:
@@ -307,9 +339,10 @@ def reads_last_argument(given: object) -> bool:
     if function is None or not function.__code__.co_argcount:
         return True
     code = function.__code__
-    steps = list(_instructions(code))
+    instructions = list(_instructions(code))
     name = code.co_varnames[code.co_argcount - 1]
-    return any(name in _arguments(step) for step in steps) or not _names(steps).isdisjoint({"locals", "vars"})
+    is_named = any(name in _arguments(instruction) for instruction in instructions)
+    return is_named or not _names(instructions).isdisjoint({"locals", "vars"})
 
 
 def _is_in_application(function: FunctionType, package: str) -> bool:
@@ -338,25 +371,27 @@ def _wrapped_by(value: Any) -> list[object]:
 def _referred(function: FunctionType, names: set[str]) -> list[object]:
     """Return what the names may refer to: globals, imported modules, their attributes, and the function's class."""
     owner = function.__globals__.get(function.__qualname__.partition(".")[0])
-    found = [*(_lookup(function, name) for name in names), *(sys.modules.get(name) for name in names)]
-    found += [owner] if issubclass(type(owner), type) else []
+    values = [_lookup(function, name) for name in names]
+    values += [sys.modules.get(name) for name in names]
+    if issubclass(type(owner), type):
+        values.append(owner)
     modules: set[int] = set()
-    for value in found:  # It grows as submodules are found.
+    for value in values:  # It grows as submodules are found.
         if type(value) is ModuleType and id(value) not in modules:
             modules.add(id(value))
-            found.extend(vars(value).get(name) for name in names)
-    return found
+            values.extend(vars(value).get(name) for name in names)
+    return values
 
 
 def _stores(
-    function: FunctionType, owner: type, steps: list[dis.Instruction], fields: frozenset[str]
+    function: FunctionType, owner: type, instructions: list[dis.Instruction], fields: frozenset[str]
 ) -> Iterator[tuple[set[str], bool]]:
     """Yield the attributes that each statement sets, and whether their value varies."""
     statement: list[dis.Instruction] = []
     varying_locals: set[str] = set()
-    for step in steps:
-        statement.append(step)
-        if not step.opname.startswith(("STORE_", "POP_TOP", "RAISE", "RETURN")):
+    for instruction in instructions:
+        statement.append(instruction)
+        if not instruction.opname.startswith(("STORE_", "POP_TOP", "RAISE", "RETURN")):
             continue
         names = _names(statement)
         called = (
@@ -364,82 +399,101 @@ def _stores(
             for callee in _callees(function, names, (owner,))
             if callee is not function and not _is_library(callee, owner)
         )
-        # A condition that reads the clock does not make the assignments under it vary.
-        begin = max(
-            (index for index, instruction in enumerate(statement) if instruction.opname.startswith("POP_JUMP")),
-            default=0,
-        )
-        reads_varying = any(
-            _loads_varying(function, instruction) or varying_locals & _arguments(instruction)
-            for instruction in statement[begin:-1]
-        )
+        reads_varying = _reads_varying(function, statement, varying_locals)
         is_varying = reads_varying or any(varies(callee, owner) for callee in called)
-        if step.opname == "STORE_ATTR":
-            yield {step.argval}, is_varying
+        if instruction.opname == "STORE_ATTR":
+            yield {instruction.argval}, is_varying
         elif names & _SETTERS:
-            setter = next(index for index, instruction in enumerate(statement) if _names([instruction]) & _SETTERS)
-            yield _texts(statement[setter : setter + 3]) or set(fields), is_varying
+            setter = next(index for index, part in enumerate(statement) if _names([part]) & _SETTERS)
+            named_fields = _texts(statement[setter : setter + 3])  # the setter, its object and the attribute's name
+            yield named_fields or set(fields), is_varying
         elif is_varying:
-            varying_locals |= _arguments(step)
+            varying_locals |= _arguments(instruction)
         statement = []
 
 
-def _mutates(steps: list[dis.Instruction], *, is_own: bool) -> bool:
+def _reads_varying(function: FunctionType, statement: list[dis.Instruction], varying_locals: set[str]) -> bool:
+    """Return whether a statement itself reads a clock, a source of ids, or a local variable that varies."""
+    # A condition that reads the clock does not make the assignments under it vary.
+    jumps = [index for index, instruction in enumerate(statement) if instruction.opname.startswith("POP_JUMP")]
+    begin = max(jumps, default=0)
+    return any(
+        _loads_varying(function, instruction) or varying_locals & _arguments(instruction)
+        for instruction in statement[begin:-1]
+    )
+
+
+def _mutates(instructions: list[dis.Instruction], *, is_method: bool) -> bool:
     """Return whether code changes an object in place, other than a global or a collection that it has built itself.
 
     In a method of the class under analysis, setting an attribute of `self` does not count.
     """
-    stores = [(before, step) for before, step in pairwise(steps) if step.opname.startswith("STORE_")]
+    stores = [(before, store) for before, store in pairwise(instructions) if store.opname.startswith("STORE_")]
     # `items += more` changes a field if `items` is that field, but not if it is a new value, such as a sum.
-    fresh = {name for before, step in stores if _makes_value(before) for name in _arguments(step)}
-    if any(_is_augmented(before) and _arguments(step) - fresh for before, step in stores):
+    fresh = {name for before, store in stores if _makes_value(before) for name in _arguments(store)}
+    if any(_is_augmented(before) and _arguments(store) - fresh for before, store in stores):
         return True
     built = {
-        _parts(step.argval)[0]
-        for index, step in enumerate(steps)
-        if step.opname.startswith("STORE_FAST") and _builds_collection(steps[:index])
+        _parts(instruction.argval)[0]
+        for index, instruction in enumerate(instructions)
+        if instruction.opname.startswith("STORE_FAST") and _builds_collection(instructions[:index])
     }
-    for index, step in enumerate(steps):
-        if (step.opname == "LOAD_GLOBAL" or _is_attribute(step)) and step.argval in _MUTATING_FUNCTIONS:
+    for index, instruction in enumerate(instructions):
+        loads_name = instruction.opname == "LOAD_GLOBAL" or _is_attribute(instruction)
+        if loads_name and instruction.argval in _MUTATING_FUNCTIONS:
             return True
-        if step.opname == "STORE_ATTR" and not (is_own and "self" in _arguments(steps[index - 1])):
+        if instruction.opname == "STORE_ATTR" and not (is_method and "self" in _arguments(instructions[index - 1])):
             return True
-        if step.opname in _MUTATING_OPCODES or (_is_attribute(step) and step.argval in _MUTATORS):
-            end = index - 1 if step.opname in _MUTATING_OPCODES else index  # A simple key takes one instruction.
-            if end < index and not steps[end].opname.startswith(("LOAD_CONST", "LOAD_FAST", "LOAD_SMALL_INT")):
+        if instruction.opname in _MUTATING_OPCODES:
+            end = index - 1  # A simple key takes one instruction.
+            if not instructions[end].opname.startswith(("LOAD_CONST", "LOAD_FAST", "LOAD_SMALL_INT")):
                 return True
-            root = next(step for step in reversed(steps[:end]) if not _is_attribute(step))
-            if root.opname != "LOAD_GLOBAL" and not built & _arguments(root):
-                return True
+        elif _is_attribute(instruction) and instruction.argval in _MUTATORS:
+            end = index
+        else:
+            continue
+        # The instructions before `end` load the object that changes. Of `a.b.c`, the root loads `a`.
+        root = next(earlier for earlier in reversed(instructions[:end]) if not _is_attribute(earlier))
+        if root.opname != "LOAD_GLOBAL" and not built & _arguments(root):
+            return True
     return False
 
 
-def _builds_collection(steps: list[dis.Instruction]) -> bool:
+def _builds_collection(instructions: list[dis.Instruction]) -> bool:
     """Return whether the last instructions are a display, such as `[]`, or a call such as `set()`."""
-    last = next((step for step in reversed(steps) if step.opname not in ("CALL", "PRECALL")), steps[-1])
-    return steps[-1].opname.startswith("BUILD_") or (
-        last.opname == "LOAD_GLOBAL" and last.argval in ("set", "list", "dict")
-    )
+    if instructions[-1].opname.startswith("BUILD_"):
+        return True
+    for instruction in reversed(instructions):
+        if instruction.opname not in ("CALL", "PRECALL"):
+            return instruction.opname == "LOAD_GLOBAL" and instruction.argval in ("set", "list", "dict")
+    return False
 
 
-def _is_augmented(step: dis.Instruction) -> bool:
-    return step.opname == "BINARY_OP" and step.argrepr.endswith("=")
+def _has_call(instructions: list[dis.Instruction]) -> bool:
+    return any(instruction.opname.startswith("CALL") for instruction in instructions)
 
 
-def _makes_value(step: dis.Instruction) -> bool:
-    if step.opname == "BINARY_OP" and step.argrepr == "[]":  # Since Python 3.14, a subscript is a binary operator.
+def _is_augmented(instruction: dis.Instruction) -> bool:
+    return instruction.opname == "BINARY_OP" and instruction.argrepr.endswith("=")
+
+
+def _makes_value(instruction: dis.Instruction) -> bool:
+    # Since Python 3.14, a subscript is a binary operator.
+    if instruction.opname == "BINARY_OP" and instruction.argrepr == "[]":
         return False
     makers = ("LOAD_CONST", "LOAD_SMALL_INT", "BUILD_", "LIST_", "CALL", "BINARY_OP")
-    return step.opname.startswith(makers) and not _is_augmented(step)
+    return instruction.opname.startswith(makers) and not _is_augmented(instruction)
 
 
-def _loads_varying(function: FunctionType, step: dis.Instruction) -> bool:
-    if not (_is_attribute(step) or step.opname in ("LOAD_GLOBAL", "LOAD_DEREF")):
+def _loads_varying(function: FunctionType, instruction: dis.Instruction) -> bool:
+    if not (_is_attribute(instruction) or instruction.opname in ("LOAD_GLOBAL", "LOAD_DEREF")):
         return False
-    loaded = None if _is_attribute(step) else _lookup(function, step.argval)
+    loaded = None if _is_attribute(instruction) else _lookup(function, instruction.argval)
     module = loaded.__name__ if isinstance(loaded, ModuleType) else getattr(loaded, "__module__", None)
     is_source = isinstance(loaded, ModuleType) or (callable(loaded) and not isinstance(loaded, type))
-    return step.argval in _VARYING_NAMES or isinstance(loaded, Iterator) or (is_source and module in _VARYING_MODULES)
+    if instruction.argval in _VARYING_NAMES or isinstance(loaded, Iterator):
+        return True
+    return is_source and module in _VARYING_MODULES
 
 
 def _reachable(
@@ -451,8 +505,10 @@ def _reachable(
         return
     seen.add(function.__code__)
     yield function
-    for callee in _callees(function, _names(list(_instructions(function.__code__))), owners):
-        if _package(callee) in (_package(function), *packages) or not (packages or _is_library(callee, owners[0])):
+    names = _names(list(_instructions(function.__code__)))
+    for callee in _callees(function, names, owners):
+        is_in_packages = _package(callee) in (_package(function), *packages)
+        if is_in_packages or (not packages and not _is_library(callee, owners[0])):
             yield from _reachable(callee, owners, seen, packages)
 
 
@@ -473,8 +529,11 @@ def _package(function: FunctionType) -> str:
 def _callees(function: FunctionType, names: set[str], owners: tuple[type, ...]) -> Iterator[FunctionType]:
     """Yield what the names may refer to: a global, or a member of a global or of one of the `owners`."""
     loaded = [_lookup(function, name) for name in sorted(names)]
-    loaded += [vars(module).get(name) for module in loaded if isinstance(module, ModuleType) for name in sorted(names)]
-    yield from filter(None, map(_unbound, loaded))
+    modules = [value for value in loaded if isinstance(value, ModuleType)]
+    loaded += [vars(module).get(name) for module in modules for name in sorted(names)]
+    for value in loaded:
+        if callee := _unbound(value):
+            yield callee
     for holder in (*owners, *loaded):
         yield from _members(holder, names)
 
@@ -482,8 +541,8 @@ def _callees(function: FunctionType, names: set[str], owners: tuple[type, ...]) 
 def _members(holder: object, names: set[str]) -> Iterator[FunctionType]:
     """Yield the methods and properties with these names that a class, or an object's class, has."""
     kind = cast("type[object]", holder) if isinstance(holder, type) else type(holder)
-    found = (_unbound(vars(base).get(name)) for base in kind.__mro__ for name in sorted(names))
-    return (value for value in found if value is not None and not _is_builtin(value))
+    members = (_unbound(vars(base).get(name)) for base in kind.__mro__ for name in sorted(names))
+    return (member for member in members if member is not None and not _is_builtin(member))
 
 
 def _unbound(given: Any) -> FunctionType | None:
@@ -495,51 +554,69 @@ def _unbound(given: Any) -> FunctionType | None:
 def _stable_text(value: Any, depth: int = 0) -> str:
     kind = type(cast("object", value))
     if issubclass(kind, (tuple, list, set, frozenset, dict)) and depth < 5:
-        return repr(sorted(_stable_text(element, depth + 1) for element in (value.items() if kind is dict else value)))
-    return repr(value) if issubclass(kind, (str, bytes, int, float, Decimal, date, timedelta, re.Pattern)) else ""
+        elements = value.items() if kind is dict else value
+        return repr(sorted(_stable_text(element, depth + 1) for element in elements))
+    if issubclass(kind, (str, bytes, int, float, Decimal, date, timedelta, re.Pattern)):
+        return repr(value)
+    return ""
 
 
 def _lookup(function: FunctionType, name: str) -> object:
+    """Return the value of a free variable, a global or a builtin, or None. A lazy object gives an `_Unknown`."""
     cells = dict(zip(function.__code__.co_freevars, function.__closure__ or (), strict=True))
     try:
-        found = cells[name].cell_contents if name in cells else function.__globals__.get(name, vars(builtins).get(name))
+        value = cells[name].cell_contents if name in cells else function.__globals__.get(name, vars(builtins).get(name))
     except ValueError:  # the cell is still empty
         return None
-    kind = type(cast("object", found))  # Even `isinstance` would evaluate a lazy object, such as Django's settings.
+    kind = type(cast("object", value))  # Even `isinstance` would evaluate a lazy object, such as Django's settings.
     is_lazy = not issubclass(kind, (type, ModuleType)) and any("__getattr__" in vars(base) for base in kind.__mro__)
-    return _Unknown() if is_lazy else found
+    return _Unknown() if is_lazy else value
 
 
-def _loaded(function: FunctionType, steps: list[dis.Instruction]) -> Iterator[object]:
+def _loaded(function: FunctionType, instructions: list[dis.Instruction]) -> Iterator[object]:
     """Yield the values that a function takes from outside. A name that is not defined yet gives an unknown object."""
-    for name in {step.argval for step in steps if step.opname == "LOAD_GLOBAL"} | set(function.__code__.co_freevars):
-        found = _lookup(function, name)
-        yield object() if found is None and name not in function.__globals__ else found
+    global_names = {instruction.argval for instruction in instructions if instruction.opname == "LOAD_GLOBAL"}
+    for name in global_names | set(function.__code__.co_freevars):
+        value = _lookup(function, name)
+        yield object() if value is None and name not in function.__globals__ else value
     yield from function.__defaults__ or ()
 
 
 @lru_cache(maxsize=256)
 def _instructions(code: CodeType) -> tuple[dis.Instruction, ...]:
-    nested = (step for constant in code.co_consts if isinstance(constant, CodeType) for step in _instructions(constant))
-    return (*dis.get_instructions(code), *nested)
+    """Return the instructions of some code, and then those of its nested functions and comprehensions."""
+    instructions = list(dis.get_instructions(code))
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            instructions.extend(_instructions(constant))
+    return tuple(instructions)
 
 
-def _is_attribute(step: dis.Instruction) -> bool:
-    return step.opname in ("LOAD_ATTR", "LOAD_METHOD", "LOAD_SUPER_ATTR")
+def _is_attribute(instruction: dis.Instruction) -> bool:
+    return instruction.opname in ("LOAD_ATTR", "LOAD_METHOD", "LOAD_SUPER_ATTR")
 
 
-def _names(steps: list[dis.Instruction]) -> set[str]:
-    return {step.argval for step in steps if step.opcode in dis.hasname or step.opname == "LOAD_DEREF"}
+def _names(instructions: list[dis.Instruction]) -> set[str]:
+    """Return the globals, attributes and free variables that instructions name."""
+    return {
+        instruction.argval
+        for instruction in instructions
+        if instruction.opcode in dis.hasname or instruction.opname == "LOAD_DEREF"
+    }
 
 
-def _texts(steps: list[dis.Instruction]) -> set[str]:
-    constants = (part for step in steps if step.opname == "LOAD_CONST" for part in _parts(step.argval))
+def _texts(instructions: list[dis.Instruction]) -> set[str]:
+    """Return the string constants that could name an attribute."""
+    loaded = (instruction.argval for instruction in instructions if instruction.opname == "LOAD_CONST")
+    constants = (part for value in loaded for part in _parts(value))
     return {constant for constant in constants if isinstance(constant, str) and constant.isidentifier()}
 
 
-def _arguments(step: dis.Instruction) -> set[str]:
+def _arguments(instruction: dis.Instruction) -> set[str]:
     """Return the local variables that an instruction names. Python 3.13 combines two into one instruction."""
-    return set(_parts(step.argval)) if "FAST" in step.opname or "DEREF" in step.opname else set()
+    if "FAST" in instruction.opname or "DEREF" in instruction.opname:
+        return set(_parts(instruction.argval))
+    return set()
 
 
 def _parts(value: Any) -> tuple[Any, ...]:

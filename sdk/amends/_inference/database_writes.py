@@ -95,7 +95,8 @@ class DatabaseWrites:
         self._refusal: BaseException | None = None
         self._owners: set[asyncio.Task[Any]] = set()
         self._watched_count = 0
-        self.has_queried = self.may_have_missed = False
+        self.has_queried = False
+        self.may_have_missed = False
 
     @contextmanager
     def recording(self) -> Generator[None]:
@@ -116,13 +117,16 @@ class DatabaseWrites:
         """Do not wait for the current task after a refusal, because it waits for the request."""
         if watched_orms and self._is_recording:
             with suppress(RuntimeError):  # no loop
-                self._owners.update(filter(None, [asyncio.current_task()]))
+                if (task := asyncio.current_task()) is not None:
+                    self._owners.add(task)
 
     def seen_refusal(self) -> BaseException | None:
         """Return the latest refusal, if the calling code has seen it."""
         seen = (_refusal_of_task.get(), sys.exception(), getattr(_handed_over, "refusal", None))
         refusal = self._refusal
-        return refusal if refusal is not None and any(_holds(error, refusal) for error in seen) else None
+        if refusal is not None and any(_holds(error, refusal) for error in seen):
+            return refusal
+        return None
 
     def begin(self, may_commit: _Test) -> None:
         """Announce a write, with a test of whether its statement or transaction is still open."""
@@ -159,7 +163,10 @@ class DatabaseWrites:
 
     def _running_threads(self) -> Iterator[BaseException | None]:
         """Yield the refusal that each running thread or pool call has seen."""
-        return (seen for test, seen in self._threads.copy().items() if (is_running := test()) and is_running())
+        for reference, seen in self._threads.copy().items():
+            is_running = reference()
+            if is_running and is_running():
+                yield seen
 
     @property
     def may_commit(self) -> bool:
@@ -173,7 +180,9 @@ class DatabaseWrites:
         """Whether a task or thread that has not seen the refusal may yet write."""
         if self._refusal is None or not watched_orms:
             return False
-        return any(seen is not self._refusal for seen in self._running_threads()) or any(
+        if any(seen is not self._refusal for seen in self._running_threads()):
+            return True
+        return any(
             self in context.get(_recorders, ()) and context.get(_refusal_of_task) is not self._refusal
             for context in started_work.task_contexts(set(self._owners))
         )
@@ -204,9 +213,8 @@ class DatabaseWrites:
 def _holds(error: BaseException | None, refusal: BaseException) -> bool:
     """Return whether an exception is the refusal, was raised from it, or is a group that has it."""
     if isinstance(error, BaseExceptionGroup):
-        return any(
-            _holds(exception, refusal) for exception in cast("BaseExceptionGroup[BaseException]", error).exceptions
-        )
+        group = cast("BaseExceptionGroup[BaseException]", error)
+        return any(_holds(exception, refusal) for exception in group.exceptions)
     return error is not None and any(linked is refusal for linked in (error, error.__cause__, error.__context__))
 
 
@@ -222,7 +230,7 @@ class EarlierAttempts:
         """Return the recorder for an attempt."""
         if attempt <= 1 or self._last_clean_attempt.get(key) == attempt - 1:
             return DatabaseWrites()
-        return DatabaseWrites(in_earlier_attempt=method in self._writing_methods or None)
+        return DatabaseWrites(in_earlier_attempt=True if method in self._writing_methods else None)
 
     def remember(self, method: str, key: object, attempt: int, writes: DatabaseWrites) -> None:
         """Keep the result of an attempt that has made an HTTP request."""
@@ -233,7 +241,8 @@ class EarlierAttempts:
             elif writes.is_clean:
                 self._last_clean_attempt[key] = attempt
                 if len(self._last_clean_attempt) > REMEMBERED_CALLS:
-                    del self._last_clean_attempt[next(iter(self._last_clean_attempt))]
+                    oldest = next(iter(self._last_clean_attempt))
+                    del self._last_clean_attempt[oldest]
 
 
 _recorders: ContextVar[tuple[DatabaseWrites, ...]] = ContextVar("amends_database_writes", default=())
@@ -291,7 +300,8 @@ def _announce(text: str, may_commit: _Test) -> None:
     """Call this before the statement runs, because an insert that fails may have met an earlier attempt's row."""
     writes = is_write(text)
     for recorder in _recorders.get():
-        recorder.has_queried = recorder.has_queried or writes or bool(_READ.search(text) and not OF_BARRIER.match(text))
+        if writes or (not recorder.has_queried and _READ.search(text) and not OF_BARRIER.match(text)):
+            recorder.has_queried = True
         if writes:
             recorder.begin(may_commit)
 
@@ -317,8 +327,8 @@ def _watch_django() -> None:
 
     connection_created.connect(_on_django_connection)
     # Django lists only this thread's connections. Those of views and of the async ORM may be open already.
-    found = (candidate for candidate in gc.get_objects() if issubclass(type(candidate), BaseDatabaseWrapper))
-    watch_django_connections(connection for connection in found if hasattr(connection, "execute_wrappers"))
+    wrappers = (candidate for candidate in gc.get_objects() if issubclass(type(candidate), BaseDatabaseWrapper))
+    watch_django_connections(connection for connection in wrappers if hasattr(connection, "execute_wrappers"))
     if settings.configured:  # `gc.freeze`, as before a fork, hides objects from that search.
         watch_django_connections(connections.all(initialized_only=True))
 
@@ -342,7 +352,8 @@ def _on_django_statement(run: Callable[..., T], sql: Any, params: Any, many: boo
         if connection.in_atomic_block and connection.commit_on_exit:
             connection.on_commit(write.commit)
             # Django skips the hooks that follow one that raises, as one that sends a request may.
-            connection.run_on_commit.insert(0, hook := connection.run_on_commit.pop())
+            hook = connection.run_on_commit.pop()
+            connection.run_on_commit.insert(0, hook)
         else:  # Autocommit, or a manual transaction, whose end Django does not report.
             write.commit()
         return result
@@ -373,11 +384,12 @@ def _on_sqlalchemy_statement(connection: Connection, cursor: Any, sql: str, *_: 
         return
     if savepoint := _SAVEPOINT.fullmatch(sql):
         pending = _uncommitted.setdefault(connection, [])
-        name = savepoint[2]
-        if not savepoint[1]:
+        is_rollback, name = savepoint.groups()
+        if not is_rollback:
             pending.append(name)
         elif name in pending:
-            del pending[len(pending) - pending[::-1].index(name) :]
+            later_count = pending[::-1].index(name)  # the entries after the latest savepoint with that name
+            del pending[len(pending) - later_count :]
     elif (write := _record(sql, cursor)) is not None:
         _uncommitted.setdefault(connection, []).append(write)
     if connection in _uncommitted and _has_committed(connection, sql):

@@ -28,19 +28,22 @@ def may_skip_on_none(function: Callable[..., object], opens_barrier: Callable[[s
     inner: Any = inspect.unwrap(function)
     if (tree := _parse(inner)) is None:
         return reads_last_argument(inner)
-    response = [*tree.args.posonlyargs, *tree.args.args][-1].arg
+    parameters = [*tree.args.posonlyargs, *tree.args.args]
+    response = parameters[-1].arg
     variables = {*inner.__code__.co_varnames, *inner.__code__.co_cellvars, "current_step"} - {response}
-    without, given = (_Work(response, is_none, opens_barrier) for is_none in (True, False))
-    without.follow(tree.body)
-    given.follow(tree.body)
-    instead = without.nodes - given.nodes
-    # Beside a barrier, other work than an undo by key is more likely bookkeeping before an early return.
-    has_other_way = any(isinstance(statement, ast.Expr) for statement in instead) or not variables.isdisjoint(
-        _names(instead)
-    )
-    if has_other_way and not (opens_barrier(_names(ast.walk(tree))) and _KEYS.isdisjoint(_names(without.nodes))):
-        return False
-    return without.may_branch or bool(given.nodes - without.nodes) or response in _names(without.nodes)
+    with_none = _Work(response, is_none=True, opens_barrier=opens_barrier)
+    with_response = _Work(response, is_none=False, opens_barrier=opens_barrier)
+    with_none.follow(tree.body)
+    with_response.follow(tree.body)
+    instead = with_none.nodes - with_response.nodes
+    skipped = with_response.nodes - with_none.nodes
+    has_other_call = any(isinstance(node, ast.Expr) for node in instead)
+    if has_other_call or not variables.isdisjoint(_names(instead)):  # the function has another way to undo
+        # Beside a barrier, other work than an undo by key is more likely bookkeeping before an early return.
+        is_bookkeeping = opens_barrier(_names(ast.walk(tree))) and _KEYS.isdisjoint(_names(with_none.nodes))
+        if not is_bookkeeping:
+            return False
+    return with_none.may_branch or bool(skipped) or response in _names(with_none.nodes)
 
 
 def _parse(function: Any) -> ast.FunctionDef | ast.AsyncFunctionDef | None:
@@ -49,8 +52,10 @@ def _parse(function: Any) -> ast.FunctionDef | ast.AsyncFunctionDef | None:
         tree = syntax.parse(f"if True:\n{source}" if source[0].isspace() else source)
     except (OSError, TypeError, SyntaxError):
         return None
-    found = next((node for node in ast.walk(tree) if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)), None)
-    return found if found is not None and found.name == function.__code__.co_name else None
+    for node in ast.walk(tree):
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
+            return node if node.name == function.__code__.co_name else None
+    return None
 
 
 def _names(nodes: Iterable[ast.AST]) -> set[str]:
@@ -73,12 +78,12 @@ class _Work:
         return any(self._add(statement) for statement in statements)
 
     def _add(self, node: ast.AST) -> bool:
+        """Collect the work of a node. Return whether it always leaves the function."""
         match node:
             case ast.If(test, body, orelse):
                 return self._follow_if(test, body, orelse)
             case ast.IfExp(test, body, orelse):
-                truth = self._test(test)
-                self._add_all([body, orelse] if truth is None else [body if truth else orelse])
+                self._follow_choice(test, body, orelse)
             case ast.BoolOp():
                 self._test(node, is_value=True)
             case ast.With(items, body) | ast.AsyncWith(items, body):
@@ -103,7 +108,16 @@ class _Work:
     def _follow_if(self, test: ast.expr, body: list[ast.stmt], orelse: list[ast.stmt]) -> bool:
         if (truth := self._test(test)) is not None:
             return self.follow(body if truth else orelse)
-        return self.follow(body) & self.follow(orelse)
+        body_leaves = self.follow(body)
+        orelse_leaves = self.follow(orelse)
+        return body_leaves and orelse_leaves
+
+    def _follow_choice(self, test: ast.expr, body: ast.expr, orelse: ast.expr) -> None:
+        truth = self._test(test)
+        if truth is None:
+            self._add_all([body, orelse])
+        else:
+            self._add(body if truth else orelse)
 
     def _add_all(self, nodes: Iterable[ast.AST]) -> None:
         for node in nodes:
@@ -123,20 +137,30 @@ class _Work:
             ):
                 return not self._is_none
             case ast.UnaryOp(ast.Not(), operand):
-                return None if (truth := self._test(operand)) is None else not truth
-            case ast.BoolOp(operator, values):
-                decisive = isinstance(operator, ast.Or)
-                is_known = True
-                for value in values:
-                    if (truth := self._test(value, is_value=is_value)) is decisive:
-                        return decisive
-                    is_known &= truth is not None
-                self.may_branch |= not is_known and self._response in _names(ast.walk(node))
-                return not decisive if is_known else None
+                truth = self._test(operand)
+                return None if truth is None else not truth
+            case ast.BoolOp():
+                return self._test_operands(node, is_value=is_value)
             case _:
                 if is_value or _has_call(node) or self._response in _names(ast.walk(node)):
                     self._add(node)
                 return None
+
+    def _test_operands(self, node: ast.BoolOp, *, is_value: bool) -> bool | None:
+        """As `_test`, for `and` and `or`."""
+        decisive = isinstance(node.op, ast.Or)  # the value that short-circuits
+        is_known = True
+        for operand in node.values:
+            truth = self._test(operand, is_value=is_value)
+            if truth is decisive:
+                return decisive
+            if truth is None:
+                is_known = False
+        if is_known:
+            return not decisive
+        if self._response in _names(ast.walk(node)):
+            self.may_branch = True
+        return None
 
 
 def _has_call(node: ast.AST) -> bool:

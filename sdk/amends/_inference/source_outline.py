@@ -24,8 +24,11 @@ def outline_of(function: FunctionType) -> str | None:
     if code not in compiled:
         return None
     # Lambdas on one line cannot be told apart, so each stands for all of them.
-    found = [definition for definition in definitions if _position(definition) == (code.co_name, code.co_firstlineno)]
-    return repr([_Outline(definition).of(definition.body) for definition in found]) if found else None
+    position = (code.co_name, code.co_firstlineno)
+    candidates = [definition for definition in definitions if _position(definition) == position]
+    if not candidates:
+        return None
+    return repr([_Outline(definition).of(definition.body) for definition in candidates])
 
 
 @lru_cache(maxsize=16)
@@ -68,8 +71,12 @@ class _Outline:
                 return "text" if isinstance(value, str) and " " in value else repr(value)
             case ast.AST():
                 # Newer Pythons add fields, which are empty in code that older ones can run.
-                fields = [field for field in ast.iter_fields(node) if field[0] not in _IGNORED_FIELDS]
-                return [type(node).__name__, *([name, self.of(value)] for name, value in fields if value)]
+                fields = [
+                    [name, self.of(value)]
+                    for name, value in ast.iter_fields(node)
+                    if name not in _IGNORED_FIELDS and value
+                ]
+                return [type(node).__name__, *fields]
             case _:
                 return node
 

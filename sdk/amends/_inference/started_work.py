@@ -70,7 +70,8 @@ def note_application() -> None:
 
 def task_contexts(owners: set[asyncio.Task[Any]]) -> Iterator[Context]:
     """Yield the contexts of the other tasks on the owners' loops and on this thread's, apart from those of amends."""
-    tasks = {task for loop in {owner.get_loop() for owner in owners} for task in asyncio.all_tasks(loop)}
+    loops = {owner.get_loop() for owner in owners}
+    tasks = {task for loop in loops for task in asyncio.all_tasks(loop)}
     with suppress(RuntimeError):  # no loop
         tasks = (tasks | asyncio.all_tasks()) - {asyncio.current_task()}
     for task in tasks - owners:
@@ -93,17 +94,17 @@ def _following_start(
         if is_followed() and thread.ident is None and not _is_starting_pool.get():
             run = thread.run
             is_application = _caller_test(inspect.currentframe())
-            started = ref(thread)
+            thread_ref = ref(thread)
 
             def is_running() -> bool:
                 """A library's worker stays alive when it is idle, so only the application's own threads count."""
-                other = started()
-                return other is not None and other is not current_thread() and other.is_alive() and is_application()
+                target = thread_ref()
+                return target is not None and target is not current_thread() and target.is_alive() and is_application()
 
             enclose = follow(is_running)
 
-            def enclosed(own: Thread, /, *args: Any, **kwargs: Any) -> Any:
-                vars(own).pop("run", None)  # a reference cycle
+            def enclosed(self: Thread, /, *args: Any, **kwargs: Any) -> Any:
+                vars(self).pop("run", None)  # a reference cycle
                 with enclose():
                     return run(*args, **kwargs)
 
@@ -122,13 +123,13 @@ def _following_submit(
             return submit(pool, *args, **kwargs)
         function = args[0] if args else kwargs.pop("func")
         is_name_lookup = function is socket.getaddrinfo
-        threads = list[Thread]()
-        pending: Callable[[], object] = object
+        threads = list[Thread]()  # those that run the call or one of its callbacks now
+        result_ref: Callable[[], object] = object  # a weak reference, once `submit` has returned
 
         def is_running() -> bool:
             if is_name_lookup or current_thread() in threads:
                 return False
-            result = pending()
+            result = result_ref()
             is_done = result.done() if isinstance(result, Future) else getattr(result, "ready", lambda: True)()
             return bool(threads) or not is_done
 
@@ -149,7 +150,7 @@ def _following_submit(
         finally:
             _is_starting_pool.reset(token)
         with suppress(TypeError):  # `map` returns a list
-            pending = ref(result)
+            result_ref = ref(result)
         if isinstance(pool, ThreadPoolExecutor):
             _enclose_callbacks(result, enclosed)
         return result
@@ -176,8 +177,9 @@ def _caller_test(frame: FrameType | None) -> Callable[[], bool]:
     """Return a test of whether the application called `Thread.start`, which other libraries may have wrapped too."""
     callers: list[tuple[str, str]] = []
     while frame is not None and (frame := frame.f_back) is not None:
-        callers.append((_package(frame), frame.f_code.co_filename))
-        if callers[-1][0] in _OWN_PACKAGES or not frame.f_code.co_name.endswith("start"):
+        package = _package(frame)
+        callers.append((package, frame.f_code.co_filename))
+        if package in _OWN_PACKAGES or not frame.f_code.co_name.endswith("start"):
             break
     return lambda: any(_is_application(*caller) for caller in callers)
 
@@ -185,9 +187,10 @@ def _caller_test(frame: FrameType | None) -> Callable[[], bool]:
 def _is_application(package: str, path: str) -> bool:
     if package in sys.stdlib_module_names or package in _OWN_PACKAGES:
         return False
-    return package in _application_packages or not path.startswith(
-        (*site.getsitepackages(), site.getusersitepackages())
-    )
+    if package in _application_packages:
+        return True
+    library_folders = (*site.getsitepackages(), site.getusersitepackages())
+    return not path.startswith(library_folders)
 
 
 def _package(frame: FrameType) -> str:

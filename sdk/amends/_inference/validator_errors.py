@@ -14,11 +14,9 @@ HIDDEN = "the message is hidden, because it may quote a sensitive field"
 def without_values(error: BaseException) -> str:
     """Return an exception's message if it is a string literal, or else say which function raised it."""
     frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
-    if (
-        frames
-        and str(error)
-        and any(constant == str(error) for constant in frames[-1].f_code.co_consts if isinstance(constant, str))
-    ):
-        return str(error)
+    if frames and str(error):
+        literals = (constant for constant in frames[-1].f_code.co_consts if isinstance(constant, str))
+        if str(error) in literals:
+            return str(error)
     source = f" in {frames[-1].f_code.co_name}" if frames else ""
     return f"{type(error).__name__}{source} ({HIDDEN})"
