@@ -154,7 +154,8 @@ def embedded_address(url: str, *, settings: Mapping[str, object] | None = None) 
     Raises:
         EmbeddedError: The URL is invalid, or the socket directory is unsafe.
     """
-    return address_of(link_path(identify(url, settings)[1]))
+    _, identity = identify(url, settings)
+    return address_of(link_path(identity))
 
 
 class _Client(SagaClient):
@@ -224,10 +225,8 @@ class _ExitWatcher(threading.Thread):
 
     def run(self) -> None:
         while not self._client.closed.wait(EXIT_CHECK_S):
-            others = (
-                thread for thread in threading.enumerate() if not thread.daemon and not isinstance(thread, _ExitWatcher)
-            )
-            if not any(thread.is_alive() for thread in others):
+            non_daemons = (thread for thread in threading.enumerate() if not thread.daemon)
+            if not any(thread.is_alive() for thread in non_daemons if not isinstance(thread, _ExitWatcher)):
                 self._client.close()
 
 

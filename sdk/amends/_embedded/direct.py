@@ -55,7 +55,8 @@ class DirectCalls:
         deadline_s = self._loop.time() + timeout_s
         context = _DirectContext(tuple(map(header_of, metadata)), request, deadline_s)
         work = context.run(self._select, path, request)
-        task = context.task = self._loop.create_task(work, name=path, context=self._variables.copy())
+        task = self._loop.create_task(work, name=path, context=self._variables.copy())
+        context.task = task
         self._running[task] = context
         task.add_done_callback(self._running.pop)
         timer = self._loop.call_at(deadline_s, context.interrupt, _EXPIRED)
@@ -76,7 +77,8 @@ class DirectCalls:
         """Refuse new calls, and cancel those that have no result after `grace_s`. Safe to repeat."""
         self._is_open = False
         try:
-            if pending := [call.result for call in self._running.values() if not call.result.done()]:
+            pending = [context.result for context in self._running.values() if not context.result.done()]
+            if pending:
                 await asyncio.wait(pending, timeout=grace_s)
         finally:
             for context in self._running.values():
@@ -112,7 +114,8 @@ class _DirectContext(UnaryContext):
 
     def _respond(self, response: bytes) -> None:
         code = None if self.error_code is None else self.failure_code()
-        self._deliver((code, self.message, tuple(map(_as_received, self.trailers)), response))
+        trailers = tuple(_as_received(trailer) for trailer in self.trailers)
+        self._deliver((code, self.message, trailers, response))
 
     def _ended(self) -> None:
         self._deliver(_CANCELLED)

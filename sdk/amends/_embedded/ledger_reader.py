@@ -12,7 +12,8 @@ from amends.errors import EmbeddedError
 
 def is_running(url: str) -> bool:
     """Return whether an application of this user embeds the ledger on this machine. Raises `EmbeddedError`."""
-    return listens(link_path(identify(url, None)[1]))
+    _, identity = identify(url, None)
+    return listens(link_path(identity))
 
 
 @asynccontextmanager

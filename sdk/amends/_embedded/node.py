@@ -141,7 +141,8 @@ class Node:
         relay: Callable[[], AbstractAsyncContextManager[object]] | None,
     ) -> None:
         """Return once the API is served. `client` and `relay` are open for as long as the node runs."""
-        if self._identity.startswith("/") and any(node._identity == self._identity for node in _running()):  # noqa: SLF001 - same class
+        is_sqlite = self._identity.startswith("/")  # its identity is the file's path
+        if is_sqlite and any(node._identity == self._identity for node in _running()):  # noqa: SLF001 - same class
             raise EmbeddedError(f"this process already embeds {self._identity}: share that client, or close it first")
         EMBEDDED_NODES.add(self)
         # In a new context, or every step would inherit the caller's span and request state.

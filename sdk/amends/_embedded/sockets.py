@@ -49,7 +49,8 @@ class NodeSockets:
     def __init__(self, ledger_identity: str) -> None:
         self.link = link_path(ledger_identity)
         node = secrets.token_hex(8)
-        self.api, self.participant = (self.link.with_name(f"{kind}-{node}") for kind in ("api", "steps"))
+        self.api = self.link.with_name(f"api-{node}")
+        self.participant = self.link.with_name(f"steps-{node}")
 
     def take_link(self) -> None:
         """Point the link at this node, atomically."""
@@ -84,7 +85,8 @@ class NodeSockets:
 
     def remove(self) -> None:
         """Remove this node's files."""
-        for path in (*([self.link] if self._has_link() else []), self.api, self.participant):
+        links = [self.link] if self._has_link() else []
+        for path in (*links, self.api, self.participant):
             with suppress(OSError):
                 path.unlink()
 
@@ -124,14 +126,14 @@ def _directory() -> Path:
     try:
         with suppress(FileExistsError):
             path.mkdir(mode=0o700)
-        found = path.lstat()
+        status = path.lstat()
     except OSError as error:
         raise _unusable(path, f"it cannot be created ({error.strerror})") from error
-    if not stat.S_ISDIR(found.st_mode):
+    if not stat.S_ISDIR(status.st_mode):
         raise _unusable(path, "it is a link or a file")
-    if found.st_uid != os.geteuid():
+    if status.st_uid != os.geteuid():
         raise _unusable(path, "another user owns it")
-    if found.st_mode & 0o077:
+    if status.st_mode & 0o077:
         raise _unusable(path, "other users can enter it, so they could run your steps")
     return path
 

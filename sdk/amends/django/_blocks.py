@@ -76,7 +76,8 @@ class Database(BarrierDatabase):
 
 def declared_reader(database: Database, *, threaded: bool) -> ActionReader:
     """Return the reader of a `Service(barrier=database)`, for a sync or an async handler."""
-    return (SyncDjangoBlock(database.using) if threaded else AsyncDjangoBlock(database.using)).reader
+    block = SyncDjangoBlock(database.using) if threaded else AsyncDjangoBlock(database.using)
+    return block.reader
 
 
 class _Reusable:
@@ -122,15 +123,16 @@ class EffectBlock(_Reusable):
     """The sync and async context manager that `effect` returns."""
 
     def __enter__(self) -> Effect:
+        block = SyncDjangoBlock(self._using)
         problem = "amends.django.effect needs `async with` in an `async def` handler, outside sync_to_async"
-        return (
-            SyncDjangoBlock(self._using).open_here("amends.django.effect", GuardedEffect, if_async=problem).describe()
-        )
+        work = block.open_here("amends.django.effect", GuardedEffect, if_async=problem)
+        return work.describe()
 
     async def __aenter__(self) -> Effect:
         block = AsyncDjangoBlock(self._using)
         problem = "amends.django.effect needs a plain `with` in a sync handler"
-        return (await block.open_here("amends.django.effect", GuardedEffect, if_sync=problem)).describe()
+        work = await block.open_here("amends.django.effect", GuardedEffect, if_sync=problem)
+        return work.describe()
 
 
 @overload
@@ -166,7 +168,9 @@ def atomic(using: Any = None, *, unguarded: Collection[str] = ()) -> Any:
     """
     if isinstance(unguarded, str):
         raise BarrierUseError(f"unguarded takes a list of aliases: write unguarded=[{unguarded!r}]")
-    return Atomic(None, unguarded)(using) if callable(using) else Atomic(using, unguarded)
+    if callable(using):  # `@atomic`, without parentheses
+        return Atomic(None, unguarded)(using)
+    return Atomic(using, unguarded)
 
 
 def effect(using: str | None = None) -> EffectBlock:

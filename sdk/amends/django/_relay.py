@@ -108,7 +108,8 @@ class _Database:
                 connection.set_autocommit(True)
             transaction = Transaction(connection)
             try:
-                result = work(RelayStore(partial(execute, connection), on_postgresql=connection.vendor == "postgresql"))
+                store = RelayStore(partial(execute, connection), on_postgresql=connection.vendor == "postgresql")
+                result = work(store)
             except BaseException:
                 transaction.rollback()
                 raise

@@ -63,7 +63,9 @@ def start_saga(
     row = start_row(saga, input, saga_id, labels, metadata)
     block = current_block()
     guard = block if isinstance(block, SyncDjangoBlock | AsyncDjangoBlock) else None
-    alias = outbox_alias(guard.store.alias if guard is not None and using is None else using)
+    if using is None and guard is not None:
+        using = guard.store.alias
+    alias = outbox_alias(using)
     if _in_transaction(alias):
         _warn_if_only_a_test_is_atomic(alias)
         _insert(alias, row)

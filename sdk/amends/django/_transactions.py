@@ -39,7 +39,8 @@ def alias_for(model: str, using: object, error: type[Exception]) -> str:
 def execute(connection: BaseDatabaseWrapper, sql: str, values: Mapping[str, object] | None = None) -> Result:
     """Run a statement as `amends._storage.sql` describes."""
     given: dict[str, Any] = dict(values or {})
-    for name in [name for name, value in given.items() if isinstance(value, list)]:
+    list_names = [name for name, value in given.items() if isinstance(value, list)]
+    for name in list_names:  # each element becomes a parameter
         items = {f"{name}{number}": element for number, element in enumerate(given.pop(name))}
         sql = sql.replace(f"%({name})s", f"({parameters_sql(items)})")
         given |= items
@@ -47,7 +48,8 @@ def execute(connection: BaseDatabaseWrapper, sql: str, values: Mapping[str, obje
         given = sqlite_parameters(given)
     with connection.cursor() as cursor:
         cursor.execute(sql, given or None)
-        return Result(convert_rows(cursor.fetchall()) if cursor.description else [], cursor.rowcount)
+        rows = convert_rows(cursor.fetchall()) if cursor.description else []
+        return Result(rows, cursor.rowcount)
 
 
 class Transaction:
@@ -72,7 +74,8 @@ class Transaction:
             )
         self.connection = connection
         self._waits: CancelledWaits | None = None
-        self._committed = self._has_hooks = False
+        self._committed = False
+        self._has_hooks = False
         self._unconfirmed: UndecidedError | None = None
         self._atomic = transaction.atomic(using=connection.alias, durable=True)
         self._atomic.__enter__()
@@ -80,7 +83,7 @@ class Transaction:
 
     def commit(self) -> None:
         """Commit and run the `on_commit` hooks. Raises `UndecidedError` if a standby may lack the commit."""
-        self._has_hooks = any(_is_foreign(entry[1]) for entry in self.connection.run_on_commit)
+        self._has_hooks = any(_is_foreign(hook) for _savepoints, hook, *_ in self.connection.run_on_commit)
         try:
             self._watch_standby()
             self._atomic.__exit__(None, None, None)

@@ -116,7 +116,8 @@ class NatsPublisher:
             client = self._client
             if client is None or client.is_closed:
                 try:
-                    self._client = client = await self._connect()
+                    client = await self._connect()
+                    self._client = client
                 except (errors.Error, OSError) as problem:
                     raise PublisherUnavailableError(f"Cannot connect to NATS: {problem}") from problem
         if not client.is_connected:
@@ -161,9 +162,9 @@ def _check_size(event: Event, headers: Mapping[str, str], limit: int) -> None:
     would look like an outage and pause every key.
     """
     framing = len("NATS/1.0\r\n\r\n")
-    framing_each = len(": \r\n")
+    framing_per_header = len(": \r\n")
     size = len(event.payload) + framing
-    size += sum(len(name.encode()) + len(text.encode()) + framing_each for name, text in headers.items())
+    size += sum(len(name.encode()) + len(text.encode()) + framing_per_header for name, text in headers.items())
     if size > limit:
         raise PublishError(f"The event has {size:,} bytes with headers, above the server's max_payload of {limit:,}")
 

@@ -89,7 +89,7 @@ def add_row(row: Row, session: Session | AsyncSession | None) -> None:
         return
     try:
         # `barrier.effect` has no session until it records the result.
-        before_commit(lambda done: writing.add(done, row))
+        before_commit(lambda committing: writing.add(committing, row))
     except BarrierUseError:
         raise OutboxUseError(
             "outbox.publish needs a transaction. Call it inside barrier.transaction or barrier.effect, "

@@ -125,29 +125,30 @@ def check_database(session: Session) -> Engine | Connection:
 
 def _lock(key: str) -> int:
     """Hash a key to a 64-bit advisory lock id."""
-    return int.from_bytes(hashlib.sha256(f"amends_outbox/{key}".encode()).digest()[:8], "big", signed=True)
+    digest = hashlib.sha256(f"amends_outbox/{key}".encode()).digest()
+    return int.from_bytes(digest[:8], "big", signed=True)
 
 
 def _pending(session: Session) -> _Pending:
     """Return the session's pending events, installing the listeners on first use."""
-    found = cast("_Pending | None", session.info.get(_INFO))
-    if found is not None:
-        return found
-    session.info[_INFO] = made = _Pending()
-    event.listen(session, "before_commit", _before_commit)
-    event.listen(session, "after_soft_rollback", _after_rollback)
-    event.listen(session, "after_transaction_end", _after_end)
-    return made
+    pending = cast("_Pending | None", session.info.get(_INFO))
+    if pending is None:
+        pending = _Pending()
+        session.info[_INFO] = pending
+        event.listen(session, "before_commit", _before_commit)
+        event.listen(session, "after_soft_rollback", _after_rollback)
+        event.listen(session, "after_transaction_end", _after_end)
+    return pending
 
 
 def _enclosing(session: Session) -> tuple[SessionTransaction, ...]:
     """Return the open savepoints and the transaction, innermost first."""
     transaction = session.get_nested_transaction() or session.get_transaction()
-    found: list[SessionTransaction] = []
+    transactions: list[SessionTransaction] = []
     while transaction is not None:
-        found.append(transaction)
+        transactions.append(transaction)
         transaction = transaction.parent
-    return tuple(found)
+    return tuple(transactions)
 
 
 def _before_commit(session: Session) -> None:

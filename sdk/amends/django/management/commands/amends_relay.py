@@ -53,10 +53,10 @@ def _client(coordinator: str, path: str | None) -> SyncSagaClient:
     if path is None:
         return SyncSagaClient(coordinator)
     try:
-        found: object = import_string(clean(path).replace(":", "."))
+        imported: object = import_string(clean(path).replace(":", "."))
     except (ImportError, TypeError, ValueError) as error:
         raise CommandError(f"Cannot import --client {path}: {error}") from error
-    client = found() if callable(found) else found
+    client = imported() if callable(imported) else imported
     if not isinstance(client, SyncSagaClient):
         raise CommandError(f"--client {path} must return a SyncSagaClient, got {type(client).__name__}")
     return client
