@@ -59,7 +59,8 @@ def message_class(payload_type: object, what: str = "the payload type") -> type[
         return Empty
     if isinstance(payload_type, type) and issubclass(payload_type, Message) and payload_type is not Message:
         return payload_type
-    if (codec := codec_of(cast("Any", payload_type))) is None:
+    codec = codec_of(cast("Any", payload_type))
+    if codec is None:
         raise DefinitionError(
             f"{what} is {payload_type!r}: pass a generated message class, a dataclass or a Pydantic v2 model"
         )
@@ -73,8 +74,11 @@ def to_message(payload_type: type, value: object, what: str = "the payload") -> 
     if isinstance(value, Message) and value.DESCRIPTOR.full_name == expected:
         return value
     codec = codec_of(payload_type)
-    if codec.kind.accepts(value) if codec else isinstance(value, payload_type):
-        return codec.encode(value) if codec else Empty()
+    if codec:
+        if codec.kind.accepts(value):
+            return codec.encode(value)
+    elif isinstance(value, payload_type):  # The payload is None, because a message has returned above.
+        return Empty()
     actual = value.DESCRIPTOR.full_name if isinstance(value, Message) else type(value).__name__
     raise WrongMessageError(f"{what} must be an instance of {expected}, got {actual}")
 
@@ -99,4 +103,6 @@ def to_repeatable(payload_type: type, value: object, what: str, *, sends_descrip
 def from_message(payload_type: type[T], message: Message, reading: Reading = Reading.RESULT) -> T:
     """Convert an instance of `message_class(payload_type)`, or raise `UnreadablePayloadError`."""
     codec = codec_of(payload_type)
-    return cast("T", codec.decode(message, reading) if codec else None if payload_type is NoneType else message)
+    if codec:
+        return cast("T", codec.decode(message, reading))
+    return cast("T", None if payload_type is NoneType else message)

@@ -70,8 +70,9 @@ class Declared:
         return self.factory(earlier) if self.factory_reads_fields else self.factory()
 
     def add_validator(self, validator: PayloadField.Validator.ValueType, library_type: str = "") -> None:
+        """Record a validator. The stronger kind wins, and `library_type` stays only while it is the only validator."""
         if validator:
-            self.validator_type = library_type if not self.validator else ""
+            self.validator_type = "" if self.validator else library_type
             self.validator = max(self.validator, validator)
 
 
@@ -96,8 +97,9 @@ class PayloadClass:
         self.cls = cls
         self.fields = fields
         self.version = _declared_version(cls)
-        for name in (field.name for field in fields if field.name.startswith("__amends_")):
-            raise DefinitionError(f"{cls.__name__}.{name} has become a field: remove its annotation")
+        for field in fields:
+            if field.name.startswith("__amends_"):
+                raise DefinitionError(f"{cls.__name__}.{field.name} has become a field: remove its annotation")
 
     def accepts(self, value: object) -> bool:
         """Return whether a value is an object of this class or of a subclass."""
@@ -115,11 +117,11 @@ class PayloadClass:
             return
         if not self.accepts(instance):
             raise TypeError(f"expected {name}, got {kind.__name__}")
-        ours = {field.name for field in self.fields}
-        theirs = _field_names(kind)
-        if ours != theirs and self.cls not in kind.__mro__:
+        declared_fields = {field.name for field in self.fields}
+        actual_fields = _field_names(kind)
+        if declared_fields != actual_fields and self.cls not in kind.__mro__:
             raise TypeError(f"{name} was defined again with other fields: run the code that uses it again")
-        if dropped := ", ".join(sorted(theirs - ours)):
+        if dropped := ", ".join(sorted(actual_fields - declared_fields)):
             advice = "To keep them, declare the subclass, or a union of both classes in a field"
             warn_once(f"{kind.__name__} is sent as {name}, without its fields {dropped}. {advice}")
 
@@ -167,8 +169,9 @@ class PayloadClass:
     def add_hook(self, hook: object, *, opaque: bool = False) -> None:
         """Record what a validator of the whole object does with each field."""
         names = frozenset(field.name for field in self.fields)
-        kinds = {field.name: mutable_classes(field.hint) for field in self.fields}
-        effects = effects_of(hook, self.cls, kinds) | (Effects(names, names) if opaque else Effects())
+        mutable_by_field = {field.name: mutable_classes(field.hint) for field in self.fields}
+        assumed = Effects(read=names, changed=names) if opaque else Effects()
+        effects = effects_of(hook, self.cls, mutable_by_field) | assumed
         self.has_hooks = True
         self.hooks = (*self.hooks, hook)
         for field in self.fields:
@@ -207,12 +210,11 @@ class Dataclass(PayloadClass):
             if type(attribute) is MemberDescriptorType
         )
         kind: type = instance.__class__  # The fields and cached properties of a subclass stay behind.
-        found = {*getattr(instance, "__dict__", ()), *slots} - _field_names(kind)
-        own = (name for name in sorted(found) if not isinstance(getattr(kind, name, None), cached_property))
+        non_fields = {*getattr(instance, "__dict__", ()), *slots} - _field_names(kind)
+        names = (name for name in sorted(non_fields) if not isinstance(getattr(kind, name, None), cached_property))
+        attributes = {name: getattr(instance, name) for name in names if hasattr(instance, name)}
         # Only the constructor can give a setter its value again, which no stored attribute could.
-        return {name: getattr(instance, name) for name in own if hasattr(instance, name)} | dict.fromkeys(
-            self._setters, MISSING
-        )
+        return attributes | dict.fromkeys(self._setters, MISSING)
 
     def restore(self, values: Values, given: Collection[str]) -> object:
         if not self.has_hooks and self.config is None:
@@ -243,8 +245,9 @@ class KeyedDict(PayloadClass):
             raise TypeError(f"expected a dict with the keys of {self.cls.__name__}, got {type(instance).__name__}")
         if instance.keys() - {field.name for field in self.fields}:
             raise ValueError(f"the dict has a key that {self.cls.__name__} does not declare, so it would be lost")
-        for name in (field.name for field in self.fields if not (field.has_default or field.name in instance)):
-            raise ValueError(f"the dict lacks the key {name!r}")
+        for field in self.fields:
+            if not (field.has_default or field.name in instance):
+                raise ValueError(f"the dict lacks the key {field.name!r}")
         return dict(instance)
 
     def validate(self, values: Values) -> object:
@@ -284,7 +287,11 @@ class FixedTuple(PayloadClass):
 
 
 class Choice(PayloadClass):
-    """A union. It has one field per member, and a value's class selects the field."""
+    """A union. It has one field per member, and a value's class selects the field.
+
+    Args:
+        members: By field name, each member's annotation and the classes that it accepts. Its own class comes first.
+    """
 
     form = UNION
 
@@ -295,9 +302,10 @@ class Choice(PayloadClass):
     def values(self, instance: Any) -> Values:
         members = self._accepted.items()
         bases = instance.__class__.__mro__
-        nearest = (name for base in bases for name, accepted in members if base is accepted[0])
-        loose = (name for name, accepted in members if any(is_instance(instance, kind) for kind in accepted))
-        if (name := next(nearest, None) or next(loose, None)) is None:
+        by_nearest_base = (name for base in bases for name, accepted in members if base is accepted[0])
+        by_any_accepted = (name for name, accepted in members if any(is_instance(instance, kind) for kind in accepted))
+        name = next(by_nearest_base, None) or next(by_any_accepted, None)
+        if name is None:
             expected = " or ".join(accepted[0].__name__ for accepted in self._accepted.values())
             raise TypeError(f"expected {expected}, got {type(instance).__name__}")
         return {name: instance}
@@ -375,7 +383,8 @@ def _is_handwritten(cls: type, name: str) -> bool:
     if not isinstance(method, FunctionType) or method.__globals__.get("__name__", "").startswith("pydantic."):
         return False
     has_file = hasattr(sys.modules.get(cls.__module__), "__file__")
-    return not (has_file and inspect.getfile(method) == "<string>") and is_handwritten(method)
+    is_generated = has_file and inspect.getfile(method) == "<string>"
+    return not is_generated and is_handwritten(method)
 
 
 def _declared_version(cls: type) -> int:
@@ -388,8 +397,10 @@ def _declared_version(cls: type) -> int:
 def _dataclass_fields(cls: type) -> list[Declared]:
     fields = dataclasses.fields(cls)
     hints = type_hints(cls)
-    if odd := sorted({field.name for field in fields} ^ inspect.signature(cls).parameters.keys()):
-        raise DefinitionError(f"{cls.__name__}.{odd[0]} must be both a field and an __init__ argument")
+    field_names = {field.name for field in fields}
+    argument_names = inspect.signature(cls).parameters.keys()
+    if unmatched := sorted(field_names ^ argument_names):
+        raise DefinitionError(f"{cls.__name__}.{unmatched[0]} must be both a field and an __init__ argument")
     return [
         Declared(
             name=field.name,
@@ -418,5 +429,7 @@ def mutable_classes(hint: Any) -> list[type]:
         or is_typed_dict(kind)
     )
     inner: list[Any] = [argument for argument in get_args(hint) if isinstance(argument, type) or get_origin(argument)]
-    own: list[Any] = [kind] if is_mutable else []
-    return [*own, *(found for element in inner for found in mutable_classes(element))]
+    classes: list[Any] = [kind] if is_mutable else []
+    for element in inner:
+        classes += mutable_classes(element)
+    return classes

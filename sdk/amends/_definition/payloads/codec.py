@@ -102,8 +102,15 @@ class FieldCodec:
     @property
     def signature(self) -> str:
         """The field's type. Stored payloads depend on this text, so it must never change."""
-        shape = f"map {self.key.tag}" if self.key else "set" if self.container in SETS else "list"
-        return f"{shape if self.container else 'one'}:{self.item.tag}"
+        if not self.container:
+            shape = "one"
+        elif self.key:
+            shape = f"map {self.key.tag}"
+        elif self.container in SETS:
+            shape = "set"
+        else:
+            shape = "list"
+        return f"{shape}:{self.item.tag}"
 
     @property
     def number(self) -> int:
@@ -124,7 +131,9 @@ class FieldCodec:
     @property
     def default_class(self) -> Codec | None:
         """The field's class if that is also its factory. The defaults of that class then say what is computed."""
-        return self.item if isinstance(self.item, Codec) and self.declared.factory is self.item.kind.cls else None
+        if isinstance(self.item, Codec) and self.declared.factory is self.item.kind.cls:
+            return self.item
+        return None
 
     def has_valid_default(self) -> bool:
         """Return False if the default is an object that its validator now refuses, such as one with a past date."""
@@ -165,7 +174,8 @@ class FieldCodec:
         if self.container is None:
             return self._convert(self.item.checked, value)
         accepted: tuple[type, ...] = (Mapping,) if self.key else (Sequence, ValuesView, KeysView)
-        accepted += (AbstractSet,) if self.container in SETS else ()
+        if self.container in SETS:
+            accepted += (AbstractSet,)
         if not issubclass(value.__class__, accepted) or issubclass(value.__class__, TEXTS):
             raise TypeError(f"expected {self.container.__name__}, got {type(value).__name__}")
         if self.key:
@@ -179,16 +189,22 @@ class FieldCodec:
         return sorted(items, key=_sort_key) if self.container in SETS else items
 
     def decode(self, stored: Any, reading: Reading, holder: Holder) -> object:
+        """Return the Python value of a message's field."""
         item = self.item
 
-        def one(value: Any) -> object:
-            return self._convert(item.decode, value, reading, holder) if isinstance(item, Codec) else item.decode(value)
+        def decode_item(value: Any) -> object:
+            if isinstance(item, Codec):
+                return self._convert(item.decode, value, reading, holder)
+            return item.decode(value)
 
         if self.key:
-            return {self.key.decode(key): one(stored[key]) for key in sorted(stored)}
-        return self.container(map(one, stored)) if self.container else one(stored)
+            return {self.key.decode(key): decode_item(stored[key]) for key in sorted(stored)}
+        if self.container:
+            return self.container(map(decode_item, stored))
+        return decode_item(stored)
 
     def _convert(self, convert: Callable[..., Any], *arguments: object) -> Any:
+        """Call `convert`, with `_in_sensitive_field` set if this field is redacted."""
         if not self.declared.redacted:
             return convert(*arguments)
         token = _in_sensitive_field.set(True)
@@ -256,8 +272,10 @@ class Codec:
             return PayloadMarks()
         marks = PayloadMarks(validated=True, validator_version=self.kind.version)
         for field in self.fields.values():
-            if field.rule.validator:
-                (marks.changed_fields if field.rule.validator == CHANGES else marks.checked_fields).append(field.number)
+            if field.rule.validator == CHANGES:
+                marks.changed_fields.append(field.number)
+            elif field.rule.validator:
+                marks.checked_fields.append(field.number)
         marks.validator_digest = self._digest(self._own_code_digest, marks)
         return marks
 
@@ -273,18 +291,21 @@ class Codec:
         return self._code_digest()
 
     def _code_digest(self, packages: Collection[str] = ()) -> bytes:
-        functions = (*self.kind.hooks, *(function for declared in self.kind.fields for function in declared.functions))
-        return b"".join(sorted({digest_of(function, self.kind.cls, packages) for function in functions}))
+        field_validators = (function for declared in self.kind.fields for function in declared.functions)
+        functions = (*self.kind.hooks, *field_validators)
+        digests = {digest_of(function, self.kind.cls, packages) for function in functions}
+        return b"".join(sorted(digests))
 
-    def _digest(self, code: bytes, marks: PayloadMarks, added: Collection[str] = ()) -> int:
+    def _digest(self, code_digest: bytes, marks: PayloadMarks, added: Collection[str] = ()) -> int:
         """Digest the validators' code, the constraints, and what `marks` say that the validators do to each field."""
-        digest = hashlib.sha256(code)
-        effects = dict.fromkeys(marks.checked_fields, CHECKS) | dict.fromkeys(marks.changed_fields, CHANGES)
+        digest = hashlib.sha256(code_digest)
+        validators = dict.fromkeys(marks.checked_fields, CHECKS) | dict.fromkeys(marks.changed_fields, CHANGES)
         for name, field in self.fields.items():
             rule = field.rule
-            effect = effects.get(self._numbers[name], 0)
-            limits = (rule.value.constraints, rule.min_item_count, rule.max_item_count, rule.validator_type, effect)
-            digest.update(repr((name, limits)).encode() if any(limits) and name not in added else b"")
+            validator = validators.get(self._numbers[name], 0)
+            limits = (rule.value.constraints, rule.min_item_count, rule.max_item_count, rule.validator_type, validator)
+            if any(limits) and name not in added:
+                digest.update(repr((name, limits)).encode())
         return int.from_bytes(digest.digest()[:4])
 
     @cached_property
@@ -306,8 +327,10 @@ class Codec:
         sent = sent_fields(message)
         absent = (name for name, number in self._numbers.items() if number not in sent)
         added = [name for name in absent if not self.fields[name].rule.validator]
-        codes = (*self._repackaged_digests, *([self._own_code_digest] if added else []))
-        return any(marks.validator_digest == self._digest(code, marks, added) for code in codes)
+        code_digests = [*self._repackaged_digests]
+        if added:
+            code_digests.append(self._own_code_digest)
+        return any(marks.validator_digest == self._digest(code_digest, marks, added) for code_digest in code_digests)
 
     def has_same_version(self, marks: PayloadMarks) -> bool:
         """Whether `__amends_version__` says that the sender's validators stand for this class's.
@@ -323,21 +346,24 @@ class Codec:
     @cached_property
     def private_defaults(self) -> dict[tuple[type[Message], str], FieldCodec]:
         """The fields, at any depth, whose defaults the descriptors do not hold."""
-        found: dict[tuple[type[Message], str], FieldCodec] = {}
+        private_fields: dict[tuple[type[Message], str], FieldCodec] = {}
         for name, field in self.fields.items():
             if field.rule.default_kind == PayloadField.DEFAULT_PRIVATE:
-                found[self.message, name] = field
+                private_fields[self.message, name] = field
             if isinstance(field.item, Codec):
-                found |= field.item.private_defaults
-        return found
+                private_fields |= field.item.private_defaults
+        return private_fields
 
     def has_private_default(self, message: Message, name: str) -> bool:
         """Whether a field of this class's message, or of a message inside it, has one of the `private_defaults`."""
-        if (found := self.private_defaults.get((type(message), name))) is None:
+        field = self.private_defaults.get((type(message), name))
+        if field is None:
             return False
-        if found.number in (marks_of(message) or PayloadMarks()).null_fields:
-            return found.is_default(None)
-        return found.is_default(found.decode(getattr(message, name), Reading.RESULT, Holder.PLAIN))
+        marks = marks_of(message) or PayloadMarks()
+        if field.number in marks.null_fields:
+            return field.is_default(None)
+        value = field.decode(getattr(message, name), Reading.RESULT, Holder.PLAIN)
+        return field.is_default(value)
 
     @cached_property
     def holds_rows(self) -> bool:
@@ -371,7 +397,7 @@ class Codec:
         marks.MergeFrom(self._validated_marks)
         if attributes := self.kind.attributes(instance):
             marks.attributes = "" if self.holds_secrets else attributes_text(attributes)
-            marks.sets_attributes = not marks.attributes
+            marks.sets_attributes = not marks.attributes  # They are not stored, so each reader must run the hooks.
         if marks.sets_attributes:
             self._require_repeatable(message, marks, next(iter(attributes)))
         if self.kind.form != UNION:
@@ -413,30 +439,34 @@ class Codec:
         if marks is not None and marks.error:
             raise UnreadablePayloadError(marks.error)
         is_validated = marks is not None and marks.validated
-        values = self._decode_fields(message, marks, reading, self._inner_holder(holder, is_validated=is_validated))
+        inner_holder = self._inner_holder(holder, is_validated=is_validated)
+        values = self._decode_fields(message, marks, reading, inner_holder)
         if self.kind.form == UNION:
             if len(values) != 1:
                 raise UnreadablePayloadError(f"expected one of {', '.join(self.fields)}")
             return self.kind.validate(values)
         defaults = [name for name in values if marks is not None and self._numbers[name] in marks.default_fields]
         given = values.keys() - defaults
-        # Pydantic does not validate a default, and reports it as unset.
         recomputes = reading is Reading.BUILD and not is_validated  # The coordinator's copy of a default may be stale.
-        dropped = {
+        # These are left to the constructor, because Pydantic does not validate a default, and reports it as unset.
+        dropped_defaults = {
             name: values.pop(name)
             for name in defaults
             if recomputes or self._has_own_default(message, name, values[name])
         }
         if marks is not None and is_validated and not marks.sets_attributes:
-            kept = {name: value for name, value in dropped.items() if not self.fields[name].repeats_default(value)}
+            # The sender has run the validators, so the object is restored from its fields.
+            kept_defaults = {
+                name: value for name, value in dropped_defaults.items() if not self.fields[name].repeats_default(value)
+            }
             attributes = attributes_in(marks.attributes)
             if reading in (Reading.ACTION, Reading.BUILD) and not self.has_same_validators(message, marks):
-                apply = self._apply_added_rules if self.has_same_version(marks) else self._apply_own_rules
-                attributes = apply(message, marks, values) | attributes
+                apply_rules = self._apply_added_rules if self.has_same_version(marks) else self._apply_own_rules
+                attributes = apply_rules(message, marks, values) | attributes
             elif self.kind.form == DATACLASS and not self.has_same_validators(message, marks):
                 with suppress(UnreadablePayloadError):  # Only the attributes that a newer class sets are wanted.
                     attributes = self._apply_own_rules(message, marks, dict(values)) | attributes
-            return self._restore(values | kept, given, attributes)
+            return self._restore(values | kept_defaults, given, attributes)
         runs_twice = self.kind.validates_again and self.changed_fields
         is_deferred = holder is Holder.DICTS or (holder is not Holder.PLAIN and runs_twice)
         if self.is_class and is_deferred and not is_validated:
@@ -446,18 +476,20 @@ class Codec:
         except UnreadablePayloadError:
             if reading is not Reading.UNDO or (self.changed_fields and not is_validated):
                 raise
+        # A compensation or lookup still gets the value that a validator has refused.
         return self._restore(self._decode_fields(message, marks, reading), given)
 
     def _validate(self, values: Values) -> object:
         try:
             return self.kind.validate(values)
         except Exception as error:
-            kind = type(error)
-            if not (
+            error_class = type(error)
+            is_refusal = (
                 isinstance(error, _VALIDATOR_ERRORS)
-                or "Validation" in kind.__name__
-                or is_own_class(kind, self.kind.cls)
-            ):
+                or "Validation" in error_class.__name__
+                or is_own_class(error_class, self.kind.cls)
+            )
+            if not is_refusal:
                 raise  # A library could not reach something, so the call is retried.
             sensitive = self.fields.keys() if _in_sensitive_field.get() else self._sensitive_fields
             # A logged traceback would print the cause.
@@ -469,24 +501,26 @@ class Codec:
         The sender's validators may be an older form of these, so the fields that they changed stay as they are.
         """
         copies = self._decode_fields(message, marks, Reading.ACTION)
-        checked = self._validate({name: copies[name] for name in values})
+        instance = self._validate({name: copies[name] for name in values})
         is_rebuilt = {
             name: isinstance(field.item, Codec) and field.item.validates for name, field in self.fields.items()
         }
         differing = [
             name
             for name in self.fields
-            if name not in values or not (is_rebuilt[name] or values[name] == getattr(checked, name))
+            if name not in values or not (is_rebuilt[name] or values[name] == getattr(instance, name))
         ]
-        twice = [name for name in differing if self._numbers[name] in marks.changed_fields]
-        for name in (name for name in differing if name not in twice):
-            if twice and name in self.changed_fields:
+        changed_twice = [name for name in differing if self._numbers[name] in marks.changed_fields]
+        for name in differing:
+            if name in changed_twice:
+                continue
+            if changed_twice and name in self.changed_fields:
                 raise UnreadablePayloadError(
-                    f"{self._prefix(name)}only this process's validator sets it, and that would change {twice[0]} a "
-                    "second time: update the sender"
+                    f"{self._prefix(name)}only this process's validator sets it, and that would change "
+                    f"{changed_twice[0]} a second time: update the sender"
                 )
-            values[name] = getattr(checked, name)
-        return self.kind.attributes(checked)
+            values[name] = getattr(instance, name)
+        return self.kind.attributes(instance)
 
     def _apply_added_rules(self, message: Message, marks: PayloadMarks, values: Values) -> Values:
         """Like `_apply_own_rules`, for a sender with the same declared version, whose validators' results stand.
@@ -494,8 +528,12 @@ class Codec:
         Constraints still apply, and so do the validators of fields that the sender did not validate.
         """
         changed = [name for name, number in self._numbers.items() if number in marks.changed_fields]
-        seen = {*marks.changed_fields, *marks.checked_fields}
-        unchecked = [name for name, field in self.fields.items() if field.rule.validator and field.number not in seen]
+        validated_by_sender = {*marks.changed_fields, *marks.checked_fields}
+        unchecked = [
+            name
+            for name, field in self.fields.items()
+            if field.rule.validator and field.number not in validated_by_sender
+        ]
         result = dict(values)
         try:
             attributes = self._apply_own_rules(message, marks, result)
@@ -508,17 +546,22 @@ class Codec:
         return attributes
 
     def _inner_holder(self, holder: Holder, *, is_validated: bool) -> Holder:
+        """Return what receives this type's fields, given what receives its own value."""
         if self.is_class and (is_validated or holder is not Holder.DICTS):
-            return Holder.PLAIN if is_validated or self.kind.config is None else Holder.PYDANTIC
-        return Holder.UNION if self.kind.form == UNION and holder is not Holder.PLAIN else holder
+            if is_validated or self.kind.config is None:
+                return Holder.PLAIN
+            return Holder.PYDANTIC
+        if self.kind.form == UNION and holder is not Holder.PLAIN:
+            return Holder.UNION
+        return holder
 
     def _holder_of(self, field: FieldCodec, holder: Holder) -> Holder:
         """A set cannot hold a dict, and strict mode refuses one for a dataclass."""
         if holder not in (Holder.PYDANTIC, Holder.DICTS):
             return holder
         takes_dicts = field.declared.takes_dicts or holder is Holder.DICTS
-        is_possible = field.container not in SETS and not (self.kind.config or {}).get("strict")
-        return Holder.DICTS if takes_dicts and is_possible else Holder.PYDANTIC
+        allows_dicts = field.container not in SETS and not (self.kind.config or {}).get("strict")
+        return Holder.DICTS if takes_dicts and allows_dicts else Holder.PYDANTIC
 
     def _left_to(self, holder: Holder, values: Values) -> Values:
         """Pydantic validates a dict once, but would run the validators of an object a second time."""
@@ -530,7 +573,8 @@ class Codec:
                 f"a model validator of {self.kind.cls.__name__} would run twice: give each member of the union a "
                 "Literal field, or send the object from Python"
             )
-        return self.kind.arguments({tag.name: tag.default_value({}) for tag in tags if tag.has_default} | values)
+        tag_defaults = {tag.name: tag.default_value({}) for tag in tags if tag.has_default}
+        return self.kind.arguments(tag_defaults | values)
 
     def _decode_fields(
         self, message: Any, marks: PayloadMarks | None, reading: Reading, holder: Holder = Holder.PLAIN
@@ -539,18 +583,18 @@ class Codec:
         values: Values = {}
         lacking: list[str] = []
         for name, field in self.fields.items():
-            why = None if name in stored else absence(message.DESCRIPTOR.fields_by_name[name], field.rule, marks)
-            if why is Absence.OMITTED or (why is not None and marks is None):
+            why_absent = None
+            if name not in stored:
+                why_absent = absence(message.DESCRIPTOR.fields_by_name[name], field.rule, marks)
+            if why_absent is Absence.OMITTED or (why_absent is not None and marks is None):
                 lacking.append(name)
             try:
-                if why is Absence.NULL and not field.rule.nullable:
-                    raise ValueError("the value is None, which the field's type does not allow")
-                if why is not Absence.OMITTED:
-                    values[name] = (
-                        None
-                        if why is Absence.NULL
-                        else field.decode(stored.get(name, ()), reading, self._holder_of(field, holder))
-                    )
+                if why_absent is Absence.NULL:
+                    if not field.rule.nullable:
+                        raise ValueError("the value is None, which the field's type does not allow")
+                    values[name] = None
+                elif why_absent is not Absence.OMITTED:
+                    values[name] = field.decode(stored.get(name, ()), reading, self._holder_of(field, holder))
             except VALUE_ERRORS as error:
                 raise UnreadablePayloadError(f"{self._prefix(name)}{error}") from error
         if self.kind.form != UNION:
@@ -562,8 +606,9 @@ class Codec:
     ) -> None:
         owner = self.kind.cls.__name__
         if lacking and has_undeclared_field(message, marks, checked_fields.get()):
+            names = ", ".join(f"{owner}.{name}" for name in lacking)
             raise UnreadablePayloadError(
-                f"the payload lacks {', '.join(f'{owner}.{name}' for name in lacking)} and has a field that {owner} "
+                f"the payload lacks {names} and has a field that {owner} "
                 "does not declare. If a field was renamed, retyped or removed, restore it until older sagas have "
                 "ended; if one was added, update this process"
             )
@@ -583,9 +628,11 @@ class Codec:
         return [name for name, value in values.items() if self.fields[name].is_default(value)]
 
     def _has_own_default(self, message: Any, name: str, value: object) -> bool:
+        """Whether a field that the sender left at its default also has the default of this class."""
         rule = self.fields[name].rule
         if rule.default_kind == PayloadField.DEFAULT_VALUE:
-            return bool(getattr(self.message.FromString(rule.default_value), name) == getattr(message, name))
+            with_default = self.message.FromString(rule.default_value)
+            return bool(getattr(with_default, name) == getattr(message, name))
         if rule.default_kind == PayloadField.DEFAULT_PRIVATE:
             return self.fields[name].is_default(value) or self.fields[name].encodes_as_default(value)
         if rule.default_kind == PayloadField.DEFAULT_EMPTY:
@@ -593,23 +640,25 @@ class Codec:
         return value is None and rule.default_kind == PayloadField.DEFAULT_NULL
 
     def _restore(self, values: Values, given: Collection[str], attributes: Values | None = None) -> object:
+        """Build an object without running its validators. A field that `values` lacks gets its default."""
         whole: Values = {}
         for field in self.kind.fields:
             whole[field.name] = values[field.name] if field.name in values else field.default_value(whole)
         instance = self.kind.restore(whole, given)
-        for name, value in attributes.items() if attributes and self.kind.form == DATACLASS else ():
-            with suppress(AttributeError):  # This class has no slot for it.
-                if name not in self.fields:
-                    object.__setattr__(instance, name, value)
+        if attributes and self.kind.form == DATACLASS:
+            for name, value in attributes.items():
+                with suppress(AttributeError):  # This class has no slot for it.
+                    if name not in self.fields:
+                        object.__setattr__(instance, name, value)
         return instance
 
     def _require_repeatable(self, message: Message, marks: PayloadMarks, attribute: str) -> None:
         """Only the hooks can set the attribute again, so running them twice must change no field."""
         if not self.changed_fields:
             return
-        again, _ = self.encode_fields(
-            self.kind.values(self._validate(self._decode_fields(message, marks, Reading.RESULT)))
-        )
+        decoded = self._decode_fields(message, marks, Reading.RESULT)
+        revalidated = self.kind.values(self._validate(decoded))
+        again, _ = self.encode_fields(revalidated)
         for name in self.changed_fields:
             if getattr(again, name) != getattr(message, name):
                 raise WrongMessageError(

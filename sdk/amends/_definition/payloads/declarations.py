@@ -17,10 +17,9 @@ if TYPE_CHECKING:
 def payload_classes(files: FileDescriptorSet) -> PayloadClasses:
     """Return the declarations of the classes whose messages are in `files`."""
     names = {f"{file.package}.{message.name}" for file in files.file for message in file.message_type}
-    return PayloadClasses(
-        classes={
-            name: PayloadClass(removed_fields=codec.removed_fields, validator_digest=codec.validator_digest)
-            for codec in known_codecs()
-            if (name := codec.message.DESCRIPTOR.full_name) in names
-        }
-    )
+    classes: dict[str, PayloadClass] = {}
+    for codec in known_codecs():
+        name = codec.message.DESCRIPTOR.full_name
+        if name in names:
+            classes[name] = PayloadClass(removed_fields=codec.removed_fields, validator_digest=codec.validator_digest)
+    return PayloadClasses(classes=classes)

@@ -70,11 +70,19 @@ _removals: dict[type[Message], PayloadMarks] = {}
 
 def codec_of(cls: object, parents: tuple[type, ...] = ()) -> Codec | None:
     """Return the codec of a dataclass, a Pydantic model or a `TypedDict`, or None for anything else."""
-    if not isinstance(cls, type) or not _has_fields(kind := cast("type[object]", cls)):
+    if not isinstance(cls, type):
         return None
-    if kind in parents:
-        raise DefinitionError(f"{kind.__name__} contains itself: use a protobuf message or JSON for recursive data")
-    return _codecs.get(kind) or _codecs.setdefault(kind, _class_codec(kind, (*parents, kind)))
+    payload_class = cast("type[object]", cls)
+    if not _has_fields(payload_class):
+        return None
+    if payload_class in parents:
+        raise DefinitionError(
+            f"{payload_class.__name__} contains itself: use a protobuf message or JSON for recursive data"
+        )
+    if known := _codecs.get(payload_class):
+        return known
+    codec = _class_codec(payload_class, (*parents, payload_class))
+    return _codecs.setdefault(payload_class, codec)
 
 
 def known_codecs() -> list[Codec]:
@@ -94,12 +102,10 @@ def _class_codec(cls: type, parents: tuple[type, ...]) -> Codec:
         kind = describe_class(cls)
     else:
         kind = KeyedDict(cls) if is_typed_dict(cls) else Dataclass(cls)
-    declared = sorted(kind.fields, key=lambda each: each.name)
-    for name in (field.name for field in declared if hasattr(Message, field.name)):
-        raise DefinitionError(f"{cls.__name__}.{name} has the name of a protobuf message's own attribute: rename it")
-    for name in (field.name for field in declared if not (field.name.isascii() and field.name.isidentifier())):
-        raise DefinitionError(f"{cls.__name__} has the field {name!r}: use an ASCII identifier, or a plain dict")
-    codec = Codec(kind, {field.name: _Resolver(kind, field, parents).resolve() for field in declared}, "dataclass")
+    declared = sorted(kind.fields, key=lambda field: field.name)
+    _check_field_names(cls, [field.name for field in declared])
+    field_codecs = {field.name: _Resolver(kind, field, parents).resolve() for field in declared}
+    codec = Codec(kind, field_codecs, tag="dataclass")
     what = f"{'dataclass' if kind.form == DATACLASS else 'model'} {cls.__name__}"
     codec.removed_fields = _removed_fields(cls, codec)
     if defaulted := [field for field in codec.fields.values() if field.declared.has_default]:
@@ -113,10 +119,24 @@ def _class_codec(cls: type, parents: tuple[type, ...]) -> Codec:
     return codec
 
 
+def _check_field_names(cls: type, names: list[str]) -> None:
+    for name in names:
+        if hasattr(Message, name):
+            raise DefinitionError(
+                f"{cls.__name__}.{name} has the name of a protobuf message's own attribute: rename it"
+            )
+    for name in names:
+        if not (name.isascii() and name.isidentifier()):
+            raise DefinitionError(f"{cls.__name__} has the field {name!r}: use an ASCII identifier, or a plain dict")
+
+
 def mark_removed(message: Message) -> None:
     """Record `__amends_removed__` at any depth, so that the coordinator recognises a repeat of an older payload."""
-    for _, inner in python_messages(message) if _removals else ():
-        if (marks := _removals.get(inner.__class__)) is not None and marks_of(inner) is not None:
+    if not _removals:
+        return
+    for _, inner in python_messages(message):
+        marks = _removals.get(inner.__class__)
+        if marks is not None and marks_of(inner) is not None:
             add_marks(inner, marks)
 
 
@@ -129,7 +149,8 @@ def _removed_fields(cls: type, codec: Codec) -> tuple[str, ...]:
             raise DefinitionError(
                 f'{base.__name__}.__amends_removed__ must be a tuple of field names, such as ("currency",)'
             )
-        if base is cls and (present := sorted(codec.fields.keys() & names)):
+        present = sorted(codec.fields.keys() & names)
+        if base is cls and present:
             raise DefinitionError(
                 f"{cls.__name__}.{present[0]} is both a field and in __amends_removed__: to change a field's type, "
                 "give it a new name"
@@ -150,38 +171,40 @@ class _Resolver:
 
     def resolve(self) -> FieldCodec:
         declared = self._declared
-        found = self._field(declared)
+        field = self._field(declared)
         if declared.validator == CHANGES:  # The validator may make a value fit its constraints, or the reverse.
             self._config = None
-            found = self._field(declared)
-        rule = found.rule
+            field = self._field(declared)
+        rule = field.rule
         rule.validator = declared.validator
         rule.validator_type = declared.validator_type
         rule.validates_default = declared.validates_default
-        is_first_format = not (found.container in SETS or (found.container and rule.nullable))
-        has_new_key = found.key is not None and found.key.tag not in ("str", "int")
-        rule.needs_marks = found.item.needs_marks or has_new_key or not is_first_format
-        return found
+        # The first payload format had no sets, no optional collections, and only strings and integers as keys.
+        has_new_container = field.container in SETS or (field.container is not None and rule.nullable)
+        has_new_key = field.key is not None and field.key.tag not in ("str", "int")
+        rule.needs_marks = field.item.needs_marks or has_new_key or has_new_container
+        return field
 
     def _field(self, declared: Declared) -> FieldCodec:
         hint, metadata, nullable = self._unwrap(declared.hint)
         container, arguments = _container(hint)
         if container is None:
-            found = FieldCodec(declared, self._single(hint, metadata))
+            field = FieldCodec(declared, self._single(hint, metadata))
         else:
             key = self._key(arguments[0]) if container is dict else None
-            found = FieldCodec(declared, self._element(arguments[-1]), container, key)
-            found.rule.unique = container in SETS
-            lengths = self._constraints(metadata)
-            found.rule.min_item_count = lengths.pop("min_length", 0)
-            if "max_length" in lengths:
-                found.rule.max_item_count = lengths.pop("max_length")
-            self._declared.add_validator(CHECKS if lengths else PayloadField.VALIDATOR_UNSPECIFIED)
-        found.rule.nullable = nullable and (container is not None or found.item is not JSON)
-        for name, part in (("value", found.item), ("key", found.key)):
+            field = FieldCodec(declared, self._element(arguments[-1]), container, key)
+            field.rule.unique = container in SETS
+            constraints = self._constraints(metadata)
+            field.rule.min_item_count = constraints.pop("min_length", 0)
+            if "max_length" in constraints:
+                field.rule.max_item_count = constraints.pop("max_length")
+            if constraints:  # Only Python can check the constraints that remain.
+                self._declared.add_validator(CHECKS)
+        field.rule.nullable = nullable and (container is not None or field.item is not JSON)
+        for name, part in (("value", field.item), ("key", field.key)):
             if part is not None and part.rule.ListFields():
-                getattr(found.rule, name).CopyFrom(part.rule)
-        return found
+                getattr(field.rule, name).CopyFrom(part.rule)
+        return field
 
     def _unwrap(self, hint: Any) -> tuple[Any, tuple[object, ...], bool]:
         """Return a type without its aliases and `None`, with its metadata and whether it allows None."""
@@ -196,7 +219,9 @@ class _Resolver:
             elif origin is Final or is_read_only(origin):
                 hint = arguments[0]
             elif origin in (Union, UnionType) and NoneType in arguments:
-                hint, nullable = Union[tuple(argument for argument in arguments if argument is not NoneType)], True  # noqa: UP007 - built at run time
+                members = tuple(argument for argument in arguments if argument is not NoneType)
+                hint = Union[members]  # noqa: UP007 - built at run time
+                nullable = True
             elif origin is None and (hasattr(hint, "__supertype__") or hasattr(hint, "__value__")):  # NewType or `type`
                 hint = getattr(hint, "__supertype__", None) or hint.__value__
             else:
@@ -206,7 +231,8 @@ class _Resolver:
     def _element(self, hint: Any) -> ValueType | Codec:
         """Resolve a type in a place where protobuf allows neither a collection nor None."""
         bare, metadata, nullable = self._unwrap(hint)
-        if _container(bare)[0] is None and (not nullable or bare is Any):
+        container, _ = _container(bare)
+        if container is None and (not nullable or bare is Any):
             return self._single(bare, metadata)
         return self._wrapper(Box(hint), "Box")
 
@@ -219,65 +245,77 @@ class _Resolver:
     def _single(self, hint: Any, metadata: tuple[object, ...]) -> ValueType | Codec:
         constraints = self._constraints(metadata)
         origin = get_origin(hint)
-        found: ValueType | Codec | None
+        item: ValueType | Codec | None
         if origin in (Union, UnionType):
-            found = self._union(get_args(hint))
+            item = self._union(get_args(hint))
         elif origin is tuple and get_args(hint):
-            found = self._wrapper(FixedTuple(get_args(hint)), "Tuple")
+            item = self._wrapper(FixedTuple(get_args(hint)), "Tuple")
+        elif hint is Any:
+            item = JSON
         else:
-            found = JSON if hint is Any else codec_of(hint, self._parents) or self._value(hint)
+            item = codec_of(hint, self._parents) or self._value(hint)
         if self._config is None:
-            return found
+            return item
         from amends._definition.payloads.pydantic_classes import constrains_dataclass, value_constraints
 
-        if isinstance(found, Codec):
-            self._declared.add_validator(CHECKS if constraints else PayloadField.VALIDATOR_UNSPECIFIED)
-            if found.is_named and found.kind.config is None and constrains_dataclass(found.kind.cls, self._config):
+        if isinstance(item, Codec):
+            if constraints:
+                self._declared.add_validator(CHECKS)
+            if item.is_named and item.kind.config is None and constrains_dataclass(item.kind.cls, self._config):
                 self._declared.add_validator(CHANGES)
                 self._declared.takes_dicts = True
-            return found
-        if not (checked := value_constraints(found, constraints, self._config, self._declared)):
-            return found
-        rule = PayloadValue(constraints=json.dumps(checked, sort_keys=True))
-        rule.MergeFrom(found.rule)
-        return replace(found, rule=rule)
+            return item
+        checkable = value_constraints(item, constraints, self._config, self._declared)
+        if not checkable:
+            return item
+        rule = PayloadValue(constraints=json.dumps(checkable, sort_keys=True))
+        rule.MergeFrom(item.rule)
+        return replace(item, rule=rule)
 
     def _value(self, hint: Any) -> ValueType:
         if _is_pydantic_type(hint):
             from amends._definition.payloads.pydantic_classes import pydantic_type
 
             # A plain dataclass runs no validator, so none is recorded for it.
-            found = pydantic_type(hint, self._declared if self._config is not None else replace(self._declared))
-            found = found and replace(found, needs_marks=True)
+            declared = self._declared if self._config is not None else replace(self._declared)
+            item = pydantic_type(hint, declared)
+            if item is not None:
+                item = replace(item, needs_marks=True)
         else:
-            found = value_type(hint, enum_values=bool((self._owner.config or {}).get("use_enum_values")))
-        if found is None:
+            config = self._owner.config or {}
+            item = value_type(hint, enum_values=bool(config.get("use_enum_values")))
+        if item is None:
             raise self._unsupported(f"use {SUPPORTED}")
-        return found
+        return item
 
     def _union(self, hints: tuple[Any, ...]) -> Codec:
         members: dict[str, tuple[Any, tuple[type, ...]]] = {}
         for hint in self._flatten(hints):
-            bare = self._unwrap(hint)[0]
-            container = _container(bare)[0]
+            bare, _, _ = self._unwrap(hint)
+            container, _ = _container(bare)
             element = self._element(hint)
             accepted = element.accepted if container is None else (container,)
-            class_name = declared_name(accepted[0]) or accepted[0].__name__
-            name = re.sub(r"(?<=[a-z0-9])(?=[A-Z])|\W+", "_", class_name, flags=re.ASCII).strip("_").lower()
-            if accepted[0] is object or name in members:
+            member_class = accepted[0]
+            name = _snake_case(declared_name(member_class) or member_class.__name__)
+            if member_class is object or name in members:
                 raise self._unsupported("the members of a union must be different classes; each TypedDict is a dict")
             members[name] = hint, accepted
-        return self._wrapper(Choice(dict(sorted(members.items()))), "Or".join(map(camel_case, sorted(members))))
+        choice = Choice(dict(sorted(members.items())))
+        message_name = "Or".join(map(camel_case, sorted(members)))
+        return self._wrapper(choice, message_name)
 
     def _flatten(self, hints: tuple[Any, ...]) -> list[Any]:
+        """Return the members of a union, with those of each nested union in its place."""
         flat: list[Any] = []
         for hint in hints:
             bare, metadata, nullable = self._unwrap(hint)
             if nullable:
                 raise self._unsupported("write `| None` once, after the union")
-            is_union = get_origin(bare) in (Union, UnionType)
-            self._constraints(metadata if is_union else ())
-            flat += self._flatten(get_args(bare)) if is_union else [hint]
+            if get_origin(bare) in (Union, UnionType):
+                self._constraints(metadata)  # This records the nested union's validators.
+                flat += self._flatten(get_args(bare))
+            else:
+                flat.append(hint)
         return flat
 
     def _wrapper(self, kind: PayloadClass, name: str) -> Codec:
@@ -286,10 +324,12 @@ class _Resolver:
             raise self._unsupported("the type contains itself")
         if kind.form == UNION:
             fields = {field.name: _member(field, self._element(field.hint)) for field in kind.fields}
+            tag = "union"
         else:
             fields = {field.name: self._field(field) for field in kind.fields}
+            signatures = ", ".join(field.signature for field in fields.values())
+            tag = f"{name}({signatures})"
         self._depth -= 1
-        tag = "union" if kind.form == UNION else f"{name}({', '.join(field.signature for field in fields.values())})"
         codec = Codec(kind, fields, tag)
         codec.message = _wrapper_class(codec, name, name)
         return codec
@@ -308,8 +348,13 @@ class _Resolver:
         )
 
 
+def _snake_case(class_name: str) -> str:
+    return re.sub(r"(?<=[a-z0-9])(?=[A-Z])|\W+", "_", class_name, flags=re.ASCII).strip("_").lower()
+
+
 def _member(declared: Declared, item: ValueType | Codec) -> FieldCodec:
-    return FieldCodec(declared, item, rule=PayloadField(value=item.rule if item.rule.ListFields() else None))
+    value_rule = item.rule if item.rule.ListFields() else None
+    return FieldCodec(declared, item, rule=PayloadField(value=value_rule))
 
 
 def _container(hint: Any) -> tuple[type | None, tuple[Any, ...]]:
@@ -318,8 +363,13 @@ def _container(hint: Any) -> tuple[type | None, tuple[Any, ...]]:
     arguments = get_args(hint)
     container = _CONTAINERS.get(origin) if isinstance(origin, type) else None
     if container is tuple:
-        return (tuple, arguments[:1] or (Any,)) if arguments[1:] == (...,) or hint is tuple else (None, ())
-    return container, arguments or ((str, Any) if container is dict else (Any,))
+        has_any_length = arguments[1:] == (...,) or hint is tuple
+        if not has_any_length:
+            return None, ()
+        return tuple, (arguments[:1] or (Any,))
+    if arguments:
+        return container, arguments
+    return container, ((str, Any) if container is dict else (Any,))
 
 
 def _is_pydantic_type(hint: Any) -> bool:
@@ -327,6 +377,7 @@ def _is_pydantic_type(hint: Any) -> bool:
 
 
 def _describe_default(codec: Codec, field: FieldCodec, parents: tuple[type, ...]) -> None:
+    """Record in a field's rule which kind of default it has, and the value if the descriptor may hold it."""
     declared = field.declared
     rule = field.rule
     if not declared.has_default:
@@ -372,8 +423,9 @@ def _returns_setting(factory: Callable[[], object]) -> bool:
     except Exception:  # noqa: BLE001 - a factory may raise anything
         return False
     environment = " ".join(os.environ.values()).casefold()
-    numbered = (word for word in re.findall(r"[\w-]+", str(first).casefold()) if re.search(r"\d", word))
-    return bool(first == second) and all(word in environment for word in numbered)
+    words = re.findall(r"[\w-]+", str(first).casefold())
+    words_with_digits = (word for word in words if re.search(r"\d", word))
+    return bool(first == second) and all(word in environment for word in words_with_digits)
 
 
 def _is_constant(cls: type, parents: tuple[type, ...]) -> bool:
@@ -393,28 +445,34 @@ def _full_name(cls: type) -> str:
     if (path := getattr(module, "__file__", None)) is not None:
         spec = getattr(module, "__spec__", None)
         package = spec.name if spec and spec.parent else Path(path).stem
-    parts = (*package.split("."), declared_name(cls) or cls.__qualname__.replace(".<locals>", ""))
+    class_name = declared_name(cls) or cls.__qualname__.replace(".<locals>", "")
+    parts = (*package.split("."), class_name)
+    # An identifier has only word characters, and does not start with a digit.
     return ".".join(re.sub(r"\W|^(?=\d)", "_", part, flags=re.ASCII) for part in parts)
 
 
 def _wrapper_class(codec: Codec, name: str, what: str) -> type[Message]:
     """Name a message after its content, so that equal annotations can be bound to each other."""
     content = _descriptor(codec, f"{WRAPPERS}.{name}").SerializeToString(deterministic=True)
-    return _message_class(codec, f"{WRAPPERS}.{name}_{hashlib.sha256(content).hexdigest()[:10]}", what)
+    digest = hashlib.sha256(content).hexdigest()[:10]
+    return _message_class(codec, f"{WRAPPERS}.{name}_{digest}", what)
 
 
 def _message_class(codec: Codec, full_name: str, what: str) -> type[Message]:
     imports = [descriptor_of(field.item.message).file for field in codec.fields.values() if field.item.message]
     file = new_file(full_name, [*imports, annotations_pb2.DESCRIPTOR])
     file.message_type.append(_descriptor(codec, full_name))
+    message = file.message_type[0]  # `append` has made a copy.
     if codec.kind.version and not full_name.startswith(f"{WRAPPERS}."):
         file.dependency.append(code_changes_pb2.DESCRIPTOR.name)
-        file.message_type[0].options.Extensions[code_changes_pb2.validator_version] = codec.kind.version
-    return message_factory.GetMessageClass(register(file, what).message_types_by_name[file.message_type[0].name])
+        message.options.Extensions[code_changes_pb2.validator_version] = codec.kind.version
+    registered = register(file, what)
+    return message_factory.GetMessageClass(registered.message_types_by_name[message.name])
 
 
 def _descriptor(codec: Codec, full_name: str) -> DescriptorProto:
-    message = DescriptorProto(name=full_name.rpartition(".")[2])
+    _, _, short_name = full_name.rpartition(".")
+    message = DescriptorProto(name=short_name)
     message.options.Extensions[annotations_pb2.payload_form] = codec.kind.form
     if codec.kind.form == UNION:
         message.oneof_decl.add(name="one_of")

@@ -20,8 +20,9 @@ def installed_with(cls: type) -> set[str]:
     """Return a class's top-level package and, if that is installed, the others of its distribution."""
     if not _is_installed(cls):
         return {package_of(cls)}
-    own = set(_distributions().get(package_of(cls), ()))
-    return {package_of(cls), *(package for package, names in _distributions().items() if own.intersection(names))}
+    distribution_names = set(_distributions().get(package_of(cls), ()))
+    siblings = (package for package, names in _distributions().items() if distribution_names.intersection(names))
+    return {package_of(cls), *siblings}
 
 
 def is_own_class(kind: type, payload_class: type) -> bool:
@@ -32,4 +33,6 @@ def is_own_class(kind: type, payload_class: type) -> bool:
 
 
 def _is_installed(cls: type) -> bool:
-    return (getattr(sys.modules.get(cls.__module__), "__file__", None) or "").startswith(LIBRARY_FOLDERS)
+    module = sys.modules.get(cls.__module__)
+    path = getattr(module, "__file__", None) or ""
+    return path.startswith(LIBRARY_FOLDERS)

@@ -78,7 +78,9 @@ def without_input(problem: ErrorDetails) -> str:
     if isinstance(cause := context.get("error"), BaseException):
         return without_values(cause)
     is_built_in = "url" in problem  # a `PydanticCustomError` has no page in Pydantic's manual
-    return problem["msg"] if is_built_in and context.keys() <= _DECLARED_CONTEXT else f"{problem['type']} ({HIDDEN})"
+    if is_built_in and context.keys() <= _DECLARED_CONTEXT:
+        return problem["msg"]
+    return f"{problem['type']} ({HIDDEN})"
 
 
 def reads_others(validator: Any) -> bool:
@@ -95,31 +97,38 @@ class _Pydantic(PayloadClass):
     def describe(self, error: Exception, sensitive: Collection[str] = ()) -> str:
         """Pydantic's own text quotes the input, and so do some of its messages."""
         if not isinstance(error, pydantic.ValidationError):
-            # It may come from the validator of a nested class, which Pydantic runs too.
-            return f"invalid {self.cls.__name__}: {without_values(error)}" if sensitive else super().describe(error)
+            if sensitive:  # It may come from the validator of a nested class, which Pydantic runs too.
+                return f"invalid {self.cls.__name__}: {without_values(error)}"
+            return super().describe(error)
         fields = {name: field for field in self.fields for name in (field.name, *field.aliases)}
         problems: list[str] = []
         for detail in error.errors():
-            field = fields.get(str(detail["loc"][0])) if detail["loc"] else None
+            location = detail["loc"]
+            field = fields.get(str(location[0])) if location else None
             if field is None:
                 is_hidden = self._validates_any(sensitive)
-                place = "" if is_hidden else "".join(f".{part}" for part in detail["loc"][:1])
+                place = f".{location[0]}" if location and not is_hidden else ""
             else:
-                is_hidden = field.name in sensitive or (bool(sensitive) and any(map(reads_others, field.functions)))
-                # A model validator may build another model, whose errors can name a field of this one.
-                is_hidden = is_hidden or self._hooks_read_any(sensitive)
+                is_hidden = (
+                    field.name in sensitive
+                    or (bool(sensitive) and any(map(reads_others, field.functions)))
+                    # A model validator may build another model, whose errors can name a field of this one.
+                    or self._hooks_read_any(sensitive)
+                )
                 place = f".{field.name}"
-            problems.append(
-                f"invalid {self.cls.__name__}{place}: {without_input(detail) if is_hidden else detail['msg']}"
-            )
+            text = without_input(detail) if is_hidden else detail["msg"]
+            problems.append(f"invalid {self.cls.__name__}{place}: {text}")
         return "; ".join(problems)
 
     def breaks_declared_rule(
         self, error: BaseException | None, unchecked: Collection[str], changed: Collection[str]
     ) -> bool:
-        names = {name: field.name for field in self.fields for name in (field.name, *field.aliases)}
-        for detail in error.errors() if isinstance(error, pydantic.ValidationError) else ():
-            name = names.get(str(detail["loc"][0])) if detail["loc"] else None
+        if not isinstance(error, pydantic.ValidationError):
+            return False
+        field_names = {name: field.name for field in self.fields for name in (field.name, *field.aliases)}
+        for detail in error.errors():
+            location = detail["loc"]
+            name = field_names.get(str(location[0])) if location else None
             is_constraint = not _DECLARED_CONTEXT.isdisjoint(detail.get("ctx", ()))
             if name is not None and (name in unchecked or (is_constraint and name not in changed)):
                 return True
@@ -136,7 +145,8 @@ class _Pydantic(PayloadClass):
         self.validates_again = (self.config or {}).get("revalidate_instances") == "always"
         for validator in decorators.model_validators.values():
             self.validates_again |= validator.info.mode != "before"
-            self.add_hook(validator.func, opaque=validator.info.mode != "after" or not only_checks(validator.func))
+            is_opaque = validator.info.mode != "after" or not only_checks(validator.func)
+            self.add_hook(validator.func, opaque=is_opaque)
         for validator in decorators.root_validators.values():
             self.add_hook(validator.func, opaque=True)
 
@@ -149,7 +159,8 @@ class Model(_Pydantic):
     def __init__(self, cls: type[pydantic.BaseModel]) -> None:
         if issubclass(cls, pydantic.RootModel):
             raise DefinitionError(f"{cls.__name__} is a RootModel: use its root type, in a field of a model")
-        for name in cls.__private_attributes__:
+        if cls.__private_attributes__:
+            name = next(iter(cls.__private_attributes__))
             raise DefinitionError(f"{cls.__name__}.{name} is a private attribute, which would be lost: make it a field")
         try:
             cls.model_rebuild()
@@ -165,7 +176,8 @@ class Model(_Pydantic):
 
     def values(self, instance: Any) -> Values:
         self._check_class(instance)
-        for name in getattr(instance, "model_extra", None) or ():
+        if extra := getattr(instance, "model_extra", None):
+            name = next(iter(extra))
             raise ValueError(f"{name!r} is not a declared field, so it would be lost")
         is_row = hasattr(instance.__class__, "__mapper__")  # The declared class may be the base of a table.
         for field in self.fields:
@@ -173,9 +185,11 @@ class Model(_Pydantic):
                 _load_column(instance, field.name)
             if field.name not in vars(instance):
                 raise ValueError(f"{field.name} has no value")
-        for related in instance.__mapper__.relationships if is_row else ():
-            if related.key in vars(instance) and vars(instance)[related.key]:
-                warn_once(f"{self.cls.__name__} is sent without its relationship {related.key}: send those rows apart")
+        if is_row:
+            for relationship in instance.__mapper__.relationships:
+                key = relationship.key
+                if vars(instance).get(key):
+                    warn_once(f"{self.cls.__name__} is sent without its relationship {key}: send those rows apart")
         return {field.name: vars(instance)[field.name] for field in self.fields}
 
     def default_fields(self, instance: Any) -> Collection[str]:
@@ -189,8 +203,9 @@ class Model(_Pydantic):
             "__dict__": vars(instance) | values,
             "__pydantic_fields_set__": set(given),
             "__pydantic_private__": None,
+            "__pydantic_extra__": extra,
         }
-        instance.__setstate__({**state, "__pydantic_extra__": extra})
+        instance.__setstate__(state)
         return instance
 
 
@@ -247,56 +262,68 @@ def constrains_dataclass(cls: type, config: Mapping[str, Any]) -> bool:
 
 def constraints_in(metadata: Iterable[object], field: Declared) -> dict[str, Any]:
     """Return the constraints in an annotation, and record its validators."""
-    found: dict[str, Any] = {}
+    constraints: dict[str, Any] = {}
     for annotation in metadata:
         if isinstance(annotation, FieldInfo):
-            found |= constraints_in(annotation.metadata, field)
+            constraints |= constraints_in(annotation.metadata, field)
         elif isinstance(annotation, pydantic.types.UuidVersion):
-            found["version"] = annotation.uuid_version
+            constraints["version"] = annotation.uuid_version
         elif isinstance(annotation, annotated_types.BaseMetadata | pydantic.AllowInfNan):
-            names = (
-                (item.name for item in dataclasses.fields(annotation))
-                if dataclasses.is_dataclass(annotation)
-                else vars(annotation)
-            )
-            found |= {name: value for name in names if (value := getattr(annotation, name)) is not None}
+            constraints |= _options_of(annotation)
         elif isinstance(annotation, annotated_types.GroupedMetadata):
-            found |= constraints_in(annotation, field)
+            constraints |= constraints_in(annotation, field)
         elif isinstance(annotation, annotated_types.Predicate | annotated_types.Not):
             field.add_validator(CHECKS)
         elif isinstance(annotation, pydantic.AfterValidator):
             _add_function(field, annotation.func, is_after=True)
         elif hasattr(annotation, "__get_pydantic_core_schema__") and not isinstance(annotation, _HARMLESS_METADATA):
             _add_function(field, getattr(annotation, "func", None), is_after=False)
-    return {name: value for name, value in found.items() if name not in _HARMLESS_OPTIONS}
+    return {name: value for name, value in constraints.items() if name not in _HARMLESS_OPTIONS}
+
+
+def _options_of(annotation: object) -> Values:
+    """Return the attributes of a constraint such as `Gt(0)` that are not None."""
+    if dataclasses.is_dataclass(annotation):
+        names = [field.name for field in dataclasses.fields(annotation)]
+    else:
+        names = list(vars(annotation))
+    options = {name: getattr(annotation, name) for name in names}
+    return {name: value for name, value in options.items() if value is not None}
 
 
 def value_constraints(value: ValueType, given: Mapping[str, Any], config: Mapping[str, Any], field: Declared) -> Values:
     """Return the constraints of one value that the coordinator can check, and record the others as a validator."""
     tag = "" if value.rule.choices or value.message else value.tag
-    found = dict(given)
+    constraints = dict(given)
     if tag == "str":
-        found = {name: config[key] for name in (*LENGTHS, *TRANSFORMS) if config.get(key := f"str_{name}")} | found
+        configured = {name: config[f"str_{name}"] for name in (*LENGTHS, *TRANSFORMS) if config.get(f"str_{name}")}
+        constraints = configured | constraints
     if tag in ("float", "decimal"):
-        found.setdefault("allow_inf_nan", config.get("allow_inf_nan", tag == "float"))
-        if tag == "float" and found["allow_inf_nan"]:
-            del found["allow_inf_nan"]
-    needs_python = isinstance(found.get("pattern"), re.Pattern) or config.get("regex_engine") == "python-re"
-    known = set(_CONSTRAINTS.get(tag, ())) - ({"pattern"} if needs_python else set[str]())
-    if found.keys() - known:
+        constraints.setdefault("allow_inf_nan", config.get("allow_inf_nan", tag == "float"))
+        if tag == "float" and constraints["allow_inf_nan"]:
+            del constraints["allow_inf_nan"]
+    needs_python = isinstance(constraints.get("pattern"), re.Pattern) or config.get("regex_engine") == "python-re"
+    checkable = set(_CONSTRAINTS.get(tag, ()))
+    if needs_python:
+        checkable.discard("pattern")
+    if constraints.keys() - checkable:
         field.add_validator(CHECKS)
     return {
-        name: str(item) if isinstance(item, Decimal | date) else item for name, item in found.items() if name in known
+        name: str(limit) if isinstance(limit, Decimal | date) else limit
+        for name, limit in constraints.items()
+        if name in checkable
     }
 
 
 def _fields(cls: type, fields: Mapping[str, FieldInfo], config: Mapping[str, Any]) -> Iterator[Declared]:
     for name, info in fields.items():
         factory: Any = info.default_factory
-        if info.default is not PydanticUndefined and factory is None and type(info.default).__hash__ is None:
-            default, factory = MISSING, partial(deepcopy, info.default)  # as Pydantic copies it
-        else:
-            default = MISSING if info.default is PydanticUndefined else info.default
+        default = info.default
+        if default is PydanticUndefined:
+            default = MISSING
+        elif factory is None and type(default).__hash__ is None:
+            factory = partial(deepcopy, default)  # as Pydantic copies an unhashable default
+            default = MISSING
         aliases = _aliases(f"{cls.__name__}.{name}", info, config)
         yield Declared(
             name=name,
@@ -325,8 +352,11 @@ def _takes_argument(factory: Any) -> bool:
         parameters = list(inspect.signature(factory).parameters.values())
     except (TypeError, ValueError):
         return False
-    first = parameters[0] if len(parameters) == 1 else None
-    return first is not None and first.default is first.empty and first.kind <= first.POSITIONAL_OR_KEYWORD
+    if len(parameters) != 1:
+        return False
+    parameter = parameters[0]
+    is_positional = parameter.kind in (parameter.POSITIONAL_ONLY, parameter.POSITIONAL_OR_KEYWORD)
+    return parameter.default is parameter.empty and is_positional
 
 
 def _aliases(name: str, info: FieldInfo, config: Mapping[str, Any]) -> tuple[str, ...]:
@@ -334,10 +364,10 @@ def _aliases(name: str, info: FieldInfo, config: Mapping[str, Any]) -> tuple[str
     if alias is None or config.get("validate_by_alias") is False:
         return ()
     choices = alias.choices if isinstance(alias, pydantic.AliasChoices) else [alias]
-    found = tuple(choice for choice in choices if isinstance(choice, str))
-    if not (found or config.get("populate_by_name") or config.get("validate_by_name")):
+    aliases = tuple(choice for choice in choices if isinstance(choice, str))
+    if not (aliases or config.get("populate_by_name") or config.get("validate_by_name")):
         raise DefinitionError(f"{name} has only an AliasPath: set populate_by_name=True in the model's configuration")
-    return found
+    return aliases
 
 
 def _add_function(field: Declared, function: object, *, is_after: bool) -> None:

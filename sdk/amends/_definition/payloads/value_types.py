@@ -11,7 +11,7 @@ from enum import Enum, Flag
 from functools import partial
 from numbers import Integral, Real
 from types import NoneType
-from typing import TYPE_CHECKING, Any, Literal, NewType, get_args, get_origin
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, NewType, get_args, get_origin
 from uuid import UUID
 
 from google.protobuf.descriptor_pb2 import FieldDescriptorProto as Field
@@ -49,6 +49,7 @@ class ValueType:
 
     Attributes:
         tag: Determines field numbers, so it must never change.
+        accepted: The classes that `encode` takes. The type's own class comes first.
         needs_marks: The first payload format had no such type.
         secret: The value is redacted.
     """
@@ -69,7 +70,8 @@ class ValueType:
         # A datetime is a date, but storing it as one would drop its time.
         if is_accepted and not (self.tag == "date" and isinstance(value, datetime)):
             return self.encode(value)
-        if (converted := _without_loss(value, self.accepted[0])) is None:
+        converted = _without_loss(value, self.accepted[0])
+        if converted is None:
             raise TypeError(f"expected {self.accepted[0].__name__}, got {type(value).__name__}")
         return self.encode(converted)
 
@@ -92,7 +94,8 @@ def _without_loss(value: object, kind: Any) -> object:
             # A float stands for the digits that it prints, so 0.1 is Decimal("0.1").
             number = Decimal(int(value) if isinstance(value, Integral) else str(value))
             converted = kind(number)
-            return converted if Decimal(str(converted)) == number and (kind is not int or converted == value) else None
+            is_exact = Decimal(str(converted)) == number and (kind is not int or converted == value)
+            return converted if is_exact else None
         if kind in _TEXT_READERS and isinstance(value, str):
             read = _TEXT_READERS[kind](value)
             return read if str(read) == value else None
@@ -213,11 +216,20 @@ _WITH_OFFSET = ValueType(
 )
 
 ATTRIBUTES_LIMIT_BYTES = 512
-_ATTRIBUTE_TYPES: dict[str, tuple[type, Callable[[str], object]]] = {
-    "NoneType": (NoneType, {"None": None}.get),
-    "bool": (bool, "True".__eq__),
-    **{kind.__name__: (kind, kind) for kind in (str, int, float, Decimal, UUID)},
-    **{kind.__name__: (kind, kind.fromisoformat) for kind in (date, datetime)},
+
+
+class _AttributeType(NamedTuple):
+    """A class whose objects `attributes_text` stores, and the function that reads their text."""
+
+    kind: type
+    parse: Callable[[str], object]
+
+
+_ATTRIBUTE_TYPES = {
+    "NoneType": _AttributeType(NoneType, lambda _: None),
+    "bool": _AttributeType(bool, lambda text: text == "True"),
+    **{kind.__name__: _AttributeType(kind, kind) for kind in (str, int, float, Decimal, UUID)},
+    **{kind.__name__: _AttributeType(kind, kind.fromisoformat) for kind in (date, datetime)},
 }
 
 SUPPORTED = (
@@ -248,18 +260,18 @@ def value_type(hint: Any, *, enum_values: bool = False) -> ValueType | None:
 
 def attributes_text(attributes: Mapping[str, object]) -> str:
     """Store the attributes that are not fields, or return "" unless all of them are small and plain."""
-    if not all(
-        _ATTRIBUTE_TYPES.get(type(attribute).__name__, (None,))[0] is type(attribute)
-        for attribute in attributes.values()
-    ):
-        return ""
+    for attribute in attributes.values():
+        known = _ATTRIBUTE_TYPES.get(type(attribute).__name__)
+        if known is None or known.kind is not type(attribute):
+            return ""
     text = json.dumps({name: (type(value).__name__, str(value)) for name, value in attributes.items()})
     return text if len(text) <= ATTRIBUTES_LIMIT_BYTES else ""
 
 
 def attributes_in(text: str) -> dict[str, object]:
     """Read what `attributes_text` stored."""
-    return {name: _ATTRIBUTE_TYPES[kind][1](value) for name, (kind, value) in json.loads(text or "{}").items()}
+    stored = json.loads(text or "{}")
+    return {name: _ATTRIBUTE_TYPES[type_name].parse(value) for name, (type_name, value) in stored.items()}
 
 
 def stored_text(member: object) -> str:
@@ -270,31 +282,32 @@ def stored_text(member: object) -> str:
 
 
 def _literal(members: tuple[object, ...], *, enum_values: bool) -> ValueType | None:
-    kind, *others = {type(member) for member in members}
-    if others or not (kind in (str, int, bool) or issubclass(kind, Enum)):
+    kind, *other_kinds = {type(member) for member in members}
+    if other_kinds or not (kind in (str, int, bool) or issubclass(kind, Enum)):
         return None
     holds_values = enum_values and issubclass(kind, Enum)
     if holds_values and not issubclass(kind, str | int):
         return None  # Pydantic stores the member's value, and then refuses that value as input.
-    found = _choice((object,) if holds_values else (kind,), members, enum_values=holds_values)
-    if found is None or kind is str:
-        return found
+    choice = _choice((object,) if holds_values else (kind,), members, enum_values=holds_values)
+    if choice is None or kind is str:
+        return choice
     if issubclass(kind, Enum):
-        return replace(found, needs_marks=True)
+        return replace(choice, needs_marks=True)
 
     def check(value: int) -> object:
-        return parsed(kind(value), found.rule)
+        return parsed(kind(value), choice.rule)
 
-    return replace(BUILTIN[kind], encode=check, decode=check, rule=found.rule, needs_marks=True)
+    return replace(BUILTIN[kind], encode=check, decode=check, rule=choice.rule, needs_marks=True)
 
 
 def _choice(accepted: tuple[type, ...], choices: Iterable[Any], *, enum_values: bool = False) -> ValueType | None:
     """Store members as text, so that reordering them changes no meaning."""
     listed = list(choices)
-    members = {stored_text(choice): choice.value if enum_values else choice for choice in listed}
-    if len(members) < len(listed):
+    members = {stored_text(choice): (choice.value if enum_values else choice) for choice in listed}
+    if len(members) < len(listed):  # Two choices have the same text.
         return None
-    rule = PayloadValue(choices=sorted(members), false_choices=sorted(text for text in members if not members[text]))
+    false_choices = sorted(text for text, member in members.items() if not member)
+    rule = PayloadValue(choices=sorted(members), false_choices=false_choices)
     if not all(isinstance(member, str) for member in members.values()):
         rule.format = PayloadValue.FORMAT_ENUM
         values = [getattr(members[text], "value", members[text]) for text in rule.choices]
@@ -309,4 +322,7 @@ def _choice(accepted: tuple[type, ...], choices: Iterable[Any], *, enum_values: 
             return stored_text(value)
         raise ValueError(f"expected one of {', '.join(rule.choices)}")
 
-    return ValueType("str", accepted, Field.TYPE_STRING, encode, lambda text: members[parsed(text, rule)], rule=rule)
+    def decode(text: str) -> object:
+        return members[parsed(text, rule)]
+
+    return ValueType("str", accepted, Field.TYPE_STRING, encode, decode, rule=rule)
