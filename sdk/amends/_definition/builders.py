@@ -48,33 +48,40 @@ def codec_named(message_name: str) -> Codec | None:
 
     The caller chooses the name. It must not reach any other class, whose defaults may be secrets.
     """
-    return next(
-        (codec for codec in reversed(known_codecs()) if codec.message.DESCRIPTOR.full_name == message_name), None
-    )
+    for codec in reversed(known_codecs()):
+        if codec.message.DESCRIPTOR.full_name == message_name:
+            return codec
+    return None
 
 
 @cache
 def warn_of_skipped_code(saga: str, payload_class: type) -> None:
     """Warn once of the code in an input or signal class that JSON would bypass."""
-    if (codec := codec_of(payload_class)) and (found := dict.fromkeys(_skipped_code(codec))):
+    codec = codec_of(payload_class)
+    if codec is None:
+        return
+    if skipped := dict.fromkeys(_skipped_code(codec)):  # in order, without repeats
         log.warning(
             "saga %r: JSON for %s may skip %s, and then keep a wrong value."
             " Declare Saga(..., built_by=service) to have that service run the class's constructor",
             saga,
             payload_class.__name__,
-            " and ".join(found),
+            " and ".join(skipped),
         )
 
 
 def _skipped_code(codec: Codec) -> Iterator[str]:
     """Name the validators and factories at any depth, except those of fields that the coordinator never trusts."""
     owner = codec.kind.cls.__name__
-    for hook in codec.kind.hooks if len(codec.changed_fields) < len(codec.fields) else ():
-        yield f"the validator {owner}.{getattr(hook, '__name__', '__post_init__')}"
+    has_trusted_field = len(codec.changed_fields) < len(codec.fields)
+    if has_trusted_field:
+        for hook in codec.kind.hooks:
+            yield f"the validator {owner}.{getattr(hook, '__name__', '__post_init__')}"
     for name, field in codec.fields.items():
         if field.declared.functions and name not in codec.changed_fields:
             yield f"the validator of {owner}.{name}"
-        factory = given.func if isinstance(given := field.declared.factory, partial) else given
+        declared_factory = field.declared.factory
+        factory = declared_factory.func if isinstance(declared_factory, partial) else declared_factory
         if isinstance(factory, FunctionType | MethodType) and factory is not deepcopy and not field.is_computed:
             yield f"the default factory of {owner}.{name}"
         if isinstance(field.item, Codec):

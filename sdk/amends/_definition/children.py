@@ -44,9 +44,8 @@ class _SagaDescriptor:
     GetOptions = MethodOptions
 
     def __init__(self, request: type, response: type) -> None:
-        self.input_type, self.output_type = (
-            descriptor_of(message_class(payload_type)) for payload_type in (request, response)
-        )
+        self.input_type = descriptor_of(message_class(request))
+        self.output_type = descriptor_of(message_class(response))
 
 
 class ChildCalls(Generic[In, Out]):
@@ -68,9 +67,9 @@ class ChildCalls(Generic[In, Out]):
     def __call__(self, request: In = NO_INPUT, /, **fields: Never) -> Call[In, Out]:
         """Bind the child's whole input. A handler that does so and drops the call has mistaken it for a start."""
         if fields or request is NO_INPUT or isinstance(request, Call):
-            kind = self.method.request.__name__
+            class_name = self.method.request.__name__
             raise DefinitionError(
-                f"{self._name} takes one {kind}. To pass fields, write {self._name}.bind({kind})(...)"
+                f"{self._name} takes one {class_name}. To pass fields, write {self._name}.bind({class_name})(...)"
             )
         call = self.method.with_request(request)
         if not call.template.sources:
@@ -93,8 +92,10 @@ def check_child(parent: Scope, child: Child, where: str, options: Mapping[str, o
             f"{where} is the saga {name!r}, but a client-driven saga cannot have children: declare the parent with"
             " amends.Saga, or start that saga with client.run()"
         )
-    if path := next((path for scope, path in child.scope.family().items() if scope.saga == parent.saga), ()):
-        raise DefinitionError(f"{where}: a saga cannot contain itself ({' -> '.join((parent.saga, *path))})")
+    for member, path in child.scope.family().items():
+        if member.saga == parent.saga:
+            cycle = " -> ".join((parent.saga, *path))
+            raise DefinitionError(f"{where}: a saga cannot contain itself ({cycle})")
     if child.detached and not may_detach:
         raise DefinitionError(
             f"{where} starts {name!r} detached, so no rollback could undo it or wait for it: use retriable() or"
@@ -121,9 +122,11 @@ def check_size(name: str, children: Sequence[Child]) -> None:
 
     Registration applies the exact limit to any request that it can receive, so only a larger one is refused here.
     """
-    sent = accumulate(child.saga.definition().ByteSize() for child in children)
-    stored = accumulate(_stored_bytes(child.saga.definition()) for child in children)
-    if any(size > REGISTRATION_LIMIT_BYTES for size in sent) and any(size > CHILDREN_LIMIT_BYTES for size in stored):
+    # The running totals are lazy, so no definition is built after a limit is passed.
+    sent_totals = accumulate(child.saga.definition().ByteSize() for child in children)
+    stored_totals = accumulate(_stored_bytes(child.saga.definition()) for child in children)
+    is_too_large_to_send = any(total > REGISTRATION_LIMIT_BYTES for total in sent_totals)
+    if is_too_large_to_send and any(total > CHILDREN_LIMIT_BYTES for total in stored_totals):
         raise DefinitionError(
             f"saga {name!r}: its children and their descriptors exceed the limit of {CHILDREN_LIMIT_BYTES} bytes."
             " Each step that calls a saga holds a copy of it, so call it from fewer steps, such as one for_each()"
@@ -137,5 +140,6 @@ def _stored_bytes(child: SagaDefinition) -> int:
         messages = [message for file in definition.descriptors.file for message in file.message_type]
         for message in messages:  # the list grows
             messages += message.nested_type
+            # Each name also has one byte for its tag and one for its length.
             size_bytes -= sum(len(field.json_name) + 2 for field in message.field if field.json_name)
     return size_bytes

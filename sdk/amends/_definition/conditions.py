@@ -36,12 +36,10 @@ class Condition:
 
     def check(self, where: str, *, may_be_missing: bool = False, rejects: bool = False) -> None:
         """Raise `DefinitionError` if the condition can never hold, or if it `rejects` every response."""
-        path = self.source.fields
-        values = self.values
-        negated = self.negated
-        if problem := pointless_test(
-            path, values=values, negated=negated, may_be_missing=may_be_missing, rejects=rejects
-        ):
+        problem = pointless_test(
+            self.source.fields, values=self.values, negated=self.negated, may_be_missing=may_be_missing, rejects=rejects
+        )
+        if problem:
             raise DefinitionError(f"{where}: {problem}")
 
     def to_proto(self) -> pb.Condition:
@@ -90,8 +88,8 @@ def is_one_of(field: T, *values: T) -> Condition:
 
 def not_(condition: bool | Condition) -> Condition:
     """Negate a bool field or a condition."""
-    found = condition_of(condition, "not_")
-    return replace(found, negated=not found.negated)
+    original = condition_of(condition, "not_")
+    return replace(original, negated=not original.negated)
 
 
 def condition_of(given: object, where: str) -> Condition:
@@ -109,11 +107,12 @@ def response_condition(test: object, response: Descriptor, where: str, *, reject
     if not callable(test) or isinstance(test, Reference):
         raise DefinitionError(f"{where} must be a function of the response, such as `lambda response: response.done`")
     scope = Scope(where)
-    found = condition_of(test(message_reference(scope, "response", "", response)), where)
-    if found.source.scope is not scope or not found.source.path:
-        raise DefinitionError(f"{where} must test a field of its argument, not {found.source}")
-    found.check(where, rejects=rejects)
-    return found.to_proto()
+    argument = message_reference(scope, "response", "", response)
+    condition = condition_of(test(argument), where)
+    if condition.source.scope is not scope or not condition.source.path:
+        raise DefinitionError(f"{where} must test a field of its argument, not {condition.source}")
+    condition.check(where, rejects=rejects)
+    return condition.to_proto()
 
 
 def data_source(given: object, where: str) -> Source:

@@ -51,7 +51,8 @@ def build_definition(saga: SagaSpec) -> saga_definition_pb2.SagaDefinition:
     missing = list(_missing(saga))
     if missing:
         raise DefinitionError(f"saga {saga.name!r} isn't complete: " + "; ".join(missing))
-    calls = [call for step in (*saga.steps, *saga.steps_once_compensated) for call in calls_of(step)]
+    all_steps = (*saga.steps, *saga.steps_once_compensated)
+    calls = [call for step in all_steps for call in calls_of(step)]
     children = [call.method.child for call in calls if call.method.child]
     check_depth(saga.name, children)
     check_size(saga.name, children)
@@ -68,18 +69,19 @@ def build_definition(saga: SagaSpec) -> saga_definition_pb2.SagaDefinition:
     if saga.output_type is not None and saga.output_template is not None:
         definition.output_type = saga.output_type.DESCRIPTOR.full_name
         definition.output.CopyFrom(saga.output_template.to_proto())
-    payloads = [
+    files = [
         descriptor_of(payload_type).file
         for payload_type in (saga.input_type, saga.output_type)
         if payload_type is not None
     ]
     if saga.built_by is not None:
         definition.built_by = saga.built_by.name
-        payloads.append(saga.built_by.descriptor.file)
+        files.append(saga.built_by.descriptor.file)
     if saga.handler is not None:
         definition.on_dead_letter.CopyFrom(build_handler(saga.handler))
-        payloads += files_of([saga.handler])
-    definition.descriptors.CopyFrom(descriptor_set([*payloads, *files_of((*saga.steps, *saga.steps_once_compensated))]))
+        files += files_of([saga.handler])
+    files += files_of(all_steps)
+    definition.descriptors.CopyFrom(descriptor_set(files))
     return definition
 
 
@@ -144,7 +146,7 @@ def _steps(steps: Sequence[Step[Any, Any]], *, inline_marks: bool) -> Iterator[s
         message = saga_definition_pb2.Step(
             name=step.name,
             kind=step.kind.value,
-            after=[before.name for before in step.after],
+            after=[predecessor.name for predecessor in step.after],
             after_none=index > 0 and not step.after,
             action=_call(step.action, inline_marks) if step.has_action else None,
             compensation=_compensation(step, inline_marks),

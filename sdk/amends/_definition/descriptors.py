@@ -27,13 +27,13 @@ def descriptor_of(message_type: type[Message]) -> Descriptor:
 def descriptor_set(files: Iterable[FileDescriptor]) -> descriptor_pb2.FileDescriptorSet:
     """Return the files and their transitive imports in a deterministic dependency order."""
     ordered: dict[str, FileDescriptor] = {}
-    given: dict[str, FileDescriptor] = {}
+    first_by_name: dict[str, FileDescriptor] = {}
     for file in sorted(files, key=lambda file: file.name):
-        first = given.setdefault(file.name, file)
+        first = first_by_name.setdefault(file.name, file)
         if first is not file and file.services_by_name and first.serialized_pb != file.serialized_pb:
+            service = next(iter(file.services_by_name.values()))
             raise DefinitionError(
-                f"two different services are named {next(iter(file.services_by_name.values())).full_name}: use the "
-                "steps of only one, or rename one"
+                f"two different services are named {service.full_name}: use the steps of only one, or rename one"
             )
         _add(file, ordered)
     collected = descriptor_pb2.FileDescriptorSet()
@@ -76,11 +76,11 @@ def unknown_methods(service: ServiceDescriptorProto, full_name: str) -> Iterator
     """
     known = [method.name for method in service.method]
     for method in service.method:
-        for field, named in _named(method):
-            own = named.removeprefix(f"{full_name}/")
-            if "/" in own or own in known:
+        for field, named in _named_methods(method):
+            local_name = named.removeprefix(f"{full_name}/")
+            if "/" in local_name or local_name in known:
                 continue
-            near = get_close_matches(own, known, n=1)
+            near = get_close_matches(local_name, known, n=1)
             advice = f"did you mean {near[0]!r}?" if near else f"it has: {', '.join(known)}."
             yield (
                 f"{full_name}/{method.name}: the annotation (amends.v1.step) says {field}: {named!r}, "
@@ -88,7 +88,8 @@ def unknown_methods(service: ServiceDescriptorProto, full_name: str) -> Iterator
             )
 
 
-def _named(method: MethodDescriptorProto) -> Iterator[tuple[str, str]]:
+def _named_methods(method: MethodDescriptorProto) -> Iterator[tuple[str, str]]:
+    """Yield each field of a method's annotation that names another method, with that name."""
     if method.options.HasExtension(annotations_pb2.step):
         options = method.options.Extensions[annotations_pb2.step]
         for field, named in (("compensation", options.compensation), ("lookup", options.lookup)):

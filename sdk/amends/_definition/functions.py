@@ -18,7 +18,7 @@ from amends._definition.methods import Call, Method, declarations
 from amends._definition.options import Guarantee, Limit, check_duration, check_type, declared_limits
 from amends._definition.payloads import codec_of, message_class
 from amends._definition.payloads.classes import type_hints, without_none
-from amends._definition.proto_files import camel_case, new_file, proto_sources, register_service
+from amends._definition.proto_files import DerivedService, camel_case, new_file, proto_sources, register_service
 from amends._definition.templates import template_of
 from amends._definition.unused_calls import note_described
 from amends.errors import DefinitionError
@@ -36,8 +36,10 @@ Res = TypeVar("Res")
 Result = TypeVar("Result")
 Returned = TypeVar("Returned", bound=Awaitable[None] | None)
 
-COMPENSATE, LOOKUP = "Compensate", "Lookup"
-"""What the methods of a compensation and a lookup put before the name of their action."""
+# What the methods of a compensation and a lookup put before the name of their action.
+COMPENSATE = "Compensate"
+LOOKUP = "Lookup"
+
 _FUNCTION_NAME = r"[A-Za-z_]\w*"
 _SERVICE_NAME = rf"{_FUNCTION_NAME}(\.{_FUNCTION_NAME})+"
 
@@ -169,7 +171,7 @@ class Service:
         self.steps: tuple[FunctionStep[Any, Any], ...] = ()
         self._limits = declared_limits(name, concurrency, rate)
         self._step_names: dict[str, str] = {}  # by each of their gRPC methods
-        self._derived: dict[str, tuple[ServiceDescriptor, ServiceDescriptor]] = {}
+        self._derived: dict[str, DerivedService] = {}  # by the service's name and by each alias
         self._options = annotations_pb2.StepOptions()
         if guarantee is not None:
             self._options.guarantee = guarantee.value
@@ -308,27 +310,33 @@ class Service:
         *,
         is_transaction: bool,
     ) -> FunctionStep[Any, Any]:
-        kind: Any = MethodStep if _signature(function, 1).is_method else FunctionStep
-        step: FunctionStep[Any, Any] = kind(self, function, self._reserve, aliases, is_transaction=is_transaction)
+        step_class: Any = MethodStep if _signature(function, 1).is_method else FunctionStep
+        step: FunctionStep[Any, Any] = step_class(self, function, self._reserve, aliases, is_transaction=is_transaction)
         step.limits = declared_limits(f"{self.name}/{step.rpc}", concurrency, rate) + self._limits
         for old in self.steps:  # A notebook has run the step's cell again. The other two functions may be elsewhere.
-            is_same = old.name == step.name and type(old) is kind is FunctionStep
-            is_same = is_same and old.is_transaction == is_transaction
-            if is_same and _messages(old.request, old.response) == _messages(step.request, step.response):
+            is_same_step = (
+                old.name == step.name
+                and type(old) is step_class
+                and step_class is FunctionStep
+                and old.is_transaction == is_transaction
+            )
+            if is_same_step and _messages(old.request, old.response) == _messages(step.request, step.response):
                 step.compensation_function = old.compensation_function
                 step.lookup_function = old.lookup_function
-        self.steps = (*(other for other in self.steps if other.name != step.name), step)
+        other_steps = [other for other in self.steps if other.name != step.name]
+        self.steps = (*other_steps, step)
         return step
 
     def builds(self, *classes: type) -> None:
         """Build these input and signal classes in a process that does not import the saga."""
         for payload_class in classes:
             build = builder_of(payload_class)
-            served = next((built_class(step.function) for step in self.steps if step.name == build.__name__), None)
-            if served is payload_class:
+            same_named = (built_class(step.function) for step in self.steps if step.name == build.__name__)
+            earlier_class = next(same_named, None)
+            if earlier_class is payload_class:
                 continue
             # Within one module, a notebook may have run its cell again.
-            if served and served.__module__ != payload_class.__module__:
+            if earlier_class and earlier_class.__module__ != payload_class.__module__:
                 raise DefinitionError(
                     f"{self.name} cannot build two classes named {payload_class.__name__}: rename one, or give it to "
                     "another service"
@@ -338,14 +346,14 @@ class Service:
     @property
     def descriptor(self) -> ServiceDescriptor:
         """The derived protobuf service."""
-        return self._derive(self.name)[0]
+        return self._derive(self.name).described
 
     @property
     def descriptors(self) -> tuple[ServiceDescriptor, ...]:
         """The derived service, followed by one for each alias."""
-        return tuple(self._derive(name)[0] for name in (self.name, *self.aliases))
+        return tuple(self._derive(name).described for name in (self.name, *self.aliases))
 
-    def _derive(self, name: str) -> tuple[ServiceDescriptor, ServiceDescriptor]:
+    def _derive(self, name: str) -> DerivedService:
         if name in self._derived:
             return self._derived[name]
         if not self.steps:
@@ -356,7 +364,8 @@ class Service:
         if self.aliases or any(step.aliases for step in self.steps):
             imports.append(code_changes_pb2.DESCRIPTOR)
         file = new_file(name, [*imports, annotations_pb2.DESCRIPTOR])
-        file.service.add(name=name.rpartition(".")[2])
+        _, _, short_name = name.rpartition(".")
+        file.service.add(name=short_name)
         for step in sorted(self.steps, key=lambda step: step.rpc):
             for rpc in step.rpcs:
                 _add_methods(file, step, rpc, self._options)
@@ -390,7 +399,14 @@ class Service:
 def served_methods(service: Service) -> Sequence[MethodDescriptor]:
     """Return a service's methods with the messages of the default pool, which its handlers must use."""
     # Only the dispatcher needs this, so it is no public method.
-    return service._derive(service.name)[1].methods  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
+    return service._derive(service.name).registered.methods  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
+
+
+class _CachedMethod(NamedTuple):
+    """A step's method, which is current until any service declares another function."""
+
+    declaration_count: int
+    method: Method[..., Any, Any]
 
 
 class FunctionStep(Generic[Req, Res]):
@@ -421,14 +437,17 @@ class FunctionStep(Generic[Req, Res]):
         # The database of a `barrier_attribute` is unknown until an instance is served, which checks this again.
         has_sessions = len(parameters) > 1 if service.barrier is None else callable(service.barrier)
         self.takes_session = is_transaction and has_sessions
-        if len(parameters) != 1 + self.takes_session or parameters[0] in (None, NoneType) or response is None:
+        parameter_count = 2 if self.takes_session else 1
+        if len(parameters) != parameter_count or parameters[0] in (None, NoneType) or response is None:
             raise DefinitionError(
                 f"step {self.name} must be annotated as (request: Request{self._session_text}) -> Response, or -> "
                 "None; a method takes `self` first, and only a @service.transaction on SQLAlchemy takes a session"
             )
-        message_class(parameters[0], f"the request type of {self.name}")
+        request = parameters[0]
+        # These two calls raise for a type that no message can carry.
+        message_class(request, f"the request type of {self.name}")
         message_class(response, f"the return type of {self.name}")
-        self.request: type[Req] = parameters[0]
+        self.request: type[Req] = request
         self.response: type[Res] = response
         self.compensation_function: Callable[..., object] | None = None
         self.lookup_function: Callable[[Req], object] | None = None
@@ -440,7 +459,7 @@ class FunctionStep(Generic[Req, Res]):
         self.aliases = _checked_aliases(self.name, aliases, _FUNCTION_NAME, example="book_room")
         self.rpcs = (self.rpc, *map(camel_case, self.aliases))
         self._reserve_rpcs = reserve
-        self._method: tuple[int, Method[..., Req, Res]] | None = None
+        self._cached: _CachedMethod | None = None
         self._reserve("", function)
         if is_transaction:
             self._reserve(LOOKUP, function)
@@ -473,8 +492,10 @@ class FunctionStep(Generic[Req, Res]):
         `bind` to a dataclass that holds them, because a dataclass does not record which fields it was given.
         """
         if isinstance(request, Call):
-            kind = self.request.__name__
-            raise DefinitionError(f"{self.name} takes one {kind}. To pass fields, write {self.name}.bind({kind})(...)")
+            class_name = self.request.__name__
+            raise DefinitionError(
+                f"{self.name} takes one {class_name}. To pass fields, write {self.name}.bind({class_name})(...)"
+            )
         call = Call(self.method, template_of(self.request, self.method.full_name, request))
         if not call.template.sources:
             note_described(call, self.name)
@@ -507,7 +528,8 @@ class FunctionStep(Generic[Req, Res]):
         """
         parameters, _ = self._types_of(function, 2)
         expected = [self.request, cast("Any", self.response) | None]
-        if len(parameters) != len(expected) + self.takes_session or not _fits(parameters[:2], expected):
+        parameter_count = 3 if self.takes_session else 2
+        if len(parameters) != parameter_count or not _fits(parameters[:2], expected):
             response = "None" if self.response is NoneType else f"{self.response.__name__} | None"
             raise DefinitionError(
                 f"compensation {function.__name__} must take (request: {self.request.__name__}, response: {response}"
@@ -530,8 +552,8 @@ class FunctionStep(Generic[Req, Res]):
                 f"lookup {function.__name__} must be (request: {self.request.__name__}) -> "
                 f"{self.response.__name__} | None"
             )
-        replaces_barriers = self.is_transaction and not (self.lookup_function or self.service.is_served)
-        if not replaces_barriers:
+        replaces_barrier_lookup = self.is_transaction and not (self.lookup_function or self.service.is_served)
+        if not replaces_barrier_lookup:
             self._reserve(LOOKUP, function)
         self.lookup_function = function
         return function
@@ -539,12 +561,16 @@ class FunctionStep(Generic[Req, Res]):
     @property
     def method(self) -> Method[..., Req, Res]:
         """The step's action as a protobuf method."""
-        if self._method is None or self._method[0] != declarations.count:  # Clients cache their steps by method.
+        # Clients cache their steps by method.
+        if self._cached is None or self._cached.declaration_count != declarations.count:
             name = f"{self.service.name}/{self.rpc}"
             descriptor = cast("MethodDescriptor", _LazyDescriptor(self))
             compensation = f"{self.service.name}/{self.compensation_rpc}" if self.compensation_function else ""
-            self._method = declarations.count, Method(name, descriptor, self.request, self.response, compensation, True)
-        return self._method[1]
+            self._cached = _CachedMethod(
+                declarations.count,
+                Method(name, descriptor, self.request, self.response, compensation, is_function_step=True),
+            )
+        return self._cached.method
 
 
 class MethodStep(FunctionStep[Req, Res], Generic[Req, Res, Result]):
@@ -621,16 +647,17 @@ def bound_step(step: FunctionStep[Any, Any], instance: object) -> FunctionStep[A
     if type(step) is not MethodStep:
         return step
     bound = copy(cast("FunctionStep[Any, Any]", step))
-    names = {id(value): name for cls in type(instance).__mro__ for name, value in vars(cls).items()}
-    if (name := names.get(id(cast("object", step)))) is None:
+    names_by_id = {id(value): name for cls in type(instance).__mro__ for name, value in vars(cls).items()}
+    step_name = names_by_id.get(id(cast("object", step)))
+    if step_name is None:
         return None
-    bound.function = getattr(instance, name)
-    for attribute, count in (("compensation_function", 2), ("lookup_function", 1)):
+    bound.function = getattr(instance, step_name)
+    for attribute, parameter_count in (("compensation_function", 2), ("lookup_function", 1)):
         function = getattr(bound, attribute)
-        if function is None or not _signature(function, count).is_method:
+        if function is None or not _signature(function, parameter_count).is_method:
             continue
-        if id(function) in names:
-            setattr(bound, attribute, getattr(instance, names[id(function)]))
+        if id(function) in names_by_id:
+            setattr(bound, attribute, getattr(instance, names_by_id[id(function)]))
         elif hasattr(instance, function.__name__):  # Another method has taken its name, as when several are named `_`.
             setattr(bound, attribute, MethodType(function, instance))
         else:
@@ -649,11 +676,11 @@ class _LazyDescriptor:
     def __getattr__(self, name: str) -> object:
         if name.startswith("_"):
             raise AttributeError(name)
-        found = self.step.service.descriptor.methods_by_name[self.name]
-        declared = found.input_type.full_name, found.output_type.full_name
-        if declared != (self.input_type.full_name, self.output_type.full_name):
-            raise DefinitionError(f"{found.full_name} was declared again with other types: define the saga again")
-        return getattr(found, name)
+        current = self.step.service.descriptor.methods_by_name[self.name]
+        current_types = current.input_type.full_name, current.output_type.full_name
+        if current_types != (self.input_type.full_name, self.output_type.full_name):
+            raise DefinitionError(f"{current.full_name} was declared again with other types: define the saga again")
+        return getattr(current, name)
 
 
 def has_barrier_lookup(method: Method[..., Any, Any]) -> bool:
@@ -677,18 +704,21 @@ def check_barrier(what: str, given: object) -> None:
 def _is_interactive(function: Any) -> bool:
     """Return whether a REPL or a notebook has defined a function, and so may define it again."""
     inner = inspect.unwrap(function)
-    has_file = "__file__" in getattr(inner, "__globals__", ("__file__",))
+    has_file = not hasattr(inner, "__globals__") or "__file__" in inner.__globals__
     if payload_class := built_class(inner):  # A builder is defined again with its class.
         inner = payload_class
         has_file = hasattr(sys.modules.get(payload_class.__module__), "__file__")
-    return (hasattr(sys, "ps1") or not has_file) and "<locals>" not in inner.__qualname__
+    has_prompt = hasattr(sys, "ps1")
+    return (has_prompt or not has_file) and "<locals>" not in inner.__qualname__
 
 
 def _checked_aliases(name: str, aliases: Collection[str], pattern: str, *, example: str) -> tuple[str, ...]:
     is_collection = type(aliases) in (list, tuple, set, frozenset)
-    if not (is_collection and all(type(alias) is str and re.fullmatch(pattern, alias, re.ASCII) for alias in aliases)):
+    is_valid = is_collection and all(type(alias) is str and re.fullmatch(pattern, alias, re.ASCII) for alias in aliases)
+    if not is_valid:
         raise DefinitionError(f'{name}: aliases must be a list of former names, such as ["{example}"], got {aliases!r}')
-    if len({name, *aliases}) <= len(aliases):
+    all_names = [name, *aliases]
+    if len(set(all_names)) < len(all_names):
         raise DefinitionError(f"{name}: each alias must differ from the name and from the other aliases")
     return tuple(sorted(aliases))
 
@@ -716,11 +746,16 @@ def _signature(function: Callable[..., object], count: int) -> _Signature:
             )
     names = [parameter.name for parameter in parameters]
     is_method = len(names) > count and names[0] == "self"
-    return _Signature([hints.get(name) for name in names[is_method:]], hints.get("return"), is_method)
+    if is_method:
+        names = names[1:]
+    return _Signature([hints.get(name) for name in names], hints.get("return"), is_method)
 
 
 def _fits(hints: list[Any], expected: list[Any]) -> bool:
-    return len(hints) == len(expected) and all(
+    """Return whether each annotation is the expected type, is missing, or accepts anything."""
+    if len(hints) != len(expected):
+        return False
+    return all(
         hint in (None, Any, object) or _is_same_type(hint, wanted) for hint, wanted in zip(hints, expected, strict=True)
     )
 
@@ -729,9 +764,15 @@ def _is_same_type(given: Any, wanted: Any) -> bool:
     """A notebook that runs a class's cell again makes a new class, which has the same message."""
     if given == wanted:
         return True
-    bare = without_none(given), without_none(wanted)
-    first, second = map(codec_of, bare)
-    return (bare[0] is given) == (bare[1] is wanted) and bool(first and second and first.message is second.message)
+    given_class = without_none(given)
+    wanted_class = without_none(wanted)
+    given_codec = codec_of(given_class)
+    wanted_codec = codec_of(wanted_class)
+    given_allows_none = given_class is not given
+    wanted_allows_none = wanted_class is not wanted
+    if given_allows_none != wanted_allows_none:
+        return False
+    return bool(given_codec and wanted_codec and given_codec.message is wanted_codec.message)
 
 
 def _messages(*payload_types: type) -> list[Descriptor]:
@@ -741,29 +782,32 @@ def _messages(*payload_types: type) -> list[Descriptor]:
 def _add_methods(
     file: FileDescriptorProto, step: FunctionStep[Any, Any], rpc: str, options: annotations_pb2.StepOptions
 ) -> None:
+    """Add a step's action under the name `rpc`, with its compensation and lookup. `options` are the service's."""
     service = file.service[0]
     options = copy(options)
     if step.is_transaction:
         options.guarantee = Guarantee.BARRIER.value
-    action = copy(options)
-    request, response, empty = (f".{message.full_name}" for message in _messages(step.request, step.response, NoneType))
-    methods = [("", request, response, action)]
+    action_options = copy(options)
+    messages = _messages(step.request, step.response, NoneType)
+    request, response, empty = (f".{message.full_name}" for message in messages)
+    methods = [("", request, response, action_options)]
     if step.compensation_function:
-        action.compensation = COMPENSATE + rpc
-        both = file.message_type.add(name=f"{service.name}{COMPENSATE}{rpc}Request")
-        for number, name, kind in ((1, "action_request", request), (2, "action_response", response)):
-            field = both.field.add(name=name, number=number, type_name=kind)
+        action_options.compensation = COMPENSATE + rpc
+        undo_request = file.message_type.add(name=f"{service.name}{COMPENSATE}{rpc}Request")
+        for number, name, type_name in ((1, "action_request", request), (2, "action_response", response)):
+            field = undo_request.field.add(name=name, number=number, type_name=type_name)
             field.label = field.LABEL_OPTIONAL
             field.type = field.TYPE_MESSAGE
-        methods.append((COMPENSATE, f".{file.package}.{both.name}", empty, options))
+        methods.append((COMPENSATE, f".{file.package}.{undo_request.name}", empty, options))
     if step.lookup_function or step.is_transaction:
-        action.lookup = LOOKUP + rpc  # It takes the action's request type, which registration binds by name.
+        action_options.lookup = LOOKUP + rpc  # It takes the action's request type, which registration binds by name.
         methods.append((LOOKUP, request, response, options))
-    names = set(product((step.service.name, *step.service.aliases), step.rpcs))
-    others = sorted(names - {(f"{file.package}.{service.name}", rpc)})
+    all_names = set(product((step.service.name, *step.service.aliases), step.rpcs))
+    this_name = (f"{file.package}.{service.name}", rpc)
+    other_names = sorted(all_names - {this_name})
     for prefix, input_type, output_type, annotation in methods:
         method = service.method.add(name=prefix + rpc, input_type=input_type, output_type=output_type)
-        for other_service, other_rpc in others:
+        for other_service, other_rpc in other_names:
             method.options.Extensions[code_changes_pb2.aliases].append(f"{other_service}/{prefix}{other_rpc}")
         if annotation.ListFields():
             method.options.Extensions[annotations_pb2.step].CopyFrom(annotation)

@@ -63,8 +63,11 @@ class ComputedDefault:
         if self.instance is None:
             return False
         try:
-            built = _rebuilt(self.codec, self.instance, {self.name, *_filled_fields(self.codec)}, SAMPLE_COUNT)
-            return _is_unlike(getattr(self.instance, self.name), [values[self.name] for values in built])
+            omitted = {self.name, *_filled_fields(self.codec)}
+            rebuilt = _rebuilt(self.codec, self.instance, omitted, SAMPLE_COUNT)
+            value = getattr(self.instance, self.name)
+            samples = [fields[self.name] for fields in rebuilt]
+            return _is_unlike(value, samples)
         except Exception:  # noqa: BLE001 - a validator may raise anything for a value that the user never wrote
             return False
 
@@ -105,14 +108,15 @@ def computed_fields(value: Any) -> Iterator[ComputedDefault]:
         unset = codec.kind.default_fields(value)
         generated = _generated_fields(codec, value)
         for name, field in codec.fields.items():
-            if name in unset and name in codec.timestamps and not field.declared.validator:
+            is_unset = name in unset
+            if is_unset and name in codec.timestamps and not field.declared.validator:
                 continue  # The definition leaves it to the participant.
-            may_be_default = field.is_computed and (name in unset or codec.kind.form != MODEL)
-            is_computed = may_be_default or field.declared.varies or name in generated
+            may_be_default = is_unset or codec.kind.form != MODEL  # Only a model records its arguments.
+            is_computed = (field.is_computed and may_be_default) or field.declared.varies or name in generated
             if is_computed and not holds_references(getattr(value, name, None)):
-                yield ComputedDefault(codec, name, None if name in unset else value)
-            elif has_constant_factory(field) and (name in unset or codec.kind.form != MODEL):
-                yield FrozenDefault(codec, name, None if name in unset else value)
+                yield ComputedDefault(codec, name, None if is_unset else value)
+            elif has_constant_factory(field) and may_be_default:
+                yield FrozenDefault(codec, name, None if is_unset else value)
     for part in _parts(value):
         yield from computed_fields(part)
 
@@ -145,9 +149,11 @@ def _filled_fields(codec: Codec) -> set[str]:
 def _generated_fields(codec: Codec, instance: Any) -> set[str]:
     """Return the fields that a validator fills with another value each time they are left at their defaults."""
     filled = _filled_fields(codec)
+    if not filled:
+        return set()
     try:
-        built = _rebuilt(codec, instance, filled, 2) if filled else []
-        return {name for name in filled if built[0][name] != built[1][name]}
+        first, second = _rebuilt(codec, instance, filled, count=2)
+        return {name for name in filled if first[name] != second[name]}
     except Exception:  # noqa: BLE001 - a validator may raise anything for a value that the user never wrote
         return set()
 
@@ -156,7 +162,11 @@ def _rebuilt(codec: Codec, instance: Any, omitted: set[str], count: int) -> list
     """Construct an object again without some of its arguments, and return the fields of each result."""
     values = {name: value for name, value in codec.kind.values(instance).items() if name not in omitted}
     literals = {name: value for name, value in values.items() if not holds_references(value)}
-    return [codec.kind.values(codec.kind.validate(values | deepcopy(literals))) for _ in range(count)]
+    results: list[dict[str, Any]] = []
+    for _ in range(count):
+        arguments = values | deepcopy(literals)  # A validator may change its argument in place.
+        results.append(codec.kind.values(codec.kind.validate(arguments)))
+    return results
 
 
 def _is_unlike(value: object, samples: list[Any]) -> bool:
@@ -168,8 +178,10 @@ def _is_unlike(value: object, samples: list[Any]) -> bool:
     versions = set(map(_uuid_version, samples))
     if len(versions) == 1 and None not in versions:
         return _uuid_version(value) not in versions
-    length, *others = {len(str(sample)) for sample in samples}
-    return isinstance(value, str) and not others and abs(len(str(value)) - length) >= LENGTH_MARGIN
+    sample_length, *other_lengths = {len(str(sample)) for sample in samples}
+    if not isinstance(value, str) or other_lengths:
+        return False
+    return abs(len(str(value)) - sample_length) >= LENGTH_MARGIN
 
 
 def _uuid_version(value: object) -> int | None:
@@ -182,7 +194,8 @@ def _uuid_version(value: object) -> int | None:
 def _is_repeatable(codec: Codec, values: dict[str, Any]) -> bool:
     """The validators read no reference, and leave the other fields as they are when they run again."""
     literals = {name: value for name, value in values.items() if not holds_references(value)}
-    if any(codec.fields[name].declared.validator for name in values.keys() - literals):
+    with_references = values.keys() - literals
+    if any(codec.fields[name].declared.validator for name in with_references):
         return False
     try:
         again = codec.kind.values(codec.kind.validate(values | deepcopy(literals)))
@@ -192,6 +205,7 @@ def _is_repeatable(codec: Codec, values: dict[str, Any]) -> bool:
 
 
 def _parts(value: Any) -> list[Any]:
+    """Return the items of a collection, or the fields of an object."""
     kind = value.__class__
     if issubclass(kind, COLLECTIONS) and not issubclass(kind, TEXTS):
         return list(value.values() if issubclass(kind, Mapping) else value)
@@ -200,6 +214,7 @@ def _parts(value: Any) -> list[Any]:
 
 
 def _codec(value: object) -> Codec | None:
+    """Return the codec of a value's class or, if that class is unsupported, of its nearest supported base."""
     for cls in type(value).__mro__:
         with suppress(DefinitionError):  # The field that holds this value reports it, unless it takes a base class.
             return codec_of(cls)

@@ -31,8 +31,8 @@ def _input_path(scope: Scope, name: str, value: object) -> str:
         raise DefinitionError(
             f"lock {name!r} needs fields of this saga's input, each as one argument, got {source or repr(value)}"
         )
-    single = source.shape.item or source.shape
-    if single.text not in ("string", "integer"):
+    value_shape = source.shape.item or source.shape
+    if value_shape.text not in ("string", "integer"):
         raise DefinitionError(
             f"lock {name!r}: {source} is of type {source.shape}; use a string, an integer or a list of them"
         )

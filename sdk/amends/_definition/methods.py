@@ -79,8 +79,10 @@ class Method(Generic[P, Req, Res]):
     def default_compensation(self, step: str) -> saga_definition_pb2.Call | None:
         """Return the compensation call of a function step, whose bindings an annotation cannot express."""
         compensation = self.compensation
-        if self.is_function_step and (named := step_options(self.descriptor).compensation):
-            compensation = f"{self.full_name.partition('/')[0]}/{named}"
+        named = step_options(self.descriptor).compensation if self.is_function_step else ""
+        if named:
+            service, _, _ = self.full_name.partition("/")
+            compensation = f"{service}/{named}"
         if not compensation:
             return None
         whole = saga_definition_pb2.StepField(step=step)
@@ -126,20 +128,20 @@ Compensation: TypeAlias = MethodOrCall[Any, Any] | Callable[[Res], Call[Any, Any
 
 def method_of(given: object, where: str) -> Method[..., Any, Any]:
     """Return the method of a `Method` or a function step, or raise `DefinitionError`."""
-    found = getattr(given, "method", None)
+    given_method = getattr(given, "method", None)
     kind = type(given)
-    if kind is Call or not isinstance(found, Method):
+    if kind is Call or not isinstance(given_method, Method):
         raise DefinitionError(f"{where}: expected a method() or a function step, got {kind.__name__}")
-    return cast("Method[..., Any, Any]", found)
+    return cast("Method[..., Any, Any]", given_method)
 
 
 def as_call(given: object, where: str) -> Call[Any, Any]:
     """Return a call unchanged, and a method as a call that binds no field."""
     if issubclass(type(given), Call):
         return cast("Call[Any, Any]", given)
-    found = method_of(given, where)
-    message_type = message_class(found.request)
-    return Call(found, Template(message_type, (), message_type(), ()))
+    given_method = method_of(given, where)
+    message_type = message_class(given_method.request)
+    return Call(given_method, Template(message_type, sources=(), literals=message_type(), defaults=()))
 
 
 def method(
@@ -160,15 +162,15 @@ def method(
     Raises:
         DefinitionError: The method is not a generated unary method, or the types do not match it.
     """
-    found = _find(rpc)
-    full_name = f"{found.containing_service.full_name}/{found.name}"
-    if found.client_streaming or found.server_streaming:
+    descriptor = _find(rpc)
+    full_name = f"{descriptor.containing_service.full_name}/{descriptor.name}"
+    if descriptor.client_streaming or descriptor.server_streaming:
         raise DefinitionError(f"{full_name} is a streaming method; a step must be unary")
     # `request` is a class. It is typed as a callable to capture its constructor's parameters.
     request_type = cast("type[Req]", request)
-    _check_message_type(request_type, found.input_type, f"{full_name} takes")
-    _check_message_type(response, found.output_type, f"{full_name} returns")
-    return Method(full_name, found, request_type, response)
+    _check_message_type(request_type, descriptor.input_type, f"{full_name} takes")
+    _check_message_type(response, descriptor.output_type, f"{full_name} returns")
+    return Method(full_name, descriptor, request_type, response)
 
 
 def _find(rpc: object) -> MethodDescriptor:
@@ -182,10 +184,10 @@ def _find(rpc: object) -> MethodDescriptor:
         )
     file: FileDescriptor = importlib.import_module(module_name.removesuffix("_grpc")).DESCRIPTOR
     service = file.services_by_name.get(servicer.removesuffix("Servicer"))
-    found = service.methods_by_name.get(name) if service is not None else None
-    if found is None:
+    descriptor = service.methods_by_name.get(name) if service is not None else None
+    if descriptor is None:
         raise DefinitionError(f"{file.name} has no method {qualified_name}: regenerate _pb2 and _pb2_grpc together")
-    return found
+    return descriptor
 
 
 def _check_message_type(given: object, wanted: Descriptor, what: str) -> None:
@@ -202,7 +204,8 @@ def check_call(given: object, where: str) -> None:
     if isinstance(given, Call):
         note_used(cast("object", given))
         return
-    if isinstance(getattr(getattr(given, "method", None), "child", None), Child):
+    given_method = getattr(given, "method", None)
+    if isinstance(getattr(given_method, "child", None), Child):
         raise DefinitionError(f"{where} is given {given!r}: call a saga with its input, as in shipment(order.input)")
     what = "a message" if isinstance(given, Message) else repr(given)
     if isinstance(given, Method):

@@ -118,10 +118,12 @@ class Codes:
 
 def check_type(name: str, value: object, expected: type) -> None:
     """Reject an optional argument of the wrong type, for callers that use no type checker."""
-    if value is None or isinstance(value, int if expected is bool else expected):
+    if value is None or isinstance(value, int if expected is bool else expected):  # An int may stand for a bool.
         return
-    wanted = f"one of {', '.join(map(str, expected))}" if issubclass(expected, Enum) else f"of type {expected.__name__}"
-    raise DefinitionError(f"{name} must be {wanted}, got {value!r}")
+    if issubclass(expected, Enum):
+        members = ", ".join(map(str, expected))
+        raise DefinitionError(f"{name} must be one of {members}, got {value!r}")
+    raise DefinitionError(f"{name} must be of type {expected.__name__}, got {value!r}")
 
 
 def check_identifier(what: str, name: object, punctuation: str = "_-") -> None:
@@ -193,4 +195,6 @@ def declared_limits(name: str, concurrency: int | None, rate: float | None) -> t
         raise DefinitionError(
             f"{name}: rate must be a positive number of calls per second, such as 5 or 100 / 60, got {rate!r}"
         )
-    return (Limit(name, concurrency or math.inf, rate or math.inf),) if concurrency or rate else ()
+    if not (concurrency or rate):
+        return ()
+    return (Limit(name, concurrency or math.inf, rate or math.inf),)

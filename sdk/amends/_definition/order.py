@@ -42,55 +42,57 @@ def followed_by(
     new: NewStep, steps: Sequence[AnyStep], after: Iterable[object] | AnyStep | None
 ) -> tuple[AnyStep, ...]:
     """Return a new step's dependencies in saga order. The default is every step in its list with no dependents."""
-    ours = [step for step in steps if step.begins_once_compensated == new.begins_once_compensated]
+    peers = [step for step in steps if step.begins_once_compensated == new.begins_once_compensated]
     if after is None:
-        followed = {before.name for step in ours for before in step.after}
-        return tuple(step for step in ours if step.name not in followed)
+        followed = {predecessor.name for step in peers for predecessor in step.after}
+        return tuple(step for step in peers if step.name not in followed)
     # A caller without a type checker may pass one step, or names.
     given: list[object] = list(after) if isinstance(after, Iterable) else [None]
     if not all(isinstance(predecessor, Step) for predecessor in given):
+        example = peers[0].name if peers else "reserve"
         raise DefinitionError(
             f"step {new.name!r}: invalid after={after!r}: pass a sequence of steps, for example"
-            f" after=({ours[0].name if ours else 'reserve'},), or () for none"
+            f" after=({example},), or () for none"
         )
     for predecessor in given:
         if not any(predecessor is known for known in steps):
             raise DefinitionError(f"step {new.name!r}: after contains {predecessor!r}, which belongs to another saga")
-        if not any(predecessor is known for known in ours):
+        if not any(predecessor is known for known in peers):
             raise DefinitionError(
                 f"step {new.name!r} can't wait for {predecessor!r}: only one is an on_compensated step"
             )
-    return tuple(step for step in ours if any(step is predecessor for predecessor in given))
+    return tuple(step for step in peers if any(step is predecessor for predecessor in given))
 
 
 def check_order(new: NewStep, steps: Sequence[AnyStep], after: Iterable[AnyStep]) -> None:
     """Ensure that every step that can be rejected finishes before the point of no return."""
-    ours = [step for step in steps if not step.begins_once_compensated]
-    pivot = next((step for step in ours if step.kind is StepKind.PIVOT), None)
-    retriables = [step for step in ours if step.kind is StepKind.RETRIABLE]
-    points = [pivot] if pivot is not None else retriables
+    forward_steps = [step for step in steps if not step.begins_once_compensated]
+    pivot = next((step for step in forward_steps if step.kind is StepKind.PIVOT), None)
+    retriables = [step for step in forward_steps if step.kind is StepKind.RETRIABLE]
+    points_of_no_return = [pivot] if pivot is not None else retriables
     ancestors = ancestors_of(after)
     match new.kind:
         case StepKind.COMPENSATABLE:
-            _check_compensatable(new, points)
+            _check_compensatable(new, points_of_no_return)
         case StepKind.READ_ONLY:
-            if points and ancestors.isdisjoint(point.name for point in points):
+            if points_of_no_return and ancestors.isdisjoint(point.name for point in points_of_no_return):
                 raise DefinitionError(
                     f"the read-only step {new.name!r} can be rejected, so it can't run in parallel with"
-                    f" {points[0].name!r}, the point of no return: add it earlier, or make it wait with after=..."
+                    f" {points_of_no_return[0].name!r}, the point of no return: add it earlier, or make it wait with"
+                    " after=..."
                 )
         case StepKind.PIVOT:
             _check_pivot(new, pivot, retriables)
-            _check_waits(new, ours, ancestors)
+            _check_waits(new, forward_steps, ancestors)
         case StepKind.RETRIABLE:
-            _check_retriable(new, pivot, ours, ancestors)
+            _check_retriable(new, pivot, forward_steps, ancestors)
 
 
-def _check_compensatable(new: NewStep, points: Sequence[AnyStep]) -> None:
-    if points:
+def _check_compensatable(new: NewStep, points_of_no_return: Sequence[AnyStep]) -> None:
+    if points_of_no_return:
         raise DefinitionError(
-            f"step {new.name!r} can't follow {points[0].name!r}: nothing is compensated after the point of no return;"
-            " add it earlier, or make it retriable()"
+            f"step {new.name!r} can't follow {points_of_no_return[0].name!r}: nothing is compensated after the point of"
+            " no return; add it earlier, or make it retriable()"
         )
 
 
@@ -101,10 +103,17 @@ def _check_pivot(new: NewStep, pivot: AnyStep | None, retriables: Sequence[AnySt
         raise DefinitionError(f"the pivot {new.name!r} has to come before the retriable step {retriables[0].name!r}")
 
 
-def _check_retriable(new: NewStep, pivot: AnyStep | None, ours: Sequence[AnyStep], ancestors: frozenset[str]) -> None:
+def _check_retriable(
+    new: NewStep, pivot: AnyStep | None, forward_steps: Sequence[AnyStep], ancestors: frozenset[str]
+) -> None:
     if pivot is None:
-        names = {step.name for step in ours if step.kind is StepKind.RETRIABLE}
-        before = [step for step in ours if step.name not in names and names.isdisjoint(ancestors_of(step.after))]
+        retriable_names = {step.name for step in forward_steps if step.kind is StepKind.RETRIABLE}
+        # These steps can still be rejected, because they are not retriable and follow no step that is.
+        before = [
+            step
+            for step in forward_steps
+            if step.name not in retriable_names and retriable_names.isdisjoint(ancestors_of(step.after))
+        ]
         _check_waits(new, before, ancestors)
     elif pivot.name not in ancestors:
         raise DefinitionError(

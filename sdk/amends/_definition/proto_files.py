@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 from functools import cache
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from google.protobuf import descriptor_pool, message_factory, text_format
 from google.protobuf.descriptor_pb2 import DescriptorProto, FieldDescriptorProto, FileDescriptorProto
@@ -18,11 +18,22 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
     from google.protobuf.descriptor import FileDescriptor, MethodDescriptor, ServiceDescriptor
+    from google.protobuf.descriptor_pb2 import MethodDescriptorProto
     from google.protobuf.message import Message
 
 _derived: set[str] = set()
+"""The names of the files that `register` has added."""
 _latest_services: dict[str, ServiceDescriptor] = {}
 """By the name under which it is served, the default pool's copy of each derived service."""
+
+
+class DerivedService(NamedTuple):
+    """The two descriptors of a derived service. They differ for a service that has changed."""
+
+    described: ServiceDescriptor
+    """Has the name by which sagas call the service."""
+    registered: ServiceDescriptor
+    """The copy whose messages are in the default pool."""
 
 
 def camel_case(name: str) -> str:
@@ -31,9 +42,10 @@ def camel_case(name: str) -> str:
 
 def new_file(full_name: str, imports: Iterable[FileDescriptor]) -> FileDescriptorProto:
     """Start the file of one message or service. With a file each, it does not matter which others a process uses."""
+    package, _, _ = full_name.rpartition(".")
     return FileDescriptorProto(
         name=f"{full_name.replace('.', '/')}.proto",
-        package=full_name.rpartition(".")[0],
+        package=package,
         dependency=sorted({imported.name for imported in imports}),
         syntax="proto3",
     )
@@ -50,9 +62,11 @@ def register(file: FileDescriptorProto, what: str) -> FileDescriptor:
         pool.AddSerializedFile(file.SerializeToString(deterministic=True))
     except TypeError as error:
         if file.name in _derived:
-            if bool(file.service) == bool(pool.FindFileByName(file.name).services_by_name):
+            is_service = bool(file.service)
+            was_service = bool(pool.FindFileByName(file.name).services_by_name)
+            if is_service == was_service:
                 return register(_moved(file), what)
-            other = "payload class" if file.service else "service"
+            other = "payload class" if is_service else "service"
             raise DefinitionError(f"{what} has the same full name as a {other}: rename one") from None
         raise DefinitionError(
             f"cannot derive {file.name} from {what}: {error}. If this process has another type or service of that "
@@ -63,33 +77,38 @@ def register(file: FileDescriptorProto, what: str) -> FileDescriptor:
 
 
 def _moved(original: FileDescriptorProto) -> FileDescriptorProto:
+    """Return a copy of a file in a package that is named after its content."""
     content = original.SerializeToString(deterministic=True)
     file = FileDescriptorProto.FromString(content)
     edit = f"edit_{hashlib.sha256(content).hexdigest()[:10]}"
     folder, _, base = file.name.rpartition("/")
     file.name = f"{folder}/{edit}/{base}"
     file.package = f"{file.package}.{edit}"
-    own = [message.name for message in file.message_type]
-    own += [f"{message.name}.{entry.name}" for message in file.message_type for entry in message.nested_type]
-    moved = {f".{original.package}.{name}": f".{file.package}.{name}" for name in own}
-    for field in (field for message in file.message_type for field in message.field if field.type_name in moved):
-        field.type_name = moved[field.type_name]
-    for method in (method for service in file.service for method in service.method if method.input_type in moved):
-        method.input_type = moved[method.input_type]
+    declared_types = [message.name for message in file.message_type]
+    declared_types += [f"{message.name}.{entry.name}" for message in file.message_type for entry in message.nested_type]
+    new_names = {f".{original.package}.{name}": f".{file.package}.{name}" for name in declared_types}
+    for message in file.message_type:
+        for field in message.field:
+            if field.type_name in new_names:
+                field.type_name = new_names[field.type_name]
+    for service in file.service:
+        for method in service.method:
+            if method.input_type in new_names:
+                method.input_type = new_names[method.input_type]
     return file
 
 
-def register_service(file: FileDescriptorProto, what: str) -> tuple[ServiceDescriptor, ServiceDescriptor]:
-    """Register the file of one service. Return its descriptor, and the copy whose messages are in the default pool.
+def register_service(file: FileDescriptorProto, what: str) -> DerivedService:
+    """Register the file of one service.
 
-    They differ for a service that has changed. Sagas call it by name, so it keeps its name in a pool of its own.
+    Sagas call a service by name, so one that has changed keeps its name in a pool of its own.
     """
     name = file.service[0].name
     registered = register(file, what)
     is_first = registered.name == file.name
     described = registered if is_first else _in_own_pool(file.SerializeToString(deterministic=True), registered)
     _latest_services[f"{file.package}.{name}"] = registered.services_by_name[name]
-    return described.services_by_name[name], registered.services_by_name[name]
+    return DerivedService(described.services_by_name[name], registered.services_by_name[name])
 
 
 @cache
@@ -115,9 +134,9 @@ def method_aliases(name: str) -> list[str]:
 
 
 def _method_named(name: str) -> MethodDescriptor:
-    service, _, rpc = name.partition("/")
-    found = _latest_services.get(service) or descriptor_pool.Default().FindServiceByName(service)
-    return found.methods_by_name[rpc]
+    service_name, _, rpc = name.partition("/")
+    service = _latest_services.get(service_name) or descriptor_pool.Default().FindServiceByName(service_name)
+    return service.methods_by_name[rpc]
 
 
 def proto_sources(files: Iterable[FileDescriptorProto]) -> dict[str, str]:
@@ -132,33 +151,46 @@ def _file_lines(file: FileDescriptorProto) -> Iterator[str]:
     for service in file.service:
         yield f"\nservice {service.name} {{"
         for method in service.method:
-            options = text_format.MessageToString(method.options.Extensions[annotations_pb2.step], as_one_line=True)
-            lines = [f"(.amends.v1.step) = {{ {options} }}"] if options else []
-            lines += (
-                f'(.amends.v1.aliases) = "{alias}"' for alias in method.options.Extensions[code_changes_pb2.aliases]
-            )
-            body = " {\n" + "".join(f"    option {line};\n" for line in lines) + "  }" if lines else ";"
-            yield f"  rpc {method.name}({method.input_type}) returns ({method.output_type}){body}"
+            yield _method_text(method)
         yield "}"
     for message in file.message_type:
-        yield f"\nmessage {message.name} {{"
-        if form := message.options.Extensions[annotations_pb2.payload_form]:
-            yield f"  option (.amends.v1.payload_form) = {annotations_pb2.PayloadForm.Name(form)};"
-        if version := message.options.Extensions[code_changes_pb2.validator_version]:
-            yield f"  option (.amends.v1.validator_version) = {version};"
-        fields = [
-            f"{_type_text(field, message)} {field.name} = {field.number}{_options_text(field)};"
-            for field in message.field
-        ]
-        if form == annotations_pb2.PAYLOAD_FORM_UNION:
-            fields = [f"oneof {message.oneof_decl[0].name} {{", *(f"  {field}" for field in fields), "}"]
-        yield from (f"  {field}" for field in fields)
-        yield "}"
+        yield from _message_lines(message)
+
+
+def _method_text(method: MethodDescriptorProto) -> str:
+    annotation = text_format.MessageToString(method.options.Extensions[annotations_pb2.step], as_one_line=True)
+    options = [f"(.amends.v1.step) = {{ {annotation} }}"] if annotation else []
+    aliases = method.options.Extensions[code_changes_pb2.aliases]
+    options += (f'(.amends.v1.aliases) = "{alias}"' for alias in aliases)
+    signature = f"  rpc {method.name}({method.input_type}) returns ({method.output_type})"
+    if not options:
+        return signature + ";"
+    body = "".join(f"    option {option};\n" for option in options)
+    return signature + " {\n" + body + "  }"
+
+
+def _message_lines(message: DescriptorProto) -> Iterator[str]:
+    yield f"\nmessage {message.name} {{"
+    if form := message.options.Extensions[annotations_pb2.payload_form]:
+        yield f"  option (.amends.v1.payload_form) = {annotations_pb2.PayloadForm.Name(form)};"
+    if version := message.options.Extensions[code_changes_pb2.validator_version]:
+        yield f"  option (.amends.v1.validator_version) = {version};"
+    lines = [
+        f"{_type_text(field, message)} {field.name} = {field.number}{_options_text(field)};" for field in message.field
+    ]
+    if form == annotations_pb2.PAYLOAD_FORM_UNION:
+        members = [f"  {line}" for line in lines]
+        lines = [f"oneof {message.oneof_decl[0].name} {{", *members, "}"]
+    yield from (f"  {line}" for line in lines)
+    yield "}"
 
 
 def _options_text(field: FieldDescriptorProto) -> str:
-    options = [f"json_name = {json.dumps(field.json_name, ensure_ascii=False)}"] if field.json_name else []
-    options += ["debug_redact = true"] if field.options.debug_redact else []
+    options: list[str] = []
+    if field.json_name:
+        options.append(f"json_name = {json.dumps(field.json_name, ensure_ascii=False)}")
+    if field.options.debug_redact:
+        options.append("debug_redact = true")
     if rule := text_format.MessageToString(field.options.Extensions[annotations_pb2.payload_field], as_one_line=True):
         options.append(f"(.amends.v1.payload_field) = {{ {rule} }}")
     return f" [{', '.join(options)}]" if options else ""
@@ -168,5 +200,9 @@ def _type_text(field: FieldDescriptorProto, message: DescriptorProto) -> str:
     for entry in message.nested_type:
         if field.type_name.endswith(f".{message.name}.{entry.name}"):
             return f"map<{', '.join(_type_text(part, entry) for part in entry.field)}>"
-    label = "optional " if field.proto3_optional else "repeated " if field.label == field.LABEL_REPEATED else ""
-    return label + (field.type_name or FieldDescriptorProto.Type.Name(field.type).removeprefix("TYPE_").lower())
+    type_name = field.type_name or FieldDescriptorProto.Type.Name(field.type).removeprefix("TYPE_").lower()
+    if field.proto3_optional:
+        return f"optional {type_name}"
+    if field.label == field.LABEL_REPEATED:
+        return f"repeated {type_name}"
+    return type_name

@@ -75,14 +75,19 @@ class Source:
 
     def excludes(self, other: Source) -> bool:
         """Whether the two are different members of one oneof, so that at most one is set."""
-        here, there = (
-            (reference.root, reference.step, reference.path[:-1], reference.oneof) for reference in (self, other)
-        )
-        return bool(self.oneof) and here == there and self.path != other.path
+        this_oneof = (self.root, self.step, self.path[:-1], self.oneof)
+        other_oneof = (other.root, other.step, other.path[:-1], other.oneof)
+        return bool(self.oneof) and this_oneof == other_oneof and self.path != other.path
 
     def __str__(self) -> str:
-        path = map(str.lower, self.path) if self.root in ("saga", "failure") else self.path  # names of enum values
-        return ".".join([self.step or "saga", *([] if self.root == "saga" else [self.root]), *path])
+        parts = [self.step or "saga"]
+        if self.root != "saga":
+            parts.append(self.root)
+        if self.root in ("saga", "failure"):
+            parts += (name.lower() for name in self.path)  # names of enum values
+        else:
+            parts += self.path
+        return ".".join(parts)
 
     def field(self, name: str) -> Source:
         """Return the source for a nested field."""
@@ -129,7 +134,8 @@ def find_field(message: Descriptor, name: str) -> FieldDescriptor:
     if name in message.fields_by_name:
         return message.fields_by_name[name]
     near = difflib.get_close_matches(name, message.fields_by_name, n=1)
-    hint = f"did you mean {near[0]!r}?" if near else f"its fields are: {', '.join(message.fields_by_name) or 'none'}"
+    known = ", ".join(message.fields_by_name) or "none"
+    hint = f"did you mean {near[0]!r}?" if near else f"its fields are: {known}"
     raise UnknownFieldError(f"{message.full_name} has no field {name!r}: {hint}")
 
 
@@ -251,7 +257,8 @@ class Shape:
 
     def repeated(self) -> Shape:
         """Return the shape of a list of such values."""
-        return Shape(f"repeated {self.text}", item=self, python=self.python and f"list[{self.python}]")
+        python = f"list[{self.python}]" if self.python else ""
+        return Shape(f"repeated {self.text}", item=self, python=python)
 
     def fits(self, other: Shape) -> bool:
         """Whether a value of this shape can be copied into a field of the other one."""
@@ -270,16 +277,19 @@ def shape_of_message(descriptor: Descriptor) -> Shape:
 def shape_of_field(field: FieldDescriptor) -> Shape:
     """The shape of a field's value."""
     entry = field.message_type
-    python, element = _python_types(field)
+    annotation, element_annotation = _python_types(field)
     if entry is not None and entry.GetOptions().map_entry:
         key = entry.fields_by_name["key"]
         value = entry.fields_by_name["value"]
-        return Shape(f"map from {_single(key).text} to {_single(value).text}", python=python)
-    single = _single(field)
-    return replace(replace(single, python=element).repeated() if is_repeated(field) else single, python=python)
+        return Shape(f"map from {_single(key).text} to {_single(value).text}", python=annotation)
+    shape = _single(field)
+    if is_repeated(field):
+        shape = replace(shape, python=element_annotation).repeated()
+    return replace(shape, python=annotation)
 
 
 def _single(field: FieldDescriptor) -> Shape:
+    """The shape of one value of a field, whether or not the field is repeated."""
     if field.message_type is not None:
         return shape_of_message(field.message_type)
     if field.enum_type is not None:
@@ -298,7 +308,9 @@ def _python_types(field: FieldDescriptor) -> tuple[str, str]:
             while get_origin(inner) in (Annotated, Union, UnionType):
                 inner = next(argument for argument in get_args(inner) if argument is not NoneType)
             elements = [argument for argument in get_args(inner) if argument is not ...]
-            return _hint_text(hint), _hint_text(elements[-1]) if elements else ""
+            annotation = _hint_text(hint)
+            element_annotation = _hint_text(elements[-1]) if elements else ""  # The last is a dict's value.
+            return annotation, element_annotation
     return "", ""
 
 
@@ -311,4 +323,8 @@ def _hint_text(hint: Any) -> str:
         return " | ".join(map(_hint_text, arguments))
     if arguments:
         return f"{_hint_text(origin)}[{', '.join(map(_hint_text, arguments))}]"
-    return "None" if hint is NoneType else "..." if hint is ... else getattr(hint, "__name__", repr(hint))
+    if hint is NoneType:
+        return "None"
+    if hint is ...:
+        return "..."
+    return getattr(hint, "__name__", repr(hint))

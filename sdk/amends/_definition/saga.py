@@ -171,8 +171,8 @@ class Saga(Generic[In, Out]):
         if lock_timeout != timedelta(0):
             check_duration(f"saga {name!r}: lock_timeout", lock_timeout)
         check_type(f"saga {name!r}: built_by", built_by, Service)
-        # The classes as declared, then the protobuf classes that carry them.
         self.name = name
+        # The classes as declared, then the protobuf classes that carry them.
         self.input_class = input
         self.output_class = output
         self.input_type = _message_class(f"saga {name!r}: input", input)
@@ -612,9 +612,9 @@ class Saga(Generic[In, Out]):
             best_effort: After a timeout or rejection, mark the step failed and continue without the signal.
         """
         where = f"step {name!r}"
-        kind = descriptor_of(_message_class(f"{where}: message", message))
+        descriptor = descriptor_of(_message_class(f"{where}: message", message))
         form = wait_form(
-            kind,
+            descriptor,
             where,
             timeout=timeout,
             on_timeout=on_timeout,
@@ -652,9 +652,9 @@ class Saga(Generic[In, Out]):
         See `wait_for` for the arguments.
         """
         where = f"step {name!r}"
-        kind = descriptor_of(_message_class(f"{where}: message", message))
+        descriptor = descriptor_of(_message_class(f"{where}: message", message))
         form = wait_form(
-            kind,
+            descriptor,
             where,
             timeout=timeout,
             on_timeout=on_timeout,
@@ -749,16 +749,17 @@ class Saga(Generic[In, Out]):
             DefinitionError: The class or a field is wrong, or the output is already bound.
         """
         given = _message_class(f"saga {self.name!r}: output", message).DESCRIPTOR.full_name
-        wanted = self.output_class
-        if wanted is None:
+        output_class = self.output_class
+        if output_class is None:
             raise DefinitionError(
                 f"saga {self.name!r} has no output: give it one with Saga(..., output={given.split('.')[-1]})"
             )
-        if given != (expected := message_class(wanted).DESCRIPTOR.full_name):
+        expected = message_class(output_class).DESCRIPTOR.full_name
+        if given != expected:
             raise DefinitionError(f"saga {self.name!r} has the output {expected}, not {given}")
 
         def take(*args: P.args, **kwargs: P.kwargs) -> None:
-            self._set_output(make_template(wanted, f"output of saga {self.name!r}", args, kwargs))
+            self._set_output(make_template(output_class, f"output of saga {self.name!r}", args, kwargs))
 
         return take
 
@@ -813,8 +814,9 @@ class Saga(Generic[In, Out]):
             sides.add_to(step)
         if options.concurrency is not None:
             check_concurrency(f"step {new.name!r}", options.concurrency, has_child=has_child(step))
+        is_timer = step.is_sleep or step.continues_on_timeout
         # The default timeout of a parent depends on its children, so registration checks it.
-        if (step.is_sleep or step.continues_on_timeout) and (self.timeout or not self._scope.children):
+        if is_timer and (self.timeout or not self._scope.children):
             check_timers([*self.steps, step], descriptor_of(self.input_type), self.timeout)
         if options.signal_class is not None:
             self._declare_payload(options.signal_class)

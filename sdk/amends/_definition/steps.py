@@ -174,7 +174,8 @@ class Readable:
 
     steps: frozenset[str]
     failure: bool = False
-    own: str = ""
+    own_step: str = ""
+    """The step that makes the call. If it is a `for_each` step, the call may read the values of its item."""
 
 
 class Step(Generic[Req, Res]):
@@ -269,8 +270,10 @@ class Step(Generic[Req, Res]):
         """A reference to the action's response or the step's signal, for later steps and the compensation."""
         if self.is_sleep:
             raise DefinitionError(f"step {self.name!r} is a sleep, which has no response")
-        signal = self.options.signal_class
-        descriptor = descriptor_of(message_class(signal)) if signal else self.action.call.method.descriptor.output_type
+        if signal_class := self.options.signal_class:
+            descriptor = descriptor_of(message_class(signal_class))
+        else:
+            descriptor = self.action.call.method.descriptor.output_type
         return cast("Res", self._reference("response", descriptor))
 
     def _reference(self, root: str, descriptor: Descriptor) -> Reference:
@@ -320,7 +323,7 @@ class Step(Generic[Req, Res]):
             nothing_to_undo_codes=nothing_to_undo_codes,
             by_key=self.compensation_options.by_key or by_key,
         )
-        readable = Readable(steps=ancestors_of(self.after) | {self.name}, failure=True, own=self.name)
+        readable = Readable(steps=ancestors_of(self.after) | {self.name}, failure=True, own_step=self.name)
         self.compensation = self._side_call(call, options, f"the compensation of step {self.name!r}", readable)
         return self
 
@@ -366,7 +369,7 @@ class Step(Generic[Req, Res]):
         if call.method.full_name == self.action.call.method.full_name:
             raise DefinitionError(f"step {self.name!r} is looked up by its own action, which would run it twice")
         options = CallOptions(timeout=timeout, retry=retry, guarantee=guarantee)
-        readable = Readable(steps=ancestors_of(self.after) | {self.name}, own=self.name)
+        readable = Readable(steps=ancestors_of(self.after) | {self.name}, own_step=self.name)
         self.lookup = self._side_call(call, options, f"the lookup of step {self.name!r}", readable)
         return self
 
@@ -427,17 +430,15 @@ class ForEach(Step[Req, Res], Generic[Item, Req, Res]):
 
 def calls_of(step: Step[Any, Any]) -> Iterator[Call[Any, Any]]:
     """Yield a step's action, compensation and lookup, without those that a method declares."""
-    return (
-        declared.call
-        for declared in (step.action if step.has_action else None, step.compensation, step.lookup)
-        if declared
-    )
+    action = step.action if step.has_action else None
+    return (step_call.call for step_call in (action, step.compensation, step.lookup) if step_call)
 
 
 def child_of(step: Step[Any, Any], *, compensation: bool = False) -> Child | None:
     """Return the saga that a step's action or compensation runs, if any."""
-    call = step.compensation if compensation else step.action if step.has_action else None
-    return None if call is None else call.call.method.child
+    if compensation:
+        return None if step.compensation is None else step.compensation.call.method.child
+    return step.action.call.method.child if step.has_action else None
 
 
 def has_child(step: Step[Any, Any]) -> bool:
@@ -468,14 +469,14 @@ def participant_of(scope: Scope, given: object, where: str) -> tuple[str, str]:
 
 def ancestors_of(after: Iterable[Step[Any, Any]]) -> frozenset[str]:
     """Return the names of these steps and their transitive dependencies."""
-    found: set[str] = set()
+    names: set[str] = set()
     waiting = list(after)
     while waiting:
         step = waiting.pop()
-        if step.name not in found:
-            found.add(step.name)
+        if step.name not in names:
+            names.add(step.name)
             waiting.extend(step.after)
-    return frozenset(found)
+    return frozenset(names)
 
 
 def check_sources(scope: Scope, sources: Iterable[tuple[str, Source]], where: str, readable: Readable) -> None:
@@ -486,7 +487,7 @@ def check_sources(scope: Scope, sources: Iterable[tuple[str, Source]], where: st
                 f"{where}: {target} is filled from {source} of {source.scope!r}, but this is {scope!r}: "
                 "use its own references"
             )
-        if source.per_item and source.step != readable.own:
+        if source.per_item and source.step != readable.own_step:
             raise DefinitionError(
                 f"{where}: {target} is filled from {source}, which belongs to one item of step {source.step!r}: use"
                 " its `responses` or collect()"

@@ -73,20 +73,22 @@ class Template(Unbuilt):
 
     def check_reusable(self, scope: Scope, where: str) -> None:
         """Reject a literal that Python would compute anew for each saga, and warn of one that it might."""
-        for each in () if scope.runs_once else self.computed:
-            owner = each.codec.kind.cls.__name__
-            name = each.name
-            if isinstance(each, FrozenDefault) and each.is_at_risk():
+        if scope.runs_once:
+            return
+        for default in self.computed:
+            owner = default.codec.kind.cls.__name__
+            name = default.name
+            if isinstance(default, FrozenDefault) and default.is_at_risk():
                 warn_once(
                     f"{where}: {owner}.{name} is not bound, so every saga gets the value that its default_factory "
                     f"returned when the saga was defined. Bind it to a reference, such as an input field. For a fixed "
                     f"value, write step.bind({owner})({name}=...) or nested({owner})({name}=...)"
                 )
-            if isinstance(each, FrozenDefault) or each.was_passed():
+            if isinstance(default, FrozenDefault) or default.was_passed():
                 continue
             advice = (
                 f"To get the time of each call, write step.bind({owner})(...) or nested({owner})(...) without {name}"
-                if name in each.codec.timestamps
+                if name in default.codec.timestamps
                 else "Bind it to a reference, such as an input field or saga.key_uuid"
             )
             raise DefinitionError(
@@ -99,13 +101,12 @@ class Template(Unbuilt):
         """Reject a required field that is filled from one of `steps`, which may not have run."""
         for target, source in self.sources:
             if source.step in steps and target in self.required:
+                if target.endswith("]"):
+                    advice = "a list element cannot be left out"
+                else:
+                    advice = "give the field a default, or declare it `| None`"
                 raise DefinitionError(
-                    f"{where}: {target} is filled from {source}, but step {source.step!r} may not have run: "
-                    + (
-                        "a list element cannot be left out"
-                        if target.endswith("]")
-                        else "give the field a default, or declare it `| None`"
-                    )
+                    f"{where}: {target} is filled from {source}, but step {source.step!r} may not have run: {advice}"
                 )
 
     def to_proto(self, *, inline_marks: bool = False) -> saga_definition_pb2.MessageTemplate:
@@ -119,16 +120,16 @@ class Template(Unbuilt):
             mark_removed(literals)
         else:
             _clear_timestamps(literals)
-            implied = all(
+            are_marks_implied = all(
                 marks_of(message) in (None, implied_marks(message)) for _, message in python_messages(literals)
             )
-            table = detach(literals)
-            if not implied:
-                template.literal_marks.CopyFrom(table)
+            detached_marks = detach(literals)
+            if not are_marks_implied:
+                template.literal_marks.CopyFrom(detached_marks)
         # Partial, because bindings may fill the required fields.
-        if value := literals.SerializePartialToString(deterministic=True):
+        if serialized := literals.SerializePartialToString(deterministic=True):
             template.literals.type_url = f"type.googleapis.com/{literals.DESCRIPTOR.full_name}"
-            template.literals.value = value
+            template.literals.value = serialized
         template.bindings.extend(source.binding(target) for target, source in self.sources)
         template.bindings.extend(
             saga_definition_pb2.Binding(target=target, default_value=saga_definition_pb2.DefaultValue())
@@ -171,30 +172,34 @@ def make_template(
             f"{where} takes its fields by name: write field=value. A method takes a whole message in with_request()"
         )
     if codec := codec_of(payload_type):
-        aliases = {field.declared.alias: name for name, field in codec.fields.items()}
-        return _class_template(codec, where, {aliases.get(name, name): value for name, value in fields.items()})
+        names_by_alias = {field.declared.alias: name for name, field in codec.fields.items()}
+        given = {names_by_alias.get(name, name): value for name, value in fields.items()}
+        return _class_template(codec, where, given)
     message_type = message_class(payload_type)
     descriptor = descriptor_of(message_type)
-    named = sorted(
-        ((find_field(descriptor, name), value) for name, value in fields.items()), key=lambda pair: pair[0].number
-    )
-    _check_oneofs(named, where)
-    found = _References(where)
+    arguments = [(find_field(descriptor, name), value) for name, value in fields.items()]
+    arguments.sort(key=_field_number)
+    _check_oneofs(arguments, where)
+    references = _References(where)
     literals = message_type()
     defaults = list[str]()
-    for field, value in named:
+    for field, value in arguments:
         source = source_of(value)
         if source is not None:
-            found.add(field.name, source, shape_of_field(field))
+            references.add(field.name, source, shape_of_field(field))
             continue
-        literal = _literal(
-            message_type, field, found.extract(field, value) if holds_references(value) else value, where
-        )
+        without_references = references.extract(field, value) if holds_references(value) else value
+        literal = _literal(message_type, field, without_references, where)
         if literal.ListFields():
             literals.MergeFrom(literal)
         elif not holds_references(value):
             defaults.append(field.name)
-    return Template(message_type, tuple(found.sources), literals, tuple(defaults))
+    return Template(message_type, tuple(references.sources), literals, tuple(defaults))
+
+
+def _field_number(argument: tuple[FieldDescriptor, object]) -> int:
+    field, _ = argument
+    return field.number
 
 
 def template_of(payload_type: type, where: str, request: object) -> Template:
@@ -214,15 +219,18 @@ def template_of(payload_type: type, where: str, request: object) -> Template:
     if codec and codec.kind.accepts(request):
         return _instance_template(codec, where, request)
     if source is not None:
-        return Template(message_type, tuple((name, source.field(name)) for name in names), message_type(), ())
-    literals = message_type.FromString(to_message(payload_type, request, f"the request of {where}").SerializeToString())
+        sources = tuple((name, source.field(name)) for name in names)
+        return Template(message_type, sources, literals=message_type(), defaults=())
+    serialized = to_message(payload_type, request, f"the request of {where}").SerializeToString()
+    literals = message_type.FromString(serialized)
     filled = {field.name for field, _ in literals.ListFields()}
-    return Template(message_type, (), literals, tuple(name for name in names if name not in filled))
+    empty = tuple(name for name in names if name not in filled)
+    return Template(message_type, sources=(), literals=literals, defaults=empty)
 
 
 def _must_forward(codec: Codec, source: Source) -> bool:
     """Whether copying an object field by field could differ from passing it on."""
-    may_be_none = any(rule.nullable for field in source.fields if (rule := field_rule(field)))
+    may_be_none = any(rule.nullable for rule in map(field_rule, source.fields) if rule)
     return (
         may_be_none
         or codec.validates
@@ -240,38 +248,46 @@ def _instance_template(codec: Codec, where: str, instance: object) -> Template:
     except WrongMessageError as error:
         raise DefinitionError(f"{where}: {error}") from error
     filled = {field.name for field, _ in literals.ListFields()}
-    return Template(codec.message, (), literals, tuple(sorted(codec.fields.keys() - filled)), computed=computed)
+    empty = tuple(sorted(codec.fields.keys() - filled))
+    return Template(codec.message, sources=(), literals=literals, defaults=empty, computed=computed)
 
 
 def _class_template(codec: Codec, where: str, given: Mapping[str, object]) -> Template:
     """Build the template of a value that the participant constructs, which is when its validators run."""
     descriptor = descriptor_of(codec.message)
-    described = {name: find_field(descriptor, name) for name in (*given, *codec.fields)}
+    # This also rejects a given name that is not a field.
+    field_descriptors = {name: find_field(descriptor, name) for name in (*given, *codec.fields)}
     literals = codec.message()
     marks = PayloadMarks()
-    found = _References(where)
+    references = _References(where)
     empty = list[str]()
     for name, field in codec.fields.items():
         if name not in given:
-            if codec.kind.form == UNION or not _use_default(codec, field, found, marks):
+            if codec.kind.form == UNION or not _use_default(codec, field, references, marks):
                 continue
         elif field.required:
-            found.required.add(name)
+            references.required.add(name)
         try:
             value = given[name] if name in given else _default_value(field, where)
-            literal = found.extract(described[name], value, field)
+            literal = references.extract(field_descriptors[name], value, field)
             # A bound field keeps this mark if its source turns out to be None or empty.
             if source_of(value) is None or literal is not None or field.container or field.rule.nullable:
-                codec.put(literals, marks, name, [] if literal is None and not field.rule.nullable else literal)
+                is_marked_empty = literal is None and not field.rule.nullable
+                codec.put(literals, marks, name, [] if is_marked_empty else literal)
         except VALUE_ERRORS as error:
             raise DefinitionError(f"{where}: {name}: {error}") from error
         if not holds_references(value) and (literal is None or (field.container and not literal)):
             empty.append(name)
     if codec.kind.form != UNION:
         add_marks(literals, marks)
-    sources = tuple(found.sources)
-    required = frozenset(found.required)
-    return Template(codec.message, sources, literals, tuple(empty), required, tuple(found.computed))
+    return Template(
+        codec.message,
+        sources=tuple(references.sources),
+        literals=literals,
+        defaults=tuple(empty),
+        required=frozenset(references.required),
+        computed=tuple(references.computed),
+    )
 
 
 def _default_value(field: FieldCodec, where: str) -> object:
@@ -281,20 +297,20 @@ def _default_value(field: FieldCodec, where: str) -> object:
     return field.declared.default_value({})
 
 
-def _use_default(codec: Codec, field: FieldCodec, found: _References, marks: PayloadMarks) -> bool:
+def _use_default(codec: Codec, field: FieldCodec, references: _References, marks: PayloadMarks) -> bool:
     """Record that a field was not given. Return False if only the participant can fill it."""
     declared = field.declared
-    kind = field.rule.default_kind
+    default_kind = field.rule.default_kind
     if not declared.has_default:
-        raise DefinitionError(f"{found.where}: {declared.name} is missing and has no default")
+        raise DefinitionError(f"{references.where}: {declared.name} is missing and has no default")
     is_timestamp = declared.name in codec.timestamps
     if field.is_computed and not is_timestamp and (field.default_class is None or declared.varies):
-        found.computed.append(ComputedDefault(codec, declared.name))
+        references.computed.append(ComputedDefault(codec, declared.name))
     has_no_value = declared.default is None or declared.default is NO_KEY
-    if kind == PayloadField.DEFAULT_PRIVATE and (codec.kind.config is not None or has_no_value):
+    if default_kind == PayloadField.DEFAULT_PRIVATE and (codec.kind.config is not None or has_no_value):
         return False
     if has_constant_factory(field):
-        found.computed.append(FrozenDefault(codec, declared.name))
+        references.computed.append(FrozenDefault(codec, declared.name))
     if codec.kind.config is not None or is_timestamp:
         marks.default_fields.append(field.number)
     return not declared.factory_reads_fields
@@ -330,52 +346,58 @@ class _References:
             return self._single(field.name, field, value, codec)
         if shape.item is not None and issubclass(kind, (list, tuple)):
             targets = [f"{field.name}[{index}]" for index in range(len(value))]
-            self.required.update(target for target in targets if not (codec and _takes_none(codec)))
+            if not (codec and _takes_none(codec)):
+                self.required.update(targets)
             return [self._single(target, field, item, codec) for target, item in zip(targets, value, strict=True)]
         if shape.item is not None or field.message_type is None or not issubclass(kind, Mapping):
             raise self._mismatch(field.name, shape, f"not this {kind.__name__}")
         entries = dict[object, object]()
-        entry = field.message_type.fields_by_name
-        for given, item in value.items():
-            key = codec.key.checked(given) if codec and codec.key else given
-            if not isinstance(key, type(empty_scalar(entry["key"]))):
-                raise self._mismatch(
-                    field.name,
-                    shape,
-                    "which cannot have this key" if holds_marked(field) else f"which cannot have the key {key!r}",
-                )
-            literal = self._single(f"{field.name}[{json.dumps(key)}]", entry["value"], item, codec)
+        entry_fields = field.message_type.fields_by_name
+        for given_key, item in value.items():
+            key = codec.key.checked(given_key) if codec and codec.key else given_key
+            key_type = type(empty_scalar(entry_fields["key"]))
+            if not isinstance(key, key_type):
+                key_text = "this key" if holds_marked(field) else f"the key {key!r}"
+                raise self._mismatch(field.name, shape, f"which cannot have {key_text}")
+            literal = self._single(f"{field.name}[{json.dumps(key)}]", entry_fields["value"], item, codec)
             if source_of(item) is None or (codec and _takes_none(codec)):
                 entries[key] = literal
         return entries
 
     def _single(self, target: str, field: FieldDescriptor, value: Any, codec: FieldCodec | None) -> object:
-        shape = shape_of_field(field).item or shape_of_field(field)
+        """Like `extract`, for one value: a singular field, a list element or a map value. `target` is its path."""
+        field_shape = shape_of_field(field)
+        shape = field_shape.item or field_shape
         where = f"{self.where}: {target}"
         source = source_of(value)
-        item = codec.item if codec else None
-        if source is not None and item is not None and item.tag == JSON.tag:
+        item_codec = codec.item if codec else None
+        if source is not None and item_codec is not None and item_codec.tag == JSON.tag:
             self.add(target, source, source.shape if _is_json_scalar(source) else shape)
             return JSON.encode(None)
-        if source is not None and (source.shape.fits(shape) or not isinstance(item, Codec) or item.is_named):
+        # A reference of another shape may still fit inside the message that holds a union, a tuple or a collection.
+        if source is not None and (
+            source.shape.fits(shape) or not isinstance(item_codec, Codec) or item_codec.is_named
+        ):
             self.add(target, source, shape)  # The placeholder keeps the positions of later list elements.
             return empty_scalar(field) if shape.message is None else GetMessageClass(shape.message)()
         if not holds_references(value):
             self.computed += computed_fields(value)
-            return item.checked(value) if item else value
-        if shape.message is not None and item is None and issubclass(value.__class__, Mapping):
+            return item_codec.checked(value) if item_codec else value
+        if shape.message is not None and item_codec is None and issubclass(value.__class__, Mapping):
             value = make_template(GetMessageClass(shape.message), where, (), value)
-        elif isinstance(item, Codec) and not item.is_named:
-            value = _class_template(item, where, _wrapped(item, value, where))
-        elif isinstance(item, Codec) and item.kind.accepts(value):
-            value = _instance_template(item, where, value)
+        elif isinstance(item_codec, Codec) and not item_codec.is_named:
+            value = _class_template(item_codec, where, _wrapped(item_codec, value, where))
+        elif isinstance(item_codec, Codec) and item_codec.kind.accepts(value):
+            value = _instance_template(item_codec, where, value)
         if not isinstance(value, Template):
             raise self._mismatch(target, shape, f"not this {type(value).__name__} with references in it")
-        if not (given := shape_of_message(descriptor_of(value.message_type))).fits(shape):
-            raise self._mismatch(target, shape, f"not {given}")
-        self.sources += [(f"{target}.{inner}", source) for inner, source in value.sources]
+        given_shape = shape_of_message(descriptor_of(value.message_type))
+        if not given_shape.fits(shape):
+            raise self._mismatch(target, shape, f"not {given_shape}")
+        self.sources += [(f"{target}.{inner_target}", inner_source) for inner_target, inner_source in value.sources]
         is_optional = source is not None and codec is not None and not (codec.required or codec.container)
-        self.required.update(f"{target}.{inner}" for inner in value.required if not is_optional)
+        if not is_optional:
+            self.required.update(f"{target}.{inner_target}" for inner_target in value.required)
         self.computed += value.computed
         return value.literals
 
@@ -386,20 +408,18 @@ class _References:
 def _takes_none(codec: FieldCodec) -> bool:
     """Whether an element of a collection may be None."""
     item = codec.item
-    return item.tag == JSON.tag or (
-        isinstance(item, Codec) and item.kind.form == BOX and item.fields["value"].rule.nullable
-    )
+    if item.tag == JSON.tag:
+        return True
+    return isinstance(item, Codec) and item.kind.form == BOX and item.fields["value"].rule.nullable
 
 
 def _check_enums(source: Source, target: FieldCodec | None, where: str) -> None:
     """Members are stored by name, but Python converts one enum to another by value."""
     rule = field_rule(source.fields[-1]) if source.fields else None
     if rule is not None and target is not None:
-        ours, theirs = (
-            dict(zip(value_rule.choices, value_rule.choice_values, strict=False))
-            for value_rule in (rule.value, target.rule.value)
-        )
-        if any(theirs.get(name, value) != value for name, value in ours.items()):
+        source_members = dict(zip(rule.value.choices, rule.value.choice_values, strict=False))
+        target_members = dict(zip(target.rule.value.choices, target.rule.value.choice_values, strict=False))
+        if any(target_members.get(name, value) != value for name, value in source_members.items()):
             raise DefinitionError(f"{where} and {source} are enums whose members have different values")
 
 
@@ -412,12 +432,18 @@ def _wrapped(wrapper: Codec, value: object, where: str) -> dict[str, object]:
     """Return the fields of the message that holds a union, a tuple or a nested collection."""
     source = source_of(value)
     if wrapper.kind.form == UNION and (source is not None or isinstance(value, Template)):
-        shape = source.shape if source else shape_of_message(descriptor_of(cast("Template", value).message_type))
-        rule = (field_rule(source.fields[-1]) if source and source.fields else None) or PayloadField()
+        if source:
+            shape = source.shape
+            source_rule = field_rule(source.fields[-1]) if source.fields else None
+        else:
+            shape = shape_of_message(descriptor_of(cast("Template", value).message_type))
+            source_rule = None
+        rule = source_rule or PayloadField()
         for name, member in wrapper.fields.items():
-            described = descriptor_of(wrapper.message).fields_by_name[name]
-            inner = described.message_type.fields[0] if described.message_type and _is_box(member) else described
-            if shape.fits(shape_of_field(inner)) and format_of(rule.value) == format_of(member.rule.value):
+            field = descriptor_of(wrapper.message).fields_by_name[name]
+            if field.message_type and _is_box(member):
+                field = field.message_type.fields[0]  # A box has one field, which holds the value.
+            if shape.fits(shape_of_field(field)) and format_of(rule.value) == format_of(member.rule.value):
                 return {name: value}
         raise DefinitionError(f"{where} takes {' or '.join(wrapper.fields)}, not {shape}")
     if source is not None and wrapper.kind.form != BOX:
@@ -445,9 +471,9 @@ def _check_oneofs(fields: list[tuple[FieldDescriptor, object]], where: str) -> N
     members = [
         (field.containing_oneof.name, field.name, source_of(value)) for field, value in fields if field.containing_oneof
     ]
-    for (oneof, first, source), (other_oneof, second, other) in combinations(members, 2):
-        if oneof == other_oneof and not (source and other and source.excludes(other)):
+    for (oneof, name, source), (other_oneof, other_name, other_source) in combinations(members, 2):
+        if oneof == other_oneof and not (source and other_source and source.excludes(other_source)):
             raise DefinitionError(
-                f"{where}: {first} and {second} exclude each other (oneof {oneof}): give one, or bind each to a member"
-                " of the same source oneof"
+                f"{where}: {name} and {other_name} exclude each other (oneof {oneof}): give one, or bind each to a"
+                " member of the same source oneof"
             )

@@ -13,19 +13,19 @@ class UnusedCalls:
     __slots__ = ("_token",)
 
     def __enter__(self) -> list[tuple[object, str]]:
-        found: list[tuple[object, str]] = []
-        self._token = _unused.set(found)
-        return found
+        unused: list[tuple[object, str]] = []
+        self._token = _unused.set(unused)
+        return unused
 
     def __exit__(self, kind: object, error: object, traceback: object) -> None:
         _unused.reset(self._token)
 
 
 def note_described(call: object, step: str) -> None:
-    if (found := _unused.get()) is not None:
-        found.append((call, step))
+    if (unused := _unused.get()) is not None:
+        unused.append((call, step))
 
 
 def note_used(call: object) -> None:
-    if found := _unused.get():
-        found[:] = [entry for entry in found if entry[0] is not call]
+    if unused := _unused.get():
+        unused[:] = [(described, step) for described, step in unused if described is not call]

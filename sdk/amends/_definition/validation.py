@@ -89,14 +89,16 @@ def checked_step(
 
 def _options_of_action(new: NewStep, options: StepOptions) -> dict[str, object]:
     """Return the step's options that need its action to be a method."""
-    return {
+    by_name: dict[str, object] = {
         "poll": options.form.HasField("poll"),
         "rejected_if": options.form.action.HasField("rejected_if"),
         "on_unknown": options.on_unknown,
         "settle_delay": options.settle_delay,
         "at_most_once": options.at_most_once,
-        **({} if new.kind is StepKind.COMPENSATABLE else options.of_methods()),  # a compensation may use them
     }
+    if new.kind is not StepKind.COMPENSATABLE:  # Otherwise a compensation may use them.
+        by_name |= options.of_methods()
+    return by_name
 
 
 def check_output(scope: Scope, steps: Sequence[AnyStep], template: Template, where: str) -> None:
@@ -122,9 +124,9 @@ def _check_optional(steps: Sequence[AnyStep], template: Template, optional: set[
 
 def _readable(steps: Sequence[AnyStep], new: NewStep, dependencies: Sequence[AnyStep]) -> Readable:
     if not new.begins_once_compensated:
-        return Readable(steps=ancestors_of(dependencies), own=new.name)
-    before = frozenset(step.name for step in steps if not step.begins_once_compensated)
-    return Readable(steps=before | ancestors_of(dependencies), failure=True)
+        return Readable(steps=ancestors_of(dependencies), own_step=new.name)
+    forward_steps = frozenset(step.name for step in steps if not step.begins_once_compensated)
+    return Readable(steps=forward_steps | ancestors_of(dependencies), failure=True)
 
 
 def check_concurrency(where: str, concurrency: object, *, has_child: bool) -> None:
@@ -164,17 +166,18 @@ def handler_step(
     """
     scope = Scope(DEAD_LETTER_PREFIX + saga)
     where = f"on_dead_letter of saga {saga!r}"
-    if inspect.isfunction(handler) and (
-        inspect.iscoroutinefunction(handler) or inspect.signature(handler).return_annotation in (None, "None")
-    ):  # Any other function may describe a call, as a lambda does.
-        raise DefinitionError(
-            f"{where} is the plain function {handler.__name__}, which the coordinator cannot call: decorate it with a"
-            " service's step"
-        )
+    if inspect.isfunction(handler):
+        is_async = inspect.iscoroutinefunction(handler)
+        # Any other function may describe a call, as a lambda does.
+        if is_async or inspect.signature(handler).return_annotation in (None, "None"):
+            raise DefinitionError(
+                f"{where} is the plain function {handler.__name__}, which the coordinator cannot call: decorate it with"
+                " a service's step"
+            )
     call = call_of(handler, lambda: message_reference(scope, "input", "", descriptor_of(DeadLetterNotice)), where)
     if call.method.child is not None:
         raise DefinitionError(f"{where} must be a method or a function step, not a saga")
     new = NewStep(scope.saga, "on_dead_letter", StepKind.RETRIABLE)
     action = StepCall(call, options or CallOptions())
-    own = StepOptions(participant=participant)
-    return checked_step(scope, (), new, action, after=None, options=own, rejected_if=None, reads=())
+    step_options = StepOptions(participant=participant)
+    return checked_step(scope, (), new, action, after=None, options=step_options, rejected_if=None, reads=())

@@ -49,8 +49,9 @@ def sleep_form(duration: Any, until: object, where: str) -> tuple[pb.Step, list[
 
 def _time_source(source: Source, python_type: str, message: str, where: str) -> pb.TimeSource:
     rule = field_rule(source.fields[-1]) if source.fields and source.shape == STRING else None
-    has_offset = message == "Timestamp" and rule is not None and rule.value.constraints == OFFSET_DATETIME
-    if not (has_offset or source.shape.text == f"message google.protobuf.{message}") or not source.path:
+    is_offset_datetime = message == "Timestamp" and rule is not None and rule.value.constraints == OFFSET_DATETIME
+    has_right_type = is_offset_datetime or source.shape.text == f"message google.protobuf.{message}"
+    if not has_right_type or not source.path:
         raise DefinitionError(
             f"{where}: {source} is of type {source.shape}, but this sleep needs a field that is a {python_type} or"
             f" a google.protobuf.{message}. Pass a length as the second argument, and an end as until="
@@ -102,12 +103,15 @@ def check_timers(steps: Sequence[Step[Any, Any]], input_type: Descriptor, timeou
     for step in steps:
         options = step.options
         when = None if options.when is None else condition_of(options.when, "when").to_proto()
-        outlines.append(pb.Step(name=step.name, after=[predecessor.name for predecessor in step.after], when=when))
-        outlines[-1].MergeFrom(options.form)
+        outline = pb.Step(name=step.name, after=[predecessor.name for predecessor in step.after], when=when)
+        outline.MergeFrom(options.form)
+        outlines.append(outline)
         if options.signal_class is not None:
             messages[step.name] = descriptor_of(message_class(options.signal_class))
         elif step.has_action:
             messages[step.name] = step.action.call.method.descriptor.output_type
     timeout_us = (timeout or DEFAULT_SAGA_TIMEOUT) // timedelta(microseconds=1)
-    if (overrun := Branches(outlines, messages.get).overrun(timeout_us)) is not None:
-        raise DefinitionError(f"step {overrun[0]!r}: {overrun[1]} with Saga(..., timeout=)")
+    overrun = Branches(outlines, messages.get).overrun(timeout_us)
+    if overrun is not None:
+        step_name, problem = overrun
+        raise DefinitionError(f"step {step_name!r}: {problem} with Saga(..., timeout=)")
