@@ -62,9 +62,9 @@ def parse_time(value: Any) -> datetime:
 
 def sqlite_parameters(values: Mapping[str, object]) -> dict[str, object]:
     """Convert times to text. SQLite compares that text, so it has exactly the format of SQLAlchemy's `DateTime`."""
-    return {
-        name: value.astimezone(UTC).replace(tzinfo=None).isoformat(" ", "microseconds")
-        if isinstance(value, datetime)
-        else value
-        for name, value in values.items()
-    }
+    parameters = {**values}
+    for name, value in values.items():
+        if isinstance(value, datetime):
+            naive_utc = value.astimezone(UTC).replace(tzinfo=None)
+            parameters[name] = naive_utc.isoformat(" ", "microseconds")
+    return parameters

@@ -21,21 +21,22 @@ class AsyncSessionBlock(AsyncBlock[AsyncSessionStore]):
     """The guard of an async handler."""
 
     def __init__(self, sessions: Callable[[], AsyncSession]) -> None:
-        make = partial(new_session, sessions)
-        super().__init__(sessions, lambda: AsyncSessionStore(make()), lambda: database_of(make()))
+        make_session = partial(new_session, sessions)
+        super().__init__(sessions, lambda: AsyncSessionStore(make_session()), lambda: database_of(make_session()))
 
 
 class SyncSessionBlock(SyncBlock[SessionStore]):
     """The guard of a sync handler."""
 
     def __init__(self, sessions: Callable[[], Session]) -> None:
-        make = partial(new_session, sessions)
-        super().__init__(sessions, lambda: SessionStore(make()), lambda: database_of(make()))
+        make_session = partial(new_session, sessions)
+        super().__init__(sessions, lambda: SessionStore(make_session()), lambda: database_of(make_session()))
 
 
 def declared_reader(sessions: Callable[[], Any]) -> ActionReader:
     """Return the reader of a `Service(barrier=sessions)`. The factory decides whether it blocks."""
-    return (AsyncSessionBlock(sessions) if is_async(sessions) else SyncSessionBlock(sessions)).reader
+    block = AsyncSessionBlock(sessions) if is_async(sessions) else SyncSessionBlock(sessions)
+    return block.reader
 
 
 def before_commit(work: Callable[[Session], object]) -> None:

@@ -56,10 +56,13 @@ _LENT: WeakSet[Session] = WeakSet()
 
 def database_of(session: Session | AsyncSession) -> str:
     """Name the database of the barrier's tables, without the driver and the credentials. This does not connect."""
-    url = _bind_of(session.sync_session if isinstance(session, AsyncSession) else session).engine.url
+    sync_session = session.sync_session if isinstance(session, AsyncSession) else session
+    url = _bind_of(sync_session).engine.url
     if url.get_backend_name() == "sqlite":
         return f"sqlite:///{Path(url.database or ':memory:').resolve()}"
-    return f"{url.get_backend_name()}://{url.query.get('host') or url.host or ''}:{url.port or 5432}/{url.database}"
+    host = url.query.get("host") or url.host or ""
+    port = url.port or 5432
+    return f"{url.get_backend_name()}://{host}:{port}/{url.database}"
 
 
 def connection_of(session: Session) -> Connection:
@@ -93,7 +96,8 @@ def commit_replicated(session: Session, connection: Connection) -> None:
     execute = partial(_first_value, connection)
     waits: CancelledWaits | None = connection.info.get(CancelledWaits)
     if waits is None:
-        waits = connection.info[CancelledWaits] = CancelledWaits(connection.connection.driver_connection, execute)
+        waits = CancelledWaits(connection.connection.driver_connection, execute)
+        connection.info[CancelledWaits] = waits
     waits.before_commit(execute)
     session.commit()
     waits.after_commit()
@@ -143,7 +147,9 @@ class SessionStore(Store):
         if self.session.in_transaction():
             return None
         bind = _bind_of(self.session)
-        return bind.pool if isinstance(bind, Engine) and pools.may_be_exhausted(bind.pool) else None
+        if isinstance(bind, Engine) and pools.may_be_exhausted(bind.pool):
+            return bind.pool
+        return None
 
     def wait_for_connection(self, limit_s: float) -> None:
         pool = self.busy_pool()

@@ -38,6 +38,7 @@ def lookup(sessions: Callable[[], Any], response: type[ResponseT]) -> Awaitable[
         BarrierUseError: The barrier cannot be used here.
         TryLater: The database is unreachable.
     """
-    make = guarded_lookup("barrier.lookup", response)
+    make_work = guarded_lookup("barrier.lookup", response)
     block = AsyncSessionBlock(sessions) if is_async(sessions) else SyncSessionBlock(sessions)
-    return cast("ResponseT", block.open("barrier.lookup", make))  # `open` always raises: a lookup always has a verdict
+    # `open` always raises: a lookup always has a verdict.
+    return cast("ResponseT", block.open("barrier.lookup", make_work))

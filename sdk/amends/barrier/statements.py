@@ -28,8 +28,11 @@ def execute(
     run: Callable[..., Any], tables: MetaData, sql: str, values: Mapping[str, object], *, on_postgresql: bool
 ) -> Result:
     """Run a statement on some of `tables`. `run` is `Session.execute` or `run_compiled`."""
-    result = run(_statement(sql, tables), values if on_postgresql else sqlite_parameters(values))
-    return Result(convert_rows(result.fetchall()) if result.returns_rows else [], result.rowcount)
+    statement = _statement(sql, tables)
+    parameters = values if on_postgresql else sqlite_parameters(values)
+    result = run(statement, parameters)
+    rows = convert_rows(result.fetchall()) if result.returns_rows else []
+    return Result(rows, result.rowcount)
 
 
 def run_compiled(connection: Connection, schemas: object, statement: TextClause, values: Mapping[str, object]) -> Any:
@@ -58,13 +61,19 @@ class _Statement(TextClause):
 
 @cache
 def _statement(sql: str, tables: MetaData) -> _Statement:
-    statement = _Statement(re.sub(r"%\((\w+)\)s", r":\1", sql))
+    statement = _Statement(re.sub(r"%\((\w+)\)s", r":\1", sql))  # `%(name)s` becomes `:name`.
     statement.tables = tables
-    lists: list[Any] = [bindparam(name, expanding=True) for name in re.findall(r"\bIN %\((\w+)\)s", sql)]
-    return statement.bindparams(*lists).execution_options(**_OPTIONS)
+    list_names = re.findall(r"\bIN %\((\w+)\)s", sql)
+    list_parameters: list[Any] = [bindparam(name, expanding=True) for name in list_names]
+    return statement.bindparams(*list_parameters).execution_options(**_OPTIONS)
 
 
 @compiles(_Statement)
 def _render(statement: _Statement, compiler: SQLCompiler, **options: Any) -> str:
     text: str = cast("Any", compiler).visit_textclause(statement, **options)  # SQLAlchemy does not annotate it.
-    return re.sub(r"\bamends_\w+", lambda name: compiler.process(statement.tables.tables[name[0]], asfrom=True), text)
+
+    def render_table(name: re.Match[str]) -> str:
+        table = statement.tables.tables[name.group()]
+        return compiler.process(table, asfrom=True)
+
+    return re.sub(r"\bamends_\w+", render_table, text)

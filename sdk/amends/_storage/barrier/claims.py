@@ -130,20 +130,20 @@ def claim(store: Store, call: GuardedCall) -> Claim:
 def _claim_action(store: Store, call: GuardedCall) -> Claim:
     """An unfinished poll runs again, and so does a declined action whose rejections are not recorded."""
     row = store.claim_or_read(call.own_row(RowState.RUNNING))
-    found = judge_action(store, call, row)
-    if row is None or found.rule is not Rule.REPEAT or is_recorded(call.step.direction, call.step.kind):
-        return found
+    judged = judge_action(store, call, row)
+    if row is None or judged.rule is not Rule.REPEAT or is_recorded(call.step.direction, call.step.kind):
+        return judged
     if not terms.is_provisional(call.step, row):
-        return found
+        return judged
     return Claim(Rule.RUN, None) if store.reopen(call.step.ledger, row) else Claim(Rule.WAIT, None)
 
 
 def judge_action(store: Store, call: GuardedCall, row: Row | None) -> Claim:
     """Return the rule for an action, given the row that its claim has found."""
-    found = _judge_own(store, call, Query.ACTION, row)
-    if row is None or found.rule not in {Rule.REPEAT, Rule.RESUME}:
-        return found
-    return _judge_undo(store, call, row, if_undone=Rule.REFUSE_LATE) or found
+    judged = _judge_own(store, call, Query.ACTION, row)
+    if row is None or judged.rule not in {Rule.REPEAT, Rule.RESUME}:
+        return judged
+    return _judge_undo(store, call, row, if_undone=Rule.REFUSE_LATE) or judged
 
 
 def _judge_undo(store: Store, call: GuardedCall, action: Row, *, if_undone: Rule) -> Claim | None:
@@ -171,51 +171,59 @@ def _judge_other_undos(store: Store, call: GuardedCall) -> Claim | None:
 def _claim_replay(store: Store, call: GuardedCall) -> Claim:
     """A replay never runs the block. It leaves a tombstone if the action has no row."""
     row = store.claim_or_read(call.own_row(RowState.NULL))
-    own = _judge_own(store, call, Query.ACTION, row)
-    return replace(own, rule={Rule.RUN: Rule.REFUSE_LATE, Rule.RESUME: Rule.NO_RESULT}.get(own.rule, own.rule))
+    judged = _judge_own(store, call, Query.ACTION, row)
+    if judged.rule is Rule.RUN:
+        return replace(judged, rule=Rule.REFUSE_LATE)
+    if judged.rule is Rule.RESUME:
+        return replace(judged, rule=Rule.NO_RESULT)
+    return judged
 
 
 def _claim_compensation(store: Store, call: GuardedCall) -> Claim:
     """Claim the compensation's row, then the action's. If the first claim succeeds, return the action's row."""
     step = call.step
     row = store.claim_or_read(call.own_row(RowState.RUNNING))
-    own = _judge_own(store, call, Query.UNDO, row)
-    if own.rule is not Rule.RUN or step.action_target is not ActionTarget.SAME:
-        return _check_action(store, call, own)
+    undo_claim = _judge_own(store, call, Query.UNDO, row)
+    if undo_claim.rule is not Rule.RUN or step.action_target is not ActionTarget.SAME:
+        return _check_action(store, call, undo_claim)
     action = store.claim_or_read(call.tombstone(RowState.NULL))
     if action is None:
         check_not_purged(store, call)  # again: a purge may have run since the first claim
     elif ownership.is_foreign_action(store, step, action):
         return Claim(Rule.REUSED, action)
-    elif action.state in _HOLDS_WORK and (undone := _judge_other_undos(store, call)):
-        return undone
+    elif action.state in _HOLDS_WORK:
+        undone_by_other = _judge_other_undos(store, call)
+        if undone_by_other is not None:
+            return undone_by_other
     happened = terms.is_known_to_have_happened(step)
-    rule = rule_for(Query.UNDONE_ACTION, action.state if action is not None else RowState.NEVER)
+    action_state = RowState.NEVER if action is None else action.state
+    rule = rule_for(Query.UNDONE_ACTION, action_state)
     if action is not None and terms.was_declined(step, action):
         rule = Rule.UNRECORDED if happened else Rule.NOTHING
     elif rule is Rule.NOTHING and happened:
-        return _claim_unrecorded(store, call, RowState.NULL if action is None else action.state)
+        stored_state = RowState.NULL if action is None else action.state  # The claim has inserted a tombstone.
+        return _claim_unrecorded(store, call, stored_state)
     if rule is Rule.NOTHING:
         done = {"state": RowState.DONE.value, "response": b""}
         store.transition(step.ledger, step.key, was=RowState.RUNNING, values=done)
     return Claim(rule, action)
 
 
-def _check_action(store: Store, call: GuardedCall, own: Claim) -> Claim:
+def _check_action(store: Store, call: GuardedCall, undo_claim: Claim) -> Claim:
     """Check the action's row for a compensation that does not claim it: a repeat, or one for another participant."""
     step = call.step
     action = None if step.action_key is None else store.read(step.ledger, step.action_key)
     if action is None:
-        return own
+        return undo_claim
     if ownership.is_foreign_action(store, step, action):
         return Claim(Rule.REUSED, action)
-    if own.row is None or own.rule is not Rule.REPEAT:
-        return own
-    if action.state in _HOLDS_WORK and ownership.is_outdated(store, step, own.row, action):
-        return Claim(Rule.REUSED, own.row)
+    if undo_claim.row is None or undo_claim.rule is not Rule.REPEAT:
+        return undo_claim
+    if action.state in _HOLDS_WORK and ownership.is_outdated(store, step, undo_claim.row, action):
+        return Claim(Rule.REUSED, undo_claim.row)
     if action.state in {RowState.NULL, RowState.REJECTED} and terms.is_known_to_have_happened(step):
         return Claim(Rule.UNRECORDED, None)  # An older barrier has skipped the undo, and stored that as done.
-    return own
+    return undo_claim
 
 
 def _claim_unrecorded(store: Store, call: GuardedCall, state: RowState) -> Claim:
@@ -240,10 +248,10 @@ def _claim_lookup(store: Store, call: GuardedCall) -> Claim:
         return Claim(rule_for(query, RowState.NEVER), None)
     if ownership.is_foreign_action(store, call.step, row):
         return Claim(Rule.REUSED, row)
-    found = Claim(rule_for(query, row.state), row)
-    if found.rule in {Rule.REPEAT, Rule.RESUME} and terms.is_forward(call.step):
-        return _judge_undo(store, call, row, if_undone=Rule.GONE) or found
-    return found
+    judged = Claim(rule_for(query, row.state), row)
+    if judged.rule in {Rule.REPEAT, Rule.RESUME} and terms.is_forward(call.step):
+        return _judge_undo(store, call, row, if_undone=Rule.GONE) or judged
+    return judged
 
 
 def read_action(store: Store, call: GuardedCall) -> tuple[StoredAction | None, bool]:
@@ -262,8 +270,10 @@ def read_action(store: Store, call: GuardedCall) -> tuple[StoredAction | None, b
     if row is not None:
         store.touch(call.step.ledger, row.key)
     if row is None or row.state in {RowState.NULL, RowState.REJECTED} or terms.was_declined(call.step, row):
-        return None, not terms.is_known_to_have_happened(call.step)
-    return None if row.response is None else StoredAction(row.method, row.response), False
+        never_ran = not terms.is_known_to_have_happened(call.step)
+        return None, never_ran
+    stored = None if row.response is None else StoredAction(row.method, row.response)
+    return stored, False
 
 
 def check_not_purged(store: Store, call: GuardedCall) -> None:
@@ -369,7 +379,8 @@ def refusal_of(row: Row) -> Rejected:
     metadata: dict[str, str] = {}
     with suppress(ValueError):  # another implementation of the barrier may leave plain text here
         metadata = json.loads(row.abort_reason or b"{}")
-    return with_code(Rejected(row.message or "", reason=row.reason or "REJECTED", sealed=True, metadata=metadata), code)
+    refusal = Rejected(row.message or "", reason=row.reason or "REJECTED", sealed=True, metadata=metadata)
+    return with_code(refusal, code)
 
 
 def storable(refusal: Rejected) -> Rejected:
@@ -391,7 +402,8 @@ def columns_of(refusal: Rejected) -> dict[str, object]:
 
 
 def _clean(text: str, limit_bytes: int) -> str:
-    return wire.cut_utf8(text.replace("\0", "\N{REPLACEMENT CHARACTER}"), limit_bytes).decode("utf-8")
+    without_nul = text.replace("\0", "\N{REPLACEMENT CHARACTER}")
+    return wire.cut_utf8(without_nul, limit_bytes).decode("utf-8")
 
 
 _TOO_LATE = (

@@ -116,13 +116,10 @@ class GuardedEffect(GuardedWork):
         values = self._rejection_values(refusal) if self._entered else None
         if values is None or (self._started_before and not refusal.sealed):
             return call.reject(refusal, sealed=False)
-        if store.transition(
-            call.step.ledger,
-            self._key,
-            was=RowState.STARTED,
-            values=values,
-            unless_resumed=not refusal.sealed,
-        ):
+        is_stored = store.transition(
+            call.step.ledger, self._key, was=RowState.STARTED, values=values, unless_resumed=not refusal.sealed
+        )
+        if is_stored:
             store.commit()
             return call.reject(refusal, sealed=True)
         return self._recorded_verdict(store) or call.reject(refusal, sealed=False)
@@ -138,15 +135,17 @@ class GuardedEffect(GuardedWork):
         if action.response is not None:
             self._action = EffectState.DONE
             self.call.step.state.stored_action = StoredAction(action.method, action.response)
-        if action.state is not RowState.UNDONE and not store.transition(
-            self.call.step.ledger, action.key, was=action.state, values={"state": RowState.UNDONE.value}
-        ):
+        if action.state is RowState.UNDONE:
+            return
+        undone = {"state": RowState.UNDONE.value}
+        if not store.transition(self.call.step.ledger, action.key, was=action.state, values=undone):
             raise self._changed(action.key)
 
     def _changed(self, key: str) -> UndecidedError:
         return UndecidedError(f"the row of {key} has just changed, so this {self.call.step.direction} did not run")
 
     def _rejection_values(self, refusal: Rejected) -> Values | None:
+        """Return the columns that record a rejection, or None if it leaves the row as it is."""
         step = self.call.step
         if self.call.records(refusal):
             return {"state": RowState.REJECTED.value, **claims.columns_of(claims.storable(refusal))}
@@ -157,16 +156,17 @@ class GuardedEffect(GuardedWork):
     def _recorded_verdict(self, store: Store) -> Verdict | None:
         """Return the reply if a concurrent call recorded a result first."""
         row = store.read(self.call.step.ledger, self._key)
-        if row is not None and row.state is RowState.STARTED:
-            return None
         if row is not None:
+            if row.state is RowState.STARTED:
+                return None
             store.touch(self.call.step.ledger, row.key)
             store.commit()
-        if row is not None and row.state is RowState.DONE:
-            return Answer(response=row.response or b"", abort_reason=row.abort_reason)
-        if row is not None and row.state is RowState.REJECTED and self.call.step.direction is Direction.ACTION:
-            return self.call.reject(claims.refusal_of(row), sealed=True)
+            if row.state is RowState.DONE:
+                return Answer(response=row.response or b"", abort_reason=row.abort_reason)
+            if row.state is RowState.REJECTED and self.call.step.direction is Direction.ACTION:
+                return self.call.reject(claims.refusal_of(row), sealed=True)
+        state = "gone" if row is None else row.state
         return wire.aborted(
-            f"the row of {self._key} is now {'gone' if row is None else row.state}, so the result of this "
+            f"the row of {self._key} is now {state}, so the result of this "
             f"{self.call.step.direction} was not recorded; retry"
         )

@@ -69,16 +69,16 @@ def translate_driver_error(driver: BaseException | None, *, create_tables: str) 
             "must return it for an UPDATE statement, and not only during a flush"
         )
     if sqlstate in CONFLICTS:
-        copy = UndecidedError(
+        duplicate = UndecidedError(
             "a copy of this call is running or has just finished, so this call did not run; retry later"
         )
         step = current_step_or_none()
         if step is not None and step.direction is Direction.ACTION:
-            return copy  # An action's claim touches no row but its own.
-        return contention(driver) or copy
+            return duplicate  # An action's claim touches no row but its own.
+        return contention(driver) or duplicate
     if _is_sqlite_busy(driver):
-        other = UndecidedError("another writer holds the database, so this call did not run; retry later")
-        return contention(driver) or other
+        busy = UndecidedError("another writer holds the database, so this call did not run; retry later")
+        return contention(driver) or busy
     return None
 
 
@@ -120,7 +120,8 @@ def _conflict_in(error: BaseException | None) -> str | None:
 
 
 def _is_sqlite_busy(driver: BaseException | None) -> bool:
-    return getattr(driver, "sqlite_errorcode", 0) & 0xFF == SQLITE_BUSY
+    primary_code = getattr(driver, "sqlite_errorcode", 0) & 0xFF  # the low byte of an extended result code
+    return primary_code == SQLITE_BUSY
 
 
 def pool_exhausted() -> TryLater:

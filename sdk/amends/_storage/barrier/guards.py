@@ -57,8 +57,10 @@ class GuardedWork(ABC):
         with store.translate_errors():
             limit_lock_wait(store, self.call)
             verdict, must_commit = self._claim(store)
-            if verdict is None and (verdict := self._refuse_earlier_write(store)) is not None:
-                must_commit = True
+            if verdict is None:
+                verdict = self._refuse_earlier_write(store)
+                if verdict is not None:
+                    must_commit = True
         state = self.call.step.state
         self.restarts = verdict is None and state.restarts_with_action and state.stored_action is not None
         if self.restarts:
@@ -252,7 +254,9 @@ class SyncBlock(Block, Generic[StoreT]):
 def current_block() -> Block | None:
     """Return the barrier that the current call has opened, until its handler ends."""
     step = current_step_or_none()
-    guard: object = None if step is None or step.state.answered else step.state.guard
+    if step is None or step.state.answered:
+        return None
+    guard: object = step.state.guard
     return guard if isinstance(guard, Block) else None
 
 
@@ -308,7 +312,8 @@ def limit_lock_wait(store: Store, call: GuardedCall) -> None:
         limit_s = _wait_limit_s(call) or limit_s  # Connecting has taken time.
         if step.state.is_covered:
             limit_s *= lock_waits.share(step.attempt)
-        store.set_lock_timeout(f"{max(1, int(limit_s * 1000))}ms")
+        limit_ms = max(1, int(limit_s * 1000))  # PostgreSQL takes 0 for no limit.
+        store.set_lock_timeout(f"{limit_ms}ms")
 
 
 async def _claim_in_time(store: AsyncStore, work: Callable[[Store], None], call: GuardedCall) -> None:
@@ -320,7 +325,10 @@ async def _claim_in_time(store: AsyncStore, work: Callable[[Store], None], call:
 
 def _wait_limit_s(call: GuardedCall) -> float | None:
     remaining_s = call.step.time_remaining()
-    return None if remaining_s is None else max(remaining_s - min(REPLY_MARGIN_S, remaining_s / 4), 0.001)
+    if remaining_s is None:
+        return None
+    margin_s = min(REPLY_MARGIN_S, remaining_s / 4)
+    return max(remaining_s - margin_s, 0.001)
 
 
 def _attach(guard: AsyncBlock[Any] | SyncBlock[Any], name: str) -> GuardedCall:

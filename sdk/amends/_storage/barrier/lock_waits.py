@@ -29,7 +29,9 @@ class LockWaits:
     def share(self, attempt: int) -> float:
         """Return the share for an attempt that begins now."""
         is_among_deadlocks = time.monotonic() - self._deadlock_s < SHORT_WAITS_S
-        return SHORT_SHARE if is_among_deadlocks and attempt % LONG_WAIT_PERIOD else LONG_SHARE
+        if is_among_deadlocks and attempt % LONG_WAIT_PERIOD != 0:
+            return SHORT_SHARE
+        return LONG_SHARE
 
 
 lock_waits = LockWaits()

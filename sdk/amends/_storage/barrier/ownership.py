@@ -40,8 +40,10 @@ def has_request(row: Row, served: ServedCall) -> bool:
 
 def is_foreign_action(store: Store, step: StepContext, action: Row) -> bool:
     """Return whether the action's row that a compensation or lookup has found is proven to be another request's."""
-    entries = (step.header(headers.ACTION_HASHES) or "").split()
-    if not entries or action.request_hash is None or f"{action.method}={action.request_hash.hex()}" in entries:
+    entries = (step.header(headers.ACTION_HASHES) or "").split()  # Each is "method=hash".
+    if not entries or action.request_hash is None:
+        return False
+    if f"{action.method}={action.request_hash.hex()}" in entries:
         return False
     methods = {entry.partition("=")[0] for entry in entries}
     if action.method not in methods and not methods.isdisjoint(method_aliases(action.method)):

@@ -47,7 +47,8 @@ def _horizon(older_than: object) -> datetime:
     if not isinstance(older_than, timedelta) or older_than < MIN_AGE:
         raise BarrierUseError(f"older_than must be a timedelta of at least one hour, got {older_than!r}")
     now = datetime.now(UTC)
-    return now - min(older_than, now - datetime.fromtimestamp(0, UTC))  # timedelta.max would overflow
+    since_epoch = now - datetime.fromtimestamp(0, UTC)
+    return now - min(older_than, since_epoch)  # timedelta.max would overflow
 
 
 def _purge(store: Store, horizon: datetime, batch_size: int) -> int:

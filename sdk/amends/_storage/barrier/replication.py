@@ -31,7 +31,7 @@ class CancelledWaits:
 
     def __init__(self, driver: Any, execute: Callable[[str], object]) -> None:
         self.count = 0
-        self._hidden = execute("SHOW client_min_messages") == "error"
+        self._hides_warnings = execute("SHOW client_min_messages") == "error"
         if hasattr(driver, "add_notice_handler"):
             driver.add_notice_handler(self._on_psycopg_notice)
         elif hasattr(driver, "add_log_listener"):
@@ -41,7 +41,7 @@ class CancelledWaits:
 
     def before_commit(self, execute: Callable[[str], object]) -> None:
         """Reset the count, and make sure that the transaction's settings let the warning through."""
-        if self._hidden:
+        if self._hides_warnings:
             execute("SET LOCAL client_min_messages = warning")
         self.count = 0
 
@@ -53,16 +53,20 @@ class CancelledWaits:
             )
 
     def _on_psycopg_notice(self, notice: Any) -> None:
-        self.count += notice.source_function == STANDBY_WAIT
+        if notice.source_function == STANDBY_WAIT:
+            self.count += 1
 
     def _on_asyncpg_message(self, _connection: object, message: Any) -> None:
-        self.count += message.server_source_function == STANDBY_WAIT
+        if message.server_source_function == STANDBY_WAIT:
+            self.count += 1
 
     def _on_listed_notice(self, notice: str | dict[bytes, bytes]) -> None:
         if isinstance(notice, str):  # psycopg2 gives only the text, so any warning counts
-            self.count += not notice.startswith(_BELOW_WARNING)
-        else:  # pg8000
-            self.count += notice.get(b"R") == STANDBY_WAIT.encode()
+            is_cancelled_wait = not notice.startswith(_BELOW_WARNING)
+        else:  # pg8000 gives the protocol's fields, of which "R" names the server function
+            is_cancelled_wait = notice.get(b"R") == STANDBY_WAIT.encode()
+        if is_cancelled_wait:
+            self.count += 1
 
 
 class _Notices(list[Any]):

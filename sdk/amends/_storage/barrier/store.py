@@ -134,14 +134,16 @@ class Store(ABC):
     def step_time_of(self, ledger: str, key: str) -> datetime:
         """Return the step time of a row that was just read. Raises `UndecidedError` if the row is gone."""
         column = time_sql("step_time", on_postgresql=self.on_postgresql)
-        rows = self._execute(f"SELECT {column} FROM amends_barrier WHERE {_OF_KEY}", of_ledger=ledger, of_key=key).rows
+        sql = f"SELECT {column} FROM amends_barrier WHERE {_OF_KEY}"
+        rows = self._execute(sql, of_ledger=ledger, of_key=key).rows
         if not rows:
             raise UndecidedError(f"the row of key {key} has just been deleted; retry later")
         return parse_time(rows[0][0])
 
     def insert(self, values: Values) -> bool:
         """Insert a row unless its key has one. Return whether it was inserted."""
-        return self._execute(f"{insert_sql('amends_barrier', *values)} ON CONFLICT DO NOTHING", **values).written == 1
+        sql = f"{insert_sql('amends_barrier', *values)} ON CONFLICT DO NOTHING"
+        return self._execute(sql, **values).written == 1
 
     def transition(self, ledger: str, key: str, *, was: RowState, values: Values, unless_resumed: bool = False) -> bool:
         """Update a key's row if its state is `was`. Return whether it was updated."""

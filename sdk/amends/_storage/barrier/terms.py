@@ -59,6 +59,7 @@ class UnknownFieldError(LookupError):
 
 
 def _test(condition: str | None, action: Row) -> bool | None:
+    """Evaluate a header's condition on the stored response. Return None if either is missing."""
     if condition is None or action.response is None:
         return None
     return matches(json.loads(condition), StoredAction(action.method, action.response).parse())
@@ -80,9 +81,9 @@ def matches(condition: dict[str, Any], response: Message) -> bool:  # Any: parse
         is_set = parent.HasField(field.name) if field.has_presence else bool(value)
         path.append(field)
     if condition.get("python"):
-        found = holds(response, path, values=condition.get("values", ()), present=bool(condition.get("present")))
+        is_true = holds(response, path, values=condition.get("values", ()), present=bool(condition.get("present")))
     elif "values" in condition:
-        found = value in condition["values"]
+        is_true = value in condition["values"]
     else:
-        found = is_set if condition.get("present") else bool(value)
-    return found != bool(condition.get("negated"))
+        is_true = is_set if condition.get("present") else bool(value)
+    return is_true != bool(condition.get("negated"))

@@ -32,10 +32,11 @@ class GuardedTransaction(GuardedWork):
             )
         super().enter(store)
         if self._entered:
-            self.call.step.state.in_barrier_transaction = True
-            self.call.step.state.forbids_remote_writes = self.call.row_proves_outcome
-            self.call.step.state.warns_of_other_writes = store.warns_of_other_writes
-            watch_other_connections(self.call.step.state, store.lend())
+            state = self.call.step.state
+            state.in_barrier_transaction = True
+            state.forbids_remote_writes = self.call.row_proves_outcome
+            state.warns_of_other_writes = store.warns_of_other_writes
+            watch_other_connections(state, store.lend())
 
     def _claim(self, store: Store) -> tuple[Verdict | None, bool]:
         claim = claims.claim(store, self.call)
@@ -86,7 +87,8 @@ class GuardedTransaction(GuardedWork):
                     claims.check_not_purged(store, call)
                     verdict: Verdict | None = call.reject(final, sealed=True)
                 else:
-                    verdict, _ = claims.prepare_reply(store, claims.judge_action(store, call, row), call)
+                    claim = claims.judge_action(store, call, row)
+                    verdict, _ = claims.prepare_reply(store, claim, call)
         except UndecidedError as error:
             return wire.aborted(str(error))
         store.commit()

@@ -107,7 +107,8 @@ class RelayLease:
                 idle = not (self._batches or self._held or self._paused)
                 if idle and polled_empty:
                     return
-                polled_empty = await self._pause() and idle
+                timed_out = await self._pause()
+                polled_empty = timed_out and idle
         finally:
             await self._end()
 
@@ -128,22 +129,26 @@ class RelayLease:
         """Start deliveries in the free slots. Return whether any events were waiting."""
         now = self._now()
         self._held = {key: until for key, until in self._held.items() if until > now}
-        free = self._options.keys_at_once - len(self._batches)
-        if self.stopping or self._paused or free <= 0 or len(self._held) >= self._options.held_keys_limit:
+        free_slots = self._options.keys_at_once - len(self._batches)
+        if self.stopping or self._paused or free_slots <= 0 or len(self._held) >= self._options.held_keys_limit:
             return False
-        without = self._batches.keys() | self._held.keys()
+        busy_keys = self._batches.keys() | self._held.keys()
         limit = self._options.batch_size
-        retrying = max(1, self._options.keys_at_once // 2) - sum(batch.retrying for batch in self._batches.values())
-        waiting = await self._database.run(lambda store: store.next_events(without, limit, refused=retrying > 0))
+        retry_slots = max(1, self._options.keys_at_once // 2)
+        retrying_count = sum(1 for batch in self._batches.values() if batch.retrying)
+        free_retry_slots = retry_slots - retrying_count
+        may_retry = free_retry_slots > 0
+        waiting = await self._database.run(lambda store: store.next_events(busy_keys, limit, refused=may_retry))
         by_key: defaultdict[str, list[WaitingEvent]] = defaultdict(list)
-        for entry in waiting:
-            by_key[entry.event.key].append(entry)
+        for waiting_event in waiting:
+            by_key[waiting_event.event.key].append(waiting_event)
         for key, events in by_key.items():
             batch = KeyBatch(events)
-            if free <= 0 or (batch.retrying and retrying <= 0):
+            if free_slots <= 0 or (batch.retrying and free_retry_slots <= 0):
                 continue
-            free = free - 1
-            retrying = retrying - batch.retrying
+            free_slots -= 1
+            if batch.retrying:
+                free_retry_slots -= 1
             self._batches[key] = batch
             batch.task = asyncio.create_task(self._deliver(batch), name=f"amends-outbox {key}")
             batch.task.add_done_callback(lambda _: self._signal.set())
@@ -151,13 +156,14 @@ class RelayLease:
 
     async def _deliver(self, batch: KeyBatch) -> None:
         """Publish a key's events in order until one fails."""
-        for event in batch.events:
-            left_s = self._lease_end - self._now()
-            if left_s <= 0 or self.stopping:
+        for waiting in batch.events:
+            lease_left_s = self._lease_end - self._now()
+            if lease_left_s <= 0 or self.stopping:
                 return
+            timeout_s = min(self._options.publish_timeout.total_seconds(), lease_left_s)
             try:
-                async with asyncio.timeout(min(self._options.publish_timeout.total_seconds(), left_s)):
-                    await self._publisher.publish(event.event)
+                async with asyncio.timeout(timeout_s):
+                    await self._publisher.publish(waiting.event)
             except PublisherUnavailableError as problem:
                 batch.unreachable = problem
                 return
@@ -166,13 +172,13 @@ class RelayLease:
                 if task is None or task.cancelling():
                     raise
                 # The cancellation came from inside the publisher, for example from a closed client.
-                batch.refused = (event, PublishError("The publisher cancelled the call"))
+                batch.refused = (waiting, PublishError("The publisher cancelled the call"))
                 return
             except Exception as problem:  # noqa: BLE001 - any publisher error is logged and retried
-                batch.refused = (event, problem)
+                batch.refused = (waiting, problem)
                 return
             self._unreachable_count = 0
-            batch.delivered.append(event.number)
+            batch.delivered.append(waiting.number)
 
     async def _record_results(self) -> None:
         """Store delivery results and release the keys of finished batches."""
@@ -195,6 +201,7 @@ class RelayLease:
             batch.delivered.clear()
 
     async def _hold(self, key: str, refused: WaitingEvent, problem: Exception) -> None:
+        """Record a failed attempt, and start the key's backoff."""
         error = _describe(problem)
         count = refused.attempt_count + 1
         wait_s = delay_s(self._options, count, random.random())
@@ -221,11 +228,11 @@ class RelayLease:
     async def _pause(self) -> bool:
         """Wait for new work. Return True if the wait timed out."""
         now = self._now()
-        instants = [now + self._options.poll_interval.total_seconds(), *self._held.values()]
+        wake_times = [now + self._options.poll_interval.total_seconds(), *self._held.values()]
         if self._paused:
-            instants.append(self._paused_until)
+            wake_times.append(self._paused_until)
         try:
-            async with asyncio.timeout(max(0.0, min(instants) - now)):
+            async with asyncio.timeout(max(0.0, min(wake_times) - now)):
                 await self._signal.wait()
         except TimeoutError:
             return True

@@ -32,9 +32,11 @@ class RelayOptions:
     def __post_init__(self) -> None:
         for field in fields(self):
             value = getattr(self, field.name)
-            if not isinstance(value, timedelta if isinstance(field.default, timedelta) else (int, float)):
+            accepted = timedelta if isinstance(field.default, timedelta) else (int, float)
+            if not isinstance(value, accepted):
                 raise OutboxUseError(f"RelayOptions.{field.name} must be {type(field.default).__name__}, got {value!r}")
-            if (value.total_seconds() if isinstance(value, timedelta) else value) <= 0:
+            amount = value.total_seconds() if isinstance(value, timedelta) else value
+            if amount <= 0:
                 raise OutboxUseError(f"RelayOptions.{field.name} must be positive, got {value}")
         if self.lease <= self.publish_timeout:
             raise OutboxUseError(
@@ -56,12 +58,13 @@ def outage_delay_s(options: RelayOptions, fault_count: int, fraction: float) -> 
 
 def should_warn(count: int) -> bool:
     """Warn on the first, second, fourth, eighth, ... consecutive failure."""
-    return count & (count - 1) == 0
+    return count & (count - 1) == 0  # a power of two
 
 
 def delay_s(options: RelayOptions, refusal_count: int, fraction: float) -> float:
     """Return a key's backoff. `refusal_count` starts at 1, and `fraction` is random in [0, 1]."""
-    cap = options.maximum_delay.total_seconds()
+    maximum_s = options.maximum_delay.total_seconds()
     # Limit the exponent to avoid overflow. One millisecond doubled 40 times is 34 years.
-    full = min(cap, options.initial_delay.total_seconds() * 2.0 ** min(refusal_count - 1, 40))
-    return full / 2 + full / 2 * fraction
+    doublings = min(refusal_count - 1, 40)
+    full_s = min(maximum_s, options.initial_delay.total_seconds() * 2.0**doublings)
+    return full_s / 2 + full_s / 2 * fraction

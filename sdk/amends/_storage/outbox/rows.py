@@ -88,6 +88,7 @@ def _headers(given: Mapping[str, object] | None) -> dict[str, str]:
                 "characters. amends-*, nats-*, traceparent, tracestate and content-type are reserved."
             )
         headers[name] = value
-    if (size := sum(len(name) + len(value.encode()) for name, value in headers.items())) > HEADERS_LIMIT_BYTES:
+    size = sum(len(name) + len(value.encode()) for name, value in headers.items())
+    if size > HEADERS_LIMIT_BYTES:
         raise OutboxUseError(f"The event's headers have {size:,} bytes, above the limit of {HEADERS_LIMIT_BYTES:,}")
     return headers

@@ -43,7 +43,9 @@ def start_row(
     metadata: Mapping[str, str] | None,
 ) -> Row:
     """Validate a start and return its row, whose key is the saga's id."""
-    request = start_request(saga, saga_input, new_saga_id() if saga_id is None else saga_id, labels, metadata)
+    if saga_id is None:
+        saga_id = new_saga_id()
+    request = start_request(saga, saga_input, saga_id, labels, metadata)
     _validate(request)
     if isinstance(saga, Saga) and has_locks(saga):
         _validate_locks(saga, request)
@@ -105,6 +107,7 @@ class Router:
         except CoordinatorUnavailableError as error:
             # Pausing the whole relay would also delay a healthy broker's events, or the starts of other sagas.
             affects_all = self._broker is None and error.reason != "BUILDER_UNAVAILABLE"
-            raise (PublisherUnavailableError if affects_all else PublishError)(str(error)) from error
+            error_class = PublisherUnavailableError if affects_all else PublishError
+            raise error_class(str(error)) from error
         finally:
             context.detach(token)
