@@ -2,7 +2,6 @@
 
 import os
 import re
-import socket
 import subprocess
 import sys
 from contextlib import ExitStack
@@ -14,7 +13,7 @@ import grpc
 from amends.v1.registry_service_pb2 import ListParticipantsRequest
 from amends.v1.registry_service_pb2_grpc import RegistryServiceStub
 from tests.support.docs.pages import commands, matches, named_files
-from tests.support.processes import spawn
+from tests.support.processes import free_port, spawn
 from tests.support.waiting import eventually_blocking
 
 TIMEOUT_S = 110
@@ -58,11 +57,7 @@ class Terminal(ExitStack):
         super().__init__()
         self.folder = folder
         self._job_count = 0
-        with ExitStack() as sockets:
-            self.ports = {
-                shown: sockets.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1]
-                for shown in (7070, 7101, 7300)
-            }
+        self.ports = {shown: free_port() for shown in (7070, 7101, 7300)}
         self.environment = {
             **os.environ,
             "PATH": os.pathsep.join((str(Path(sys.executable).parent), os.environ["PATH"])),

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from tests.support.fork_server import ForkedProcess, fork
 from tests.support.ledger.files import ledger_file
+from tests.support.processes import free_port
 
 START_BOUND_S = 60.0
 STOP_BOUND_S = 30.0
@@ -63,7 +64,8 @@ class Process:
         self._environment = {**self._environment, **settings}
 
     async def start(self) -> None:
-        """Start the process and wait until it listens."""
+        """Start the process and wait until it listens. A restart keeps the port."""
+        self.port = self.port or free_port()
         arguments = [argument.replace("{port}", str(self.port)) for argument in self._arguments]
         settings = {key: value.replace("{port}", str(self.port)) for key, value in self._environment.items()}
         environment = {**os.environ, **settings}
