@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from bank.service import Accounts
 from bank.tables import TABLES, NewAccount, open_accounts
-from hosting.serving import Service, add_host_options, host_config, run
+from hosting.serving import HostedService, add_host_options, host_config, run
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -33,7 +33,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     )
     options = parser.parse_args(arguments)
     prepare = partial(open_accounts, accounts=options.account)
-    service = Service(TABLES, lambda database: Accounts(database.sessions), prepare)
+    service = HostedService(TABLES, lambda database: Accounts(database.sessions), prepare)
     asyncio.run(run(options.name, service, host_config(options)))
 
 

@@ -28,7 +28,7 @@ def _no_initial_data(_: Engine) -> None:
 
 
 @dataclass(frozen=True, slots=True)
-class Service:
+class HostedService:
     """A service's tables, servicer factory and initial data."""
 
     tables: MetaData
@@ -60,7 +60,7 @@ def database_path(data: Path, name: str) -> Path:
     return data / f"{name}.db"
 
 
-async def run(name: str, service: Service, config: HostConfig) -> None:
+async def run(name: str, service: HostedService, config: HostConfig) -> None:
     """Serve as the participant `name` until the process is stopped."""
     with exported_spans(name):
         async with hosted(name, service, config) as server:
@@ -68,7 +68,7 @@ async def run(name: str, service: Service, config: HostConfig) -> None:
 
 
 @asynccontextmanager
-async def hosted(name: str, service: Service, config: HostConfig) -> AsyncGenerator[ParticipantServer]:
+async def hosted(name: str, service: HostedService, config: HostConfig) -> AsyncGenerator[ParticipantServer]:
     """The server of one participant, not yet started, on its database."""
     database = open_database(database_path(config.data, name), service.tables)
     try:

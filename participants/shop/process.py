@@ -7,7 +7,7 @@ import asyncio
 from functools import partial
 from typing import TYPE_CHECKING
 
-from hosting.serving import Service, add_host_options, host_config, run
+from hosting.serving import HostedService, add_host_options, host_config, run
 from shop.cards.client import Http
 from shop.inventory.service import Inventory
 from shop.inventory.tables import FIRST_STOCK, fill_shelves
@@ -23,15 +23,15 @@ from shop.shipping.tables import TABLES as SHIPPING_TABLES
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-SERVICES: Mapping[str, Service] = {
-    "orders": Service(ORDERS_TABLES, lambda database: Orders(database.sessions)),
-    "inventory": Service(
+SERVICES: Mapping[str, HostedService] = {
+    "orders": HostedService(ORDERS_TABLES, lambda database: Orders(database.sessions)),
+    "inventory": HostedService(
         INVENTORY_TABLES,
         lambda database: Inventory(database.sessions),
         partial(fill_shelves, articles=FIRST_STOCK),
     ),
-    "shipping": Service(SHIPPING_TABLES, lambda database: Shipping(database.sessions)),
-    "notifications": Service(NOTIFICATIONS_TABLES, lambda database: Notifications(database.plain_sessions)),
+    "shipping": HostedService(SHIPPING_TABLES, lambda database: Shipping(database.sessions)),
+    "notifications": HostedService(NOTIFICATIONS_TABLES, lambda database: Notifications(database.plain_sessions)),
 }
 """Services by participant name. Payments is built separately because it needs a provider."""
 

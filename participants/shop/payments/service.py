@@ -13,7 +13,7 @@ import grpc
 from sqlalchemy import MetaData
 
 from amends import Rejected, barrier, current_step
-from hosting.serving import Service
+from hosting.serving import HostedService
 from shop.cards.client import CardClient, CardRefusedError
 from shop.payments.v1.payments_pb2 import (
     AuthorizeRequest,
@@ -101,9 +101,9 @@ class Payments(PaymentsServiceServicer):
             return AuthorizeResponse(authorization_id=authorization_id)
 
 
-def payments_at(cards: CardTransport) -> Service:
+def payments_at(cards: CardTransport) -> HostedService:
     """Create the payments service for a provider. It stores only the barrier's rows."""
-    return Service(MetaData(), lambda database: Payments(database.sessions, CardClient(cards)))
+    return HostedService(MetaData(), lambda database: Payments(database.sessions, CardClient(cards)))
 
 
 @contextmanager

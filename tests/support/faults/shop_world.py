@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
     from amends.testing import End
     from hosting.database import Database
-    from hosting.serving import Service
+    from hosting.serving import HostedService
     from shop.cards.client import CardTransport
     from shop.demo.snapshot import ShopSnapshot
 
@@ -72,7 +72,7 @@ class ShopWorld:
         services = {**SERVICES, PAYMENTS: payments_at(self.cards)}
         return {name: (self.servicer(name, service, self._open(name, service)),) for name, service in services.items()}
 
-    def servicer(self, name: str, service: Service, database: Database) -> object:
+    def servicer(self, name: str, service: HostedService, database: Database) -> object:
         """Create one participant's servicer."""
         return service.servicer(database)
 
@@ -91,7 +91,7 @@ class ShopWorld:
         """Read the databases of the services and the card provider."""
         return read_snapshot(self._data)
 
-    def _open(self, name: str, service: Service) -> Database:
+    def _open(self, name: str, service: HostedService) -> Database:
         database = open_database(database_path(self._data, name), service.tables)
         self._cleanup.push_async_callback(database.close)
         service.prepare(database.engine)

@@ -10,7 +10,7 @@ import grpc
 
 from amends import key_uuid
 from hosting.holds import ReplyHold
-from hosting.serving import HostConfig, Service, hosted
+from hosting.serving import HostConfig, HostedService, hosted
 from shop.process import SERVICES
 from tests.support.ports import CLOSED_ADDRESS
 
@@ -20,7 +20,7 @@ NO_COORDINATOR = CLOSED_ADDRESS
 
 @asynccontextmanager
 async def serving(
-    name: str, data: Path, *, holds: Sequence[ReplyHold] = (), service: Service | None = None
+    name: str, data: Path, *, holds: Sequence[ReplyHold] = (), service: HostedService | None = None
 ) -> AsyncGenerator[grpc.aio.Channel]:
     """A channel to the service of the shop of this name, or to another one; it keeps its database in `data`."""
     place = HostConfig(coordinator=NO_COORDINATOR, port=0, data=data, holds=holds)

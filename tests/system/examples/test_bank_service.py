@@ -21,7 +21,7 @@ from bank.v1.bank_pb2 import (
     ReturnDebitRequest,
 )
 from bank.v1.bank_pb2_grpc import AccountsServiceStub
-from hosting.serving import Service
+from hosting.serving import HostedService
 from shop.demo.snapshot import query
 from tests.support.participant.serving import as_step, serving
 
@@ -40,7 +40,9 @@ Code = grpc.StatusCode
 @asynccontextmanager
 async def bank(data: Path) -> AsyncGenerator[AccountsServiceStub]:
     """A bank with these accounts."""
-    service = Service(TABLES, lambda database: Accounts(database.sessions), partial(open_accounts, accounts=ACCOUNTS))
+    service = HostedService(
+        TABLES, lambda database: Accounts(database.sessions), partial(open_accounts, accounts=ACCOUNTS)
+    )
     async with serving("bank-a", data, service=service) as channel:
         yield AccountsServiceStub(channel)
 

@@ -8,7 +8,7 @@ import grpc
 import pytest
 
 from amends import Rejected
-from hosting.serving import Service
+from hosting.serving import HostedService
 from shop.demo.snapshot import query, read_calls
 from shop.orders.service import Orders
 from shop.orders.tables import TABLES
@@ -37,7 +37,7 @@ class Undecided(Orders):
 
 async def test_rolled_back_work_is_not_an_effect(tmp_path: Path) -> None:
     """S4: the rejection is recorded before it is returned."""
-    undecided = Service(TABLES, lambda database: Undecided(database.sessions))
+    undecided = HostedService(TABLES, lambda database: Undecided(database.sessions))
     async with serving("orders", tmp_path, service=undecided) as channel:
         with pytest.raises(grpc.aio.AioRpcError) as refused:
             await OrdersServiceStub(channel).CreateOrder(WANTED, metadata=as_step("create_order"))
