@@ -53,15 +53,15 @@ _PURE_MODULES = frozenset({"collections", "copy", "datetime", "decimal", "json",
 
 
 @dataclass(frozen=True, slots=True)
-class Effects:
+class FieldUses:
     """What a validator of a whole object does with its fields. A `varying` field gets a new id or the current time."""
 
     read: frozenset[str] = frozenset()
     changed: frozenset[str] = frozenset()
     varying: frozenset[str] = frozenset()
 
-    def __or__(self, other: Effects) -> Effects:
-        return Effects(self.read | other.read, self.changed | other.changed, self.varying | other.varying)
+    def __or__(self, other: FieldUses) -> FieldUses:
+        return FieldUses(self.read | other.read, self.changed | other.changed, self.varying | other.varying)
 
 
 class _Unknown:
@@ -155,7 +155,7 @@ def reads_configuration(factory: object, returns_setting: Callable[[Callable[[],
     return has_holder and (are_settings or not _reads_property(factory, instructions))
 
 
-def effects_of(hook: object, owner: type, fields: Mapping[str, Collection[type]]) -> Effects:
+def field_uses_of(hook: object, owner: type, fields: Mapping[str, Collection[type]]) -> FieldUses:
     """Analyse a method such as `__post_init__`, and the application's code that it calls.
 
     `fields` has the mutable classes in each field's annotation.
@@ -164,7 +164,7 @@ def effects_of(hook: object, owner: type, fields: Mapping[str, Collection[type]]
     field_classes = (kind for kinds in fields.values() for kind in kinds)
     functions = list(_reachable(hook, (owner, *field_classes), set()))
     if not functions:
-        return Effects(everything, everything)
+        return FieldUses(everything, everything)
     read = set[str]()
     changed = set[str]()
     varying = set[str]()
@@ -186,11 +186,11 @@ def effects_of(hook: object, owner: type, fields: Mapping[str, Collection[type]]
                 varying |= stored
     if mutates:  # Any mutable field that was read may be the object that changed.
         changed |= {name for name in read & everything if fields[name]}
-    return Effects(everything & (read | changed), everything & changed, everything & varying)
+    return FieldUses(everything & (read | changed), everything & changed, everything & varying)
 
 
 def may_read(method: object, owner: type, fields: Collection[str], seen: tuple[object, ...] = ()) -> bool:
-    """Return False only if a method surely reads none of these fields. `effects_of` finds only the reads that it sees.
+    """Return False only if a method surely reads none of these fields. `field_uses_of` finds only the reads that it sees.
 
     Any use of `self` other than `self.name` and `return self` counts, because even `f"{self}"` runs other code.
     """

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any, NotRequired, Required, Union, 
 
 from amends._definition.payloads.distributions import is_own_class
 from amends._definition.payloads.value_types import is_instance
-from amends._inference.code_analysis import Effects, effects_of, is_handwritten, may_read
+from amends._inference.code_analysis import FieldUses, field_uses_of, is_handwritten, may_read
 from amends._inference.validator_errors import without_values
 from amends._shared.payloads.rules import BOX, BOX_KEY, DATACLASS, TUPLE, UNION
 from amends.errors import DefinitionError
@@ -170,16 +170,16 @@ class PayloadClass:
         """Record what a validator of the whole object does with each field."""
         names = frozenset(field.name for field in self.fields)
         mutable_by_field = {field.name: mutable_classes(field.hint) for field in self.fields}
-        assumed = Effects(read=names, changed=names) if opaque else Effects()
-        effects = effects_of(hook, self.cls, mutable_by_field) | assumed
+        assumed = FieldUses(read=names, changed=names) if opaque else FieldUses()
+        uses = field_uses_of(hook, self.cls, mutable_by_field) | assumed
         self.has_hooks = True
         self.hooks = (*self.hooks, hook)
         for field in self.fields:
-            if field.name in effects.read:
-                field.add_validator(CHANGES if field.name in effects.changed else CHECKS)
+            if field.name in uses.read:
+                field.add_validator(CHANGES if field.name in uses.changed else CHECKS)
                 field.validates_default = True
                 field.takes_dicts = field.takes_dicts or opaque
-                field.varies = field.varies or field.name in effects.varying
+                field.varies = field.varies or field.name in uses.varying
 
 
 class Dataclass(PayloadClass):
