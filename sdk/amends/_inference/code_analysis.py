@@ -190,7 +190,7 @@ def field_uses_of(hook: object, owner: type, fields: Mapping[str, Collection[typ
 
 
 def may_read(method: object, owner: type, fields: Collection[str], seen: tuple[object, ...] = ()) -> bool:
-    """Return False only if a method surely reads none of these fields. `field_uses_of` finds only the reads that it sees.
+    """Return False only if a method surely reads none of these fields. `field_uses_of` finds only visible reads.
 
     Any use of `self` other than `self.name` and `return self` counts, because even `f"{self}"` runs other code.
     """

@@ -12,11 +12,15 @@ def pytest_collectstart(collector):
 
 @pytest.fixture
 def terminal(tmp_path):
+    """No program of the manual may patch the standard library."""
     with Terminal(tmp_path) as terminal:
+        terminal.inference = NoInference(terminal)
         yield terminal
+    terminal.inference.check()
 
 
 @pytest.fixture
 def no_inference(terminal):
     """Disable `amends._inference` in every Python process that the terminal starts."""
-    return NoInference(terminal)
+    terminal.inference.disable()
+    return terminal.inference

@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.support.docs.no_inference import NoInference
 from tests.support.docs.pages import DOCS
 from tests.support.docs.terminal import Terminal
 
@@ -62,8 +63,10 @@ except WaitTimeoutError:
 @pytest.fixture(scope="module")
 def terminal(tmp_path_factory):
     with Terminal(tmp_path_factory.mktemp("guide")) as terminal:
+        inference = NoInference(terminal)
         terminal.store = terminal.follow(DOCS / "guides" / "client-driven.md")["python store.py &"]
         yield terminal
+    inference.check()
 
 
 def test_resume_effect_and_matrix_examples(terminal):

@@ -18,6 +18,29 @@ for call in (may_use, DatabaseWrites, lambda: object.__new__(DatabaseWrites).com
 threading.Thread.start = concurrent.futures.ThreadPoolExecutor.submit = asyncio.to_thread = print
 """
 
+UNDECLARED_HTTP_STEP = """
+import asyncio, dataclasses, sqlalchemy.orm, amends, amends.http
+
+@dataclasses.dataclass
+class Order:
+    number: int
+
+shop = amends.Service("undeclared.Shop", barrier=False)
+
+@shop.step
+async def book(order: Order) -> None: ...
+
+saga = amends.Saga("order", input=Order)
+saga.pivot("book", book(saga.input))
+
+async def main():
+    async with amends.embedded("sqlite:///sagas.db", services=[shop]) as client:
+        await client.run(saga, Order(1))
+
+asyncio.run(main())
+"""
+HTTP_IMPORT = re.compile(r"amends\.http|from amends import .*\bhttp\b")
+
 
 @pytest.mark.parametrize(("end", "status"), [("", 0), ("os.kill(os.getpid(), signal.SIGKILL)", -signal.SIGKILL)])
 def test_caught_calls_and_patches_are_reported(terminal, no_inference, end, status):
@@ -33,6 +56,22 @@ def test_caught_calls_and_patches_are_reported(terminal, no_inference, end, stat
     }
     with pytest.raises(AssertionError, match="may_use"):
         no_inference.check()
+    no_inference.clear()
+
+
+def test_undeclared_http_step_patches_threads_in_any_terminal(terminal):
+    """The check that ends each test of the manual would notice the form that the manual does not teach."""
+    terminal.write("program.py", UNDECLARED_HTTP_STEP)
+    terminal.run("python program.py")
+    assert "patched threading.Thread.start" in terminal.inference.problems()
+    terminal.inference.clear()
+
+
+def test_only_the_examples_that_are_run_without_inference_send_http():
+    """Threads are wrapped only in a process that imports `amends.http`. See `test_stack_demo` and `test_wallet`."""
+    examples = CHECKOUT / "participants"
+    senders = (path for path in examples.glob("**/*.py") if HTTP_IMPORT.search(path.read_text("utf-8")))
+    assert {path.relative_to(examples).parts[0] for path in senders} == {"django_shop", "wallet"}
 
 
 def test_a_program_that_was_not_checked_fails(no_inference):

@@ -5,13 +5,23 @@ from pathlib import Path
 
 
 class NoInference:
-    """Makes a terminal's Python processes, and their children, load the `sitecustomize` module of this folder."""
+    """Makes a terminal's Python processes, and their children, load the `sitecustomize` module of this folder.
+
+    Patches are always reported. Inference is reported, and fails, only after `disable`.
+    """
 
     def __init__(self, terminal):
+        self._terminal = terminal
         self._report = terminal.folder / "no_inference.txt"
         self._report.touch()
         paths = filter(None, (str(Path(__file__).parent), terminal.environment.get("PYTHONPATH")))
         terminal.environment |= {"PYTHONPATH": os.pathsep.join(paths), "NO_INFERENCE_REPORT": str(self._report)}
+
+    def disable(self):
+        self._terminal.environment["NO_INFERENCE"] = "1"
+
+    def clear(self):
+        self._report.write_text("")
 
     def _lines(self):
         return self._report.read_text("utf-8").splitlines()

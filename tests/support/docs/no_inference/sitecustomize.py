@@ -1,4 +1,4 @@
-"""Disables `amends._inference` in this process, and looks for patches of Python's threads, pools and event loops.
+"""Looks for patches of Python's threads, pools and event loops, and may disable `amends._inference` in this process.
 
 Python imports this module at start-up. It reports to a file, because the SDK may catch the exception and retry.
 """
@@ -98,5 +98,6 @@ def on_exit():
 
 concurrent.futures.ThreadPoolExecutor  # noqa: B018 - the package adds this name on first use
 ORIGINALS = members()
-sys.meta_path.insert(0, InferenceFinder)
+if os.environ.get("NO_INFERENCE"):
+    sys.meta_path.insert(0, InferenceFinder)
 sys.addaudithook(on_audit_event)
