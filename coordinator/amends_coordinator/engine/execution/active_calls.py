@@ -71,7 +71,7 @@ class ActiveCalls:
         admission = self._admission
         instruction = call.instruction
         step, direction = call.key
-        token = context.pauses.enter(now)
+        pause_token = context.pauses.enter(now)
         interrupted = False
         ticket = None
         call.has_begun = True
@@ -103,7 +103,7 @@ class ActiveCalls:
             answer = AttemptResult(outcome=Outcome.UNKNOWN, message="internal coordinator error during the call")
         finally:
             end_time = context.clock.now()
-            interrupted |= context.pauses.exit(token, end_time)
+            interrupted |= context.pauses.exit(pause_token, end_time)
             if call.is_cancelled and call in self._cancelling:
                 self._cancelling.pop(call).set_result(None)
         self.running.pop(call.key, None)
@@ -132,7 +132,8 @@ class ActiveCalls:
 
     def cancel_closed(self, saga: Saga) -> None:
         """Cancel or drop the calls whose attempts another writer has closed."""
-        for key in [key for key in self.running if not _is_in_flight(saga, key)]:
+        closed = [key for key in self.running if not _is_in_flight(saga, key)]
+        for key in closed:
             self.cancel(key)
         self.due = deque(
             instruction

@@ -56,4 +56,6 @@ def batch_answers(
         joined.append(answer)
         earlier.append(merged)
         merged = merged.without_rows().followed_by(decision)
-    return merged.with_rows_of(earlier) if earlier else merged, joined
+    if earlier:
+        merged = merged.with_rows_of(earlier)
+    return merged, joined

@@ -102,7 +102,9 @@ class Backlogs:
             places = taken.get(key, [])
             backlog = self._backlogs.get(key)
             has_more = len(places) >= room.get(key, LEAST_REFILL) or not is_whole
-            if not (has_more or (backlog and backlog.grew_during_claim)):
+            has_grown = backlog is not None and backlog.grew_during_claim
+            if not (has_more or has_grown):
                 self._backlogs.pop(key, None)
             elif places:
-                self._backlogs.setdefault(key, _Backlog(0)).first_place = max(places)
+                backlog = self._backlogs.setdefault(key, _Backlog(first_place=0))
+                backlog.first_place = max(places)

@@ -1,4 +1,4 @@
-"""Runs one saga: decides its events in order, and starts the instructions of each decision once it is durable.
+"""Runs one saga: decides its events in order, and carries out each decision's instructions once it is durable.
 
 Every event enters one queue: the end of a call, the timer, a command, a free slot or a client's request. Every task of
 the saga runs the same loop, `_work`: empty the queue, make the next call, and repeat. Only one task empties the queue
@@ -71,7 +71,9 @@ class Executor:
         self._timer = WakeTimer(context.clock)
         self._tasks = SagaTasks(stored.saga.id, context.telemetry)
         self._submissions = Submissions(context, admission.share)
-        self._is_deciding = self._is_delivering = self._has_exited = False
+        self._is_deciding = False
+        self._is_delivering = False
+        self._has_exited = False
 
     @property
     def stored(self) -> StoredSaga:
@@ -131,7 +133,8 @@ class Executor:
 
     def _take_turn(self) -> None:
         """Record the attempts of the calls whose wait has ended. One event serves them all."""
-        if self._tasks.is_active and not (self._events and isinstance(self._events[-1], Woken)):
+        has_queued_wake = self._events and isinstance(self._events[-1], Woken)
+        if self._tasks.is_active and not has_queued_wake:
             self._enqueue(Woken(self._context.event_context()), "takes its turn")
 
     def _wake(self) -> None:
@@ -200,7 +203,7 @@ class Executor:
         self._apply_instructions(decision.instructions)
 
     def _apply_instructions(self, instructions: tuple[Instruction, ...]) -> None:
-        """Start the instructions of a durable decision. `emit` has reported `Park` and `Finish`."""
+        """Carry out a durable decision's instructions. `ExecutionContext.emit` has reported `Park` and `Finish`."""
         for instruction in instructions:
             if isinstance(instruction, WakeAt):
                 self._timer.time = instruction.time
@@ -229,7 +232,8 @@ class Executor:
         """Let `run` return if nothing keeps the saga in memory. A task that is deciding checks when it ends."""
         if not self._tasks.is_active or self._is_deciding:
             return
-        if self._calls.due or self._calls.running or self._events or self._is_delivering or not self._may_leave():
+        has_work = self._calls.due or self._calls.running or self._events or self._is_delivering
+        if has_work or not self._may_leave():
             self._timer.arm(self._context.clock.now(), self._wake)
         else:
             self._tasks.finish()

@@ -25,14 +25,16 @@ class _Heartbeat(NamedTuple):
     idle_timeout_us: int
 
 
+def _expiry_time(_saga_id: SagaId, heartbeat: _Heartbeat, _now: object) -> int:
+    return heartbeat.active_time + heartbeat.idle_timeout_us
+
+
 class Heartbeats:
     """One node's unwritten heartbeats. Each is forgotten after its saga's idle timeout."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self._latest = TLRUCache[SagaId, _Heartbeat](
-            float("inf"), lambda _, beat, __: beat.active_time + beat.idle_timeout_us, clock.now
-        )
+        self._latest = TLRUCache[SagaId, _Heartbeat](maxsize=float("inf"), ttu=_expiry_time, timer=clock.now)
 
     def record(self, saga: Saga, at: EventContext, *, wait_s: float) -> bool:
         """Count the client as active for the next `wait_s` seconds. Return False if its idle timeout has expired."""
@@ -40,18 +42,25 @@ class Heartbeats:
         known = self._latest.get(saga.id)
         if session is None:
             return False
-        since = session.active_time if at.ledger_uptime is None else max(session.active_time, at.ledger_uptime.since)
-        is_late = known is None and session.node == at.node and at.now >= since + session.idle_timeout_us
+        idle_since = session.active_time
+        if at.ledger_uptime is not None:
+            idle_since = max(idle_since, at.ledger_uptime.since)
+        is_late = known is None and session.node == at.node and at.now >= idle_since + session.idle_timeout_us
         if is_late and not client_awaits_call(saga.pending):
             return False
-        active_time = max(at.now + int(wait_s * 1e6), 0 if known is None else known.active_time)
+        known_active_time = 0 if known is None else known.active_time
+        active_time = max(at.now + int(wait_s * 1e6), known_active_time)
         self._latest[saga.id] = _Heartbeat(Instant(active_time), session.idle_timeout_us)
         return True
 
     def applied(self, stored: StoredSaga) -> StoredSaga:
         """Return a loaded saga with its latest heartbeat."""
         session = stored.saga.client
-        if session is None or (known := self._latest.get(stored.saga.id)) is None:
+        if session is None:
+            return stored
+        known = self._latest.get(stored.saga.id)
+        if known is None:
             return stored
         active_time = max(session.active_time, min(known.active_time, self._clock.now()))
-        return replace(stored, saga=replace(stored.saga, client=replace(session, active_time=active_time)))
+        session = replace(session, active_time=active_time)
+        return replace(stored, saga=replace(stored.saga, client=session))

@@ -73,11 +73,13 @@ class _Record:
             self.wait = None
 
     def measure_rate(self, now: Instant) -> float:
+        """Add a sample, and return the replies per second since the oldest one within `RATE_WINDOW_US`."""
         counts = self.reply_counts
         counts.append((now, self.reply_count))
-        while now - counts[0][0] > RATE_WINDOW_US:
-            counts.popleft()
         first_time, first_count = counts[0]
+        while now - first_time > RATE_WINDOW_US:
+            counts.popleft()
+            first_time, first_count = counts[0]
         return (self.reply_count - first_count) * 1e6 / max(1, now - first_time)
 
 
@@ -145,7 +147,8 @@ class LineProgress:
     def summarize(self, waits: Mapping[LineName, LineWait]) -> None:
         """Replace `own` with the lines of each participant at which calls wait, here or at a peer."""
         now = self._clock.now()
-        if max(self._heard_times.values(), default=now) > now + LIFETIME_US:  # The clock was set back.
+        last_heard_time = max(self._heard_times.values(), default=now)
+        if last_heard_time > now + LIFETIME_US:  # The clock was set back.
             self._heard_times.clear()
             self.records.clear()
         for name in waits:

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from amends_coordinator.core.model.ids import SagaId
+    from amends_coordinator.core.model.saga import Saga
     from amends_coordinator.ports.ledger import ClaimQuota, Ledger, StoredSaga
 
 QUEUE_LIMITS = {SUSPECTED: 32, ISOLATED: 1}
@@ -39,9 +40,8 @@ class Probation:
         before = self._adopted.get(stored.saga.id)
         if before is None or before.version == stored.version:
             return
-        if saga.progress_time != before.saga.progress_time or not any(
-            intent.in_flight and not intent.by_client for intent in saga.intents
-        ):
+        has_progressed = saga.progress_time != before.saga.progress_time
+        if has_progressed or not _has_call_in_flight(saga):
             self.clear(saga.id)
 
     def clear(self, saga_id: SagaId) -> None:
@@ -57,6 +57,11 @@ class Probation:
 
     async def flush(self, ledger: Ledger) -> None:
         """Store the cleared counts."""
-        if ids := self._cleared[:]:
-            await ledger.clear_crashes(ids)
-            del self._cleared[: len(ids)]
+        saga_ids = self._cleared.copy()  # more may be cleared during the write
+        if saga_ids:
+            await ledger.clear_crashes(saga_ids)
+            del self._cleared[: len(saga_ids)]
+
+
+def _has_call_in_flight(saga: Saga) -> bool:
+    return any(intent.in_flight and not intent.by_client for intent in saga.intents)

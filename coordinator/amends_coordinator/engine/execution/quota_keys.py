@@ -48,15 +48,22 @@ class QuotaKey(NamedTuple):
     @property
     def queue(self) -> WaitReason:
         """The queue in the ledger that holds the rest of this line."""
-        notes = f"{self.reach.value}{_LARGE * self.is_large}{_UNTIL_SILENT * self.until_silent}"
+        notes = self.reach.value
+        if self.is_large:
+            notes += _LARGE
+        if self.until_silent:
+            notes += _UNTIL_SILENT
         return WaitReason(WaitKind.LINE, f"{IN_LINE}{self.method} at {self.participant}{notes}")
 
     @staticmethod
     def of_queue(queue: WaitReason) -> QuotaKey:
         """Invert `queue`."""
-        target = queue.name.partition(" at ")[2]
-        reach = next(reach for reach in Reach if reach.value in target)
-        return QuotaKey(target.partition(" ")[0], reach, _LARGE in target, queue.method, _UNTIL_SILENT in target)
+        _, _, target = queue.name.partition(" at ")
+        participant, _, _ = target.partition(" ")
+        reach = next(reach for reach in Reach if reach.value in target)  # `SERVED` comes last and always matches
+        return QuotaKey(
+            participant, reach, is_large=_LARGE in target, method=queue.method, until_silent=_UNTIL_SILENT in target
+        )
 
 
 def line_of(queue: WaitReason) -> LineName:
@@ -74,7 +81,7 @@ def queues_of(line: LineName) -> list[WaitReason]:
 
 
 _SERVED = Reach.SERVED
-_key = lru_cache(maxsize=1_024)(QuotaKey)  # every write needs one
+_cached_key = lru_cache(maxsize=1_024)(QuotaKey)  # every write needs one
 
 
 def call_key(call: Intent, directory: Directory, saga_bytes: int) -> QuotaKey:
@@ -85,7 +92,7 @@ def call_key(call: Intent, directory: Directory, saga_bytes: int) -> QuotaKey:
         reach = Reach.NOT_SERVING
     elif call.last_error and _found_other_code(call):
         reach = Reach.OTHER_CODE
-    return _key(call.participant or service, reach, saga_bytes > LARGE_BYTES)
+    return _cached_key(call.participant or service, reach, saga_bytes > LARGE_BYTES)
 
 
 def _found_other_code(call: Intent) -> bool:
@@ -98,10 +105,15 @@ def pending_keys(
 ) -> tuple[QuotaKey, ...]:
     """Return the keys of a saga's pending calls that are not queued. One call stands for all on its route."""
     intents = saga.intents
-    pending = {key: route for key, route in intents.pending.items() if key not in queued} if queued else intents.pending
+    pending = intents.pending
+    if queued:
+        pending = {intent_key: route for intent_key, route in pending.items() if intent_key not in queued}
+    last_on_route = dict(zip(pending.values(), pending, strict=True))
     keys: tuple[QuotaKey, ...] = ()
-    for intent_key in dict(zip(pending.values(), pending, strict=True)).values():
+    for intent_key in last_on_route.values():
         call = intents.by_key[intent_key]
-        if call.method and (key := call_key(call, directory, saga_bytes)) not in keys:
-            keys += (key,)
+        if call.method:
+            key = call_key(call, directory, saga_bytes)
+            if key not in keys:
+                keys += (key,)
     return keys

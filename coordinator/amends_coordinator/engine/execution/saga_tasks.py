@@ -43,7 +43,9 @@ class SagaTasks:
         self.is_active = False
         # A cancellation from outside, such as the node's stop, wins over a child's failure.
         has_failed = isinstance(error, asyncio.CancelledError) and self._failure is not None
-        failure = self._failure if has_failed and not self._main.uncancel() else None
+        failure = None
+        if has_failed and not self._main.uncancel():
+            failure = self._failure
         if children := tuple(self._children):
             for child in children:
                 child.cancel()
@@ -78,7 +80,8 @@ class SagaTasks:
 
     def _child_done(self, child: asyncio.Task[None]) -> None:
         del self._children[child]
-        if child.cancelled() or (error := child.exception()) is None:
+        error = None if child.cancelled() else child.exception()
+        if error is None:
             return
         if self.is_active and self._main is not None and self._failure is None:
             self._failure = error

@@ -109,7 +109,8 @@ class SagaWriter:
             except SupersededError as superseded:
                 self._replace(superseded.current)  # its writer has reported its own state change
                 continue
-            if decision.records.announced and (waited_us := context.clock.now() - at.now) > SLOW_WRITE_US:
+            waited_us = context.clock.now() - at.now if decision.records.announced else 0
+            if waited_us > SLOW_WRITE_US:
                 decision = postpone_attempts(decision, waited_us)
             self.stored = StoredSaga(saga=decision.saga, version=version, owner=context.node, waits_for=admission.queue)
             for answer in joined:

@@ -47,7 +47,9 @@ class Silence(Struct):
             self.since_s = now_s
             self.unanswered = 0
             if self.throttle:
-                self.throttle = self.throttle + 1 if self.throttle < normal_limit else 0
+                self.throttle += 1
+                if self.throttle > normal_limit:
+                    self.throttle = 0
         elif not (answer.full_limit or answer.others_answered):
             self.unanswered += 1
             if self.unanswered >= THROTTLE_AFTER_ATTEMPTS:

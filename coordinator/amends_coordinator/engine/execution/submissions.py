@@ -57,7 +57,8 @@ class Submissions:
     def __init__(self, context: ExecutionContext, share: Share) -> None:
         self._context = context
         self._share = share
-        self.expects_request = self.evicted = False
+        self.expects_request = False
+        self.evicted = False
 
     def lingers(self, executor: Decider) -> bool:
         """Return whether a saga without work stays in memory for its client."""
@@ -106,9 +107,10 @@ class Submissions:
 
     async def _is_current(self, stored: StoredSaga) -> bool:
         try:
-            return await self._context.ledger.write_counts([stored.saga.id]) == {stored.saga.id: stored.version}
+            versions = await self._context.ledger.write_counts([stored.saga.id])
         except LedgerUnavailableError:
             return False
+        return versions == {stored.saga.id: stored.version}
 
     def _release(self, executor: Decider, evicted: bool, /) -> None:
         self.expects_request = False
