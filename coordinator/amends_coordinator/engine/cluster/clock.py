@@ -34,7 +34,9 @@ class LedgerClock:
             return self._local.now()
         time, time_s, lead_us = self._anchor
         passed_us = (self.elapsed_s() - time_s) * 1e6
-        return Instant(time + round(max(passed_us * SLEW_RATE, passed_us - lead_us) if lead_us else passed_us))
+        if lead_us:  # run slow until the lead is lost
+            passed_us = max(passed_us * SLEW_RATE, passed_us - lead_us)
+        return Instant(time + round(passed_us))
 
     def synchronize(self, reading: Instant, began_s: float) -> None:
         """Apply a reading that the database took at some point since the monotonic time `began_s`.
@@ -44,7 +46,8 @@ class LedgerClock:
         """
         now = reading if self._anchor is None else max(reading, self.now())
         now_s = self.elapsed_s()
-        lead_us = max(0, now - reading - round((now_s - began_s) * 1e6))
+        round_trip_us = round((now_s - began_s) * 1e6)
+        lead_us = max(0, now - reading - round_trip_us)
         if lead_us > MAX_SLEW_US:
             raise NodeFencedError(f"the database's clock went back by {lead_us / 1e6:.0f} s, so this node restarts")
         self._anchor = (now, now_s, lead_us)

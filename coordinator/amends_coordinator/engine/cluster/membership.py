@@ -43,7 +43,8 @@ class Membership:
         self._context = context
         self._on_orphans = on_orphans
         self._next_heartbeat_s = float("-inf")
-        self._observed_s = self._round_s = 0.0
+        self._observed_s = 0.0
+        self._round_s = 0.0
         self._silence_s: dict[tuple[NodeId, Instant | None], float] = {}
         self.is_oldest = True
         """Whether no older node is alive. The oldest reports the metrics that describe the whole ledger."""
@@ -99,18 +100,20 @@ class Membership:
         return view
 
     async def _observe(self) -> None:
+        """Fence each peer whose heartbeat this node has watched stay unchanged for that peer's whole lease."""
         context = self._context
-        others = [member for member in (await self._read()).members if member.node_id != context.node]
+        view = await self._read()
+        peers = [member for member in view.members if member.node_id != context.node]
         previous_s = self._observed_s
         self._observed_s = context.clock.elapsed_s()
-        normal_s = max(context.settings.heartbeat_interval_s, 2 * self._round_s)
+        normal_round_s = max(context.settings.heartbeat_interval_s, 2 * self._round_s)
         self._round_s = self._observed_s - previous_s
-        known_s = self._silence_s
+        earlier_silence_s = self._silence_s
         self._silence_s = {}
-        for member in others:
+        for member in peers:
             beat = member.node_id, member.heartbeat_time
-            watched_s = min(self._round_s, normal_s, MAX_ROUND_LEASES * member.lease_s)
-            self._silence_s[beat] = known_s[beat] + watched_s if beat in known_s else 0.0
+            watched_s = min(self._round_s, normal_round_s, MAX_ROUND_LEASES * member.lease_s)
+            self._silence_s[beat] = earlier_silence_s[beat] + watched_s if beat in earlier_silence_s else 0.0
             if self._silence_s[beat] >= member.lease_s:
                 with suppress(LedgerUnavailableError):  # the suspect's row may be locked; the next round tries again
                     if await context.ledger.fence(member):

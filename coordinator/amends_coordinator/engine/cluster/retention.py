@@ -106,7 +106,8 @@ class Retention:
         """Retention is irreversible, so a forward clock step is followed gradually, at twice the speed of real time."""
         clock = self._context.clock
         now_s = clock.elapsed_s()
-        self._now = min(clock.now(), self._now + round(2e6 * (now_s - self._now_s)))
+        largest_step_us = round(2e6 * (now_s - self._now_s))
+        self._now = min(clock.now(), self._now + largest_step_us)
         self._now_s = now_s
         return Instant(self._now - age_us)
 

@@ -95,8 +95,9 @@ class Sweeper:
         if not self.backlogged:
             return
         pool = self._context.memory.small
-        most = self._context.settings.max_running_sagas
-        if min(self.free_slots() / most, pool.room_bytes / pool.limit_bytes) >= EARLY_SWEEP_FRACTION:
+        free_slot_fraction = self.free_slots() / self._context.settings.max_running_sagas
+        free_byte_fraction = pool.room_bytes / pool.limit_bytes
+        if min(free_slot_fraction, free_byte_fraction) >= EARLY_SWEEP_FRACTION:
             self._wake.set()
 
     def sweep_now(self) -> None:
@@ -152,8 +153,10 @@ class Sweeper:
     async def _hand_over(self) -> None:
         ledger = self._context.ledger
         now = self._context.clock.now()
-        if ledger.shared and await ledger.release_due(now, limit=CLAIM_BATCH_SIZE) == CLAIM_BATCH_SIZE:
-            self.sweep_soon()
+        if ledger.shared:
+            released_count = await ledger.release_due(now, limit=CLAIM_BATCH_SIZE)
+            if released_count == CLAIM_BATCH_SIZE:
+                self.sweep_soon()
 
     async def _recover(self) -> None:
         """Release the sagas of fenced nodes. Rescheduling is rarely needed, so it waits until they are claimed."""
@@ -170,7 +173,8 @@ class Sweeper:
     async def _notice_commands(self) -> None:
         """Wake the executors whose sagas were changed through another node."""
         if self._context.ledger.shared and len(self._supervisor):
-            for saga_id, version in (await self._context.ledger.due_versions(self._context.clock.now())).items():
+            versions = await self._context.ledger.due_versions(self._context.clock.now())
+            for saga_id, version in versions.items():
                 self._supervisor.request_reload_if_behind(saga_id, version)
 
     async def _sweep(self) -> None:
@@ -183,7 +187,8 @@ class Sweeper:
                 self.backlogged = True
                 return
             queued_count = self._queued_count
-            if not (await self._claim(limit)).has_more:
+            has_more = (await self._claim(limit)).has_more  # the next claim must not keep these sagas in memory
+            if not has_more:
                 # A saga queued during the claim may have been missed.
                 self.backlogged = queued_count != self._queued_count
                 return
@@ -195,11 +200,10 @@ class Sweeper:
         """Adopt up to `limit` due sagas within the quotas and the memory budget."""
         context = self._context
         memory = self._context.memory
-        queued_count = self._queued_large_count
+        queued_large_count = self._queued_large_count
         quotas = context.quotas
         holds = context.holds
-        # A hold is no outage, and a call that had no target gets one once a single participant serves its service.
-        quotas.forget_silence(lambda name: bool(holds.covering("", name)) or len(context.directory.serving(name)) == 1)
+        quotas.forget_silence(self._has_silence_ended)
         heads = quotas.begin_claim()
         room = {key: 0 if self._is_paused(key, heads) else free for key, free in heads.items()}
         left = {key.queue: free for key, free in room.items()}
@@ -211,7 +215,7 @@ class Sweeper:
             held=self._supervisor.held,
             room=memory.restrict(quota),
         )
-        may_be_missed = queued_count != self._queued_large_count or (claimed.has_more and memory.large_backlogged)
+        may_be_missed = queued_large_count != self._queued_large_count or (claimed.has_more and memory.large_backlogged)
         memory.large_backlogged = claimed.skipped_large or may_be_missed
         memory.oversized_backlogged = claimed.skipped_oversized
         taken = defaultdict[QuotaKey, list[int]](list)
@@ -245,6 +249,11 @@ class Sweeper:
             self.on_slots_freed()
         return claimed
 
+    def _has_silence_ended(self, name: str) -> bool:
+        """A hold is no outage, and a call that had no target gets one once a single participant serves its service."""
+        is_held = bool(self._context.holds.covering("", name))
+        return is_held or len(self._context.directory.serving(name)) == 1
+
     def _is_paused(self, head: QuotaKey, heads: Container[QuotaKey]) -> bool:
         """Whether a line's sagas stay in the ledger, because its participant is on hold or has left.
 
@@ -260,7 +269,7 @@ class Sweeper:
 
     async def _adopt(self, stored: StoredSaga) -> None:
         if self._supervisor.is_inserting(stored.saga.id):
-            return  # The claim has overtaken the insert's reply, and the inserting task is about to drive the saga.
+            return  # The claim has overtaken the insert's reply, and the inserting task is about to run the saga.
         try:
             await self._supervisor.adopt(stored)
         except UnreadableSagaError as error:

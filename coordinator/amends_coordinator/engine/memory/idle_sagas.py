@@ -49,12 +49,15 @@ class IdleSagas:
         A saga that is already kept gets no more time. A saga that alone exceeds its pool stays until another one
         needs that pool, because each of its steps would otherwise read all earlier ones.
         """
-        if share in self._entries or not self._limit:
-            return bool(self._limit)
+        if not self._limit:
+            return False
+        if share in self._entries:
+            return True
         while len(self._entries) >= self._limit:
             self._release_oldest(evicted=True)
         loop = asyncio.get_running_loop()
-        self._entries[share] = _Entry(end_s := loop.time() + self._idle_s, release)
+        end_s = loop.time() + self._idle_s
+        self._entries[share] = _Entry(end_s, release)
         self._memory.set_idle(share, is_idle=True)
         if self._timer is None:
             self._timer = loop.call_at(end_s, self._expire, end_s)
@@ -67,9 +70,9 @@ class IdleSagas:
 
     def _shrink(self, pool: Pool) -> None:
         while pool.must_drop_idle:
-            share = next(entry for entry in self._entries if entry.pool is pool and not entry.is_leaving)
-            self._memory.evict(share)
-            self._release(share, evicted=True)
+            oldest = next(share for share in self._entries if share.pool is pool and not share.is_leaving)
+            self._memory.evict(oldest)
+            self._release(oldest, evicted=True)
 
     def _release_oldest(self, *, evicted: bool) -> None:
         self._release(next(iter(self._entries)), evicted=evicted)

@@ -108,10 +108,11 @@ class MemoryBudget:
     def add(self, size_bytes: int, *, is_admitted: bool = True) -> Share:
         """Count a saga until `remove`. A saga that was not admitted is evicted if its pool has no room."""
         pool = self._pool_of(size_bytes)
-        share = Share(pool, size_bytes, size_bytes)
+        share = Share(pool, size_bytes, admitted_bytes=size_bytes)
         if not is_admitted:
             share.is_leaving = pool.is_full if pool is self.small else self._must_queue(pool)
-            self.large_backlogged |= pool is self.large and pool.room_bytes <= 0
+            if pool is self.large and pool.room_bytes <= 0:
+                self.large_backlogged = True
         self._count(share, size_bytes)
         if pool.idle_bytes and pool.must_drop_idle:
             self.on_excess(pool)
@@ -129,7 +130,8 @@ class MemoryBudget:
         share.size_bytes = size_bytes
         if pool.is_full and not share.is_leaving:
             share.is_leaving = size_bytes > share.admitted_bytes * GROWTH_BEFORE_LEAVING
-            self.large_backlogged |= share.is_leaving and pool is self.large
+            if share.is_leaving and pool is self.large:
+                self.large_backlogged = True
         self._count(share, size_bytes)
         if pool.idle_bytes and pool.must_drop_idle:
             self.on_excess(pool)
@@ -177,8 +179,13 @@ class MemoryBudget:
 
     def should_evict(self, share: Share) -> bool:
         """Whether others need a saga's memory, so that it must not stay through a short wait."""
-        is_backlogged = self.large_backlogged if share.pool is self.large else self.oversized_backlogged
-        return share.is_leaving or (share.pool.room_bytes <= 0 and (share.pool is self.small or is_backlogged))
+        if share.is_leaving:
+            return True
+        if share.pool.room_bytes > 0:
+            return False
+        if share.pool is self.small:
+            return True
+        return self.large_backlogged if share.pool is self.large else self.oversized_backlogged
 
     def _pool_of(self, size_bytes: int) -> Pool:
         if size_bytes <= LARGE_BYTES:

@@ -38,7 +38,9 @@ class ResponseLimiter:
     def limits(self, method: str, step: str) -> bool:
         """Whether a call must `acquire` a reservation."""
         expected_bytes = self._expected_bytes.get(method)
-        return "." in step if expected_bytes is None else expected_bytes > 0
+        if expected_bytes is None:
+            return "." in step  # an item of a fan-out
+        return expected_bytes > 0
 
     def record(self, method: str, size_bytes: int) -> None:
         """Learn from a large response, or from any response to a limited call."""

@@ -60,7 +60,7 @@ class SizeLimits:
             size = definition.size_of(intent.step, intent.direction)
             if size is not None and size.request_bytes(saga, intent.step, measure=False) > UNMEASURED_BYTES:
                 least_bytes = size.request_bytes(saga, intent.step, measure=True)
-                self.check_request(intent, definition, least_bytes, "at least ")
+                self.check_request(intent, definition, least_bytes, bound="at least ")
                 is_large = least_bytes > LARGE_MESSAGE_BYTES
         request = definition.bind(saga, intent.step, intent.direction, is_large=is_large)
         if len(request) > self.payload_bytes:
@@ -103,9 +103,9 @@ class SizeLimits:
         if saga.client is not None and saga.point_of_no_return_passed and built_bytes <= self.payload_bytes:
             return
         if saga.client is not None or declared_name(action.step) in definition.plan.forward_only:
-            problem = self._problem(0, stored_bytes)
+            problem = self._problem(own_bytes=0, total_bytes=stored_bytes)
         else:
-            problem = self._problem(stored_bytes, 0)
+            problem = self._problem(own_bytes=stored_bytes, total_bytes=0)
             if not problem and self._is_forecast_due(before, saga, action, stored_bytes):
                 problem = self._forecast_problem(saga, definition, saga.payload_bytes, current=action.step)
         if problem:
@@ -132,7 +132,10 @@ class SizeLimits:
     def _is_forecast_due(self, before: Saga, saga: Saga, action: Intent, stored_bytes: int) -> bool:
         """Whether a step starts or the saga has grown enough. A forecast visits every item, so most items skip it."""
         group, _, index = action.step.partition(".")
-        previous = saga.intent(item_name(StepName(group), int(index) - 1), ACTION) if index else None
+        previous = None
+        if index:
+            previous_item = item_name(StepName(group), int(index) - 1)
+            previous = saga.intent(previous_item, ACTION)
         interval_bytes = self.saga_bytes // FORECAST_COUNT
         is_first = previous is None or not previous.attempt
         return is_first or stored_bytes // interval_bytes != before.payload_bytes // interval_bytes
@@ -142,11 +145,14 @@ class SizeLimits:
     ) -> str:
         if definition.largest_growth(stored_bytes) <= self.saga_bytes:
             return ""
-        if not self._problem(*_forecast(saga, definition, stored_bytes, current, measure=False)):
+        estimated = _forecast(saga, definition, stored_bytes, current, measure=False)
+        if not self._problem(estimated.own_bytes, estimated.total_bytes):
             return ""
-        return self._problem(*_forecast(saga, definition, stored_bytes, current, measure=True))
+        measured = _forecast(saga, definition, stored_bytes, current, measure=True)
+        return self._problem(measured.own_bytes, measured.total_bytes)
 
     def _problem(self, own_bytes: int, total_bytes: int) -> str:
+        """Describe the limit that is exceeded, or return "". Only `total_bytes` counts the calls that must succeed."""
         if own_bytes > self.saga_bytes:
             excess = f"at least {own_bytes} bytes, and the limit is {self.saga_bytes}"
         elif total_bytes > 2 * self.saga_bytes:
@@ -178,37 +184,45 @@ def _forecast(
     forward_only_bytes = 0
     compensation_bytes = 0
     for step in plan.steps:
-        calls = _calls(saga, step, is_current=current is not None and declared_name(current) == step.name)
-        if calls and (size := definition.size_of(step.name, ACTION)) is not None:
+        is_current = current is not None and declared_name(current) == step.name
+        calls = _calls(saga, step, is_current=is_current)
+        if not calls:
+            continue
+        if (size := definition.size_of(step.name, ACTION)) is not None:
             unbuilt = [name for name in calls if _is_unbuilt(saga.intent(name, ACTION))]
             added_bytes = len(unbuilt) * size.shared_bytes(saga, measure=measure) if unbuilt else 0
             if step.name in plan.forward_only:
                 forward_only_bytes += added_bytes
             else:
                 action_bytes += added_bytes
-        if calls and (size := definition.size_of(step.name, Direction.COMPENSATION)) is not None:
+        if (size := definition.size_of(step.name, Direction.COMPENSATION)) is not None:
             compensation_bytes += len(calls) * size.shared_bytes(saga, measure=measure)
             compensation_bytes += size.own_bytes(saga, calls, measure=measure)
     output_bytes = definition.output_size.shared_bytes(saga, measure=measure)
     forward_bytes = stored_bytes + action_bytes
-    return _Forecast(
-        forward_bytes + output_bytes, forward_bytes + max(compensation_bytes, forward_only_bytes + output_bytes)
-    )
+    must_succeed_bytes = max(compensation_bytes, forward_only_bytes + output_bytes)
+    return _Forecast(own_bytes=forward_bytes + output_bytes, total_bytes=forward_bytes + must_succeed_bytes)
 
 
 def _calls(saga: Saga, step: StepPlan, *, is_current: bool) -> Sequence[StepName]:
     """Return the step or its items, unless the saga may do without them."""
-    own = saga.intent(step.name, ACTION)
-    has_started = own is not None and own.state is not IntentState.QUEUED
-    if (step.best_effort and not is_current) or (own.bypassed if own and has_started else step.when is not None):
+    if step.best_effort and not is_current:
+        return ()
+    action = saga.intent(step.name, ACTION)
+    has_started = action is not None and action.state is not IntentState.QUEUED
+    started = action if has_started else None
+    may_be_skipped = started.bypassed if started else step.when is not None
+    if may_be_skipped:
         return ()
     if not isinstance(step.form, ForEachPlan):
         return (step.name,)
     try:
-        count = own.item_count if own and has_started else step.form.count(saga.payloads)
+        count = started.item_count if started else step.form.count(saga.payloads)
     except UnreadableResponseError:
         return ()
-    return [item_name(step.name, index) for index in range(count if count <= MAX_ITEMS else 0)]
+    if count > MAX_ITEMS:
+        return ()
+    return [item_name(step.name, index) for index in range(count)]
 
 
 def _is_unbuilt(action: Intent | None) -> bool:

@@ -68,10 +68,10 @@ class Announced:
 
 def callable_services(files: FileDescriptorSet) -> tuple[str, ...]:
     """Return the services that sagas may call. Raises `UnclearServicesError` if there are none or too many."""
-    found = tuple(sorted(name for name in services_of(files) if not is_infrastructure_service(name)))
-    if not 0 < len(found) <= MAX_SERVICES:
-        raise UnclearServicesError(len(found))
-    return found
+    services = tuple(sorted(name for name in services_of(files) if not is_infrastructure_service(name)))
+    if not 0 < len(services) <= MAX_SERVICES:
+        raise UnclearServicesError(len(services))
+    return services
 
 
 def barrier_methods(files: FileDescriptorSet) -> frozenset[str]:

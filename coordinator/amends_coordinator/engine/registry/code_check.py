@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from contextlib import suppress
 from itertools import chain
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from amends._shared.threads import to_thread
 from amends.v1.registry_service_pb2 import Incompatibility
@@ -36,6 +36,14 @@ if TYPE_CHECKING:
     from amends_coordinator.ports.ledger import Ledger
 
 
+class _Place(NamedTuple):
+    """What a finding is about. An empty `step` stands for the saga's output."""
+
+    definition_name: str
+    step: str
+    field: str
+
+
 class CodeCheck:
     """One comparison of code with the ledger.
 
@@ -64,85 +72,94 @@ class CodeCheck:
     ) -> None:
         history = registry.history
         remote = registry.stored_services()
-        had = dict(remote)
-        for row in history.deployments():
-            had[row.participant] = had.get(row.participant, frozenset()) | history.codes[row.code_version].services
-        owners = {participant for participant in had if not remote or had[participant] & code.services}
+        ever_served = dict(remote)  # by participant
+        for deployment in history.deployments():
+            services = history.codes[deployment.code_version].services
+            ever_served[deployment.participant] = ever_served.get(deployment.participant, frozenset()) | services
+        owners = {participant for participant, served in ever_served.items() if not remote or served & code.services}
         names = {name} if name else owners
-        self.owners = sorted(owners) if name and name not in had else []
-        self.candidates = [] if names else sorted(had)
+        self.owners = sorted(owners) if name and name not in ever_served else []
+        self.candidates = [] if names else sorted(ever_served)
         self._code = code
         self._names = names
         self._may_see = may_see
         self._declared = declared
         self._is_embedded = names.isdisjoint(remote)
-        self._former = {service for participant in names for service in had.get(participant, ())}
+        self._former_services = {service for participant in names for service in ever_served.get(participant, ())}
         others = remote.keys() - names
-        self._foreign = {service for participant in others for service in remote[participant]}
+        self._foreign_services = {service for participant in others for service in remote[participant]}
         self._deployments = [deployment for deployment in history.deployments() if deployment.participant not in others]
-        self._earlier = [history.codes[deployment.code_version] for deployment in self._deployments]
+        self._deployed_codes = [history.codes[deployment.code_version] for deployment in self._deployments]
         self._definitions: dict[tuple[str, str], tuple[SagaDefinition, CompiledDefinition]] = {}
         self._problems: dict[tuple[object, ...], list[Problem]] = {}
 
     async def run(self, ledger: Ledger, catalog: Catalog) -> list[Incompatibility]:
         """Return the findings, sorted by definition, step and field. Raises `DescriptorError` for a declared output."""
         counts = await ledger.count_progress([deployment.created_time for deployment in self._deployments])
-        for name, version in {key for sagas in counts for key in _definitions_of(sagas)}:
+        definitions_in_use = {key for sagas in counts for key in _definitions_of(sagas)}
+        for name, version in definitions_in_use:
             with suppress(UnreadableDefinitionError, DescriptorError):  # no code can run these sagas
-                if (stored := await ledger.get_definition(name, DefinitionVersion(version))) is not None:
+                stored = await ledger.get_definition(name, DefinitionVersion(version))
+                if stored is not None:
                     for member in await to_thread(catalog.family, stored):
                         compiled = await to_thread(catalog.compiled, member)
                         self._definitions[member.name, member.version] = parse_definition(member), compiled
         return await to_thread(self._findings, counts)
 
     def _findings(self, counts: Mapping[SagaProgress, int]) -> list[Incompatibility]:
-        totals: Counter[tuple[str, str, str]] = Counter()
-        texts: dict[tuple[str, str, str], str] = {}
+        totals: Counter[_Place] = Counter()
+        texts: dict[_Place, str] = {}
         for sagas, count in counts.items():
-            found: dict[tuple[str, str, str], str] = {}
+            first_texts: dict[_Place, str] = {}  # a saga counts once in each place
             for key in sorted(_definitions_of(sagas) & self._definitions.keys()):
                 for step, problem in chain(self._problems_of(sagas, key), self._client_problems(sagas, key)):
-                    found.setdefault((sagas.name, step, problem.field), problem.text)
-            totals.update(dict.fromkeys(found, count))
-            texts.update({place: min(text, texts.get(place, text)) for place, text in found.items()})
-        return [_finding(*place, totals[place], texts[place]) for place in sorted(totals)]
+                    first_texts.setdefault(_Place(sagas.name, step, problem.field), problem.text)
+            for place, text in first_texts.items():
+                totals[place] += count
+                texts[place] = min(text, texts.get(place, text))
+        return [_finding(place, totals[place], texts[place]) for place in sorted(totals)]
 
     def _problems_of(
         self, sagas: SagaProgress, key: tuple[str, str], *, builds_input: bool = False
     ) -> Iterator[tuple[str, Problem]]:
+        """Yield the problems of the calls that these sagas may still make, each with its step or template method."""
+        name, version = key
         definition, compiled = self._definitions[key]
-        template = key[1] if key[0] == TEMPLATE_NAME else ""
+        template = version if name == TEMPLATE_NAME else ""
         if (handler := compiled.plan.on_dead_letter) is not None:
             yield from self._problems_of(_unstarted(handler, sagas), (handler.name, handler.version))
         calls = list(remaining_calls(sagas, definition, template, compiled.payload_builders))
         if builds_input and (builder := compiled.payload_builders.get("")):
             calls.append(RemainingCall(Step(name="(input)"), Direction.LOOKUP, Call(method=builder), frozenset()))
-        for call in calls:
-            if call.call.HasField("saga"):
-                yield from self._child_problems(sagas, call)
+        for remaining in calls:
+            if remaining.call.HasField("saga"):
+                yield from self._child_problems(sagas, remaining)
                 continue
-            if not self._answers_for(call.call.method, call.step.participant):
+            method = remaining.call.method
+            if not self._answers_for(method, remaining.step.participant):
                 continue
-            place = key, call.step.name, call.direction, sagas.period
-            if place not in self._problems:
+            cache_key = key, remaining.step.name, remaining.direction, sagas.period
+            if cache_key not in self._problems:
                 # The code that served the method when the sagas started comes first.
-                ran = [code for code in self._earlier[: sagas.period] if call.call.method in code.signatures]
-                earlier = [ran[-1], *self._earlier] if ran else []
-                self._problems[place] = list(call_problems(compiled, call, self._code, earlier))
-            for problem in self._problems[place]:
+                ran = [code for code in self._deployed_codes[: sagas.period] if method in code.signatures]
+                earlier = [ran[-1], *self._deployed_codes] if ran else []
+                self._problems[cache_key] = list(call_problems(compiled, remaining, self._code, earlier))
+            for problem in self._problems[cache_key]:
                 # This code can read a response that it has yet to return.
-                source = compiled.plan.by_name[StepName(problem.source)] if problem.source in call.unanswered else None
+                is_unanswered = problem.source in remaining.unanswered
+                source = compiled.plan.by_name[StepName(problem.source)] if is_unanswered else None
                 if source is None or source.declared.action.method not in self._code.methods:
-                    yield call.call.method if template else call.step.name, problem
+                    step = method if template else remaining.step.name
+                    yield step, problem
 
-    def _child_problems(self, parents: SagaProgress, call: RemainingCall) -> Iterator[tuple[str, Problem]]:
+    def _child_problems(self, parents: SagaProgress, remaining: RemainingCall) -> Iterator[tuple[str, Problem]]:
         """Compare the code with a child that has not started. Only its parent reads its output."""
-        child = _unstarted(call.call.saga, parents)
-        key = (call.call.saga.name, call.call.saga.version)
-        problems = self._problems_of(child, key, builds_input=not call.call.request.forwards_message)
+        child = _unstarted(remaining.call.saga, parents)
+        key = (remaining.call.saga.name, remaining.call.saga.version)
+        problems = self._problems_of(child, key, builds_input=not remaining.call.request.forwards_message)
         for step, problem in chain(problems, self._client_problems(child, key)):
             if step:
-                yield f"{call.step.name}/{step}", problem
+                yield f"{remaining.step.name}/{step}", problem
 
     def _client_problems(self, sagas: SagaProgress, key: tuple[str, str]) -> Iterator[tuple[str, Problem]]:
         if sagas.state is not SagaState.RUNNING:  # A saga that rolls back needs nothing more from its client.
@@ -155,26 +172,32 @@ class CodeCheck:
             return
         for step in (*definition.steps, *definition.on_compensated):
             method = step.action.method
-            if (own := self._code.signatures.get(method)) is None or not self._answers_for(method, step.participant):
+            signature = self._code.signatures.get(method)
+            if signature is None or not self._answers_for(method, step.participant):
                 continue
-            for progress in sorted(
-                candidate for candidate in sagas.steps if (candidate.template, candidate.step) == (version, step.name)
-            ):
+            uses = [progress for progress in sagas.steps if progress.template == version and progress.step == step.name]
+            for progress in sorted(uses):
                 if (key, progress) not in self._problems:
-                    self._problems[key, progress] = list(resume_problems(progress, compiled.schema.method(method), own))
+                    problems = resume_problems(progress, compiled.schema.method(method), signature)
+                    self._problems[key, progress] = list(problems)
                 yield from ((method, problem) for problem in self._problems[key, progress])
 
     def _answers_for(self, method: str, participant: str) -> bool:
         service = method.partition("/")[0]
-        is_other = bool(participant and self._names) and participant not in self._names
-        if method == EFFECT_METHOD or is_other or not self._may_see(service):
+        names_other_participant = bool(participant and self._names) and participant not in self._names
+        if method == EFFECT_METHOD or names_other_participant or not self._may_see(service):
             return False
-        is_left = service not in self._foreign and (self._is_embedded or service in self._former)
-        return is_left or service in self._code.services
+        if service in self._code.services:
+            return True
+        if service in self._foreign_services:
+            return False
+        return self._is_embedded or service in self._former_services
 
 
 def _definitions_of(sagas: SagaProgress) -> set[tuple[str, str]]:
-    return {(TEMPLATE_NAME, step.template) for step in sagas.steps if step.template} | {(sagas.name, sagas.version)}
+    """Return the name and version of these sagas' definition, and of the templates of their client's steps."""
+    templates = {(TEMPLATE_NAME, step.template) for step in sagas.steps if step.template}
+    return templates | {(sagas.name, sagas.version)}
 
 
 def _unstarted(definition: StoredDefinition | SagaDefinition, starters: SagaProgress) -> SagaProgress:
@@ -182,7 +205,9 @@ def _unstarted(definition: StoredDefinition | SagaDefinition, starters: SagaProg
     return SagaProgress(definition.name, version, SagaState.RUNNING, False, starters.period, frozenset())
 
 
-def _finding(name: str, step: str, field: str, count: int, text: str) -> Incompatibility:
-    place = f"step {step}" if step else "output"
-    description = f"definition {name}, {place}, {count} unfinished saga{'s' * (count != 1)}: this code {text}"
+def _finding(place: _Place, count: int, text: str) -> Incompatibility:
+    name, step, field = place
+    part = f"step {step}" if step else "output"
+    noun = "saga" if count == 1 else "sagas"
+    description = f"definition {name}, {part}, {count} unfinished {noun}: this code {text}"
     return Incompatibility(definition_name=name, step=step, field=field, saga_count=count, description=description)

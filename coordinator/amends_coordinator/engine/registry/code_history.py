@@ -40,7 +40,8 @@ class CodeHistory:
     def deployments(self, participant: str = "") -> list[Deployment]:
         """Return the readable deployments of one participant or of all, oldest first."""
         rows = (row for row in self._rows.values() if participant in ("", row.participant))
-        return sorted((row for row in rows if row.code_version in self.codes), key=lambda each: each.created_time)
+        readable = (row for row in rows if row.code_version in self.codes)
+        return sorted(readable, key=lambda row: row.created_time)
 
     async def load(self, unless_after_s: float = math.inf) -> None:
         """Read the ledger, unless a read began after that elapsed time."""
@@ -61,8 +62,10 @@ class CodeHistory:
         """
         version = code_digest(content)
         earlier = self.deployments(participant)
-        if all(deployment.code_version != version for deployment in (earlier[-1:] if is_start else earlier)):
-            time = max([since or self._clock.now(), *(Instant(deployment.created_time + 1) for deployment in earlier)])
+        compared = earlier[-1:] if is_start else earlier
+        if all(deployment.code_version != version for deployment in compared):
+            after_earlier = [Instant(deployment.created_time + 1) for deployment in earlier]
+            time = max([since or self._clock.now(), *after_earlier])
             await self._store.put_deployment(Deployment(participant, time, version, content))
             await self.load()
 

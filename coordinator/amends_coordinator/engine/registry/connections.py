@@ -8,17 +8,17 @@ from amends_coordinator.ports.connections import StaticConnection, TlsOptions
 
 def connection_of(message: pb.StaticConnection) -> StaticConnection:
     """Convert a protobuf message to a connection."""
-    tls = message.tls if message.HasField("tls") else None
+    tls = None
+    if message.HasField("tls"):
+        tls = TlsOptions(
+            ca_file=message.tls.ca_file,
+            client_certificate_file=message.tls.client_certificate_file,
+            client_key_file=message.tls.client_key_file,
+            server_name=message.tls.server_name,
+        )
     return StaticConnection(
         target=message.target,
-        tls=None
-        if tls is None
-        else TlsOptions(
-            ca_file=tls.ca_file,
-            client_certificate_file=tls.client_certificate_file,
-            client_key_file=tls.client_key_file,
-            server_name=tls.server_name,
-        ),
+        tls=tls,
         headers=tuple(sorted(message.headers.items())),
         token_file=message.token_file,
         capacity=message.capacity,

@@ -71,52 +71,59 @@ class EmbeddedRegistry(Registry):
         )
         stored = own.descriptors.SerializeToString(deterministic=True)
         row = ParticipantRow(name=self._name, services=services, descriptors=stored, created_time=now, updated_time=now)
-        self._own = Announced(participant=row, instances=(instance,))
+        self._application = Announced(participant=row, instances=(instance,))
 
     async def open(self) -> None:
         await super().open()
         if self._services:
-            for since, content in () if self.history.deployments() else await self._code_in_definitions():
-                await self.history.record(self._name, content, is_start=False, since=since)
+            if not self.history.deployments():
+                for since, content in await self._code_in_definitions():
+                    await self.history.record(self._name, content, is_start=False, since=since)
             await self.history.record(self._name, self._code, is_start=True)
 
     async def _code_in_definitions(self) -> list[tuple[Instant, bytes]]:
         """Return each service as its newest definition has it. An older release stored it nowhere else."""
-        found: list[tuple[Instant, bytes]] = []
+        dated_codes: list[tuple[Instant, bytes]] = []
         wanted = self._services
         try:
-            for stored in (await self._ledger.list_definitions(limit=SEARCHED_DEFINITIONS, before=None)).definitions:
+            page = await self._ledger.list_definitions(limit=SEARCHED_DEFINITIONS, before=None)
+            for stored in page.definitions:
                 files = parse_definition(stored).descriptors
                 if services := wanted & services_of(files):
-                    found.append((stored.created_time, describe_code(services, files, None)))
+                    dated_codes.append((stored.created_time, describe_code(services, files, None)))
                     wanted -= services
         except LedgerUnavailableError:
             raise
         except Exception as error:  # noqa: BLE001 - a corrupt row must not stop the start
             self._telemetry.participant_unreadable(self._name, error)
-        return sorted(found)
+        return sorted(dated_codes)
 
     def participants(self) -> Sequence[Announced]:
-        others = (participant for participant in super().participants() if participant.participant.name != self._name)
-        return sorted((self._own, *others), key=lambda each: each.participant.name)
+        others = (announced for announced in super().participants() if announced.participant.name != self._name)
+        return sorted((self._application, *others), key=lambda announced: announced.participant.name)
 
     def schemas(self) -> dict[str, FileDescriptorSet]:
-        own = {self._name: self._descriptors}
-        return own | super().schemas() | own
+        schemas = {self._name: self._descriptors} | super().schemas()  # The application comes first,
+        schemas[self._name] = self._descriptors  # and hides a stored participant of its name.
+        return schemas
 
     def _services_of(self, participant: str) -> frozenset[str]:
-        return self._services if participant == self._name else super()._services_of(participant) - self._services
+        if participant == self._name:
+            return self._services
+        return super()._services_of(participant) - self._services
 
     def serving(self, service: str) -> Sequence[str]:
         return [self._name] if service in self._services else super().serving(service)
 
     def may_serve(self, participant: str, service: str) -> bool:
-        return service in self._services if participant == self._name else super().may_serve(participant, service)
+        if participant == self._name:
+            return service in self._services
+        return super().may_serve(participant, service)
 
     def instances(self, *, service: str, participant: str) -> Sequence[InstanceRow]:
         # A name that nobody has registered is empty, or an earlier name of this application.
         if service in self._services and (participant == self._name or self._known.get(participant) is None):
-            return self._own.instances
+            return self._application.instances
         return super().instances(service=service, participant=participant)
 
     def check_plan(self, plan: Plan) -> None:
@@ -127,25 +134,21 @@ class EmbeddedRegistry(Registry):
 
 def unserved_calls(plan: Plan, participants: Sequence[Announced], own_services: Container[str]) -> list[str]:
     """Describe the calls of a plan that an application with `own_services` cannot make."""
-    known = {
-        (participant.participant.name, name)
-        for participant in participants
-        for name in participant.participant.services
-    }
-    faults: dict[str, None] = {}
-    if plan.built_by and all(name != plan.built_by for _, name in known):
-        faults[f"this application does not serve {plan.built_by}: add it to services= of amends.embedded"] = None
+    rows = [announced.participant for announced in participants]
+    faults: list[str] = []
+    if plan.built_by and not any(plan.built_by in row.services for row in rows):
+        faults.append(f"this application does not serve {plan.built_by}: add it to services= of amends.embedded")
     for step in (*plan.steps, *plan.on_compensated):
         for _, call in step.calls():
             if call.method == EFFECT_METHOD:
                 continue
             service = call.method.partition("/")[0]
-            serving = {participant for participant, name in known if name == service}
+            serving = {row.name for row in rows if service in row.services}
             if not serving:
-                faults[f"this application does not serve {service}: add it to services= of amends.embedded"] = None
+                faults.append(f"this application does not serve {service}: add it to services= of amends.embedded")
             elif step.participant and step.participant not in serving and service in own_services:
-                faults[
+                faults.append(
                     f"participant {step.participant} is not in this application: remove participant= from the "
                     f'step, or pass name="{step.participant}" to amends.embedded'
-                ] = None
-    return list(faults)
+                )
+    return list(dict.fromkeys(faults))  # without repeats, in order

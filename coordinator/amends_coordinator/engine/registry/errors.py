@@ -43,8 +43,8 @@ class DescriptorConflictError(RegistryError):
     """A type is wire-incompatible with another live participant's. Change the type, or rename its package."""
 
     def __init__(self, contradictions: list[str]) -> None:
-        found = "; ".join(contradictions)
-        super().__init__(f"{found}; make the change wire-compatible, or rename the package")
+        listed = "; ".join(contradictions)
+        super().__init__(f"{listed}; make the change wire-compatible, or rename the package")
         self.contradictions = tuple(contradictions)
 
 

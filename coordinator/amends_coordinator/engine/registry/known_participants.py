@@ -159,20 +159,22 @@ class KnownParticipants:
         by_service: dict[str, list[InstanceRow]] = {}
         by_participant: dict[tuple[str, str], list[InstanceRow]] = {}
         for name in sorted(self._participants):
-            latest = self._participants[name].services
+            latest_services = self._participants[name].services
             methods = self._barrier_methods[name]
             for row in self.instances_of(name):
                 if row.barrier_methods is None:
-                    row = self._instances[name][row.instance_id] = replace(row, barrier_methods=methods)  # noqa: PLW2901 - kept for the next call
-                for service in row.services or latest:
+                    row = replace(row, barrier_methods=methods)  # noqa: PLW2901 - only the completed row is used
+                    self._instances[name][row.instance_id] = row  # kept for the next call
+                for service in row.services or latest_services:
                     by_service.setdefault(service, []).append(row)
                     by_participant.setdefault((name, service), []).append(row)
-        self._services = {
-            name: frozenset(row.services).union(*(instance.services for instance in self.instances_of(name)))
-            for name, row in self._participants.items()
-        }
+        self._services = {name: self._collect_services(name) for name in self._participants}
         self._by_service = {service: tuple(rows) for service, rows in by_service.items()}
-        self._by_participant = {place: tuple(rows) for place, rows in by_participant.items()}
+        self._by_participant = {key: tuple(rows) for key, rows in by_participant.items()}
+
+    def _collect_services(self, name: str) -> frozenset[str]:
+        of_instances = (instance.services for instance in self.instances_of(name))
+        return frozenset(self._participants[name].services).union(*of_instances)
 
 
 def _static_instance(name: str, connection: StaticConnection) -> InstanceRow:

@@ -14,7 +14,7 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from hashlib import sha256
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from cachetools import LRUCache
 from google.protobuf.message import DecodeError
@@ -53,6 +53,14 @@ LEASE_SLACK_US = 3_600_000_000
 """Another node may grant leases that are this much longer than our own."""
 
 
+class _TypeSources(NamedTuple):
+    """A result of `Registry.type_sources`. It is valid until the generation changes or the first lease ends."""
+
+    generation: int
+    expiry_time: int
+    sources: tuple[TypeSource, ...]
+
+
 class Registry:
     """Registers participants and implements `Directory`. Use it on one event loop.
 
@@ -82,7 +90,7 @@ class Registry:
         self._stored_lease_ends: dict[tuple[str, str], Instant] = {}
         self._seen: dict[str, Instant] = {}
         self._corrected: dict[InstanceRow, InstanceRow] = {}
-        self._type_sources: tuple[int, int, tuple[TypeSource, ...]] = (-1, 0, ())  # a generation and an expiry time
+        self._type_sources = _TypeSources(generation=-1, expiry_time=0, sources=())
 
     @property
     def generation(self) -> int:
@@ -139,10 +147,12 @@ class Registry:
 
     def _emit_changes(self, before: set[tuple[str, str]], now: Instant) -> None:
         after = {(row.participant, row.instance_id) for row in self._known.all_instances()}
-        for key in sorted(before - after):
-            self._telemetry.participant_left(*key)
-        for joined in filter(None, map(self._known.get, sorted({name for name, _ in after - before}))):
-            self._emit_announced(joined, now)
+        for name, instance_id in sorted(before - after):
+            self._telemetry.participant_left(name, instance_id)
+        joined_names = {name for name, _ in after - before}
+        for name in sorted(joined_names):
+            if participant := self._known.get(name):
+                self._emit_announced(participant, now)
 
     def _with_plausible_leases(self, rows: Sequence[InstanceRow], now: Instant) -> list[InstanceRow]:
         """Give one more lease to instances that a clock far ahead renewed. A dead one would otherwise stay for long."""
@@ -258,7 +268,7 @@ class Registry:
             served = self._services_of(name)
             may_serve = None if grants is None else partial(grants.may_serve, name, served)
             sources.append(TypeSource(name, files, served, may_serve))
-        self._type_sources = self._known.generation, self._known.next_expiry_time(now), tuple(sources)
+        self._type_sources = _TypeSources(self._known.generation, self._known.next_expiry_time(now), tuple(sources))
         return tuple(sources)
 
     def _services_of(self, participant: str) -> frozenset[str]:
@@ -296,13 +306,10 @@ class Registry:
         """See `Directory.instances`."""
         now = self._clock.now()
         rows = self._known.serving_as(participant, service) if participant else self._known.serving(service)
-        if (
-            not rows
-            and participant == EMBEDDED_NAME
-            and len(heirs := self.serving(service)) == 1
-            and heirs[0] != participant
-        ):
-            return self.instances(service=service, participant=heirs[0])
+        if not rows and participant == EMBEDDED_NAME:
+            heirs = self.serving(service)
+            if len(heirs) == 1 and heirs[0] != participant:
+                return self.instances(service=service, participant=heirs[0])
         for row in rows:
             if row.lease_end_time <= now:
                 return [row for row in rows if row.lease_end_time > now]
@@ -321,7 +328,10 @@ class Registry:
     async def _record_older_release(self, name: str) -> None:
         """Begin a participant's history with the registration that an older release stored."""
         row = self._known.get(name)
-        if row and not self.history.deployments(name) and has_python_payloads(files := self._known.schema(name)):
+        if row is None or self.history.deployments(name):
+            return
+        files = self._known.schema(name)
+        if has_python_payloads(files):
             content = await to_thread(describe_code, row.services, files, None)
             await self.history.record(name, content, is_start=False, since=row.created_time)
 
@@ -382,12 +392,12 @@ class Registry:
         """Compare with the live participants of the same team, so that no other can block a registration."""
 
         def is_peer(other: str) -> bool:
-            theirs = self._known.services(other)
-            is_granted = granted is not None and all(map(granted, theirs))
-            return self._grants is None or is_granted or not theirs.isdisjoint(services)
+            other_services = self._known.services(other)
+            is_granted = granted is not None and all(map(granted, other_services))
+            return self._grants is None or is_granted or not other_services.isdisjoint(services)
 
         live = self._known.live_symbols(self._clock.now())
-        others = {other: held for other, held in live.items() if other != name and is_peer(other)}
+        others = {other: symbols for other, symbols in live.items() if other != name and is_peer(other)}
         if contradictions := conflicts(others, participant_symbols(schema)):
             raise DescriptorConflictError(contradictions)
 

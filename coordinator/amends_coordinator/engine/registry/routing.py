@@ -106,13 +106,15 @@ class VersionRouter:
             self._undoubted.add((request.participant, request.method, request.direction, reads))
             return request, None
         checked: set[int] = set()
-        found = (
-            (version, doubt.mismatch or _mismatch(doubt.differences, stored, checked)) for version, doubt in doubts
-        )
-        mismatches = {version: mismatch for version, mismatch in found if mismatch}
+        mismatches: dict[str, str] = {}
+        for version, doubt in doubts:
+            mismatch = doubt.mismatch or _mismatch(doubt.differences, stored, checked)
+            if mismatch:
+                mismatches[version] = mismatch
         metadata = request.metadata
         if checked:
-            metadata += ((headers.CHECKED_FIELDS, ",".join(map(str, sorted(checked)))),)
+            field_numbers = ",".join(map(str, sorted(checked)))
+            metadata += ((headers.CHECKED_FIELDS, field_numbers),)
         versions = versions.difference(mismatches)
         request = replace(request, code_versions=versions, metadata=metadata)
         if not mismatches or capable_instances(instances, versions):
@@ -139,18 +141,14 @@ class VersionRouter:
         """Compare each version with all others, and return those that may be unable to serve a call."""
         # A name that is not stored belongs to an embedded application, which may have been renamed or moved out.
         foreign = self._registry.stored_services().keys() - {participant}
-        known = sorted(
-            {
-                deployment.code_version
-                for deployment in self._history.deployments()
-                if deployment.participant not in foreign
-            }
-        )
+        deployments = self._history.deployments()
+        known_versions = sorted({row.code_version for row in deployments if row.participant not in foreign})
         doubts: list[tuple[str, _Comparison]] = []
         for version in versions:
-            others = [self._codes[other] for other in known if other != version]
-            if any(found := _compare(self._codes.get(version), others, method, direction, reads)):
-                doubts.append((version, found))
+            others = [self._codes[other] for other in known_versions if other != version]
+            comparison = _compare(self._codes.get(version), others, method, direction, reads)
+            if comparison.mismatch or comparison.differences:
+                doubts.append((version, comparison))
         return doubts
 
 
@@ -163,18 +161,16 @@ def _compare(
         return _Comparison(MISSING_METHOD.format(method=method))
     others = [other for other in others if method in other.signatures]
     for path in reads:
-        own, *theirs = (
-            response_difference(path, candidate, method, accepts_default=True) for candidate in (code, *others)
-        )
-        if own is not None and None in theirs:
-            return _Comparison(str(own))
-    distinct = {
-        (difference.key, str(field_rule(difference.path[-1]))): difference  # the rule has the default
-        for other in others
-        for difference in request_differences(
-            other.signatures[method].input_type, code, method, is_action=direction is ACTION
-        )
-    }
+        in_code = response_difference(path, code, method, accepts_default=True)
+        in_others = [response_difference(path, other, method, accepts_default=True) for other in others]
+        if in_code is not None and None in in_others:  # only some versions lack the field
+            return _Comparison(str(in_code))
+    distinct: dict[tuple[object, str], Difference] = {}
+    for other in others:
+        input_type = other.signatures[method].input_type
+        for difference in request_differences(input_type, code, method, is_action=direction is ACTION):
+            rule = str(field_rule(difference.path[-1]))  # the rule has the default
+            distinct[difference.key, rule] = difference
     return _Comparison(differences=tuple(distinct.values()))
 
 
