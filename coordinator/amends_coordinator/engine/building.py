@@ -70,13 +70,17 @@ class PayloadBuilder:
 
     async def build(self, definition: StoredDefinition, request: BuildRequest) -> bytes | None:
         """See `SagaRunner.build`."""
-        family = self._catalog.family(definition) + (self._catalog.family(request.parent) if request.parent else [])
-        return await _build_payload(self._context, [*map(self._catalog.compiled, family)], request, self._ids.saga_id())
+        family = self._catalog.family(definition)
+        if request.parent:
+            family = family + self._catalog.family(request.parent)
+        compiled = [self._catalog.compiled(member) for member in family]
+        return await _build_payload(self._context, compiled, request, self._ids.saga_id())
 
     async def child_input(self, parent: Saga, request: StartRequest, plan: ChildPlan) -> bytes:
         """Check an input as `StartSaga` does. A message that bindings have built is like one sent as JSON."""
         compiled = self._catalog.compiled(request.definition)
-        unbuilt = "" in compiled.payload_builders and not plan.forwards_input
+        has_input_builder = "" in compiled.payload_builders
+        unbuilt = has_input_builder and not plan.forwards_input
         try:
             return compiled.canonical_input(compiled.input_type, request.input, sender=Sender.PYTHON, unbuilt=unbuilt)
         except UnbuiltPayloadError as error:
@@ -108,29 +112,44 @@ class PayloadBuilder:
 
     async def _parent_reads(self, child: Saga, fields: set[str]) -> bool:
         """Whether a binding or a condition of the parent reads one of these fields of the child's output."""
-        if child.links is None or (link := child.links.parent) is None or link.direction is not ACTION:
+        link = None if child.links is None else child.links.parent
+        if link is None or link.direction is not ACTION:
             return False
         parent = await self._context.ledger.load_steps(link.saga_id, ())
-        compiled = None if parent is None else await self._compiled(parent.saga)
+        if parent is None:
+            return False
+        compiled = await self._compiled(parent.saga)
         return compiled is not None and any(path[0].name in fields for path in compiled.response_reads(link.step))
 
     async def build_request(self, saga: Saga, step: StepName) -> bytes | None:
         """See `OtherSagas.build_request`."""
         with suppress(LedgerUnavailableError, UnreadableSagaError, BuilderUnavailableError, PayloadError):
-            if (action := saga.intent(step, ACTION)) and action.request and (compiled := await self._compiled(saga)):
-                build = partial(self._build_for, saga, step, compiled.request_type(step, ACTION), action.request)
-                # A constructor that makes an id or reads the clock cannot tell what the action got.
-                return built if (built := await build()) == await build() else None
+            action = saga.intent(step, ACTION)
+            if action is None or not action.request:
+                return None
+            compiled = await self._compiled(saga)
+            if compiled is None:
+                return None
+            build = partial(self._build_for, saga, step, compiled.request_type(step, ACTION), action.request)
+            built = await build()
+            built_again = await build()
+            # A constructor that makes an id or reads the clock cannot tell what the action got.
+            if built == built_again:
+                return built
         return None
 
     async def _build_for(self, saga: Saga, step: str, type_name: str, payload: bytes) -> bytes | None:
         sent = BuildRequest(saga_id=saga.id, step=step, type_name=type_name, payload=payload, metadata=saga.metadata)
-        return None if (definition := await self._definition(saga)) is None else await self.build(definition, sent)
+        definition = await self._definition(saga)
+        if definition is None:
+            return None
+        return await self.build(definition, sent)
 
     async def _compiled(self, saga: Saga) -> CompiledDefinition | None:
-        if found := self._catalog.find(saga.plan.name, saga.plan.version):
-            return found
-        return None if (stored := await self._definition(saga)) is None else self._catalog.compiled(stored)
+        if cached := self._catalog.find(saga.plan.name, saga.plan.version):
+            return cached
+        stored = await self._definition(saga)
+        return None if stored is None else self._catalog.compiled(stored)
 
     async def _definition(self, saga: Saga) -> StoredDefinition | None:
         return await self._context.ledger.get_definition(saga.plan.name, saga.plan.version)
@@ -144,7 +163,7 @@ async def _build_payload(
     `call_id` makes the key unique, because a corrected payload has the same saga id.
     """
     definition = family[0]
-    kind = definition.schema.message(request.type_name)
+    payload_type = definition.schema.message(request.type_name)
     step = StepName(request.step or "input")
     now = context.clock.now()
     call = CallRequest(
@@ -152,7 +171,7 @@ async def _build_payload(
         step=step,
         direction=ACTION,
         kind=StepKind.READ_ONLY,
-        method=f"{definition.plan.built_by}/{builder_rpc(kind.full_name)}",
+        method=f"{definition.plan.built_by}/{builder_rpc(payload_type.full_name)}",
         participant="",
         key=idempotency_key(call_id, step, ACTION),
         attempt=1,
@@ -164,23 +183,25 @@ async def _build_payload(
         action_participant=None,
         traceparent=request.traceparent,
         tracestate="",
-        parses=definition.parser_of(kind.full_name),
+        parses=definition.parser_of(payload_type.full_name),
         metadata=request.metadata,
     )
+    answer: AttemptResult | None
     if call.method in definition.payload_builders.values():
         answer = await _call_declared(context, definition, call)
-    elif (found := await _ask_services(context, family, kind, call)) is not None:
-        answer = found
     else:
+        answer = await _ask_services(context, family, payload_type, call)
+    if answer is None:
         return None
     if answer.outcome is Outcome.SUCCEEDED and answer.response is not None:
-        return with_sent_digest(kind, answer.response, request.payload)
+        return with_sent_digest(payload_type, answer.response, request.payload)
     if answer.outcome in _REJECTED:
         raise PayloadError(answer.message, path="payload" if request.step else "input")
-    problem = f"{definition.plan.built_by or 'a service of the saga'} did not build the {kind.name}: {answer.message}"
+    builder = definition.plan.built_by or "a service of the saga"
+    problem = f"{builder} did not build the {payload_type.name}: {answer.message}"
     is_missing = answer.reason.startswith(CODE_MISMATCH) and call.method in answer.message
     if answer.status_code == "UNIMPLEMENTED" or is_missing:
-        problem += f". A process that does not import the saga must call builds({kind.name}) on the service"
+        problem += f". A process that does not import the saga must call builds({payload_type.name}) on the service"
     raise BuilderUnavailableError(problem)
 
 
@@ -189,7 +210,8 @@ async def _call_declared(context: ExecutionContext, definition: CompiledDefiniti
     method = definition.schema.method(call.method)
     stored = call.request
     annotation = annotation_of(method)
-    timeout_us = (annotation.timeout.ToMicroseconds() if annotation else 0) or call.timeout_us
+    annotated_timeout_us = annotation.timeout.ToMicroseconds() if annotation else 0
+    timeout_us = annotated_timeout_us or call.timeout_us
     payload, marks = request_to_send(stored, method.input_type)
     call = replace(call, request=payload, metadata=call.metadata + marks, timeout_us=timeout_us)
     call, refusal = _addressed(context, call)
@@ -200,17 +222,17 @@ async def _call_declared(context: ExecutionContext, definition: CompiledDefiniti
 
 
 async def _ask_services(
-    context: ExecutionContext, family: Sequence[CompiledDefinition], kind: Descriptor, call: CallRequest
+    context: ExecutionContext, family: Sequence[CompiledDefinition], payload_type: Descriptor, call: CallRequest
 ) -> AttemptResult | None:
     """Return the answer of the first function service that has the class, or else of one that could not be asked."""
     files = {key: file for member in family for key, file in member.function_services.items()}
-    packed = Any(type_url=TYPE_URL_PREFIX + kind.full_name, value=call.request).SerializeToString()
+    packed = Any(type_url=TYPE_URL_PREFIX + payload_type.full_name, value=call.request).SerializeToString()
     call = replace(call, request=packed, parses=family[0].parser_of(Any.DESCRIPTOR.full_name))
     failure = None
-    for service, participant in sorted(files, key=lambda key: not uses_class(files[key], kind)):
-        sent, refusal = _addressed(
-            context, replace(call, method=f"{service}/{ANY_BUILDER_RPC}", participant=participant)
-        )
+    likeliest_first = sorted(files, key=lambda key: not uses_class(files[key], payload_type))
+    for service, participant in likeliest_first:
+        call_to_service = replace(call, method=f"{service}/{ANY_BUILDER_RPC}", participant=participant)
+        sent, refusal = _addressed(context, call_to_service)
         answer = refusal or await _call_in_turn(context, sent)
         if answer.outcome is Outcome.SUCCEEDED:
             return dataclasses.replace(answer, response=Any.FromString(answer.response or b"").value)
@@ -228,7 +250,7 @@ def _addressed(context: ExecutionContext, call: CallRequest) -> tuple[CallReques
     if len(names) > 1:
         problem = f"one participant must serve it, not {listing(names)}"
         return call, AttemptResult(outcome=Outcome.NOT_SENT, message=problem)
-    call = replace(call, participant=next(iter(names), ""))
+    call = replace(call, participant=names[0] if names else "")
     if hold := context.holds.covering("", call.participant):
         return call, AttemptResult(outcome=Outcome.NOT_SENT, message=f"{hold.key.queue.name}: {hold.reason}")
     return call, None
@@ -238,7 +260,8 @@ async def _call_in_turn(context: ExecutionContext, call: CallRequest) -> Attempt
     """Wait for a slot for at most the call's timeout. A client waits for the result, so the call precedes actions."""
     line = Line(call.participant, call.method, is_action=False, code_versions=call.code_versions)
     turn = asyncio.Event()
-    ticket = Ticket(line, QuotaKey(call.participant, Reach.SERVED, is_large=False), "", call.step, None, turn.set)
+    quota = QuotaKey(call.participant, Reach.SERVED, is_large=False)
+    ticket = Ticket(line, quota, definition="", step=call.step, reservation=None, on_turn=turn.set)
     end_s = asyncio.get_running_loop().time() + call.timeout_us / 1e6
     while True:
         try:

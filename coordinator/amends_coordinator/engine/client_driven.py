@@ -51,8 +51,11 @@ if TYPE_CHECKING:
     from amends_coordinator.ports.ledger import StoredSaga
 
 RETRY_DELAY_S = 0.05
-BUSY_TIMEOUT_S, HEARTBEAT_BUSY_TIMEOUT_S = 3.0, 0.5
+BUSY_TIMEOUT_S = 3.0
 """How long a request waits for its saga. Past the client's deadline, the client would take this node for dead."""
+
+HEARTBEAT_BUSY_TIMEOUT_S = 0.5
+"""Replaces `BUSY_TIMEOUT_S` for a heartbeat."""
 
 LONGEST_DEFERRAL_S = 15.0
 """How long a large step stays in the client while memory is full. Every SDK retries `SAGA_BUSY` for a minute."""
@@ -125,7 +128,7 @@ class ClientRunner:
         if started.started or not _is_large(started.stored):
             return started.stored
         del started  # the load below may wait for memory, so it must not hold a copy of the large saga
-        return _found(saga.id, await self._context.ledger.load_outline(saga.id))
+        return _require_saga(saga.id, await self._context.ledger.load_outline(saga.id))
 
     def loaded_definition_name(self, saga_id: SagaId) -> str | None:
         executor = self._supervisor.executor(saga_id)
@@ -144,7 +147,8 @@ class ClientRunner:
     async def submit(self, saga_id: SagaId, request: ClientRequest) -> StoredSaga:
         clock = self._context.clock
         delay_s = RETRY_DELAY_S
-        end_s = clock.elapsed_s() + (HEARTBEAT_BUSY_TIMEOUT_S if isinstance(request, KeepAlive) else BUSY_TIMEOUT_S)
+        timeout_s = HEARTBEAT_BUSY_TIMEOUT_S if isinstance(request, KeepAlive) else BUSY_TIMEOUT_S
+        end_s = clock.elapsed_s() + timeout_s
         while True:
             self._require_running()
             if self._supervisor.holds(saga_id):
@@ -154,8 +158,10 @@ class ClientRunner:
                 stored, is_paused = await self._load_and_deliver(saga_id, request, end_s)
             if stored is not None:
                 return stored
-            if (left_s := end_s - clock.elapsed_s()) < RETRY_DELAY_S:
-                raise SagaBusyError(f"saga {saga_id} is {_PAUSED if is_paused else _BUSY}; try again")
+            left_s = end_s - clock.elapsed_s()
+            if left_s < RETRY_DELAY_S:
+                cause = _PAUSED if is_paused else _BUSY
+                raise SagaBusyError(f"saga {saga_id} is {cause}; try again")
             await asyncio.sleep(min(delay_s, left_s))
             delay_s *= 2
 
@@ -176,9 +182,8 @@ class ClientRunner:
         size_bytes = stored.saga.payload_bytes
         with self._watch_hub.subscribe(saga_id, until, reloads=True) as subscription:
             subscription.offer(stored)
-            if (
-                executor := self._supervisor.executor(saga_id)
-            ) is not None and executor.stored.version > stored.version:
+            executor = self._supervisor.executor(saga_id)
+            if executor is not None and executor.stored.version > stored.version:
                 subscription.offer(executor.stored)
             del stored, executor  # a saga that leaves memory must not stay there for this wait
             await subscription.until(asyncio.get_running_loop().time() + timeout_s)
@@ -205,15 +210,17 @@ class ClientRunner:
         if not _is_call(request) or request.step.name in saga.plan.by_name or step_bytes(request.step) <= 4 * ROW_BYTES:
             return False
         now_s = self._context.clock.elapsed_s()
-        return now_s < self._deferred.setdefault((saga.id, request.step.name), now_s) + LONGEST_DEFERRAL_S
+        first_deferred_s = self._deferred.setdefault((saga.id, request.step.name), now_s)
+        return now_s < first_deferred_s + LONGEST_DEFERRAL_S
 
     async def _load_and_deliver(
         self, saga_id: SagaId, request: ClientRequest, end_s: float
     ) -> tuple[StoredSaga | None, bool]:
         """Like `_deliver`, for a saga that is not in memory. Also return whether the saga is paused."""
         stored = await self._take_over(saga_id)
-        if stored.paused_time is not None or stored.owner != self._context.node:
-            return None, stored.paused_time is not None
+        is_paused = stored.paused_time is not None
+        if is_paused or stored.owner != self._context.node:
+            return None, is_paused
         if not _is_large(stored):
             await self._supervisor.adopt(stored, is_admitted=False)
         if self._supervisor.holds(saga_id) or self._supervisor.stopping:
@@ -222,18 +229,19 @@ class ClientRunner:
             return stored, False
         size_bytes = saga_bytes(stored.saga) + stored.omitted_bytes
         del stored  # the requests that wait for memory below must not hold their sagas meanwhile
+        turn = self._queued_calls if _is_call(request) else nullcontext()
         try:
-            async with asyncio.timeout(end_s - self._context.clock.elapsed_s()):
-                async with self._queued_calls if _is_call(request) else nullcontext():
-                    await self._loading.acquire(size_bytes)
+            async with asyncio.timeout(end_s - self._context.clock.elapsed_s()), turn:
+                await self._loading.acquire(size_bytes)
         except TimeoutError:
             return None, False
         try:
-            if is_loaded := not self._supervisor.holds(saga_id):
+            must_load = not self._supervisor.holds(saga_id)
+            if must_load:
                 stored = _client_driven(saga_id, await self._context.ledger.load(saga_id))
                 if stored.owner == self._context.node and stored.paused_time is None:
                     await self._supervisor.adopt(stored, is_admitted=False)
-            return await self._deliver(saga_id, request, is_loaded=is_loaded), False
+            return await self._deliver(saga_id, request, is_loaded=must_load), False
         finally:
             self._loading.release(size_bytes)
 
@@ -274,14 +282,14 @@ def _is_call(request: ClientRequest) -> TypeGuard[AddStep]:
     return isinstance(request, AddStep) and request.step.role is StepRole.CALL
 
 
-def _found(saga_id: SagaId, stored: StoredSaga | None) -> StoredSaga:
+def _require_saga(saga_id: SagaId, stored: StoredSaga | None) -> StoredSaga:
     if stored is None:
         raise UnknownSagaError(saga_id)
     return stored
 
 
 def _client_driven(saga_id: SagaId, stored: StoredSaga | None) -> StoredSaga:
-    stored = _found(saga_id, stored)
+    stored = _require_saga(saga_id, stored)
     if stored.saga.client is None:
         raise CommandRefusedError(
             Refusal.NOT_CLIENT_DRIVEN,

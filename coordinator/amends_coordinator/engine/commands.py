@@ -102,7 +102,8 @@ class CommandRunner:
 
     async def _abort_paused_children(self, saga_id: SagaId) -> None:
         """A paused parent has no executor to pass an abort on, and after the release its children may run first."""
-        if (stored := await self._context.ledger.load_outline(saga_id)) is None or stored.saga.state.ended:
+        stored = await self._context.ledger.load_outline(saga_id)
+        if stored is None or stored.saga.state.ended:
             return
         for call in stored.saga.intents:
             if call.awaits_child and call.direction is Direction.ACTION:
@@ -113,12 +114,11 @@ class CommandRunner:
 
     async def retry(self, letter_id: DeadLetterId, actor: Actor, *, forced: bool) -> StoredSaga:
         request = await self._letter_request(letter_id, "RetryDeadLetter", actor, {"forced": forced})
-        return _require_saga(
-            request,
-            await self._execute(
-                request, lambda: RetryDeadLetter(at=self._context.event_context(), letter=letter_id, forced=forced)
-            ),
-        )
+
+        def command() -> Command:
+            return RetryDeadLetter(at=self._context.event_context(), letter=letter_id, forced=forced)
+
+        return _require_saga(request, await self._execute(request, command))
 
     async def resolve(
         self, letter_id: DeadLetterId, actor: Actor, *, resolution: Resolution, response: bytes | None
@@ -136,14 +136,16 @@ class CommandRunner:
             )
 
         stored = await self._context.ledger.load(request.saga_id)
-        if stored is not None and (child_id := unsettled_child(stored.saga, letter_id)):
-            if (child := await self._context.ledger.load_steps(child_id, ())) is not None:
-                check_resolution(stored.saga, child.saga, resolution)
-        # After a manual undo, the lookup's OK would cause a second undo.
-        elif stored is not None and resolution is not Resolution.UNDONE_BY_HAND:
-            answered = await self._look_up_first(stored, request, letter_id, command)
-            if answered is not None and _settled_by_lookup(answered.saga, letter_id, resolution):
-                return answered
+        if stored is not None:
+            if child_id := unsettled_child(stored.saga, letter_id):
+                child = await self._context.ledger.load_steps(child_id, ())
+                if child is not None:
+                    check_resolution(stored.saga, child.saga, resolution)
+            # After a manual undo, the lookup's OK would cause a second undo.
+            elif resolution is not Resolution.UNDONE_BY_HAND:
+                answered = await self._look_up_first(stored, request, letter_id, command)
+                if answered is not None and _settled_by_lookup(answered.saga, letter_id, resolution):
+                    return answered
         return _require_saga(request, await self._execute(request, command))
 
     async def signal(
@@ -217,12 +219,12 @@ class CommandRunner:
     async def _letter_request(
         self, letter_id: DeadLetterId, method: str, actor: Actor, details: Mapping[str, object]
     ) -> CommandRequest:
-        found = await self._context.ledger.load_dead_letter(letter_id)
-        if found is None:
+        letter = await self._context.ledger.load_dead_letter(letter_id)
+        if letter is None:
             raise CommandRefusedError(
                 Refusal.LETTER_NOT_FOUND, f"there is no dead letter {letter_id} in this ledger; list them to see ids"
             )
-        return CommandRequest(method=method, saga_id=found.saga_id, actor=actor, letter_id=letter_id, details=details)
+        return CommandRequest(method=method, saga_id=letter.saga_id, actor=actor, letter_id=letter_id, details=details)
 
     async def _execute(self, request: CommandRequest, make_command: Callable[[], Command]) -> StoredSaga | None:
         """Decide and write, retrying on version conflicts. Return None if the saga does not exist."""
@@ -232,9 +234,10 @@ class CommandRunner:
             if stored is None:
                 return None
             command = make_command()
-            if isinstance(command, Signal) and stored.paused_time is not None:
+            is_paused = stored.paused_time is not None
+            if isinstance(command, Signal) and is_paused:
                 command = replace(command, is_paused=True)
-            decision = decide_command(stored.saga if stored.paused_time is None else with_doubt(stored.saga), command)
+            decision = decide_command(with_doubt(stored.saga) if is_paused else stored.saga, command)
             if isinstance(command, Signal | ReportChildren) and not decision.changed:
                 return stored
             audit = None if request.actor is None else self._audit(request, request.actor, command.at.now, audit_id)
@@ -274,8 +277,9 @@ class CommandRunner:
             version = await self._context.ledger.append_command(_write(decision, seen.version, audit), audit)
         self._request_reload(seen.saga.id)
         self._context.telemetry.saga_written(seen.saga, decision)
-        for intent in decision.records.intents if audit is None else ():  # a report ends an attempt
-            self._context.telemetry.intent_moved(decision.saga, intent)
+        if audit is None:  # a child's report, which ends an attempt
+            for intent in decision.records.intents:
+                self._context.telemetry.intent_moved(decision.saga, intent)
         self._context.emit(decision, before=seen.saga.state)
         return version
 
@@ -307,8 +311,8 @@ class CommandRunner:
         while True:
             await asyncio.sleep(LOOKUP_POLL_INTERVAL_S)
             stored = await self._context.ledger.load(saga_id)
-            over = stored is None or not _is_pending(stored.saga.intent(step, Direction.LOOKUP))
-            if over or loop.time() >= end_s:
+            has_ended = stored is None or not _is_pending(stored.saga.intent(step, Direction.LOOKUP))
+            if has_ended or loop.time() >= end_s:
                 return stored
 
     def _audit(self, request: CommandRequest, actor: Actor, now: Instant, audit_id: str) -> AuditEntry:

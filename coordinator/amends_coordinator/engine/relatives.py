@@ -84,9 +84,9 @@ class Relatives:
             return await self._call(parent, call)
         except PayloadError as error:
             message = clean_text(f"the child saga's input is invalid: {error}")
-            code = "INVALID_ARGUMENT"
-            reason = "INVALID_INPUT"
-            return AttemptResult(outcome=Outcome.REJECTED_SEALED, status_code=code, reason=reason, message=message)
+            return AttemptResult(
+                outcome=Outcome.REJECTED_SEALED, status_code="INVALID_ARGUMENT", reason="INVALID_INPUT", message=message
+            )
         except (BuilderUnavailableError, StoppingError) as error:
             return AttemptResult(outcome=Outcome.NOT_SENT, message=clean_text(str(error)))
         except (*_TEMPORARY, NodeFencedError) as error:  # A fenced node stops when it writes this result.
@@ -139,15 +139,16 @@ class Relatives:
         compiled = self._catalog.compiled(request.definition)
         for name in sorted(compiled.chosen_participants(request.input)):
             wanted = {call.method.partition("/")[0] for call in compiled.plan.calls()}
-            found = self._context.directory.possible_services(name, wanted)
-            if found is not None and found.isdisjoint(wanted):
+            possible = self._context.directory.possible_services(name, wanted)
+            if possible is not None and possible.isdisjoint(wanted):
                 raise PayloadError(f"it selects a participant that serves no service of {compiled.name}")
 
     async def deliver(self, saga: Saga) -> Links | None:
         view = SagaView(saga)
         links = saga.links or Links()
         with suppress(*_TEMPORARY, BuilderUnavailableError):
-            if children.owes_notice(view) and (handler := await self._handler_of(saga)) is not None:
+            handler = await self._handler_of(saga) if children.owes_notice(view) else None
+            if handler is not None:
                 for letter in tuple(saga.dead_letters)[links.notified :]:
                     label = f"dead-letter-{links.notified + 1}"
                     await self._start_handler(saga, handler, label, notice_of(saga, letter))
@@ -160,7 +161,9 @@ class Relatives:
 
     async def _handler_of(self, saga: Saga) -> StoredDefinition | None:
         inherited = saga.links and saga.links.handler
-        return await self._context.ledger.get_definition(*inherited) if inherited else saga.plan.on_dead_letter
+        if inherited:
+            return await self._context.ledger.get_definition(*inherited)
+        return saga.plan.on_dead_letter
 
     async def _start_handler(self, saga: Saga, definition: StoredDefinition, label: str, notice: bytes) -> None:
         await self._store(definition)
@@ -168,8 +171,10 @@ class Relatives:
         for number in count(1):
             saga_id = derived_id(saga.id, label, number)
             request = self._request(saga, link, saga_id, definition, notice, span_id=saga_span_id(saga))
-            if guards.is_own_child((await self._runner.start(request)).stored.saga, link):
+            started = await self._runner.start(request)
+            if guards.is_own_child(started.stored.saga, link):
                 return
+            del started  # an unrelated saga has the id, and must not stay in memory during the next start
 
     async def _report(self, parent_id: SagaId, report: ChildReport) -> None:
         """Write a report together with its siblings' reports, which would otherwise conflict with each other."""
@@ -190,7 +195,8 @@ class Relatives:
     async def _store(self, definition: StoredDefinition) -> None:
         """Put a nested definition in the ledger. A version that a client chose stays the default of its name."""
         async with self._storing:
-            if (key := (definition.name, definition.version)) not in self._stored:
+            key = (definition.name, definition.version)
+            if key not in self._stored:
                 stamped = dataclasses.replace(definition, created_time=self._context.clock.now())
                 await self._context.ledger.put_definition(stamped, registrant=Registrant(may_replace=False))
                 self._stored[key] = None
@@ -202,7 +208,8 @@ class Relatives:
         traceparent = parent.traceparent
         if settings.trace_ratio is not None:
             trace = trace_of(parent, ratio=settings.trace_ratio, parent_based=settings.trace_parent_based)
-            traceparent = f"00-{trace.trace_id}-{span_id}-{int(trace.sampled):02x}"
+            flags = "01" if trace.sampled else "00"
+            traceparent = f"00-{trace.trace_id}-{span_id}-{flags}"
         return StartRequest(
             saga_id=saga_id,
             definition=definition,

@@ -60,8 +60,9 @@ class Waits:
 
     def __init__(self, context: ExecutionContext) -> None:
         self._context = context
-        self._sources: tuple[Sequence[LineSummary], Sequence[LineSummary]] = ((), ())
-        self._merged: dict[LineName, LineReport] = {}
+        self._merged: dict[LineName, LineReport] = {}  # a cache, built from the two sequences below
+        self._own_summaries: Sequence[LineSummary] = ()
+        self._peer_summaries: Sequence[LineSummary] = ()
         self.is_current = False
 
     async def refresh(self) -> None:
@@ -76,8 +77,9 @@ class Waits:
     def _lines(self) -> dict[LineName, LineReport]:
         """The lines in which calls wait, at any node."""
         progress = self._context.progress
-        if self._sources[0] is not progress.own or self._sources[1] is not progress.of_peers:
-            self._sources = (progress.own, progress.of_peers)
+        if self._own_summaries is not progress.own or self._peer_summaries is not progress.of_peers:
+            self._own_summaries = progress.own
+            self._peer_summaries = progress.of_peers
             self._merged = _merge([*progress.own, *progress.of_peers])
         return self._merged
 
@@ -99,7 +101,8 @@ class Waits:
         queued_lines = set(map(line_of, measures.queued))
         times = [line.moved_time for line in self._lines.values() if line.name in queued_lines]
         times.append(measures.oldest_stalled_time)
-        return replace(measures, oldest_stalled_time=min(filter(None, times), default=None))
+        oldest_time = min((time for time in times if time), default=None)
+        return replace(measures, oldest_stalled_time=oldest_time)
 
     def of_saga(self, stored: StoredSaga) -> str:
         """Return what a saga waits for, if it does nothing else. `mapping` describes a wait for locks."""
@@ -121,8 +124,10 @@ class Waits:
 
     def of_call(self, saga: Saga, call: Intent) -> tuple[str, str]:
         """Return a pending call's `waits_for` and `last_error` as they are now."""
-        if call.waiting and not call.is_child and (hold := self._hold_on(saga, call.participant)):
-            return "", hold_message(hold)
+        if call.waiting and not call.is_child:
+            hold = self._hold_on(saga, call.participant)
+            if hold:
+                return "", hold_message(hold)
         name = LineName(call.participant or service_of(call.method), call.method)
         line = self._lines.get(name)
         if call.was_held:  # The hold may be on the last participant of a call that has none now.
@@ -141,18 +146,22 @@ class Waits:
         await self.refresh()
         sizes = defaultdict[LineName, list["QueueSize"]](list)
         held: list[LineReport] = []
-        for queue, size in (await context.ledger.queue_sizes(context.clock.now())).items():
+        queue_sizes = await context.ledger.queue_sizes(context.clock.now())
+        for queue, size in queue_sizes.items():
             if queue.kind is WaitKind.LINE:
                 sizes[line_of(queue)].append(size)
             elif hold := self._hold_with(queue):
                 participant = hold.key.target if hold.key.scope is HoldScope.PARTICIPANT else ""
-                held.append(LineReport(LineName(participant, ""), *size, waits_for=_release_of(hold)))
+                name = LineName(participant, "")
+                held.append(LineReport(name, size.saga_count, size.oldest_time, waits_for=_release_of(hold)))
         lines = [self._report(name, sizes[name]) for name in {*sizes, *self._lines}]
         return sorted((report for report in lines + held if report.length), key=attrgetter("name", "waits_for"))
 
     def _report(self, name: LineName, sizes: Sequence[QueueSize]) -> LineReport:
         """Add the ledger's queues to a line. They include the sagas in memory, except those that have other work."""
-        line = self._lines.get(name) or LineReport(name, 0, self._context.clock.now(), "a slot")
+        line = self._lines.get(name)
+        if line is None:
+            line = LineReport(name, length=0, oldest_time=self._context.clock.now(), waits_for="a slot")
         hold = self._context.holds.covering("", name.participant)
         return line._replace(
             length=max(line.length, sum(size.saga_count for size in sizes)),
@@ -215,11 +224,12 @@ def _merge(summaries: Sequence[LineSummary]) -> dict[LineName, LineReport]:
                 summary.name, wait.call_count, wait.oldest_time, wait.waits_for, moved_time, has_replies
             )
             waits[summary.name].append(report)
-    return {
-        name: min(reports, key=lambda report: (report.moved_time, not report.length))._replace(
+    merged: dict[LineName, LineReport] = {}
+    for name, reports in waits.items():
+        longest_still = min(reports, key=lambda report: (report.moved_time, not report.length))
+        merged[name] = longest_still._replace(
             length=sum(report.length for report in reports),
             oldest_time=min(report.oldest_time for report in reports),
             rate=rates[name],
         )
-        for name, reports in waits.items()
-    }
+    return merged

@@ -158,8 +158,10 @@ class WatchHub:
         with self.subscribe(saga_id, wakes, takes_outlines=True, reloads=True) as subscription:
             # Another node's command may have outdated the copy in memory. That matters only if the copy is returned.
             exists = await self._snapshot(saga_id, subscription, may_lag=True) is not None
-            if exists and not self._stopping and (stored := await subscription.until(deadline_s)) is not None:
-                return stored
+            if exists and not self._stopping:
+                stored = await subscription.until(deadline_s)
+                if stored is not None:
+                    return stored
             subscription.reloads = False
             if subscription.version and (self._context.ledger.shared or subscription.latest is None):
                 stored = await self._snapshot(saga_id, subscription)
@@ -246,10 +248,17 @@ class WatchHub:
     async def _snapshot(
         self, saga_id: SagaId, subscription: Subscription, *, may_lag: bool = False
     ) -> StoredSaga | None:
+        """Offer the saga's current version to a subscription, and return it.
+
+        On a shared ledger, another node may have outdated the copy in memory. That copy is used only if it is final,
+        or with `may_lag` if it does not wake the reader.
+        """
         stored = self._supervisor.current(saga_id)
         if stored is not None and self._context.ledger.shared:
             is_final = _is_finished(stored.saga) and not stored.saga.attention_required
-            stored = stored if is_final or (may_lag and not subscription.wakes(stored.saga)) else None
+            is_usable = is_final or (may_lag and not subscription.wakes(stored.saga))
+            if not is_usable:
+                stored = None
         stored = stored or await self._context.ledger.load_outline(saga_id)
         if stored is not None:
             subscription.offer(stored)
@@ -272,22 +281,26 @@ class WatchHub:
                 self._schedule_poll()
             return
         start = bisect_right(ids, self._cursor)
-        batch = (ids[start:] + ids[:start])[:POLL_BATCH_SIZE]
+        rotated = ids[start:] + ids[:start]
+        batch = rotated[:POLL_BATCH_SIZE]
         self._cursor = batch[-1]
         self._poll_task = asyncio.create_task(self._poll(batch), name="poll watched sagas")
         self._poll_task.add_done_callback(self._poll_done)
 
     async def _poll(self, ids: list[SagaId]) -> None:
         with suppress(LedgerUnavailableError):  # subscribers keep waiting through an outage
-            for saga_id, version in (await self._context.ledger.write_counts(ids, is_poll=True)).items():
+            versions = await self._context.ledger.write_counts(ids, is_poll=True)
+            for saga_id, version in versions.items():
                 if any(subscription.version < version for subscription in self._subscriptions.get(saga_id, ())):
                     await self._reload(saga_id)
 
     async def _reload(self, saga_id: SagaId) -> None:
         ledger = self._context.ledger
         takes_outline = all(subscription.takes_outlines for subscription in self._subscriptions[saga_id])
+        load = ledger.load_outline if takes_outline else ledger.load
         try:
-            if (stored := await (ledger.load_outline if takes_outline else ledger.load)(saga_id)) is not None:
+            stored = await load(saga_id)
+            if stored is not None:
                 self.publish(stored)
         except LedgerUnavailableError:
             raise
