@@ -90,8 +90,10 @@ async def send(
         answer = _error_answer(error, secret)
         if request.barrier.conditional and answer.status_code == "UNIMPLEMENTED":
             return replace(answer, message=clean_text(f"{CONDITIONAL_REFUSED} ({answer.message})"))
-        raised = dict(iter(error.trailing_metadata() or ())).get(headers.EXCEPTION)
-        return replace(answer, exception=raised.decode(errors="replace")) if isinstance(raised, bytes) else answer
+        raised = _by_key(error.trailing_metadata()).get(headers.EXCEPTION)
+        if isinstance(raised, bytes):
+            return replace(answer, exception=raised.decode(errors="replace"))
+        return answer
     except asyncio.CancelledError:
         task = asyncio.current_task()
         if task is not None and task.cancelling():
@@ -113,7 +115,8 @@ def _local_failure(error: Exception, timeout_s: float, secret: Sequence[tuple[st
         case KeyError():  # grpcio fails to look up a status code outside the standard range
             return _unknown("UNKNOWN", f"the participant returned the invalid gRPC status code {error.args[0]}")
         case _:  # gRPC's errors quote the metadata, which may be secret
-            return _unknown("", f"the call failed locally: {type(error).__name__ if secret else repr(error)}")
+            cause = type(error).__name__ if secret else repr(error)
+            return _unknown("", f"the call failed locally: {cause}")
 
 
 def timed_out(timeout_s: float) -> AttemptResult:
@@ -169,12 +172,13 @@ def _metadata(request: CallRequest, ledger_name: str, extra: Sequence[tuple[str,
 def _merged_headers(request: CallRequest, extra: Sequence[tuple[str, str]]) -> list[tuple[str, str]]:
     """Combine the saga's metadata and trace context with the headers that are configured for the participant."""
     configured = dict(extra)  # A starter must not override them.
-    pairs = [pair for pair in request.metadata if pair[0] not in configured]
-    pairs += [pair for pair in extra if pair[0] != "baggage"]
+    pairs = [(key, value) for key, value in request.metadata if key not in configured]
+    pairs += [(key, value) for key, value in extra if key != "baggage"]
     # Many servers read only one baggage header, so a configured one is merged with the saga's.
-    baggage = ",".join(value for key, value in (("baggage", request.baggage), *extra) if key == "baggage" and value)
+    candidates = (("baggage", request.baggage), *extra)
+    baggage = ",".join(value for key, value in candidates if key == "baggage" and value)
     trace_context = (("traceparent", request.traceparent), ("tracestate", request.tracestate), ("baggage", baggage))
-    return pairs + [pair for pair in trace_context if pair[1]]
+    return pairs + [(key, value) for key, value in trace_context if value]
 
 
 def _as_action(replay: CallRequest) -> CallRequest:
@@ -186,9 +190,11 @@ def _as_action(replay: CallRequest) -> CallRequest:
 
 def _target_headers(request: CallRequest) -> Iterator[tuple[str, str]]:
     """With the target "other", every barrier runs the compensation instead of skipping it."""
-    same, terms = request.participant == request.action_participant, request.barrier  # "" is an unknown participant
-    yield headers.ACTION_TARGET, "same" if same and not terms.row_in_doubt else "other"
-    if same and terms.if_unrecorded is not None:
+    is_same = request.participant == request.action_participant  # "" is an unknown participant
+    terms = request.barrier
+    target = "same" if is_same and not terms.row_in_doubt else "other"
+    yield headers.ACTION_TARGET, target
+    if is_same and terms.if_unrecorded is not None:
         yield headers.IF_UNRECORDED, terms.if_unrecorded.value
 
 
@@ -249,9 +255,13 @@ def _error_answer(error: grpc.aio.AioRpcError, secret: Sequence[tuple[str, str]]
         # A proxy can send these after forwarding the call. All other transport errors map to unknown outcomes already.
         return _unknown("UNKNOWN", f"the reply has no gRPC status, so the call may have run: {message}")
     trailers = _by_key(error.trailing_metadata())
-    details = raw if isinstance(raw := trailers.get(headers.STATUS_DETAILS), bytes) else b""
+    raw_details = trailers.get(headers.STATUS_DETAILS)
+    details = raw_details if isinstance(raw_details, bytes) else b""
     reason, metadata = error_info(details, lambda text: redact(text, secret))
     outcome = classify(code, trailers, parses=False)
+    full_limit = ""
+    if outcome is Outcome.NOT_SENT:
+        full_limit = clean_text(str(trailers.get(headers.FULL, "")))
     return AttemptResult(
         outcome=outcome,
         status_code=code,
@@ -262,7 +272,7 @@ def _error_answer(error: grpc.aio.AioRpcError, secret: Sequence[tuple[str, str]]
         is_final=trailers.get(headers.RETRY) == "no" and outcome is Outcome.UNKNOWN,
         forbids_retry=trailers.get(headers.RETRY) == "never" and outcome is Outcome.UNKNOWN,
         retry_delay_us=_retry_delay_us(details),
-        full_limit=clean_text(str(trailers.get(headers.FULL, ""))) if outcome is Outcome.NOT_SENT else "",
+        full_limit=full_limit,
         full_rate=_rate(trailers.get(headers.RATE, "0")),
     )
 
@@ -270,7 +280,8 @@ def _error_answer(error: grpc.aio.AioRpcError, secret: Sequence[tuple[str, str]]
 def _rate(text: str | bytes) -> float:
     """Return 0 for anything but a plausible rate."""
     with suppress(ValueError):
-        if MIN_RATE <= (rate := float(text)) < math.inf:
+        rate = float(text)
+        if MIN_RATE <= rate < math.inf:
             return rate
     return 0.0
 
@@ -289,5 +300,6 @@ def _retry_delay_us(status: bytes) -> int | None:
         for detail in status_pb2.Status.FromString(status).details:
             if detail.type_url.endswith("/google.rpc.RetryInfo"):
                 delay = error_details_pb2.RetryInfo.FromString(detail.value).retry_delay
-                delay_us = min(max(0, delay.seconds * 1_000_000 + delay.nanos // 1_000), MAX_RETRY_DELAY_US)
+                asked_us = delay.seconds * 1_000_000 + delay.nanos // 1_000
+                delay_us = min(max(0, asked_us), MAX_RETRY_DELAY_US)
     return delay_us

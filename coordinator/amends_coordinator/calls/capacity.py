@@ -40,12 +40,10 @@ class Capacity:
         counts = self._in_flight[instance.participant]
         address = instance.address
         count = counts.get(address, 0)
-        if (
-            ramp
-            and count >= ramp.free_calls
-            and not ramp.allows_more_than(count, partial(self.demand.serve, instance.participant))
-        ):
-            return False
+        if ramp and count >= ramp.free_calls:
+            on_growth = partial(self.demand.serve, instance.participant)
+            if not ramp.allows_more_than(count, on_growth):
+                return False
         counts[address] = count + 1
         return True
 
@@ -53,7 +51,8 @@ class Capacity:
         """Free a slot and pass it straight to the first queued call, so that no new call overtakes it."""
         counts = self._in_flight[instance.participant]
         address = instance.address
-        if left := counts[address] - 1:
+        left = counts[address] - 1
+        if left:
             counts[address] = left
         else:
             del counts[address]

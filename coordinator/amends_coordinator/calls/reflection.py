@@ -62,15 +62,15 @@ class Reflection:
     ) -> tuple[tuple[str, ...], FileDescriptorSet]:
         """See the port."""
         try:
-            found = read_credentials(connection, self._secrets)
+            credentials = read_credentials(connection, self._secrets)
             options = channel_options(connection.target, self._limit_bytes)
-            channel = open_channel(connection, found, options)
+            channel = open_channel(connection, credentials, options)
         except SecretError as error:
             raise NotDescribedError(str(error)) from error
         try:
             async with asyncio.timeout(self._timeout_s):
                 for version in VERSIONS:
-                    fetcher = _DescriptorFetcher(channel, version, connection, found.metadata, self._limit_bytes)
+                    fetcher = _DescriptorFetcher(channel, version, connection, credentials.metadata, self._limit_bytes)
                     try:
                         return await fetcher.fetch(services)
                     except _UnsupportedVersionError:
@@ -135,17 +135,17 @@ class _DescriptorFetcher:
 
     async def _services(self) -> list[str]:
         response = await self._query("its services", list_services="")
-        listed = [listed.name for listed in response.list_services_response.service]
-        found = sorted({name for name in listed if not is_infrastructure_service(name)})
-        if not found:
+        listed = [service.name for service in response.list_services_response.service]
+        services = sorted({name for name in listed if not is_infrastructure_service(name)})
+        if not services:
             raise NotDescribedError(
                 f"{self._target} lists no services except health and reflection; check the target, or name its services"
             )
-        if len(found) > MAX_SERVICES:
+        if len(services) > MAX_SERVICES:
             raise NotDescribedError(
-                f"{self._target} serves {len(found)} services; name those that sagas call, at most {MAX_SERVICES}"
+                f"{self._target} serves {len(services)} services; name those that sagas call, at most {MAX_SERVICES}"
             )
-        return found
+        return services
 
     async def _query(self, what: str, **query: str) -> Any:  # Any: the messages are untyped
         response = await self._method(_pb.ServerReflectionRequest(**query), metadata=grpc.aio.Metadata(*self._metadata))
@@ -163,10 +163,10 @@ class _DescriptorFetcher:
         return clean_text(redact(text, self._metadata))[:MAX_MESSAGE_LENGTH]
 
     def _add(self, response: Any) -> None:  # Any: the messages are untyped
-        found = response.file_descriptor_response.file_descriptor_proto
-        if len(found) > MAX_FILES:  # even empty files take time to parse
+        serialized_files = response.file_descriptor_response.file_descriptor_proto
+        if len(serialized_files) > MAX_FILES:  # even empty files take time to parse
             raise self._too_large()
-        for serialized in found:
+        for serialized in serialized_files:
             try:
                 file = FileDescriptorProto.FromString(serialized)
             except DecodeError as error:

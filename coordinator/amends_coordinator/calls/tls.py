@@ -51,16 +51,16 @@ def read_credentials(connection: StaticConnection, secrets: Secrets) -> Credenti
 
 
 def open_channel(
-    connection: StaticConnection, found: Credentials, options: Sequence[tuple[str, str | int]]
+    connection: StaticConnection, credentials: Credentials, options: Sequence[tuple[str, str | int]]
 ) -> grpc.aio.Channel:
     """Open a channel with the result of `read_credentials`."""
     if connection.tls is None:
         return grpc.aio.insecure_channel(connection.target, options=options)
-    authorities, chain, key = (content or None for content in found.files)
-    credentials = grpc.ssl_channel_credentials(authorities, key, chain)
+    authorities, chain, key = (content or None for content in credentials.files)
+    channel_credentials = grpc.ssl_channel_credentials(authorities, key, chain)
     name = connection.tls.server_name
-    named = [("grpc.ssl_target_name_override", name), ("grpc.default_authority", name)] if name else []
-    return grpc.aio.secure_channel(connection.target, credentials, options=[*options, *named])
+    name_options = [("grpc.ssl_target_name_override", name), ("grpc.default_authority", name)] if name else []
+    return grpc.aio.secure_channel(connection.target, channel_credentials, options=[*options, *name_options])
 
 
 def connection_faults(connection: StaticConnection, secrets: Secrets) -> dict[str, str]:
@@ -69,7 +69,8 @@ def connection_faults(connection: StaticConnection, secrets: Secrets) -> dict[st
     if tls is None:
         return {}
     checks: dict[str, Callable[[], object]] = {}
-    for path, name in zip(("ca_file", "client_certificate_file", "client_key_file"), tls.files(), strict=True):
+    paths = ("ca_file", "client_certificate_file", "client_key_file")
+    for path, name in zip(paths, tls.files(), strict=True):
         if name:
             checks[f"tls.{path}"] = partial(secrets.content, name)
     if connection.token_file:
@@ -94,8 +95,18 @@ def check_files(tls: TlsOptions, secrets: Secrets) -> None:
         raise SecretError(f"{tls.ca_file} in the secrets directory {problem}")
     chain = tls.client_certificate_file
     key = tls.client_key_file
-    if chain and (problem := key_pair_problem(secrets.path(chain), secrets.path(key), secrets.content(chain))):
-        raise SecretError(f"cannot use {chain} and {key} in the secrets directory: {problem}")
+    if chain:
+        problem = key_pair_problem(secrets.path(chain), secrets.path(key), secrets.content(chain))
+        if problem:
+            raise SecretError(f"cannot use {chain} and {key} in the secrets directory: {problem}")
+
+
+def _check_renewal(tls: TlsOptions, old_files: Sequence[bytes], new_files: Sequence[bytes]) -> None:
+    """Raise `SecretError` if the new client certificate must not replace the old one."""
+    _authorities, old_chain, _key = old_files
+    _authorities, new_chain, _key = new_files
+    if problem := client_renewal_problem(old_chain, new_chain):
+        raise SecretError(f"cannot use {tls.client_certificate_file} in the secrets directory: {problem}")
 
 
 class SecretError(Exception):
@@ -141,10 +152,11 @@ class Secrets:
             contents = tuple(self.content(name) if name else b"" for name in names)
             if accepted is None or contents != accepted.contents:
                 check_files(tls, self)
-                if accepted is not None and (problem := client_renewal_problem(accepted.contents[1], contents[1])):
-                    raise SecretError(f"cannot use {tls.client_certificate_file} in the secrets directory: {problem}")
+                if accepted is not None:
+                    _check_renewal(tls, accepted.contents, contents)
                 # OpenSSL validates by path, so it may have seen newer files than the cache holds.
-                if contents != tuple(self.content(name, fresh=True) if name else b"" for name in names):
+                fresh_contents = tuple(self.content(name, fresh=True) if name else b"" for name in names)
+                if contents != fresh_contents:
                     return self.tls_files(tls)
                 accepted = self._accepted[names] = _AcceptedFiles(contents)
         except SecretError as error:
@@ -164,10 +176,10 @@ class Secrets:
             return cached.content
         path = self.path(name)
         try:
-            found = path.stat()
-            stamp = (found.st_mtime_ns, found.st_size, found.st_ino)
+            status = path.stat()
+            stamp = (status.st_mtime_ns, status.st_size, status.st_ino)
             if cached is None or cached.stamp != stamp:
-                cached = _CachedFile(stamp, _content(path, name, found.st_mode, found.st_size), now_s)
+                cached = _CachedFile(stamp, _content(path, name, status.st_mode, status.st_size), now_s)
         except OSError as error:
             self._cache.pop(name, None)
             raise SecretError(
