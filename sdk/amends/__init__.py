@@ -286,8 +286,9 @@ if not TYPE_CHECKING:
             for home in HOMES:
                 module = import_module(f"amends.{home}")
                 if name in vars(module):
-                    globals()[name] = found = vars(module)[name]
-                    return found
+                    value = vars(module)[name]
+                    globals()[name] = value
+                    return value
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}", name=name, obj=import_module(__name__))
 
     def __dir__() -> list[str]:

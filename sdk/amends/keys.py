@@ -26,7 +26,8 @@ def key_uuid(ledger_name: str, key: str) -> uuid.UUID:
 def new_saga_id() -> str:
     """Return a new UUIDv7 (RFC 9562). It starts with a millisecond timestamp, so ids sort by creation time."""
     milliseconds = time.time_ns() // 1_000_000
-    value = (milliseconds & (2**48 - 1)) << 80 | secrets.randbits(80)
-    value = value & ~(0xF << 76) | 7 << 76  # the version
-    value = value & ~(0b11 << 62) | 0b10 << 62  # the variant
+    timestamp = milliseconds & (2**48 - 1)
+    value = (timestamp << 80) | secrets.randbits(80)
+    value = (value & ~(0xF << 76)) | (7 << 76)  # the version
+    value = (value & ~(0b11 << 62)) | (0b10 << 62)  # the variant
     return str(uuid.UUID(int=value))

@@ -205,8 +205,11 @@ class BulkRun(PacedRun):
                     self.progress.applied += 1
                 elif error.reason == "DEAD_LETTER_CLOSED":
                     self.progress.skipped += 1
+                elif error.reason == "RETRY_OUT_OF_ORDER":
+                    blocked[letter_id] = error
+                    continue
                 else:
-                    (blocked if error.reason == "RETRY_OUT_OF_ORDER" else self.progress.refused)[letter_id] = error
+                    self.progress.refused[letter_id] = error
                     continue
                 wait_until_s = loop.time() + ORDER_WAIT_S
             if not blocked or loop.time() >= wait_until_s:

@@ -80,7 +80,8 @@ def mark_nulls(value: Json, message: Json) -> None:
         if (field := fields.get(key)) is None:
             continue
         if not has_value(message, field):
-            (marks.null_fields if item is None else marks.empty_fields).append(field.number)
+            marked = marks.null_fields if item is None else marks.empty_fields
+            marked.append(field.number)
         for holder, place, inner in _inner_messages(value, key, message, field):
             mark_nulls(holder[place], inner)
     if form != UNION:
@@ -91,14 +92,18 @@ def natural_json(value: Json, message: Json) -> Json:
     """Return the JSON that `proto_json` reads as this message, given the message's ProtoJSON."""
     form = payload_form(message.DESCRIPTOR)
     marks = marks_of(message)
-    for field in message.DESCRIPTOR.fields if form else ():
+    if not form:
+        return value
+    for field in message.DESCRIPTOR.fields:
         for holder, place, inner in _inner_messages(value, field.json_name, message, field):
             holder[place] = natural_json(holder[place], inner)
         if form != UNION and not has_value(message, field):
             _add_absent(value, field, marks)
     if form == BOX:
         return value.get(BOX_KEY)
-    return [value.get(field.json_name) for field in message.DESCRIPTOR.fields] if form == TUPLE else value
+    if form == TUPLE:
+        return [value.get(field.json_name) for field in message.DESCRIPTOR.fields]
+    return value
 
 
 def _add_absent(value: Json, field: FieldDescriptor, marks: PayloadMarks | None) -> None:
@@ -121,20 +126,21 @@ def _inner_messages(value: Json, key: str, message: Json, field: FieldDescriptor
     elif value_field(field) is field:
         yield from ((value[key], index, inner) for index, inner in enumerate(stored))
     else:
-        kind: Json = next(iter(stored)).__class__
+        key_type: Json = next(iter(stored)).__class__
         for text in list(value[key]):
-            yield value[key], text, stored[text == "true" if kind is bool else kind(text)]
+            map_key = (text == "true") if key_type is bool else key_type(text)
+            yield value[key], text, stored[map_key]
 
 
 def _field(value: Json, field: FieldDescriptor, path: str) -> Json:
-    one = value_field(field)
+    element = value_field(field)
     rule = field_rule(field) or PayloadField()
     if not is_repeated(field):
-        return None if value is None else _value(value, one, rule, path)
-    if one is field and value.__class__ is list:
-        return [_value(item, one, rule, f"{path}[{index}]") for index, item in enumerate(value)]
-    if one is not field and value.__class__ is dict:
-        return {key: _value(item, one, rule, f"{path}[{key}]") for key, item in value.items()}
+        return None if value is None else _value(value, element, rule, path)
+    if element is field and value.__class__ is list:
+        return [_value(item, element, rule, f"{path}[{index}]") for index, item in enumerate(value)]
+    if element is not field and value.__class__ is dict:
+        return {key: _value(item, element, rule, f"{path}[{key}]") for key, item in value.items()}
     return value
 
 
@@ -145,8 +151,10 @@ def _value(value: Json, field: FieldDescriptor, declared: PayloadField, path: st
             return escaped(value, tags_allowed=True)
         except ValueError as error:
             raise InvalidFieldError(path, str(error)) from error
-    if rule.choice_values and value not in list(rule.choices) and (text := json.dumps(value)) in rule.choice_values:
-        return rule.choices[list(rule.choice_values).index(text)]
+    if rule.choice_values and value not in list(rule.choices):
+        text = json.dumps(value)
+        if text in rule.choice_values:
+            return rule.choices[list(rule.choice_values).index(text)]
     if rule.format == PayloadValue.FORMAT_DECIMAL and value.__class__ in (int, WrittenFloat):
         return value.text if isinstance(value, WrittenFloat) else str(value)
     if declared.validator == PayloadField.VALIDATOR_CHANGES and not payload_form(field.message_type):
@@ -165,22 +173,32 @@ def _union(value: Json, kind: Descriptor, path: str) -> Json:
     """Select the member that the JSON names, or else the only one that it fits."""
     members = kind.fields_by_name
     shape = value.__class__
-    if shape is dict and len(value) == 1 and (named := _by_key(kind).get(next(iter(value)))) is not None:
-        found = _as_member(next(iter(value.values())), named, path)
-        if not isinstance(found, InvalidFieldError):
-            return found
-    number = next((name for name in _NUMBER_TYPES.get(shape, ()) if name in members), None)
-    candidates = [number] if number else [name for name in members if name not in ("int", "float")] or list(members)
+    if shape is dict and len(value) == 1:
+        [(key, item)] = value.items()
+        named = _by_key(kind).get(key)
+        if named is not None:
+            converted = _as_member(item, named, path)
+            if not isinstance(converted, InvalidFieldError):
+                return converted
+    number_member = next((name for name in _NUMBER_TYPES.get(shape, ()) if name in members), None)
+    if number_member:
+        candidates = [number_member]
+    else:
+        candidates = [name for name in members if name not in ("int", "float")] or list(members)
     tried = {name: _as_member(value, members[name], path) for name in candidates}
-    fitting = [name for name, found in tried.items() if not isinstance(found, InvalidFieldError)]
+    fitting = [name for name, result in tried.items() if not isinstance(result, InvalidFieldError)]
     # "5 min" is a string if the union has one, and only otherwise a duration.
-    fitting = [name for name in fitting if check_json(tried[name], kind, path) == tried[name]] or fitting
+    unchanged = [name for name in fitting if check_json(tried[name], kind, path) == tried[name]]
+    fitting = unchanged or fitting
     if len(fitting) == 1:
         return tried[fitting[0]]
     if fitting:
         raise InvalidFieldError(path, f'the value fits {" and ".join(fitting)}; write it as {{"{fitting[0]}": ...}}')
-    problems = "; ".join(f"as {name}, {error.args[0].lstrip('.')}: {error.args[1]}" for name, error in tried.items())
-    raise InvalidFieldError(path, f"the value fits no member of the union ({problems})")
+    problems: list[str] = []
+    for name, error in tried.items():
+        error_path, problem = error.args
+        problems.append(f"as {name}, {error_path.lstrip('.')}: {problem}")
+    raise InvalidFieldError(path, f"the value fits no member of the union ({'; '.join(problems)})")
 
 
 def _as_member(value: Json, member: FieldDescriptor, path: str) -> Json:
@@ -201,12 +219,14 @@ def _check_member(value: Json, field: FieldDescriptor, path: str) -> None:
     """Check what tells members apart: formats, choices and required fields."""
     rule = field_rule(field) or PayloadField()
     kind = field.message_type
-    if kind is None and not is_repeated(field) and value is not None:
+    if is_repeated(field) or value is None:
+        return
+    if kind is None:
         try:
             parsed(value, rule.value)
         except ValueError as error:
             raise InvalidFieldError(path, str(error)) from error
-    if kind is not None and payload_form(kind) not in (0, UNION) and not is_repeated(field) and value is not None:
+    elif payload_form(kind) not in (0, UNION):
         for member in kind.fields:
             keys = value.keys() & {member.name, member.json_name}
             if keys:

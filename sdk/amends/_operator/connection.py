@@ -38,7 +38,8 @@ class Connection(Transport):
         async with aclosing(matching_sagas(self, request)) as sagas:
             async for saga in sagas:
                 yield saga
-                if (limit := limit - 1) <= 0:
+                limit -= 1
+                if limit <= 0:
                     return
 
     def _retry_limit_s(self, error: CoordinatorUnavailableError) -> float:

@@ -25,6 +25,7 @@ NONE = "-"
 """The filter value that selects dead letters without the field."""
 
 _WHOLE_SECOND = re.compile(r"\d\d:\d\d:\d\d(?![.,\d])")
+# The name of each status code, by that name without underscores and by its number.
 _STATUS_CODES = {key: code.name for code in grpc.StatusCode for key in (code.name.replace("_", ""), str(code.value[0]))}
 
 
@@ -124,11 +125,11 @@ async def complete_method(api: Connection, filters: ListDeadLettersRequest) -> N
         return
     wider = ListDeadLettersRequest(page_size=1, closed_too=filters.closed_too)
     groups = (await api.call(api.operator.ListDeadLetters, wider)).groups
-    found = sorted({group.method for group in groups if group.method.rpartition(".")[2] == method})
-    if len(found) > 1 and method not in found:
-        raise CommandError(f"The method {cut(method)} may mean {cut(some_of(found), 512)}. Add its package.")
-    if len(found) == 1:
-        filters.method = found[0]
+    full_names = sorted({group.method for group in groups if group.method.rpartition(".")[2] == method})
+    if len(full_names) > 1 and method not in full_names:
+        raise CommandError(f"The method {cut(method)} may mean {cut(some_of(full_names), 512)}. Add its package.")
+    if len(full_names) == 1:
+        filters.method = full_names[0]
 
 
 def read_enum(option: str, kind: EnumDescriptor, text: str) -> Any:
@@ -163,8 +164,9 @@ def read_headers(pairs: Iterable[str], option: str = "--header", exit_code: int 
         match = re.fullmatch(r"([^=:]+)(?:=|: *)(.*)", pair.lstrip(), re.DOTALL)
         if match is None:
             raise CommandError(f"Invalid {option}: expected KEY=VALUE, such as x-tenant=shop.", exit_code=exit_code)
-        if headers.setdefault(match[1].lower(), match[2]) != match[2]:
-            raise CommandError(f"Invalid {option}: {cut(match[1])} has two different values.", exit_code=exit_code)
+        key, value = match.groups()
+        if headers.setdefault(key.lower(), value) != value:
+            raise CommandError(f"Invalid {option}: {cut(key)} has two different values.", exit_code=exit_code)
     return headers
 
 
@@ -180,10 +182,13 @@ def read_instant(option: str, text: str, now: datetime) -> datetime:
     words = " ".join(clean(text).split())
     if words.lower() in ("now", "just now"):
         return now
-    if (ago := _duration(re.sub(r"(?i) ago$", "", words))) is not None:
+    ago = _duration(re.sub(r"(?i) ago$", "", words))
+    if ago is not None:
         return now - ago
-    if words.lower().startswith("in ") and (ahead := _duration(words[3:])) is not None:
-        return now + ahead
+    if words.lower().startswith("in "):
+        ahead = _duration(words[3:])
+        if ahead is not None:
+            return now + ahead
     try:
         if re.match(r"\d{9}", words):
             raise ValueError("fromisoformat would read a Unix timestamp as a date")

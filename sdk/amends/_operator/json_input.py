@@ -13,7 +13,6 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from decimal import Decimal
-from functools import partial
 from typing import Any as Json
 from typing import Self, TypeVar, cast
 
@@ -70,8 +69,10 @@ def load_json(data: str | bytes, source: str) -> Json:
 
 
 def _unique(pairs: list[tuple[str, Json]]) -> dict[str, Json]:
-    if len(result := dict(pairs)) < len(pairs):
-        raise ValueError(f"duplicate key {cut(Counter(key for key, _ in pairs).most_common()[0][0])!r}")
+    result = dict(pairs)
+    if len(result) < len(pairs):
+        [(duplicate, _)] = Counter(key for key, _ in pairs).most_common(1)
+        raise ValueError(f"duplicate key {cut(duplicate)!r}")
     return result
 
 
@@ -86,14 +87,18 @@ def parse_json(
     try:
         if kind.full_name != ANY and _type_name(value) == kind.full_name:  # as `saga get --json` prints it
             value = _unwrap_any(value, kind)
-        (fill or partial(fill_message, pool=pool))(value, message)
+        if fill:
+            fill(value, message)
+        else:
+            fill_message(value, message, pool)
         return message
     except InvalidFieldError as error:
         path, problem = error.args
     except (ParseError, ValueError, TypeError, LookupError, AttributeError, OverflowError, RecursionError) as error:
         path = ".".join(_declared_names(kind, FAILED_FIELD.findall(str(error))))
         problem = FAILED_FIELD.sub("", str(error)).rstrip(". ")
-        problem = re.sub(rf" at {kind.name}\.\S+$", "", problem) if path else problem
+        if path:
+            problem = re.sub(rf" at {kind.name}\.\S+$", "", problem)
     where = f"field {cut(path.lstrip('.'))} of {kind.full_name}" if path else kind.full_name
     raise CommandError(f"{source}: {where}: {cut(problem, 1_000)}.")
 
@@ -101,7 +106,8 @@ def parse_json(
 def _declared_names(kind: Descriptor | None, keys: Sequence[str]) -> Iterator[str]:
     """Spell a path of JSON keys as the proto or class does."""
     for key in keys:
-        field = next((field for field in kind.fields if key in (field.json_name, field.name)), None) if kind else None
+        fields = kind.fields if kind else ()
+        field = next((field for field in fields if key in (field.json_name, field.name)), None)
         kind = value_field(field).message_type if field else None
         yield field.name if field else key
 
@@ -130,7 +136,10 @@ def _unexpected(expected: str, value: Json, path: str) -> InvalidFieldError:
 
 
 def _type_name(value: Json) -> str:
-    return str(cast("Json", value).get("@type", "")).rpartition("/")[2] if isinstance(value, dict) else ""
+    if not isinstance(value, dict):
+        return ""
+    type_url = str(cast("Json", value).get("@type", ""))
+    return type_url.rpartition("/")[2]
 
 
 def _has_value_key(kind: Descriptor) -> bool:
@@ -148,6 +157,7 @@ def _check_message(value: Json, kind: Descriptor, pool: DescriptorPool, path: st
     if kind.file.name == WRAPPERS:
         return _check_scalar(value, kind.fields_by_name["value"], path)
     if kind.file.name == STRUCT:
+        # The round trip visits every integer, at any depth.
         json.loads(json.dumps(value), parse_int=lambda digits: _check_double(int(digits), path))
         return value
     if kind.full_name in STRING_TYPES:
@@ -171,7 +181,7 @@ def _check_time(text: str, kind: Descriptor, path: str) -> str:
         _expect(not IMPOSSIBLE_OFFSET.search(rewritten or text), expected, text, path)
     else:
         seconds = parse_seconds(text.removeprefix("-"))
-        sign = "-" * text.startswith("-")
+        sign = "-" if text.startswith("-") else ""
         parse = Duration().FromJsonString
         rewritten = None if seconds is None else f"{sign}{seconds:.9f}s"
         expected = 'a duration such as "30s" or "1h30m"'
@@ -222,7 +232,8 @@ def _check_integer_keys(value: Json, field: FieldDescriptor, path: str) -> None:
     seen: dict[Decimal, str] = {}
     for key in value:
         _check_number(key, field, path)
-        if (first := seen.setdefault(Decimal(key), key)) != key:
+        first = seen.setdefault(Decimal(key), key)
+        if first != key:
             raise InvalidFieldError(f"{path}[{key}]", f"already given as {first}")
 
 

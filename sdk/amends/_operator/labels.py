@@ -37,7 +37,9 @@ def work_label(intent: Intent) -> str:
     """Return the method that an intent calls, its child saga, or the length of its sleep."""
     if intent.child_saga_id:
         return f"{intent.method}  child {intent.child_saga_id}"
-    return f"(a sleep of {duration(intent.sleep_duration.ToMicroseconds())})" if is_sleep(intent) else intent.method
+    if is_sleep(intent):
+        return f"(a sleep of {duration(intent.sleep_duration.ToMicroseconds())})"
+    return intent.method
 
 
 def awaits_locks(saga: Saga) -> bool:

@@ -59,8 +59,10 @@ def pool_of(definition: SagaDefinition) -> DescriptorPool:
         if name in added:
             return  # the pool itself rejects an import cycle
         added.add(name)
-        built_in = name not in files and name.startswith("google/protobuf/")
-        file = FileDescriptorProto.FromString(Default().FindFileByName(name).serialized_pb) if built_in else files[name]
+        if name not in files and name.startswith("google/protobuf/"):
+            file = FileDescriptorProto.FromString(Default().FindFileByName(name).serialized_pb)
+        else:
+            file = files[name]
         for dependency in file.dependency:
             add(dependency)
         pool.AddSerializedFile(file.SerializeToString())
@@ -82,7 +84,8 @@ def read_payload(argument: str, option: str) -> Json:
             return load_json(argument, option)
         except CommandError as error:
             raise CommandError(str(error), 'Write \'{"field": "value"}\', or @FILE to read a file.') from error
-    if not (name := clean(argument[1:])):
+    name = clean(argument[1:])
+    if not name:
         raise CommandError(f"Invalid {option}: the file name after @ is empty.")
     if name == "-" and not sys.stdin:
         raise CommandError(f"Cannot read {option} from standard input, because it is closed.")
@@ -120,8 +123,10 @@ def pack_payload(
     try:
         if request_of:
             kind = pool.FindMethodByName(name).input_type
+        elif response_of:
+            kind = pool.FindMethodByName(name).output_type
         else:
-            kind = pool.FindMethodByName(name).output_type if response_of else pool.FindMessageTypeByName(name)
+            kind = pool.FindMessageTypeByName(name)
     except KeyError as error:
         raise CommandError(f"Definition {definition.name!r} has no descriptor for {name}.", REGISTER_AGAIN) from error
 
@@ -132,7 +137,8 @@ def pack_payload(
 
     payload = Any()
     try:
-        payload.Pack(parse_json(value, GetMessageClass(kind)(), pool, option, fill), deterministic=True)
+        parsed = parse_json(value, GetMessageClass(kind)(), pool, option, fill)
+        payload.Pack(parsed, deterministic=True)
     except EncodeError as error:  # a required proto2 field is unset
         raise CommandError(f"{option}: {error}.") from error
     return payload
@@ -177,19 +183,20 @@ class SagaEncoder:
         pool = await self._pool(saga.definition_name, saga.definition_version)
         bare = Saga()
         bare.CopyFrom(saga)
-        own = _pop_payloads(bare, ("input", "output"), pool)
+        saga_payloads = _pop_payloads(bare, ("input", "output"), pool)
         steps = step_definitions(saga) if saga.client_driven else {}
-        templates = {key: await self._pool(*key) for key in set(steps.values())}
-        pools = {step: templates[key] for step, key in steps.items()}
-        nested = [
-            _pop_payloads(intent, ("request", "response"), pools.get(intent.step, pool)) for intent in bare.intents
+        template_pools = {key: await self._pool(*key) for key in set(steps.values())}
+        step_pools = {step: template_pools[key] for step, key in steps.items()}
+        row_payloads = [
+            _pop_payloads(intent, ("request", "response"), step_pools.get(intent.step, pool)) for intent in bare.intents
         ]
-        nested += (
-            _pop_payloads(letter, ("compensation_request",), pools.get(letter.step, pool))
+        row_payloads += (
+            _pop_payloads(letter, ("compensation_request",), step_pools.get(letter.step, pool))
             for letter in bare.dead_letters
         )
-        result = json_format.MessageToDict(bare) | own
-        for row, payloads in zip((*result.get("intents", []), *result.get("deadLetters", [])), nested, strict=True):
+        result = json_format.MessageToDict(bare) | saga_payloads
+        rows = (*result.get("intents", []), *result.get("deadLetters", []))
+        for row, payloads in zip(rows, row_payloads, strict=True):
             row.update(payloads)
         if saga.labels:
             result["labels"] = dict(sorted(saga.labels.items()))
@@ -220,7 +227,8 @@ def _payload_json(payload: Any, pool: DescriptorPool) -> Json:
     types = Default() if payload.Is(BytesValue.DESCRIPTOR) else pool
     with suppress(TypeError, ValueError, KeyError, DecodeError, RecursionError, json_format.Error):
         shown = json_format.MessageToDict(payload, descriptor_pool=types)
-        if not payload_form(kind := types.FindMessageTypeByName(payload.TypeName())):
+        kind = types.FindMessageTypeByName(payload.TypeName())
+        if not payload_form(kind):
             return shown
         message = GetMessageClass(kind).FromString(payload.value)
         attach(message, table_in_any(payload))

@@ -112,16 +112,16 @@ def summarize(saga: Saga, expand: Sequence[str] = ()) -> Summary:
         rows = _folded(saga, expanded, detailed=False)
     folded = {(intent.step, intent.direction) for row in rows if isinstance(row, Fold) for intent in row.intents}
     letters: list[DeadLetter] = []
-    newer = Counter[tuple[str, int]]()
+    seen_per_call = Counter[tuple[str, int]]()
     others = Counter[tuple[bool, int]]()
     for letter in reversed(saga.dead_letters):
         key = (letter.step, letter.direction)
         is_open = not letter.HasField("close_time")
-        newer[key] += 1
+        seen_per_call[key] += 1
         if (
             letter.step in expanded
             or _matches(letter.step, expand)
-            or (key not in folded and (is_open or newer[key] <= LETTERS_PER_CALL))
+            or (key not in folded and (is_open or seen_per_call[key] <= LETTERS_PER_CALL))
         ):
             letters.append(letter)
         else:
@@ -140,14 +140,14 @@ def excerpt(saga: Saga, intents: Sequence[Intent]) -> Summary:
 def selected_steps(saga: Saga, patterns: Iterable[str]) -> frozenset[str]:
     """Return the called steps that match a pattern, or lie in a range such as a fold's "first..last"."""
     steps = list(dict.fromkeys(intent.step for intent in saga.intents))
-    found: set[str] = set()
+    selected: set[str] = set()
     for pattern in map(clean, patterns):
         first, _, last = pattern.partition("..")
         if first in steps and last in steps:
             start, end = sorted((steps.index(first), steps.index(last)))
-            found.update(steps[start : end + 1])
-        found.update(step for step in steps if _matches(step, [pattern]))
-    return frozenset(found)
+            selected.update(steps[start : end + 1])
+        selected.update(step for step in steps if _matches(step, [pattern]))
+    return frozenset(selected)
 
 
 def may_select(definition: SagaDefinition, pattern: str) -> bool:
@@ -155,13 +155,15 @@ def may_select(definition: SagaDefinition, pattern: str) -> bool:
     pattern = clean(pattern)
     steps = (*definition.steps, *definition.on_compensated)
     if ".." in pattern:
-        return {end.partition(".")[0] for end in pattern.split("..", 1)} <= {step.name for step in steps}
+        range_ends = {end.partition(".")[0] for end in pattern.split("..", 1)}
+        return range_ends <= {step.name for step in steps}
     # A fan-out's items are not known yet, so only the text before the first wildcard can rule them out.
     literal = re.split(r"[*?\[]", pattern)[0]
     prefixes = (f"{step.name}." for step in steps if step.HasField("for_each"))
-    return any(_matches(step.name, [pattern]) for step in steps) or any(
-        literal.startswith(prefix) or (literal != pattern and prefix.startswith(literal)) for prefix in prefixes
-    )
+    if any(_matches(step.name, [pattern]) for step in steps):
+        return True
+    has_wildcard = literal != pattern
+    return any(literal.startswith(prefix) or (has_wildcard and prefix.startswith(literal)) for prefix in prefixes)
 
 
 def _matches(step: str, patterns: Iterable[str]) -> bool:
@@ -177,7 +179,7 @@ def has_failed(intent: Intent) -> bool:
 
 def letter_examples(letters: Sequence[DeadLetter]) -> list[DeadLetter]:
     """Choose a few dead letters to show, with as many different causes as possible."""
-    return _varied(letters, lambda each: (each.method, each.reason, each.last_status_code, each.error_reason))
+    return _varied(letters, lambda letter: (letter.method, letter.reason, letter.last_status_code, letter.error_reason))
 
 
 def _varied(items: Sequence[_T], kind_of: Callable[[_T], Hashable]) -> list[_T]:
@@ -206,16 +208,20 @@ def _folded(saga: Saga, expanded: frozenset[str], *, detailed: bool) -> list[Int
         fan_out, is_item, _ = intent.step.partition(".")
         failed = has_failed(intent) or (intent.step, intent.direction) in blocked
         last = intent.attempts[-1] if failed and intent.attempts else Attempt()
-        error = last.status_code, last.error_reason if detailed else ""
-        family = fan_out if is_item else (intent.method if detailed else "",)
+        error_reason = last.error_reason if detailed else ""
+        error = (last.status_code, error_reason)
+        method = intent.method if detailed else ""
+        family = fan_out if is_item else (method,)  # the tuple keeps a method apart from a fan-out's name
         groups[failed, family, intent.direction, intent.state, error, intent.waits_for].append(index)
     rows: dict[int, Intent | Fold] = dict(enumerate(intents))
     for key, indexes in groups.items():
         if len(indexes) > WHOLE_GROUP:
-            examples = _varied(indexes, lambda index: _wording(intents[index].last_error)) if key[0] else []
+            are_failures, *_ = key
+            examples = _varied(indexes, lambda index: _wording(intents[index].last_error)) if are_failures else []
             hidden = [index for index in indexes if index not in examples]
             fold_id = blake2b(repr(key).encode(), digest_size=6).hexdigest()
-            rows[hidden[0]] = Fold(fold_id, tuple(intents[index] for index in hidden), has_examples=bool(key[0]))
+            hidden_intents = tuple(intents[index] for index in hidden)
+            rows[hidden[0]] = Fold(fold_id, hidden_intents, has_examples=bool(are_failures))
             for index in hidden[1:]:
                 del rows[index]
     return list(rows.values())

@@ -120,9 +120,13 @@ def lanes_of(summary: Summary, end: int) -> Iterator[Lane]:
             yield _fold_lane(row, end)
         else:
             *earlier, last = _intent_lanes(row, end, expanded=row.step in summary.expanded)
-            yield from (*earlier, replace(last, child_id=row.child_saga_id))
-            yield from (_dead_letter_lane(letter, end) for letter in letters.pop((row.step, row.direction), ()))
-    yield from (_dead_letter_lane(letter, end) for rest in letters.values() for letter in rest)
+            yield from earlier
+            yield replace(last, child_id=row.child_saga_id)
+            for letter in letters.pop((row.step, row.direction), ()):
+                yield _dead_letter_lane(letter, end)
+    for without_row in letters.values():
+        for letter in without_row:
+            yield _dead_letter_lane(letter, end)
 
 
 def _fold_lane(fold: Fold, end: int) -> Lane:
@@ -175,12 +179,14 @@ def split_attempts(intent: Intent, *, expanded: bool) -> tuple[Sequence[Attempt]
 def _attempt_lane(intent: Intent, before: Attempt | None, attempt: Attempt, end: int) -> Lane:
     call = _call(intent, attempt, end)
     waited_since = _waiting_since(intent, before)
-    wait = [Span(Kind.WAIT, waited_since, call.begin)] if waited_since is not None and waited_since < call.begin else []
+    spans = [call]
+    if waited_since is not None and waited_since < call.begin:
+        spans.insert(0, Span(Kind.WAIT, waited_since, call.begin))
     return Lane(
         step=intent.step,
         kind=_kind(intent),
         number=f"#{attempt.number}",
-        spans=(*wait, call),
+        spans=tuple(spans),
         duration_us=call.end - call.begin,
         note=_outcome(attempt.outcome),
         mark=call.mark,
@@ -228,15 +234,20 @@ def _wait_lane(intent: Intent, before: Attempt | None, end: int) -> Lane:
         note = "waits for a slot"
     elif intent.HasField("next_attempt_time"):
         today = instant(Timestamp(seconds=end // 1_000_000)).partition(" ")[0]
-        note = f"{due_label(intent, short=True)} {instant(intent.next_attempt_time).removeprefix(f'{today} ')}"
+        due = instant(intent.next_attempt_time).removeprefix(f"{today} ")
+        note = f"{due_label(intent, short=True)} {due}"
     else:
         note = state_note(intent)
+    if is_sleep(intent) or intent.state in _WITHOUT_ATTEMPT or _is_dropped_fan_out(intent):
+        number = ""
+    elif before is None:
+        number = f"#{intent.attempt_count + 1}"
+    else:
+        number = f"#{before.number + 1}"
     return Lane(
         step=intent.step,
         kind=_kind(intent),
-        number=""
-        if is_sleep(intent) or intent.state in _WITHOUT_ATTEMPT or _is_dropped_fan_out(intent)
-        else f"#{intent.attempt_count + 1 if before is None else before.number + 1}",
+        number=number,
         spans=() if span is None else (span,),
         duration_us=None if span is None else span.end - span.begin,
         note=note,
@@ -310,7 +321,8 @@ class Timeline:
 def timeline(saga: Saga, now: int, summary: Summary | None = None) -> Timeline:
     """Build a saga's timeline. Unfinished spans extend to `now`, or further if the coordinator's clock is ahead."""
     known = [micros(time) for time in _times(saga)]
-    end = max([*known, now] if _is_active(saga) or not known else known)
+    extends_to_now = _is_active(saga) or not known
+    end = max([*known, now]) if extends_to_now else max(known)
     begin = min([*known, end])
     lanes = lanes_of(summary or Summary(tuple(saga.intents), tuple(saga.dead_letters)), end)
     return Timeline(tuple(lanes), tuple(_node_changes(saga)), begin, end)
@@ -349,7 +361,7 @@ def _times(saga: Saga) -> Iterator[Timestamp]:
 def _node_changes(saga: Saga) -> Iterator[NodeChange]:
     attempts = [attempt for intent in saga.intents for attempt in intent.attempts if attempt.node]
     node = ""
-    for attempt in sorted(attempts, key=lambda each: micros(each.start_time)):
+    for attempt in sorted(attempts, key=lambda attempt: micros(attempt.start_time)):
         if attempt.node != node:
             node = attempt.node
             yield NodeChange(micros(attempt.start_time), node)
