@@ -87,7 +87,8 @@ async def _respond(backend: Backend, page: Page, request: Request) -> Response:
 
 
 async def _signed_in(page: Page, visit: Visit, *, acts: bool = False) -> Response:
-    if not await visit.authenticate(visit.backend.sessions.tokens.get(visit.session_id, "")):
+    token = visit.backend.sessions.tokens.get(visit.session_id, "")
+    if not await visit.authenticate(token):
         return visit.redirect(f"/sign-in?{urlencode({'next': visit.url()})}")
     if acts and not visit.may_act:
         raise HTTPException(403, f"{visit.caller.name} needs the operator role to do this.")

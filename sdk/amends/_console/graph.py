@@ -59,13 +59,15 @@ def _client_steps(saga: Saga, states: dict[str, str]) -> dict[str, Node]:
     nodes = dict[str, Node]()
     for row in summarize(saga).rows:
         by_state = defaultdict[str, list[str]](list)
-        for intent in row.intents if isinstance(row, Fold) else (row,):
+        intents = row.intents if isinstance(row, Fold) else (row,)
+        for intent in intents:
             if intent.direction == DIRECTION_ACTION:
                 by_state[states[intent.step]].append(intent.step)
         for state, (name, *others) in by_state.items():
             kind = f"{len(others) + 1:,} steps" if others else f"Step {numbers[name]}"
             title = f"{name}, …" if others else name
-            nodes[name] = Node(title, kind, state, len(nodes) % CLIENT_COLUMNS, len(nodes) // CLIENT_COLUMNS)
+            grid_row, column = divmod(len(nodes), CLIENT_COLUMNS)
+            nodes[name] = Node(title, kind, state, column, grid_row)
     return nodes
 
 
@@ -77,18 +79,20 @@ def layout(definition: SagaDefinition, saga: Saga) -> dict[str, Node]:
     nodes: dict[str, Node] = {}
     for steps, role in ((definition.steps, ""), (definition.on_compensated, "After rollback")):
         top = max((node.row + 1 for node in nodes.values()), default=0)
-        used = Counter[int]()
+        rows_used = Counter[int]()
         for step in steps:
             after = tuple(name for name in step.after if name in nodes)
             column = max((nodes[name].column + 1 for name in after), default=0)
             kind = role or label(_kind(step))
             state = states.get(step.name, "NOT_STARTED" if saga.saga_id else "")
-            if items := [state for name, state in states.items() if name.startswith(f"{step.name}.")]:
+            item_states = [item_state for name, item_state in states.items() if name.startswith(f"{step.name}.")]
+            if item_states:
                 # An item has no intent until it starts, so only a finished fan-out has a known size.
-                kind = f"{kind} × {len(items):,}" if state == "SUCCEEDED" else f"{kind}: {len(items):,} started"
-                state = next((state for state in _URGENT_FIRST if state in items), state)
-            nodes[step.name] = Node(step.name, kind, state, column, top + used[column], after)
-            used[column] += 1
+                count = len(item_states)
+                kind = f"{kind} × {count:,}" if state == "SUCCEEDED" else f"{kind}: {count:,} started"
+                state = next((urgent for urgent in _URGENT_FIRST if urgent in item_states), state)
+            nodes[step.name] = Node(step.name, kind, state, column, top + rows_used[column], after)
+            rows_used[column] += 1
     return nodes
 
 

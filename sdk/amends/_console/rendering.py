@@ -39,7 +39,8 @@ def relative(moment: Timestamp) -> str:
 
 def pretty(value: object) -> str:
     """Format JSON, and show the invisible characters that could reorder it on screen."""
-    return UNPRINTABLE.sub(lambda match: json.dumps(match[0])[1:-1], json.dumps(value, indent=2, ensure_ascii=False))
+    text = json.dumps(value, indent=2, ensure_ascii=False)
+    return UNPRINTABLE.sub(lambda match: json.dumps(match[0])[1:-1], text)
 
 
 def environment() -> Environment:
@@ -51,12 +52,24 @@ def environment() -> Environment:
         lstrip_blocks=True,
     )
     filters: dict[str, Any] = {
-        function.__name__: function for function in (word, label, relative, pretty, duration, instant)
+        "as_filter": as_filter,
+        "awaits_locks": awaits_locks,
+        "cut_middle": cut_middle,
+        "duration": duration,
+        "instant": instant,
+        "intent_state": intent_state,
+        "label": label,
+        "letter_examples": letter_examples,
+        "number": "{:,}".format,
+        "pivot_advice": pivot_advice,
+        "pretty": pretty,
+        "printable": escape,
+        "relative": relative,
+        "some_of": some_of,
+        "time_since": time_since,
+        "unheld_label": unheld_label,
+        "waiters_label": waiters_label,
+        "word": word,
     }
-    filters |= {"cut_middle": cut_middle, "some_of": some_of, "letter_examples": letter_examples}
-    filters |= {"awaits_locks": awaits_locks, "unheld_label": unheld_label, "waiters_label": waiters_label}
-    filters["pivot_advice"] = pivot_advice
-    templates.filters.update(filters, number="{:,}".format, intent_state=intent_state, as_filter=as_filter)
-    templates.filters["time_since"] = time_since
-    templates.filters["printable"] = escape
+    templates.filters.update(filters)
     return templates

@@ -95,7 +95,8 @@ class Visit:
     async def authenticate(self, token: str) -> bool:
         """Ask the coordinator who holds the token. Return False if the user must sign in."""
         _token.set(token)
-        self.api = api = self.backend.as_user if token else self.backend.anonymous
+        api = self.backend.as_user if token else self.backend.anonymous
+        self.api = api
         try:
             caller = await api.call(api.operator.GetCaller, GetCallerRequest())
         except UnauthenticatedError:
@@ -121,8 +122,10 @@ class Visit:
 
     def url(self, path: str = "", **changes: str) -> str:
         """Return a URL with this request's query. An empty value removes a parameter."""
-        pairs = [pair for pair in self.query.multi_items() if pair[0] not in changes] + list(changes.items())
-        return f"{path or self.request.url.path}?{urlencode([pair for pair in pairs if pair[1]])}".rstrip("?")
+        pairs = [(name, value) for name, value in self.query.multi_items() if name not in changes]
+        pairs += changes.items()
+        query = urlencode([(name, value) for name, value in pairs if value])
+        return f"{path or self.request.url.path}?{query}".rstrip("?")
 
     def render(self, template: str, status: int = 200, **values: object) -> Response:
         page = self.backend.templates.get_template(f"{template}.html")

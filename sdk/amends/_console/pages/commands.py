@@ -34,14 +34,8 @@ async def signal(visit: Visit) -> Response:
     saga = await visit.api.get(visit.request.path_params["id"])
     step = visit.query.get("step", "")
     definition = await visit.definition(saga.definition_name, saga.definition_version)
-    wait = next(
-        (
-            declared.signal
-            for declared in definition.steps
-            if declared.name == step and form_of(declared) is Form.SIGNAL
-        ),
-        None,
-    )
+    signal_steps = (declared for declared in definition.steps if form_of(declared) is Form.SIGNAL)
+    wait = next((declared.signal for declared in signal_steps if declared.name == step), None)
     if wait is None:
         raise HTTPException(404, "The saga has no such signal.")
     kind = pool_of(definition).FindMessageTypeByName(wait.message_type)
@@ -96,6 +90,7 @@ async def _open_letter(visit: Visit) -> DeadLetter:
     request = ListDeadLettersRequest(saga_id=visit.request.path_params["id"], page_size=1_000)
     pages = visit.api.pages(visit.api.operator.ListDeadLetters, request)
     letters = {letter.dead_letter_id: letter async for page in pages for letter in page.dead_letters}
-    if (letter := letters.get(visit.query.get("letter", ""))) is None:
+    letter = letters.get(visit.query.get("letter", ""))
+    if letter is None:
         raise HTTPException(404, "This dead letter is not open. Another operator may have closed it.")
     return letter

@@ -37,7 +37,8 @@ async def dead_letter_list(visit: Visit) -> Response:
 async def bulk(visit: Visit, *, verb: str) -> Response:
     """The form is the dry run: it shows what the filters select. The run leaves out newer dead letters."""
     filters = await _filters(visit)
-    groups = by_cause((await visit.api.call(visit.api.operator.ListDeadLetters, filters)).groups)
+    page = await visit.api.call(visit.api.operator.ListDeadLetters, filters)
+    groups = by_cause(page.groups)
     total = sum(group.count for group in groups)
     until = visit.form.get("until", "")
 
@@ -53,7 +54,8 @@ async def bulk(visit: Visit, *, verb: str) -> Response:
             raise CommandError("The rate must be a positive number.") from error
         except OutdatedCoordinatorError as error:
             raise CommandError(str(error)) from error
-        if verb == "resolve" and {str(total), str(run.progress.total)} != {visit.form.get("total")}:
+        is_count_confirmed = str(total) == str(run.progress.total) == visit.form.get("total")
+        if verb == "resolve" and not is_count_confirmed:
             raise CommandError("The number of matching dead letters has changed. Review them and confirm again.")
         return visit.backend.add_job(Job(run, verb=verb, reason=reason))
 
@@ -74,7 +76,8 @@ async def stop_job(visit: Visit) -> Response:
 
 
 def _job(visit: Visit) -> Job:
-    if (job := visit.backend.jobs.get(visit.request.path_params["id"])) is None:
+    job = visit.backend.jobs.get(visit.request.path_params["id"])
+    if job is None:
         raise HTTPException(404, "The console no longer has this run. The audit log shows what it did.")
     return job
 
@@ -86,7 +89,8 @@ async def _filters(visit: Visit) -> ListDeadLettersRequest:
             raise CommandError(f"Unknown filter {name!r}. The filters are {', '.join(FILTERS)} and cause.")
     given = [(name, value) for name, value in visit.query.multi_items() if value.strip()]
     causes = [value for name, value in given if name == "cause"]
-    request = letter_filters({FILTERS[name]: value for name, value in given if name in FILTERS}, causes, "cause")
+    values = {FILTERS[name]: value for name, value in given if name in FILTERS}
+    request = letter_filters(values, causes, "cause")
     await complete_method(visit.api, request)
     request.page_size = 50
     return request

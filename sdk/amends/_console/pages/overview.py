@@ -35,7 +35,7 @@ async def overview(visit: Visit) -> Response:
         raise CommandError(f"The period must be one of {', '.join(PERIODS)}.")
     count, length_s = PERIODS[period]
     last = int(time.time()) // length_s + 1  # aligned buckets keep their counts between refreshes
-    edges = [Timestamp(seconds=n * length_s) for n in range(last - count, last + 1)]
+    edges = [Timestamp(seconds=bucket * length_s) for bucket in range(last - count, last + 1)]
     request = GetSagaStatisticsRequest(start_time=edges[0], end_time=edges[-1], bucket_count=count)
     statistics, letters, stalled, offline, holds, all_queues = await asyncio.gather(
         api.call(api.operator.GetSagaStatistics, request),
@@ -53,8 +53,8 @@ async def overview(visit: Visit) -> Response:
         period=period,
         edges=edges,
         rows=rows,
-        committed=[sum(row.committed_counts[n] for row in rows) for n in range(count)],
-        compensated=[sum(row.compensated_counts[n] for row in rows) for n in range(count)],
+        committed=[sum(row.committed_counts[bucket] for row in rows) for bucket in range(count)],
+        compensated=[sum(row.compensated_counts[bucket] for row in rows) for bucket in range(count)],
         groups=by_cause(letters.groups),
         stalled=stalled,
         offline=offline,

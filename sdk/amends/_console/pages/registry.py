@@ -27,8 +27,8 @@ async def definitions(visit: Visit) -> Response:
 
 
 async def definition(visit: Visit) -> Response:
-    found = await visit.definition(visit.request.path_params["name"], visit.query.get("version", ""))
-    return visit.render("definition", definition=found, nodes=layout(found, Saga()))
+    registered = await visit.definition(visit.request.path_params["name"], visit.query.get("version", ""))
+    return visit.render("definition", definition=registered, nodes=layout(registered, Saga()))
 
 
 async def participants(visit: Visit) -> Response:

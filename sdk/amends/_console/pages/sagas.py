@@ -6,6 +6,7 @@ import asyncio
 import time
 from contextlib import suppress
 from itertools import pairwise
+from statistics import median_low
 from typing import Any, NamedTuple
 from urllib.parse import quote
 
@@ -57,7 +58,8 @@ async def saga_list(visit: Visit) -> Response:
         request.page_token = query.get("page", "")
         page = await visit.api.call(visit.api.sagas.ListSagas, request)
     except (CommandError, InvalidRequestError) as error:
-        return visit.render("sagas", 400, page=ListSagasResponse(), error=describe_error(error)[1], pinned={})
+        _, message = describe_error(error)
+        return visit.render("sagas", 400, page=ListSagasResponse(), error=message, pinned={})
     require_filtered(request, page)
     # A page token is tied to its filters, so later pages need "2h" as an absolute time.
     times = {"since": request.earliest_create_time, "until": request.latest_create_time}
@@ -91,7 +93,8 @@ async def _current_step(visit: Visit, saga: Saga) -> str:
 async def saga_detail(visit: Visit) -> Response:
     api = visit.api
     revealed = "reveal" in visit.query and visit.caller.authenticated
-    saga = await (visit.backend.unmasked if revealed else api).get(visit.request.path_params["id"])
+    saga_reader = visit.backend.unmasked if revealed else api
+    saga = await saga_reader.get(visit.request.path_params["id"])
     definition = SagaDefinition()
     if not saga.client_driven:
         definition = await visit.definition(saga.definition_name, saga.definition_version)
@@ -119,7 +122,7 @@ async def saga_detail(visit: Visit) -> Response:
         audit=audit,
         offline=offline,
         pending=pending,
-        children=sorted(filter(awaits_child, saga.intents), key=lambda each: not each.last_error),
+        children=sorted(filter(awaits_child, saga.intents), key=lambda intent: not intent.last_error),
         holds=[hold for hold in holds if any(covers(hold, saga, intent) for intent in pending)],
         signals=[step.name for step in definition.steps if form_of(step) is Form.SIGNAL and step.name not in settled],
         summary=summary,
@@ -166,11 +169,13 @@ def _positions(*timelines: Timeline) -> dict[int, float]:
     """Map each event's time to a percentage. Long gaps are capped, or a day's wait would hide every call."""
     instants = sorted({moment for timeline in timelines for moment in timeline.instants()})
     gaps = {later: later - earlier for earlier, later in pairwise(instants)}
-    cap = 10 * sorted(gaps.values())[(len(gaps) - 1) // 2] if gaps else 0
+    median_gap = median_low(gaps.values()) if gaps else 0
+    cap = 10 * median_gap
     offsets = {instants[0]: 0}
     total = 0
     for moment, gap in gaps.items():
-        offsets[moment] = total = total + min(gap, cap)
+        total += min(gap, cap)
+        offsets[moment] = total
     return {moment: round(99 * offset / max(total, 1), 2) for moment, offset in offsets.items()}
 
 
@@ -197,6 +202,7 @@ async def nested_children(api: Connection, parent: Saga, summary: Summary, now: 
             continue  # a child that has not started or is unreadable must not hide its parent
         if saga.parent_saga_id == parent.saga_id:  # an unrelated saga may have the id
             children[saga.saga_id] = Child(saga, timeline(saga, now, summarize(saga)))
-        if (bytes_left := bytes_left - saga.ByteSize()) <= 0:
+        bytes_left -= saga.ByteSize()
+        if bytes_left <= 0:
             break
     return children
