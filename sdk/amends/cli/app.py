@@ -68,5 +68,7 @@ def run() -> int:
     try:
         app()
     except SystemExit as stop:
-        return stop.code if isinstance(stop.code, int) else int(stop.code is not None)
+        if isinstance(stop.code, int):
+            return stop.code
+        return 0 if stop.code is None else 1
     return 0

@@ -32,7 +32,8 @@ async def apply_and_report(
 def _report_undone(progress: BulkProgress, refusal_limit: int | None) -> None:
     for refused_id, error in list(progress.refused.items())[:refusal_limit]:
         typer.echo(f"  {cut(refused_id, 256)}: {cut(error.message, 512)} ({cut(error.reason)})", err=True)
-    for reason in sorted({error.reason for error in progress.refused.values()} & ADVICE.keys()):
+    reasons = {error.reason for error in progress.refused.values()}
+    for reason in sorted(reasons & ADVICE.keys()):
         typer.echo(f"{reason}: {ADVICE[reason]}", err=True)
     if progress.done < progress.total:
         typer.echo("stopped early; run the same command again to continue", err=True)

@@ -38,7 +38,8 @@ def is_ledger_alone(address: str) -> bool:
 
 
 def _note_read_only(address: str) -> str:
-    if is_ledger_alone(address := clean(address)):
+    address = clean(address)
+    if is_ledger_alone(address):
         typer.echo("No application on this machine answers for this ledger, so it is opened read-only.", err=True)
     return address
 
@@ -95,7 +96,8 @@ async def connect(address: str, *, read_only: bool = False) -> AsyncGenerator[Co
     read RPCs itself.
     """
     if not (read_only or is_ledger_alone(address)):
-        async with _connect(amends.embedded_address(address) if is_ledger_url(address) else address) as connection:
+        target = amends.embedded_address(address) if is_ledger_url(address) else address
+        async with _connect(target) as connection:
             yield connection
         return
     from amends._embedded.ledger_reader import read_ledger

@@ -23,9 +23,9 @@ class PlainErrors(TyperGroup):
             if any("\ud800" <= char <= "\udfff" for char in argument):  # protobuf cannot encode these
                 ctx.fail(f"The argument '{cut(argument)}' is not valid UTF-8.")
         # A script or a list of ids that was saved on Windows leaves these in its arguments.
-        args = [
-            argument.removeprefix(BOM).removesuffix("\r") for argument in (args[:-1] if args[-1:] == ["\r"] else args)
-        ]
+        if args[-1:] == ["\r"]:
+            args = args[:-1]
+        args = [argument.removeprefix(BOM).removesuffix("\r") for argument in args]
         return super().parse_args(ctx, args)
 
     def invoke(self, ctx: Any) -> Any:
@@ -42,6 +42,7 @@ class PlainErrors(TyperGroup):
                 typer.echo(f"Cannot write the output: {error.strerror}", err=True)
                 raise typer.Exit(1) from error
             # Older typer releases put an unexpected argument into their usage error as it is.
-            if hasattr(error, "format_message") and isinstance(message := vars(error).get("message"), str):
+            message = vars(error).get("message") if hasattr(error, "format_message") else None
+            if isinstance(message, str):
                 vars(error)["message"] = "\n".join(map(escape, message.split("\n")))
             raise

@@ -60,17 +60,18 @@ class LazyCommands(PlainErrors):
 
 class _LoadedOnLookup(UserDict[str, Any]):
     def __getitem__(self, name: str) -> Any:
-        if isinstance(command := self.data[name], Command):
+        command = self.data[name]
+        if isinstance(command, Command):
             self.data[name] = _load(name, command)
         return self.data[name]
 
 
 def _load(name: str, command: Command) -> object:
     with default_sigint():
-        found = getattr(import_module(f"amends.cli.commands.{command.module}"), command.attribute)
+        implementation = getattr(import_module(f"amends.cli.commands.{command.module}"), command.attribute)
     parent = typer.Typer(rich_markup_mode=None, pretty_exceptions_enable=False)
-    if isinstance(found, typer.Typer):
-        parent.add_typer(found, name=name)
+    if isinstance(implementation, typer.Typer):
+        parent.add_typer(implementation, name=name)
     else:
-        parent.command(name, short_help=command.summary)(found)
+        parent.command(name, short_help=command.summary)(implementation)
     return typer.main.get_group(parent).commands[name]

@@ -30,7 +30,8 @@ def command_group(description: str) -> typer.Typer:
 
 def user_path(value: str | Path) -> Path:
     """Parse a path option. `Path` would read an empty value as the working directory."""
-    if not (text := clean(os.fspath(value))):
+    text = clean(os.fspath(value))
+    if not text:
         raise typer.BadParameter("the path is empty")
     return Path(expand_home(text))
 
@@ -147,16 +148,19 @@ def with_filters(command: Callable[..., None]) -> Callable[..., None]:
 
 
 def _with_options(build: Callable[..., object], command: Callable[..., None]) -> Callable[..., None]:
-    options = inspect.signature(build).parameters
-    own = list(inspect.signature(command).parameters.values())[1:]
+    filter_options = inspect.signature(build).parameters
+    command_options = list(inspect.signature(command).parameters.values())[1:]
 
     @functools.wraps(command)
     def run(**values: Any) -> None:
-        request = build(**{name: values.pop(name) for name in options})
+        request = build(**{name: values.pop(name) for name in filter_options})
         command(request, **values)
 
     # typer builds the options from the signature and the annotations.
-    parameters = [parameter.replace(kind=inspect.Parameter.KEYWORD_ONLY) for parameter in (*options.values(), *own)]
+    parameters = [
+        parameter.replace(kind=inspect.Parameter.KEYWORD_ONLY)
+        for parameter in (*filter_options.values(), *command_options)
+    ]
     vars(run)["__signature__"] = inspect.Signature(parameters)
     run.__annotations__ = {parameter.name: parameter.annotation for parameter in parameters}
     return run

@@ -20,12 +20,15 @@ def require_calls(saga: Saga, patterns: Sequence[str]) -> None:
 
 async def require_declared(api: Connection, saga: Saga, patterns: Sequence[str]) -> None:
     """Raise `CommandError` if the saga's definition rules a pattern out. A client-driven saga may add any step."""
-    if saga.client_driven or not (uncalled := _uncalled(saga, patterns)):
+    if saga.client_driven:
+        return
+    uncalled = _uncalled(saga, patterns)
+    if not uncalled:
         return
     request = GetSagaDefinitionRequest(name=saga.definition_name, version=saga.definition_version)
     with suppress(CoordinatorError):  # The caller may lack the grant. `require_calls` then decides at the end.
         definition = (await api.call(api.sagas.GetSagaDefinition, request)).definition
-        if unknown := [service for service in uncalled if not may_select(definition, service)]:
+        if unknown := [pattern for pattern in uncalled if not may_select(definition, pattern)]:
             raise CommandError(f"Invalid --step: definition {definition.name} has no step {cut(', '.join(unknown))}.")
 
 

@@ -90,30 +90,31 @@ def check(
     services: list[ServedService] | None = None if against is None else []
     with nullcontext() if against is None else dry_import():  # A target's threads outlive its import.
         given = list(candidates(targets, described_types(descriptors, proto, include), services))
-        found = checked_together(given, None if against is None else clean(against))
-        found = [
+        results = checked_together(given, None if against is None else clean(against))
+        results = [
             replace(checked, faults=checked.unbuilt, explanation=None) if checked.unbuilt else checked
-            for checked in found
+            for checked in results
         ]
         if against is not None:
-            found = asyncio.run(with_lock_warnings(found, clean(against)))
-        report: dict[str, object] = {"definitions": [as_json(checked) for checked in found]}
+            results = asyncio.run(with_lock_warnings(results, clean(against)))
+        report: dict[str, object] = {"definitions": [as_json(checked) for checked in results]}
         findings = None
         has_code = not all(target.lower().endswith(".json") for target in targets)
         # A module that fails to import has a fault and no name. Its services would be reported as missing.
-        if against is not None and has_code and all(checked.name for checked in found):
+        if against is not None and has_code and all(checked.name for checked in results):
             findings = _incompatibilities(services or [], clean(against), participant)
             fields = Incompatibility.DESCRIPTOR.fields_by_name
             report["findings"] = [{name: getattr(finding, name) for name in fields} for finding in findings]
     if as_data:
         typer.echo(dump_json(report))
     else:
-        print_report(found, console())
+        print_report(results, console())
         if findings is not None:
             typer.echo("\n".join(finding_lines(findings)) or "No unfinished saga needs anything that this code lacks.")
-    if any(checked.source.lower().endswith(".json") and checked.lacks_types for checked in found):
+    if any(checked.source.lower().endswith(".json") and checked.lacks_types for checked in results):
         typer.echo("Types that a definition file doesn't carry come from --descriptors FILE or --proto FILE.", err=True)
-    raise typer.Exit(int(bool(findings) or any(checked.faults or (strict and checked.warnings) for checked in found)))
+    has_errors = any(checked.faults or (strict and checked.warnings) for checked in results)
+    raise typer.Exit(1 if findings or has_errors else 0)
 
 
 def _incompatibilities(services: list[ServedService], address: str, participant: str) -> list[Incompatibility]:
@@ -147,14 +148,14 @@ def _ask(address: str, request: ListIncompatibilitiesRequest, *, read_only: bool
 
 def checked_together(given: Sequence[Candidate], address: str | None) -> list[Checked]:
     """Validate candidates whose children may name another candidate, or else a definition at a coordinator."""
-    by_name = {loaded.name: loaded.definition for loaded in given if loaded.definition is not None}
+    by_name = {candidate.name: candidate.definition for candidate in given if candidate.definition is not None}
     registered: dict[tuple[str, str], SagaDefinition] = {}
 
     def link(definition: SagaDefinition, ancestors: frozenset[str]) -> None:
         copies: Copies = []
         for _, child_call in child_calls(definition):
             child = child_call.saga
-            key = (child_call.saga.name, child_call.saga.version)
+            key = (child.name, child.version)
             if not is_reference(child):
                 link(child, ancestors | {child.name})
                 continue
@@ -167,15 +168,18 @@ def checked_together(given: Sequence[Candidate], address: str | None) -> list[Ch
                 request = GetSagaDefinitionRequest(name=child.name, version=child.version)
                 registered[key] = call(address, lambda api: api.sagas.GetSagaDefinition, request).definition
         size_bytes = sum(named.ByteSize() for _, named in copies)
-        for child, named in copies if size_bytes <= REGISTRATION_LIMIT_BYTES else _shrunk(copies, registered):
+        if size_bytes > REGISTRATION_LIMIT_BYTES:
+            copies = _shrunk(copies, registered)
+        for child, named in copies:
             child.CopyFrom(named)
 
     @lru_cache(maxsize=16)
     def linked(name: str, ancestors: frozenset[str]) -> SagaDefinition:
-        link(named := deepcopy(by_name[name]), ancestors | {name})
+        named = deepcopy(by_name[name])
+        link(named, ancestors | {name})
         return named
 
-    return [_checked(loaded, link, registered) for loaded in given]
+    return [_checked(candidate, link, registered) for candidate in given]
 
 
 def _shrunk(copies: Copies, registered: Registered) -> Copies:
@@ -188,7 +192,7 @@ def _shrunk(copies: Copies, registered: Registered) -> Copies:
             shrunk.append((child, resolve(named, registered=registered)))
         except InvalidDefinitionError as error:
             raise DefinitionError(f"child saga {named.name!r}: {error}") from error
-        if sum(message.ByteSize() for _, message in shrunk) > CHILDREN_LIMIT_BYTES:
+        if sum(resolved.ByteSize() for _, resolved in shrunk) > CHILDREN_LIMIT_BYTES:
             raise DefinitionError(f"the children and their descriptors exceed {CHILDREN_LIMIT_BYTES} bytes")
     return shrunk
 

@@ -72,7 +72,8 @@ def list_dead_letters(
         typer.echo("no dead letters" if closed else "no open dead letters", err=True)
         return
     titles = ["DEAD LETTER", "SAGA", "CALL", "REASON", "OPENED", "ERROR", ""]
-    print_lines([*_group_lines(page.groups), Text(), *columns(titles, [*map(_cells, page.dead_letters)])])
+    rows = [_cells(letter) for letter in page.dead_letters]
+    print_lines([*_group_lines(page.groups), Text(), *columns(titles, rows)])
     if page.next_page_token:
         typer.echo(f"these are the oldest {limit}; --limit shows more", err=True)
     if not all(letter.HasField("close_time") for letter in page.dead_letters):
@@ -153,8 +154,8 @@ def resolve_all(
     Refusals are handled as in retry-all. Resolve dead letters that need a --response one at a time.
     """
     _reject_empty_filters(context)
-    found = read_enum("RESOLUTION", Resolution.DESCRIPTOR, resolution)
-    command = pb.ResolveDeadLetterRequest(resolution=found, reason=reason, claimed_actor=login_name())
+    finding = read_enum("RESOLUTION", Resolution.DESCRIPTOR, resolution)
+    command = pb.ResolveDeadLetterRequest(resolution=finding, reason=reason, claimed_actor=login_name())
     asyncio.run(_run_bulk(coordinator, filters, command, rate=rate, dry_run=dry_run or not yes))
     if not (yes or dry_run):
         raise CommandError("A resolution cannot be undone. Check the counts, then add --yes.", exit_code=USAGE)
@@ -188,7 +189,8 @@ async def _run_bulk(
 
 def _response(coordinator: str, letter_id: str, argument: str) -> Any:
     """Parse --response as the response type of the parked action."""
-    value, saga_id = read_payload(argument, "--response"), letter_id.partition("/")[0]  # saga ids contain no slash
+    value = read_payload(argument, "--response")
+    saga_id = letter_id.partition("/")[0]  # saga ids contain no slash
     saga = call(coordinator, lambda api: api.sagas.GetSaga, GetSagaRequest(saga_id=saga_id)).saga
     letter = next((letter for letter in saga.dead_letters if letter.dead_letter_id == letter_id), None)
     if letter is None:
@@ -211,12 +213,11 @@ def _group_lines(detailed: Iterable[pb.DeadLetterGroup]) -> Iterator[Text]:
     for group in by_cause(detailed):
         line = Text(f"{group.count:>5} ", BAD)
         line.append(f"of {cut(group.subject, 2 * LONGEST_NAME)}")
-        line.append(
-            "".join(f", {cut(detail, LONGEST_NAME)}" for detail in (group.status_code, group.error_reason) if detail)
-        )
+        details = (group.status_code, group.error_reason)
+        line.append("".join(f", {cut(detail, LONGEST_NAME)}" for detail in details if detail))
         line.append(f"  {group.reason}  since {instant(group.oldest_time)}", QUIET)
-        names = {"participant": group.participants, "step": group.steps, "definition": group.definitions}
-        line.append("".join(f"  {title} {escape(some_of(name))}" for title, name in names.items() if name))
+        names_by_title = {"participant": group.participants, "step": group.steps, "definition": group.definitions}
+        line.append("".join(f"  {title} {escape(some_of(names))}" for title, names in names_by_title.items() if names))
         cause = group.reason.lower().replace("_", "-")
         filters = ["--method", as_filter(group.method), "--cause", cause, "--status", as_filter(group.status_code)]
         filters += ["--error-reason", as_filter(group.error_reason)]

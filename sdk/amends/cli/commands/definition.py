@@ -43,22 +43,23 @@ def apply(
     coordinator: Coordinator = DEFAULT_COORDINATOR,
 ) -> None:
     """Register definitions and make them the default versions. If one is invalid, none is registered."""
-    found = checked_together(list(candidates(targets, described_types(descriptors, proto, include))), coordinator)
-    invalid = [checked for checked in found if checked.faults]
+    results = checked_together(list(candidates(targets, described_types(descriptors, proto, include))), coordinator)
+    invalid = [checked for checked in results if checked.faults]
     if invalid:
         print_report(invalid, console())
         typer.echo("nothing was registered", err=True)
         raise typer.Exit(1)
-    _reject_duplicate_names(found)
-    for fault in (fault for checked in found for fault in checked.unbuilt):
-        typer.echo(f"warning: {cut(fault.description, LONGEST_SENTENCE)}", err=True)
-    asyncio.run(_register(found, coordinator))
+    _reject_duplicate_names(results)
+    for checked in results:
+        for fault in checked.unbuilt:
+            typer.echo(f"warning: {cut(fault.description, LONGEST_SENTENCE)}", err=True)
+    asyncio.run(_register(results, coordinator))
 
 
-def _reject_duplicate_names(found: Sequence[Checked]) -> None:
+def _reject_duplicate_names(results: Sequence[Checked]) -> None:
     """Reject different definitions with one name, because argument order would decide the default version."""
     first: dict[str, Checked] = {}
-    for checked in found:
+    for checked in results:
         other = first.setdefault(checked.name, checked)
         if other.version != checked.version:
             raise CommandError(
@@ -68,14 +69,19 @@ def _reject_duplicate_names(found: Sequence[Checked]) -> None:
             )
 
 
-async def _register(found: Sequence[Checked], coordinator: str) -> None:
+async def _register(results: Sequence[Checked], coordinator: str) -> None:
     async with connect(coordinator) as api:
-        for checked in found:
+        for checked in results:
             before = await _default_version(api, checked.name)
             request = RegisterSagaDefinitionRequest(definition=checked.definition, make_default=True)
             stored = (await api.call(api.sagas.RegisterSagaDefinition, request)).definition
-            change = "unchanged" if before == stored.version else f"changed, new sagas begin with it (before: {before})"
-            typer.echo(f"{cut(stored.name)} {stored.version}: {change if before else 'new'}")
+            if not before:
+                change = "new"
+            elif before == stored.version:
+                change = "unchanged"
+            else:
+                change = f"changed, new sagas begin with it (before: {before})"
+            typer.echo(f"{cut(stored.name)} {stored.version}: {change}")
 
 
 async def _default_version(api: Connection, name: str) -> str:
@@ -98,20 +104,21 @@ def list_definitions(
     """List definition versions, newest first. The default version of each name is marked."""
 
     async def fetch() -> list[tuple[SagaDefinition, bool]]:
-        found: list[SagaDefinition] = []
+        versions: list[SagaDefinition] = []
         request = ListSagaDefinitionsRequest(page_size=100)
         async with connect(coordinator) as api, aclosing(api.pages(api.sagas.ListSagaDefinitions, request)) as pages:
             async for page in pages:
-                found += [definition for definition in page.definitions if name in ("", definition.name)]
-                if len(found) > limit:
+                versions += [definition for definition in page.definitions if name in ("", definition.name)]
+                if len(versions) > limit:
                     break
-            defaults = {
-                key: await _default_version(api, key) for key in {definition.name for definition in found[:limit]}
-            }
-            for definition in found[:limit] if as_json else ():  # A list omits the descriptors, which literals need.
-                lookup = GetSagaDefinitionRequest(name=definition.name, version=definition.version)
-                definition.CopyFrom((await api.call(api.sagas.GetSagaDefinition, lookup)).definition)
-        return [(definition, definition.version == defaults.get(definition.name)) for definition in found]
+            names = {definition.name for definition in versions[:limit]}
+            defaults = {listed_name: await _default_version(api, listed_name) for listed_name in names}
+            if as_json:  # A list omits the descriptors, which literals need.
+                for definition in versions[:limit]:
+                    lookup = GetSagaDefinitionRequest(name=definition.name, version=definition.version)
+                    response = await api.call(api.sagas.GetSagaDefinition, lookup)
+                    definition.CopyFrom(response.definition)
+        return [(definition, definition.version == defaults.get(definition.name)) for definition in versions]
 
     rows = asyncio.run(fetch())
     if as_json:
@@ -120,9 +127,8 @@ def list_definitions(
         ]
         typer.echo(dump_json({"definitions": definitions}))
     elif rows:
-        print_lines(
-            columns(["DEFINITION", "VERSION", "STEPS", "REGISTERED", ""], [_cells(*row) for row in rows[:limit]])
-        )
+        titles = ["DEFINITION", "VERSION", "STEPS", "REGISTERED", ""]
+        print_lines(columns(titles, [_cells(*row) for row in rows[:limit]]))
     else:
         typer.echo(f"no definition is called {cut(name, LONGEST_NAME)}" if name else "no definitions", err=True)
     if len(rows) > limit:
@@ -151,15 +157,17 @@ def get(
 ) -> None:
     """Explain a registered definition, as `amends check` does."""
     request = GetSagaDefinitionRequest(name=name, version=version.lower())
-    found = call(coordinator, lambda api: api.sagas.GetSagaDefinition, request).definition
+    definition = call(coordinator, lambda api: api.sagas.GetSagaDefinition, request).definition
     if as_json:
-        typer.echo(dump_json(definition_json(found)))
+        typer.echo(dump_json(definition_json(definition)))
         return
     # Imported here, so that other commands start without loading the coordinator.
     from amends_coordinator.definitions.explain import explain
 
     source = "the ledger" if is_ledger_url(coordinator) else coordinator
-    if found.name.startswith(DEAD_LETTER_PREFIX):  # Validation refuses this name, which only a coordinator may give.
-        print_report([Checked(source=source, name=found.name, definition=found, explanation=explain(found))], console())
+    if definition.name.startswith(DEAD_LETTER_PREFIX):
+        # Validation refuses this name, which only a coordinator may give.
+        checked = Checked(source=source, name=definition.name, definition=definition, explanation=explain(definition))
     else:
-        print_report([checked_definition(found, source)], console())
+        checked = checked_definition(definition, source)
+    print_report([checked], console())

@@ -68,7 +68,8 @@ def read_definition(path: Path, described: FileDescriptorSet) -> SagaDefinition:
 
 def _parse_definition(fields: dict[str, Json], described: FileDescriptorSet, source: str) -> SagaDefinition:
     """Parse each child on its own, because its literals have the types of its own descriptors."""
-    _drop_custom_options(descriptors := fields.pop("descriptors", None))
+    descriptors = fields.pop("descriptors", None)
+    _drop_custom_options(descriptors)
     # Parse the descriptors first, because literals need their types.
     definition = parse_json({"descriptors": descriptors}, SagaDefinition(), DescriptorPool(), source)
     names = {file.name for file in definition.descriptors.file}
@@ -78,8 +79,8 @@ def _parse_definition(fields: dict[str, Json], described: FileDescriptorSet, sou
         call["saga"] = {}
     parse_json(fields, definition, pool_of(definition), source)
     for (place, parsed), (_, child) in zip(child_calls(definition), children, strict=True):
-        lent = described if "descriptors" in child else definition.descriptors
-        parsed.saga.CopyFrom(_parse_definition(child, lent, f"{source}, {place}.saga"))
+        child_types = described if "descriptors" in child else definition.descriptors
+        parsed.saga.CopyFrom(_parse_definition(child, child_types, f"{source}, {place}.saga"))
         if child.keys() <= {"name", "version"}:
             parsed.saga.ClearField("descriptors")
     return definition
@@ -101,9 +102,12 @@ def definition_json(definition: SagaDefinition, *, for_list: bool = False) -> di
 def _json_child_calls(fields: dict[str, Json]) -> list[dict[str, Json]]:
     """Return the calls that are sagas, in the order of `child_calls`. The parser reports malformed parts."""
     lists: list[Json] = [fields.get(name) for name in ("steps", "on_compensated", "onCompensated")]
-    steps = (step for steps in lists if isinstance(steps, list) for step in cast("Sequence[Json]", steps))
-    calls = (_object(step).get(name) for step in steps for name in ("action", "compensation"))
-    return [_object(call) for call in calls if isinstance(_object(call).get("saga"), dict)]
+    steps: list[Json] = []
+    for step_list in lists:
+        if isinstance(step_list, list):
+            steps += cast("Sequence[Json]", step_list)
+    calls = (_object(_object(step).get(name)) for step in steps for name in ("action", "compensation"))
+    return [call for call in calls if isinstance(call.get("saga"), dict)]
 
 
 def _object(value: Json) -> dict[str, Json]:
@@ -117,7 +121,8 @@ def _drop_custom_options(descriptors: Json) -> None:
         node = pending.pop()
         if isinstance(node, dict):
             fields = cast("dict[str, Json]", node)
-            for key in [key for key in fields if key.startswith("[") and not key.startswith("[amends.")]:
+            custom_options = [key for key in fields if key.startswith("[") and not key.startswith("[amends.")]
+            for key in custom_options:
                 del fields[key]
             pending += fields.values()
         elif isinstance(node, list):
@@ -134,8 +139,9 @@ def _read(path: Path) -> bytes:
 def _descriptor_set(path: Path) -> FileDescriptorSet:
     data = _read(path)
     with suppress(DecodeError):
-        if (found := FileDescriptorSet.FromString(data)).file or not data:  # An empty file is an empty set.
-            return found
+        file_set = FileDescriptorSet.FromString(data)
+        if file_set.file or not data:  # An empty file is an empty set.
+            return file_set
     # Never suggest `path` as protoc's output: it may be the user's source file.
     advice = "Use --proto for a .proto file, or run protoc --include_imports --descriptor_set_out=FILE."
     raise CommandError(f"{path} is not a descriptor set.", advice, exit_code=USAGE)

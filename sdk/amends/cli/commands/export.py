@@ -26,7 +26,8 @@ def export(
         raise CommandError(f"{module} has no amends.Service or saga with dataclasses at module level.", exit_code=USAGE)
     try:
         for path, source in files.items():
-            if path.exists() and not as_utf8(path.read_bytes()).startswith(source.partition("\n")[0].encode()):
+            header = source.partition("\n")[0]
+            if path.exists() and not as_utf8(path.read_bytes()).startswith(header.encode()):
                 raise CommandError(f"{path} exists and was not exported by amends.", "Choose another folder: --out.")
         for path, source in files.items():
             path.parent.mkdir(parents=True, exist_ok=True)

@@ -135,7 +135,8 @@ def _require_module_name(name: str) -> None:
     """The module takes its name from the file's, with `_` for `-`."""
     file = PurePosixPath(name)
     if file.suffix != ".proto" or not all(part.isidentifier() for part in file.stem.replace("-", "_").split(".")):
-        stem = re.sub(r"\W+|^(?=\d)", "_", re.sub(r"(?i)\.proto$", "", file.stem))
+        stem = re.sub(r"(?i)\.proto$", "", file.stem)
+        stem = re.sub(r"\W+|^(?=\d)", "_", stem)
         raise CommandError(f"{name} cannot become a Python module: rename it to {stem}.proto.")
 
 
@@ -149,9 +150,9 @@ def _require_package_name(name: str) -> None:
 def _escape_docstrings(module: Path) -> None:
     """gRPC's plugin copies comments into docstrings unescaped, so a Windows path or quotes in one break the module."""
 
-    def escape(found: re.Match[str]) -> str:
-        text = found["text"].replace("\\", "\\\\").replace('"""', '\\"\\"\\"')
-        return f"{found['head']}{text}{found['tail']}"
+    def escape(match: re.Match[str]) -> str:
+        text = match["text"].replace("\\", "\\\\").replace('"""', '\\"\\"\\"')
+        return f"{match['head']}{text}{match['tail']}"
 
     text = module.read_text("utf-8")
     try:
@@ -170,16 +171,17 @@ def _relocate_imports(module: Path, staging: Path, out: Path) -> None:
     parts = module.relative_to(staging).with_suffix("").parts
     name = ".".join(parts)
 
-    def rewrite(found: re.Match[str]) -> str:
-        source = found["source"].split(".") if found["source"] else []
-        imported = "/".join([*source, found["first"]] if found["first"].endswith("_pb2") else source)
+    def rewrite(match: re.Match[str]) -> str:
+        source = match["source"].split(".") if match["source"] else []
+        imported = "/".join([*source, match["first"]] if match["first"].endswith("_pb2") else source)
         if not imported.endswith("_pb2") or not any((root / f"{imported}.py").is_file() for root in (staging, out)):
-            return found[0]
-        shared = next(depth for depth in reversed(range(len(parts))) if tuple(source[:depth]) == parts[:depth])
-        relative = f"from {'.' * (len(parts) - shared)}{'.'.join(source[shared:])} import {found['names']}"
-        if shared or module.suffix == ".pyi":
+            return match[0]
+        shared_depth = next(depth for depth in reversed(range(len(parts))) if tuple(source[:depth]) == parts[:depth])
+        dots = "." * (len(parts) - shared_depth)
+        relative = f"from {dots}{'.'.join(source[shared_depth:])} import {match['names']}"
+        if shared_depth or module.suffix == ".pyi":
             return relative
-        return f"if __name__ == {name!r}:\n    {found[0]}\nelse:\n    {relative}"
+        return f"if __name__ == {name!r}:\n    {match[0]}\nelse:\n    {relative}"
 
     text = MODULE_IMPORT.sub(rewrite, module.read_text("utf-8"))
     # pickle finds a message class through this module name.
@@ -194,7 +196,8 @@ def include_flags(includes: Sequence[Path]) -> list[str]:
         google = Path(spec.origin).parents[1]
         flags.append(f"-Igoogle={google}")
         # The package ships this file under another name than the one that protos import.
-        if (operations := google / "longrunning" / "operations_proto.proto").is_file():
+        operations = google / "longrunning" / "operations_proto.proto"
+        if operations.is_file():
             flags.append(f"-Igoogle/longrunning/operations.proto={operations}")
     return flags
 
@@ -216,8 +219,8 @@ def proto_name(proto: Path, includes: Sequence[Path]) -> str:
         return proto.as_posix()
     if proto.exists():
         raise CommandError(f"{proto} is a folder or a pipe. Name a .proto file.")
-    also = [str(folder) for folder in includes if folder != Path()]
-    raise CommandError(f"no such file: {proto}", f"Looked in {', '.join(['the working directory', *also])}.")
+    other_folders = [str(folder) for folder in includes if folder != Path()]
+    raise CommandError(f"no such file: {proto}", f"Looked in {', '.join(['the working directory', *other_folders])}.")
 
 
 def protoc_command() -> list[str]:
@@ -226,10 +229,11 @@ def protoc_command() -> list[str]:
         raise CommandError(f"protoc is missing (the package grpcio-tools): {EXTRA}")
     command = [sys.executable, "-m", "grpc_tools.protoc"]
     for plugin in PLUGINS:
-        found = next(filter(None, (shutil.which(plugin, path=folder) for folder in _script_folders())), None)
-        if found is None:
+        lookups = (shutil.which(plugin, path=folder) for folder in _script_folders())
+        executable = next((path for path in lookups if path), None)
+        if executable is None:
             raise CommandError(f"the protoc plugin {plugin} is missing (the package mypy-protobuf): {EXTRA}")
-        command.append(f"--plugin={plugin}={found}")
+        command.append(f"--plugin={plugin}={executable}")
     return command
 
 

@@ -75,7 +75,7 @@ async def _is_in_use(coordinator: str, hold: Hold) -> bool:
             page = await api.call(api.sagas.ListSagas, ListSagasRequest(definition_name=hold.target, page_size=1))
             return bool(page.sagas)
         pages = api.pages(api.registry.ListParticipants, ListParticipantsRequest())
-        return hold.target in [participant.name async for found in pages for participant in found.participants]
+        return hold.target in [participant.name async for page in pages for participant in page.participants]
 
 
 def _subject(hold: Hold | ReleaseHoldRequest) -> str:

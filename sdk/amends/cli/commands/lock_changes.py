@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 UNFINISHED = (Saga.STATE_RUNNING, Saga.STATE_COMPENSATING, Saga.STATE_COMPENSATION_FAILED)
 
 
-async def with_lock_warnings(found: Sequence[Checked], address: str) -> list[Checked]:
+async def with_lock_warnings(definitions: Sequence[Checked], address: str) -> list[Checked]:
     """Add a warning for each version whose sagas may overlap the new ones. A participant's token gets none."""
     stored: list[SagaDefinition] = []
     results: list[Checked] = []
@@ -32,7 +32,7 @@ async def with_lock_warnings(found: Sequence[Checked], address: str) -> list[Che
         with suppress(PermissionDeniedError):
             async for page in api.pages(api.sagas.ListSagaDefinitions, ListSagaDefinitionsRequest(page_size=100)):
                 stored += page.definitions
-        for checked in found:
+        for checked in definitions:
             explanation = checked.explanation
             if explanation is not None:
                 added = [warning async for warning in _warnings(api, explanation, stored)]
@@ -56,7 +56,8 @@ async def _warnings(api: Connection, new: Explanation, stored: Sequence[SagaDefi
         if not (is_replaced or await _has_unfinished_sagas(api, old)):
             continue
         request = GetSagaDefinitionRequest(name=old.name, version=old.version)  # A list omits the descriptors.
-        old_locks = explain((await api.call(api.sagas.GetSagaDefinition, request)).definition).locks
+        response = await api.call(api.sagas.GetSagaDefinition, request)
+        old_locks = explain(response.definition).locks
         if change := _change(old_locks, new.locks):
             risk = "A saga ignores the locks that its own version lacks, so sagas of the two versions may overlap"
             yield Violation("locks", f"compared with version {old.version} of {old.name}, this one {change}. {risk}")
@@ -75,4 +76,5 @@ async def _has_unfinished_sagas(api: Connection, definition: SagaDefinition) -> 
 def _change(old: Sequence[str], new: Sequence[str]) -> str:
     added = [lock for lock in new if lock not in old]
     dropped = [lock for lock in old if lock not in new]
-    return " and ".join(f"{verb} {some_of(locks)}" for verb, locks in (("adds", added), ("drops", dropped)) if locks)
+    changes = {"adds": added, "drops": dropped}
+    return " and ".join(f"{verb} {some_of(locks)}" for verb, locks in changes.items() if locks)

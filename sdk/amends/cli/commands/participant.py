@@ -94,11 +94,10 @@ def add(  # noqa: PLR0913, PLR0917 - one argument per option
         connection=connection,
         descriptors=described_types(descriptors, proto, include) if descriptors or proto else None,
     )
-    known = call(
-        coordinator, lambda api: api.registry.RegisterParticipant, request, timeout_s=ADD_TIMEOUT_S
-    ).participant
-    typer.echo(f"participant {cut(known.name, LONGEST_NAME)} at {cut(known.connection.target)} serves:")
-    for service_name in known.services:
+    response = call(coordinator, lambda api: api.registry.RegisterParticipant, request, timeout_s=ADD_TIMEOUT_S)
+    participant = response.participant
+    typer.echo(f"participant {cut(participant.name, LONGEST_NAME)} at {cut(participant.connection.target)} serves:")
+    for service_name in participant.services:
         typer.echo(f"  {cut(service_name)}")
 
 
@@ -108,16 +107,16 @@ def list_participants(
     coordinator: Coordinator = DEFAULT_COORDINATOR,
 ) -> None:
     """List participants, one line per instance."""
-    found = asyncio.run(_fetch_all(coordinator))
+    participants = asyncio.run(_fetch_all(coordinator))
     if as_json:
-        shown = ListParticipantsResponse(participants=found)
+        shown = ListParticipantsResponse(participants=participants)
         typer.echo(MessageToJson(shown, always_print_fields_with_no_presence=True))
         return
-    if not found:
+    if not participants:
         typer.echo("no participants", err=True)
         return
     titles = ["PARTICIPANT", "ADDRESS", "CAPACITY", "LEASE", "SERVICES"]
-    print_lines(columns(titles, [cells for participant in found for cells in _rows(participant)]))
+    print_lines(columns(titles, [cells for participant in participants for cells in _rows(participant)]))
 
 
 @participant_commands.command()
@@ -130,12 +129,12 @@ def queues(
     OLDEST is the longest wait. RATE counts the answers of the last 30 s, and STILL FOR is the time without one.
     A call that waits for a retry is in no queue, so `amends saga list --stalled-for` shows more of an outage.
     """
-    found = call(coordinator, lambda api: api.operator.GetQueueStatistics, GetQueueStatisticsRequest())
+    response = call(coordinator, lambda api: api.operator.GetQueueStatistics, GetQueueStatisticsRequest())
     if as_json:
-        typer.echo(MessageToJson(found, always_print_fields_with_no_presence=True))
-    elif found.queues:
+        typer.echo(MessageToJson(response, always_print_fields_with_no_presence=True))
+    elif response.queues:
         titles = ["PARTICIPANT", "METHOD", "LENGTH", "OLDEST", "RATE", "STILL FOR", "WAITS FOR"]
-        print_lines(columns(titles, [_queue_row(queue) for queue in found.queues]))
+        print_lines(columns(titles, [_queue_row(queue) for queue in response.queues]))
     else:
         typer.echo("no calls are queued", err=True)
 

@@ -30,7 +30,7 @@ def converted_sources(names: Sequence[str], includes: Sequence[Path]) -> Iterato
         except OSError as error:
             raise CommandError(f"Cannot read {file}: {error.strerror or error}") from error
         source = _converted(as_utf8(content), file)
-        code = _STRING_OR_COMMENT.sub(lambda found: found["string"] or b" ", source)
+        code = _STRING_OR_COMMENT.sub(lambda match: match["string"] or b" ", source)
         pending += (imported.decode(errors="replace") for imported in _IMPORT.findall(code))
         if source != content:
             yield name, file, source
@@ -39,14 +39,14 @@ def converted_sources(names: Sequence[str], includes: Sequence[Path]) -> Iterato
 def _converted(source: bytes, file: Path) -> bytes:
     """Read a comment that is not UTF-8 as Windows-1252. A string becomes data, so its encoding is not guessed."""
 
-    def convert(found: re.Match[bytes]) -> bytes:
+    def convert(match: re.Match[bytes]) -> bytes:
         try:
-            found[0].decode()
+            match[0].decode()
         except UnicodeDecodeError:
-            if found["string"]:
-                line = source.count(b"\n", 0, found.start()) + 1
+            if match["string"]:
+                line = source.count(b"\n", 0, match.start()) + 1
                 raise CommandError(f"{file}:{line}: a string is not UTF-8. Save the file as UTF-8.") from None
-            return found[0].decode("cp1252", "replace").encode()
-        return found[0]
+            return match[0].decode("cp1252", "replace").encode()
+        return match[0]
 
     return _STRING_OR_COMMENT.sub(convert, source)

@@ -62,7 +62,7 @@ def rerun(  # noqa: PLR0913 - one argument per option
     has_refusals = asyncio.run(selection)
     if not (yes or dry_run):
         raise CommandError("A rerun repeats each saga's steps. Check the counts, then add --yes.", exit_code=USAGE)
-    raise typer.Exit(int(has_refusals))
+    raise typer.Exit(1 if has_refusals else 0)
 
 
 def _reject_empty_filters(context: typer.Context) -> None:

@@ -106,7 +106,7 @@ async def _start(address: str, request: StartSagaRequest, *, wait: bool) -> int:
         with suppress(CoordinatorUnavailableError):  # the outcome is known, even if its details are not
             saga = await api.get(saga_id)
     console().print(SagaDetail(saga))
-    return int(saga.state != Saga.STATE_COMMITTED)
+    return 0 if saga.state == Saga.STATE_COMMITTED else 1
 
 
 @saga_commands.command()
@@ -130,9 +130,8 @@ def get(
     """
     display = Display(["*"] if all_calls else steps or (), trace_url)
     if follow:
-        raise typer.Exit(
-            run_until_interrupted(follow_saga(coordinator, saga_id, display, steps or (), as_json=as_json))
-        )
+        following = follow_saga(coordinator, saga_id, display, steps or (), as_json=as_json)
+        raise typer.Exit(run_until_interrupted(following))
 
     async def show() -> None:
         async with connect(coordinator) as api:
@@ -219,14 +218,19 @@ def run_now(saga_id: SagaId, reason: Reason = "", coordinator: Coordinator = DEF
     before = call(coordinator, lambda api: api.sagas.GetSaga, GetSagaRequest(saga_id=saga_id)).saga
     request = RunSagaNowRequest(saga_id=saga_id, reason=reason, claimed_actor=login_name())
     saga = call(coordinator, lambda api: api.operator.RunSagaNow, request).saga
-    wait = wait_text(next((intent for intent in before.intents if intent.waits_for), before))
+    waiter = next((intent for intent in before.intents if intent.waits_for), before)
+    wait = wait_text(waiter)
     result = f"due now, but still {wait}" if wait else "due now"
     sleeps = [intent for intent in before.intents if is_sleep(intent) and intent.state == intent.STATE_WAITING]
     if sleeps:
         ends = (f"step {sleep.step} still sleeps until {instant(sleep.next_attempt_time)}" for sleep in sleeps)
         has_calls = any(intent.state == intent.STATE_PENDING for intent in before.intents)
-        result = ", and ".join((result if has_calls else "no retries are scheduled", *ends))
-    _report(saga, "no retries are scheduled" if saga.state == Saga.STATE_COMPENSATION_FAILED else result)
+        if not has_calls:
+            result = "no retries are scheduled"
+        result = ", and ".join((result, *ends))
+    if saga.state == Saga.STATE_COMPENSATION_FAILED:
+        result = "no retries are scheduled"
+    _report(saga, result)
 
 
 @saga_commands.command()

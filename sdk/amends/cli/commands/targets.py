@@ -78,9 +78,8 @@ def candidates(
             yield Candidate(f"{place}{_line(error, place)}", "", None, str(error))
             continue
         if services is not None:
-            services += _services_in(
-                [module, *(module for key, module in list(sys.modules.items()) if key not in loaded)]
-            )
+            new_modules = [imported for key, imported in list(sys.modules.items()) if key not in loaded]
+            services += _services_in([module, *new_modules])
             if not (name or any(_at_module_level(module))):
                 continue
         for attribute, saga in _sagas(module, target, name):
@@ -91,13 +90,14 @@ def candidates(
 
 def _services_in(modules: Sequence[ModuleType]) -> list[ServedService]:
     """Return the services of each `Service` and servicer class at module level, except those of gRPC and amends."""
-    found: list[ServedService] = []
-    for value in (value for module in modules for value in list(getattr(module, "__dict__", {}).values())):
-        if type(value) is Service and value.steps:
-            found += function_services([value])
-        elif issubclass(type(value), type):
-            found += services_of_class(cast("type", value))
-    return [service for service in found if not service.name.startswith(("grpc.", "amends."))]
+    services: list[ServedService] = []
+    for module in modules:
+        for value in list(getattr(module, "__dict__", {}).values()):
+            if type(value) is Service and value.steps:
+                services += function_services([value])
+            elif issubclass(type(value), type):
+                services += services_of_class(cast("type", value))
+    return [service for service in services if not service.name.startswith(("grpc.", "amends."))]
 
 
 def _is_stream(place: str) -> bool:
@@ -119,7 +119,8 @@ def derived_protos(target: str) -> dict[str, str]:
             elif type(value) is Service:
                 files |= value.proto_files()
             elif issubclass(type(value), type):
-                files |= {path: text for service in services_in(value) for path, text in service.proto_files().items()}
+                for service in services_in(value):
+                    files |= service.proto_files()
     except BUILDER_ERRORS as error:
         raise CommandError(f"{place}{_line(error, place)}: {error}") from error
     return files
@@ -186,7 +187,8 @@ def _imported_with_django(place: str) -> ModuleType:
     try:
         return _imported_module(place)
     except Exception as error:
-        if not isinstance(error, getattr(sys.modules.get("django.core.exceptions"), "AppRegistryNotReady", ())):
+        not_ready = getattr(sys.modules.get("django.core.exceptions"), "AppRegistryNotReady", ())
+        if not isinstance(error, not_ready):
             raise
     search_in(Path.cwd())
     importlib.import_module("django").setup()
@@ -204,7 +206,7 @@ def _imported_module(place: str) -> ModuleType:
 def _printing_to_stderr() -> Generator[None]:
     """Keep import-time output out of the report. C code and subprocesses write to the file descriptor directly."""
     try:
-        kept = os.dup(1)
+        saved_stdout = os.dup(1)
     except OSError:  # stdout is closed.
         yield
         return
@@ -216,8 +218,8 @@ def _printing_to_stderr() -> Generator[None]:
             yield
     finally:
         _flush()
-        os.dup2(kept, 1)
-        os.close(kept)
+        os.dup2(saved_stdout, 1)
+        os.close(saved_stdout)
 
 
 def _flush() -> None:
@@ -252,7 +254,8 @@ def _imported_file(path: Path) -> ModuleType:
     loader = SourceFileLoader(name, str(path))
     spec = importlib.util.spec_from_file_location(name, path, loader=loader)
     assert spec is not None
-    sys.modules[name] = module = importlib.util.module_from_spec(spec)
+    module = importlib.util.module_from_spec(spec)
+    sys.modules[name] = module
     loader.exec_module(module)
     return module
 

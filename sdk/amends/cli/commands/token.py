@@ -68,8 +68,8 @@ def create(  # noqa: PLR0913 - one option for each grant
 def whoami(coordinator: Coordinator = DEFAULT_COORDINATOR) -> None:
     """Show the name and roles that your credentials have."""
     caller = call(coordinator, lambda api: api.operator.GetCaller, GetCallerRequest())
-    known = escape(f"{caller.name}: {', '.join(caller.roles)}")
-    typer.echo(known if caller.authenticated else "anonymous: this coordinator does not authenticate")
+    identity = escape(f"{caller.name}: {', '.join(caller.roles)}")
+    typer.echo(identity if caller.authenticated else "anonymous: this coordinator does not authenticate")
 
 
 def _split(values: Names) -> list[str]:

@@ -91,7 +91,7 @@ async def follow_saga(address: str, saga_id: str, display: Display, steps: Seque
                 view.show_saga(saga)
     if not as_json:
         require_calls(saga, steps)
-    return int(saga.state != Saga.STATE_COMMITTED)
+    return 0 if saga.state == Saga.STATE_COMMITTED else 1
 
 
 async def _changes(api: Connection, saga_id: str) -> AsyncGenerator[Saga]:
@@ -118,8 +118,9 @@ async def _follow_list(address: str, filters: ListSagasRequest, limit: int) -> i
             outage = None
             limit_s = api.timeouts.unavailable_s
             while True:
+                count = limit or view.rows() or DEFAULT_LIMIT
                 try:
-                    sagas = [saga async for saga in api.newest_sagas(filters, limit or view.rows() or DEFAULT_LIMIT)]
+                    sagas = [saga async for saga in api.newest_sagas(filters, count)]
                 except CoordinatorUnavailableError as error:
                     outage = outage or Outage(api.notices)
                     if await outage.back_off(error, limit_s=limit_s):

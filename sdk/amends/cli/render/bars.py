@@ -102,14 +102,15 @@ class _Renderer:
     def __init__(self, timeline: Timeline, width: int, glyphs: Glyphs) -> None:
         self._timeline = timeline
         self._glyphs = glyphs
-        steps = max((len(_name(lane)) for lane in timeline.lanes), default=0)
-        self._step = min(steps, width // 4)
-        self._number = max((len(lane.number) for lane in timeline.lanes), default=0)
-        self._duration = max((len(_duration(lane)) for lane in timeline.lanes), default=0)
-        note = max((len(lane.note) for lane in timeline.lanes), default=0)
-        self._indent = self._step + self._number + 5  # the arrow and spaces
-        self._width = max(width, self._indent + MIN_AXIS_COLUMNS + self._duration + note + 4)
-        self._axis: Axis = axis(timeline.instants(), self._width - self._indent - self._duration - note - 4)
+        longest_name = max((len(_name(lane)) for lane in timeline.lanes), default=0)
+        self._step_width = min(longest_name, width // 4)
+        self._number_width = max((len(lane.number) for lane in timeline.lanes), default=0)
+        self._duration_width = max((len(_duration(lane)) for lane in timeline.lanes), default=0)
+        note_width = max((len(lane.note) for lane in timeline.lanes), default=0)
+        self._indent = self._step_width + self._number_width + 5  # the arrow and spaces
+        labels_width = self._indent + self._duration_width + note_width + 4
+        self._width = max(width, labels_width + MIN_AXIS_COLUMNS)
+        self._axis: Axis = axis(timeline.instants(), self._width - labels_width)
         self._cuts = self._axis.cut_columns()
 
     def drawing(self) -> Drawing:
@@ -129,13 +130,13 @@ class _Renderer:
         return Text(" " * self._indent + line + last.rjust(width - len(line)), QUIET)
 
     def _lane(self, lane: Lane) -> Text:
-        step = cut_middle(_name(lane), self._step, self._glyphs.dots)
-        line = Text().append(step.ljust(self._step), "bold")
+        step = cut_middle(_name(lane), self._step_width, self._glyphs.dots)
+        line = Text().append(step.ljust(self._step_width), "bold")
         line.append(f" {self._glyphs.arrows.get(lane.kind, ' ')} ", SPAN_STYLES[lane.kind])
-        line.append(f"{lane.number.ljust(self._number)}  ")
+        line.append(f"{lane.number.ljust(self._number_width)}  ")
         for style, cells in groupby(self._cells(lane.spans), key=itemgetter(1)):
             line.append("".join(glyph for glyph, _ in cells), style)
-        line.append(f"  {_duration(lane).rjust(self._duration)}  ")
+        line.append(f"  {_duration(lane).rjust(self._duration_width)}  ")
         return line.append(cut(lane.note, LONGEST_NAME), _note_style(lane))
 
     def _cells(self, spans: Iterable[Span]) -> list[tuple[str, str]]:
@@ -146,7 +147,8 @@ class _Renderer:
             for column in range(first, last + 1):
                 cells[column] = (self._glyphs.spans[span.kind], SPAN_STYLES[span.kind])
         for column in self._cuts:
-            cells[column] = (self._glyphs.cut, cells[column][1] or QUIET)
+            _, style = cells[column]
+            cells[column] = (self._glyphs.cut, style or QUIET)
         for span in spans:
             if span.mark:
                 first, last = self._columns(span)
@@ -190,11 +192,9 @@ class _Renderer:
 
     def _legend(self) -> Iterator[Text]:
         spans = [span for lane in self._timeline.lanes for span in lane.spans]
-        kinds = {span.kind for span in spans}
+        kinds = {span.kind for span in spans} & set(LEGEND)
         marks = {span.mark for span in spans}
-        items = [
-            f"{self._glyphs.spans[kind]} {LEGEND[kind]}" for kind in self._glyphs.spans if kind in kinds & set(LEGEND)
-        ]
+        items = [f"{glyph} {LEGEND[kind]}" for kind, glyph in self._glyphs.spans.items() if kind in kinds]
         items += [f"{letter} {LEGEND[mark]}" for mark, (letter, _) in LETTERS.items() if mark in marks]
         items.append(f"0 at {instant(Timestamp(seconds=self._timeline.begin // 1_000_000))}")
         if self._axis.cuts:
@@ -260,13 +260,15 @@ class Axis:
 
     def column(self, instant: int) -> int:
         """Return the zero-based column of a time, clamped to the axis."""
-        index = max(0, min(bisect_right(self.instants, instant), len(self.instants) - 1) - 1)
+        last_index = len(self.instants) - 1
+        index = max(0, min(bisect_right(self.instants, instant), last_index) - 1)
+        next_index = min(index + 1, last_index)
         begin = self.instants[index]
-        end = self.instants[min(index + 1, len(self.instants) - 1)]
-        share = min(1.0, max(0.0, (instant - begin) / (end - begin))) if end > begin else 0.0
-        upto = self.drawn[min(index + 1, len(self.drawn) - 1)]
-        at = self.drawn[index] + share * (upto - self.drawn[index])
-        return min(self.width - 1, int(self.width * at / (self.drawn[-1] or 1)))
+        end = self.instants[next_index]
+        share = (instant - begin) / (end - begin) if end > begin else 0.0
+        share = min(1.0, max(0.0, share))
+        position = self.drawn[index] + share * (self.drawn[next_index] - self.drawn[index])
+        return min(self.width - 1, int(self.width * position / (self.drawn[-1] or 1)))
 
     def cut_columns(self) -> frozenset[int]:
         """Return the middle column of each cut interval."""

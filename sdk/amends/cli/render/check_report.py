@@ -54,8 +54,10 @@ class Checked:
 
     def step_at(self, path: str) -> str:
         """Return the name of the step that a path points into, or an empty string."""
-        found = PLACE.match(path)
-        return step_names(self.definition).get(found[0], "") if found and self.definition is not None else ""
+        match = PLACE.match(path)
+        if not match or self.definition is None:
+            return ""
+        return step_names(self.definition).get(match[0], "")
 
 
 def step_names(definition: SagaDefinition) -> Mapping[str, str]:
@@ -66,15 +68,15 @@ def step_names(definition: SagaDefinition) -> Mapping[str, str]:
 
 def as_json(checked: Checked) -> dict[str, Json]:
     """Return the result for `--json`."""
-    found: dict[str, Json] = {
+    result: dict[str, Json] = {
         "source": checked.source,
         "name": checked.name,
         "faults": _listed(checked, checked.faults),
     }
     if checked.explanation is not None:
-        found |= asdict(checked.explanation)
-        found["warnings"] = _listed(checked, checked.warnings)
-    return found
+        result |= asdict(checked.explanation)
+        result["warnings"] = _listed(checked, checked.warnings)
+    return result
 
 
 def _listed(checked: Checked, faults: tuple[Violation, ...]) -> list[dict[str, str]]:
@@ -83,11 +85,11 @@ def _listed(checked: Checked, faults: tuple[Violation, ...]) -> list[dict[str, s
     ]
 
 
-def print_report(found: Sequence[Checked], output: Console) -> None:
+def print_report(results: Sequence[Checked], output: Console) -> None:
     """Explain each valid definition. The warnings and then the errors come last, where a terminal shows them."""
-    sections = [(checked, _steps(checked.explanation)) for checked in found if checked.explanation is not None]
-    sections += [(checked, _findings(checked)) for checked in found if checked.warnings]
-    sections += [(checked, _findings(checked)) for checked in found if checked.faults]
+    sections = [(checked, _steps(checked.explanation)) for checked in results if checked.explanation is not None]
+    sections += [(checked, _findings(checked)) for checked in results if checked.warnings]
+    sections += [(checked, _findings(checked)) for checked in results if checked.faults]
     for checked, lines in sections:
         for line in (*_headline(checked), *lines, Text()):
             output.print(line, soft_wrap=True)
@@ -138,7 +140,7 @@ def _step(step: StepExplanation, kind: str) -> Iterator[Text]:
     waits = f"after {', '.join(step.after)}" if step.after else "at once"
     yield Text.assemble("  ", (step.name, "bold"), f", {kind}, {waits}")
     for index, sentence in enumerate(step.flow):
-        yield _labelled("" if index else "runs", sentence)
+        yield _labelled("runs" if index == 0 else "", sentence)
     if step.action is None and step.compensation is None:
         return
     for label, call in (("action", step.action), ("undo", step.compensation), ("lookup", step.lookup)):
@@ -148,7 +150,7 @@ def _step(step: StepExplanation, kind: str) -> Iterator[Text]:
     if step.participant:
         yield _labelled("served by", step.participant)
     for index, sentence in enumerate(step.when_unknown):
-        yield _labelled("" if index else "if unknown", sentence)
+        yield _labelled("if unknown" if index == 0 else "", sentence)
 
 
 def _call(label: str, call: CallExplanation | None) -> Iterator[Text]:

@@ -94,16 +94,16 @@ class EventPrinter:
         if call.state == "SUCCEEDED":
             yield _call_line(call, "")
             return
-        before = self._last_errors.setdefault(call.saga_id, {})
+        last_errors = self._last_errors.setdefault(call.saga_id, {})
         key = (call.step, call.direction.value)
-        known = before.get(key)
-        before[key] = error + call.exception
-        if error and before[key] == known:
+        previous_error = last_errors.get(key)
+        last_errors[key] = error + call.exception
+        if error and last_errors[key] == previous_error:
             yield _call_line(call, "  same error")
             return
         yield _call_line(call, error)
         for number, line in enumerate(call.exception.splitlines()[:EXCEPTION_LINES]):
-            yield Text(f"    {cut(line, 512)}", QUIET if number else BAD)
+            yield Text(f"    {cut(line, 512)}", BAD if number == 0 else QUIET)
 
     def _dead_letter(self, letter: feed.DeadLetterOpened) -> Iterator[Text]:
         """Render a dead letter, with repair commands to copy."""
@@ -151,8 +151,13 @@ def _call_line(call: feed.CallEnded, error: str) -> Text:
     if call.in_doubt and call.outcome == "REJECTED":
         line.append("  not conclusive: an earlier attempt may have succeeded", QUIET)
     if call.retry_in_us is not None:
-        what = "timeout" if call.state == "WAITING" else "next poll" if call.outcome == "SUCCEEDED" else "retry"
-        line.append(f"  {what} in {duration(max(0, call.retry_in_us))}", BUSY)
+        if call.state == "WAITING":
+            next_event = "timeout"
+        elif call.outcome == "SUCCEEDED":
+            next_event = "next poll"
+        else:
+            next_event = "retry"
+        line.append(f"  {next_event} in {duration(max(0, call.retry_in_us))}", BUSY)
     return line
 
 

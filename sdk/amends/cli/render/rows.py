@@ -26,12 +26,12 @@ def saga_rows(
     """Render a table. Progress bars appear only on a terminal. To fit `width`, names shrink and columns drop."""
     titles = list(TITLES)
     rows = [[*_cells(saga, output), _note(saga, shows_progress_time=shows_progress_time)] for saga in sagas]
-    if width is not None and _width([[Text(title) for title in titles], *rows]) > width:
+    if width is not None and _width(titles, rows) > width:
         for row in rows:
             for index in (0, 1):  # the id and the definition
                 row[index].plain = cut_middle(row[index].plain, max(width // 3, UUID_LENGTH))
     for title in OPTIONAL_COLUMNS:
-        if width is None or _width([[Text(title) for title in titles], *rows]) <= width:
+        if width is None or _width(titles, rows) <= width:
             break
         index = titles.index(title)
         del titles[index]
@@ -40,7 +40,8 @@ def saga_rows(
     return columns(titles, rows, may_break=width is None)
 
 
-def _width(table: Sequence[Sequence[Text]]) -> int:
+def _width(titles: Sequence[str], rows: Sequence[Sequence[Text]]) -> int:
+    table: list[Sequence[Text]] = [[Text(title) for title in titles], *rows]
     widths: list[int] = [max(cell.cell_len for cell in column) for column in zip(*table, strict=True)]
     return sum(widths) + 2 * (len(widths) - 1)
 

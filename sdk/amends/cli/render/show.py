@@ -123,7 +123,8 @@ def saga_tree(saga: Saga, summary: Summary | None = None, *, trace_url: str = ""
     if trace_id := trace_id_of(saga):
         is_active = saga.state in (Saga.STATE_RUNNING, Saga.STATE_COMPENSATING)
         note = "  (incomplete until the saga ends)" if is_active else ""
-        tree.add(Text(f"trace: {escape(trace_url.replace('{trace_id}', trace_id) or trace_id)}{note}", QUIET))
+        link = trace_url.replace("{trace_id}", trace_id)
+        tree.add(Text(f"trace: {escape(link or trace_id)}{note}", QUIET))
     if saga.failed_steps:
         tree.add(Text(f"failed best-effort steps: {escape(some_of(saga.failed_steps, 5))}", BACKWARD))
     columns = _IntentColumns(saga, summary)
@@ -137,10 +138,10 @@ def saga_tree(saga: Saga, summary: Summary | None = None, *, trace_url: str = ""
     for letter in summary.letters:
         tree.add(_dead_letter_line(saga, letter))
     for (is_open, reason), count in summary.other_letters.items():
-        what = f"{'open' if is_open else 'closed'} dead letter{'s' if count > 1 else ''}"
-        tree.add(
-            Text(f"{count:,} more {what}  {enum_word(DeadLetter.Reason.DESCRIPTOR, reason)}", BAD if is_open else QUIET)
-        )
+        state = "open" if is_open else "closed"
+        noun = "dead letters" if count > 1 else "dead letter"
+        cause = enum_word(DeadLetter.Reason.DESCRIPTOR, reason)
+        tree.add(Text(f"{count:,} more {state} {noun}  {cause}", BAD if is_open else QUIET))
     if summary.folds or summary.other_letters:
         tree.add(Text("--all shows every call, and --step NAME those of one step", QUIET))
     return tree
@@ -215,7 +216,8 @@ def _notes(saga: Saga) -> Iterator[Text]:
         yield _failure_line(saga.failure)
     if saga.attention_required:
         open_count = sum(not letter.HasField("close_time") for letter in saga.dead_letters)
-        counted = f": {open_count} open dead letter{'s' if open_count != 1 else ''}" if open_count else ""
+        noun = "dead letter" if open_count == 1 else "dead letters"
+        counted = f": {open_count} open {noun}" if open_count else ""
         yield Text(f"attention required{counted}", BAD)
     if saga.compensations_owed:
         yield Text(f"compensations owed: {saga.compensations_owed}", BACKWARD)
@@ -261,13 +263,15 @@ def _row_name(row: Intent | Fold) -> str:
 class _IntentColumns:
     def __init__(self, saga: Saga, summary: Summary) -> None:
         self._no_method = "(performed by the client)" if saga.client_driven else ""
-        self._step = max((len(name) for name in map(_row_name, summary.rows) if len(name) <= ALIGNED_NAME), default=0)
-        self._direction = max((len(_direction(intent.direction)) for intent in saga.intents), default=0)
-        self._state = max((len(intent_state(intent)) for intent in saga.intents), default=0)
+        names = [_row_name(row) for row in summary.rows]
+        self._step_width = max((len(name) for name in names if len(name) <= ALIGNED_NAME), default=0)
+        self._direction_width = max((len(_direction(intent.direction)) for intent in saga.intents), default=0)
+        self._state_width = max((len(intent_state(intent)) for intent in saga.intents), default=0)
 
     def fold_line(self, fold: Fold) -> Text:
         first = fold.intents[0]
-        line = self._start(fold, first).append("  ".join(filter(None, (fold.size, fold.retries, wait_text(first)))))
+        details = (fold.size, fold.retries, wait_text(first))
+        line = self._start(fold, first).append("  ".join(detail for detail in details if detail))
         return line.append(f"  {cut(fold.method)}" if fold.method else "", QUIET)
 
     def line(self, intent: Intent) -> Text:
@@ -275,22 +279,24 @@ class _IntentColumns:
 
     def _start(self, row: Intent | Fold, intent: Intent) -> Text:
         state = intent_state(intent)
-        line = Text(_row_name(row).ljust(self._step), "bold")
-        line = Text.assemble(line, f"  {_direction(intent.direction).ljust(self._direction)}  ")
-        return line.append_text(state_text(state)).append(" " * (self._state - len(state) + 2))
+        line = Text(_row_name(row).ljust(self._step_width), "bold")
+        line = Text.assemble(line, f"  {_direction(intent.direction).ljust(self._direction_width)}  ")
+        return line.append_text(state_text(state)).append(" " * (self._state_width - len(state) + 2))
 
 
 def _intent_lines(saga: Saga, intent: Intent, *, expanded: bool) -> Iterator[Text]:
     first, between, last = split_attempts(intent, expanded=expanded)
-    rows = [_attempt_cells(saga, attempt) for attempt in (*first, *last)]
-    widths = [max(len(row[column]) for row in rows) for column in range(5)] if rows else []
-    lines = [_attempt_line(attempt, row, widths) for attempt, row in zip((*first, *last), rows, strict=True)]
-    if left_out := Counter(intent.attempts_left_out) + Counter(attempt.status_code for attempt in between):
+    shown = (*first, *last)
+    rows = [_attempt_cells(saga, attempt) for attempt in shown]
+    widths = [max(len(cell) for cell in column) for column in zip(*rows, strict=True)]
+    lines = [_attempt_line(attempt, row, widths) for attempt, row in zip(shown, rows, strict=True)]
+    left_out = Counter(intent.attempts_left_out) + Counter(attempt.status_code for attempt in between)
+    if left_out:
         lines.insert(len(first), _left_out_line(left_out))
     yield from lines
     if intent.resolution:
-        found = enum_word(Resolution.DESCRIPTOR, intent.resolution).lower().replace("_", " ")
-        yield Text(f"resolved by {cut(intent.resolved_by, LONGEST_NAME)}: {found}", GOOD)
+        resolution = enum_word(Resolution.DESCRIPTOR, intent.resolution).lower().replace("_", " ")
+        yield Text(f"resolved by {cut(intent.resolved_by, LONGEST_NAME)}: {resolution}", GOOD)
     if awaits_child(intent) and intent.last_error:
         yield Text(f"waits: {cut(intent.last_error, 500)}", BAD)
     elif intent.state != Intent.STATE_SUCCEEDED and intent.last_error:
@@ -323,11 +329,12 @@ def _attempt_cells(saga: Saga, attempt: Attempt) -> list[str]:
 
 def _attempt_line(attempt: Attempt, row: list[str], widths: list[int]) -> Text:
     number, started, took, code, outcome = row
-    line = Text(f"{number.ljust(widths[0])}  {started.rjust(widths[1])}  {took.rjust(widths[2])}  ")
-    line.append(f"{code.ljust(widths[3])}  ")
+    number_width, started_width, took_width, code_width, outcome_width = widths
+    line = Text(f"{number.ljust(number_width)}  {started.rjust(started_width)}  {took.rjust(took_width)}  ")
+    line.append(f"{code.ljust(code_width)}  ")
     line.append(outcome, OUTCOME_STYLES.get(outcome, BUSY))
     if attempt.node:
-        line.append(" " * (widths[4] - len(outcome)) + f"  node {cut(attempt.node, 36)}", QUIET)
+        line.append(" " * (outcome_width - len(outcome)) + f"  node {cut(attempt.node, 36)}", QUIET)
     return line
 
 

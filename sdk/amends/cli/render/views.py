@@ -75,8 +75,10 @@ class TerminalView:
     def show_list(self, sagas: list[Saga], *, shows_progress_time: bool) -> None:
         lines = list(saga_rows(sagas, self._output, shows_progress_time=shows_progress_time, width=self._output.width))
         for line in lines:
-            line.no_wrap, line.overflow = True, "ellipsis"  # a wrapped line would push a saga off the screen
-        self._body = self.final = Group(*lines) if sagas else Text("no sagas", QUIET)
+            line.no_wrap = True  # a wrapped line would push a saga off the screen
+            line.overflow = "ellipsis"
+        self._body = Group(*lines) if sagas else Text("no sagas", QUIET)
+        self.final = self._body
         self._draw()
 
     def _draw(self) -> None:
@@ -113,8 +115,9 @@ class PipeView:
 
     def _has_grown(self, fold: Fold, *, has_moved: bool) -> bool:
         size = len(fold.intents)
-        known = self._fold_sizes.get(fold.id, 0)
-        if has_grown := size >= 2 * known or (has_moved and size != known):
+        printed_size = self._fold_sizes.get(fold.id, 0)
+        has_grown = size >= 2 * printed_size or (has_moved and size != printed_size)
+        if has_grown:
             self._fold_sizes[fold.id] = size
         return has_grown
 
@@ -191,21 +194,21 @@ def _change_lines(before: Saga | None, saga: Saga, summary: Summary, grown: set[
     known = Saga() if before is None else before
     if awaits_locks(known) and saga.HasField("lock_time"):
         yield _line(saga.lock_time, Text("got its locks"))
-    intents = {(intent.step, intent.direction): intent for intent in known.intents}
+    known_intents = {(intent.step, intent.direction): intent for intent in known.intents}
     for row in summary.rows:
         if isinstance(row, Fold):
             if row.id in grown:
                 yield _fold(row)
             continue
-        earlier = intents.get((row.step, row.direction), Intent())
+        earlier = known_intents.get((row.step, row.direction), Intent())
         has_changed = (earlier.state, earlier.attempt_count) != (row.state, row.attempt_count)
         has_changed |= bool(row.waits_for) and not earlier.waits_for
         has_changed |= awaits_child(row) and earlier.last_error != row.last_error
         if has_changed and (row.step in summary.expanded or _is_news(saga, earlier, row)):
             yield _call(row)
-    letters = {letter.dead_letter_id: letter.HasField("close_time") for letter in known.dead_letters}
+    was_closed = {letter.dead_letter_id: letter.HasField("close_time") for letter in known.dead_letters}
     for letter in summary.letters:
-        if letters.get(letter.dead_letter_id) != letter.HasField("close_time"):
+        if was_closed.get(letter.dead_letter_id) != letter.HasField("close_time"):
             yield _dead_letter(letter)
     if known.state != saga.state or (awaits_locks(saga) and known.waits_for != saga.waits_for):
         yield _state(saga)
