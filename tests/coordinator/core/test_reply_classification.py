@@ -25,7 +25,7 @@ NOT_EXECUTED = {EXECUTED_TRAILER: "no"}
 
 @pytest.mark.parametrize("code", CODES)
 def test_code_without_trailers(code: str) -> None:
-    """S4."""
+    """S4: without trailers, the status code alone decides the outcome."""
     if code == "OK":
         expected = Outcome.SUCCEEDED
     elif code in REFUSALS:

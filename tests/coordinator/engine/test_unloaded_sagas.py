@@ -52,7 +52,7 @@ async def hand_over(cluster, node, how):
 @pytest.mark.parametrize("wake", ["signal", "abort", "timeout"])
 @in_cluster
 async def test_saga_that_waits_for_a_signal(cluster, how, wake):
-    """L1."""
+    """L1: an unloaded saga still wakes for its signal, an abort or its timeout after its node has left."""
     saga = order()
     saga.wait_for("approval", DoResponse, timeout=WAIT)
     await start(node := await cluster.add(), saga)
@@ -72,7 +72,7 @@ async def test_saga_that_waits_for_a_signal(cluster, how, wake):
 @pytest.mark.parametrize("cause", ["retry", "hold", "dead letter"])
 @in_cluster
 async def test_saga_that_waits_to_call(cluster, how, cause):
-    """L1."""
+    """L1: an unloaded saga commits on another node once its backoff, hold or dead letter ends."""
 
     async def answer(request):
         return LOST if cause == "retry" else await succeed(request) if request.step == "a" else REFUSED

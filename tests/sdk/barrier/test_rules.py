@@ -84,7 +84,7 @@ def test_retriable_lookup_never_seals(found: RowState) -> None:
 
 
 def test_which_rejections_are_recorded() -> None:
-    """S4."""
+    """S4: only the rejection of a compensatable or pivot action is recorded."""
     recorded = {(direction, kind) for direction in Direction for kind in StepKind if is_recorded(direction, kind)}
     assert recorded == {(Direction.ACTION, StepKind.COMPENSATABLE), (Direction.ACTION, StepKind.PIVOT)}
 

@@ -158,7 +158,7 @@ def recording(init, methods):
 
 
 async def test_step_errors(url, path, answers):
-    """S4."""
+    """S4: each way in which a handler can end gets its outcome, status code, reason and retry delay."""
     jobs = [Job(), Job("reject"), Job("later"), Job("crash"), Job("grow", "5000"), Job("grow", "100000")]
     async with amends.embedded(url, services=[desk], settings={"payload_limit_bytes": 4096}) as client:
         results = [await answer_to(client, answers, job) for job in jobs]

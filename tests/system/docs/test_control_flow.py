@@ -10,7 +10,7 @@ from tests.support.docs.pages import DOCS
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_guide_and_a_rejection_after_a_kill(terminal):
-    """S3, S4, S11."""
+    """S3, S4, S11: the guide runs as written, and a rejecting signal after a kill rolls its saga back."""
     jobs = terminal.follow(DOCS / "guides" / "control-flow.md")
     shown = terminal.run("amends saga get p1")
     for line in ("failed best-effort steps: invite", r"room\.1 +action +SUCCEEDED", "band +action +SKIPPED", "is full"):

@@ -181,7 +181,7 @@ async def test_order_is_created_and_cancelled(tmp_path: Path) -> None:
 
 
 async def test_the_carrier_refuses_a_country(tmp_path: Path) -> None:
-    """S4."""
+    """S4: shipping to an unserved country is rejected and stores no shipment."""
     async with serving("shipping", tmp_path) as channel:
         shipping = ShippingServiceStub(channel)
         with pytest.raises(grpc.aio.AioRpcError) as refused:

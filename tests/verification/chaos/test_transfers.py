@@ -18,7 +18,7 @@ pytestmark = pytest.mark.unit
     ids=["in_turn", "overlap", "out_of_order", "concurrent_starts"],
 )
 def test_entries_of_an_account_are_judged(entries, second_sent_s, expected):
-    """S14."""
+    """S14: the checker reports sagas that overlap or pass each other on an account, unless they started together."""
     transfer = Transfer(["A"], is_declined=False)
     runs = {
         "a": Run("a", "patient", transfer, aborts=False, sent_s=0, acknowledged_s=1),

@@ -28,7 +28,7 @@ STEP = Step(saga_id="s-1")
 
 @pytest.mark.sqlalchemy
 async def test_outside_of_a_handler(database: BarrierDatabase) -> None:
-    """S2."""
+    """S2: the barrier raises `BarrierUseError` outside a handler."""
     with pytest.raises(barrier.BarrierUseError, match="only inside the handler"):
         await entered(database)
     with pytest.raises(barrier.BarrierUseError, match=r"there is no barrier\.transaction"):
@@ -37,7 +37,7 @@ async def test_outside_of_a_handler(database: BarrierDatabase) -> None:
 
 @pytest.mark.sqlalchemy
 async def test_inside_step_context(database: BarrierDatabase) -> None:
-    """S2."""
+    """S2: the barrier refuses a transaction in a bare `step_context`, where nothing would commit it."""
     with (
         step_context(StepContext.from_metadata(STEP.metadata("action"))),
         pytest.raises(barrier.BarrierUseError, match="nothing would commit it"),
@@ -58,7 +58,7 @@ async def test_sync_sessionmaker_in_async_handler(database: BarrierDatabase, cap
 
 @pytest.mark.sqlalchemy
 async def test_transaction_in_a_lookup(participant: BarrierParticipant, caplog: pytest.LogCaptureFixture) -> None:
-    """S4."""
+    """S4: a lookup that opens a barrier transaction ends as UNKNOWN and records nothing."""
     assert (await participant.do(STEP, direction="lookup")).code is grpc.StatusCode.UNKNOWN
     assert "`return await barrier.lookup(sessions, ResponseType)`" in caplog.text
     assert participant.database.rows() == {}
@@ -66,7 +66,7 @@ async def test_transaction_in_a_lookup(participant: BarrierParticipant, caplog: 
 
 @pytest.mark.sqlalchemy
 async def test_lookup_in_an_action(participant: BarrierParticipant, caplog: pytest.LogCaptureFixture) -> None:
-    """S4."""
+    """S4: an action that calls `barrier.lookup` ends as UNKNOWN and records nothing."""
     assert (await participant.find(STEP, direction="action")).code is grpc.StatusCode.UNKNOWN
     assert "use barrier.transaction" in caplog.text
     assert participant.database.rows() == {}
@@ -81,7 +81,7 @@ async def test_swallowed_lookup_failure_is_unknown(participant: BarrierParticipa
 
 @pytest.mark.sqlalchemy
 async def test_unsupported_database(participant: BarrierParticipant, caplog: pytest.LogCaptureFixture) -> None:
-    """S2."""
+    """S2: on an unsupported database, a call ends as UNKNOWN and has no effect."""
     participant.database.engine.dialect.name = "mariadb"
     assert (await participant.do(STEP)).code is grpc.StatusCode.UNKNOWN
     assert "the barrier supports PostgreSQL and SQLite" in caplog.text

@@ -51,7 +51,7 @@ def test_valid_histories_have_no_violations() -> None:
 
 
 def test_another_key_for_a_later_attempt() -> None:
-    """S2."""
+    """S2: the checker reports a later attempt that has another key."""
     made = committed()
     again = calls(("ship", "action", "SUCCEEDED"))[0]
     again.key, again.order, again.end_order = "saga/ship/other", 100, 101
@@ -59,7 +59,7 @@ def test_another_key_for_a_later_attempt() -> None:
 
 
 def test_two_calls_with_one_key_at_the_same_time() -> None:
-    """S2."""
+    """S2: the checker reports two overlapping calls with one key."""
     made = committed()
     made[1].end_order = 3
     again = calls(("create_order", "action", "SUCCEEDED"))[0]
@@ -69,18 +69,18 @@ def test_two_calls_with_one_key_at_the_same_time() -> None:
 
 
 def test_committed_without_a_success() -> None:
-    """S3."""
+    """S3: the checker reports a committed saga with a step that never succeeded."""
     made = [call for call in committed() if call.step != "capture"]
     assert [each for each in complaints(made, COMMITTED) if each.startswith("S3")]
 
 
 def test_committed_after_an_undo() -> None:
-    """S3."""
+    """S3: the checker reports a committed saga that ran a compensation."""
     assert [each for each in complaints([*committed(), *compensated()[-1:]], COMMITTED) if "was made" in each]
 
 
 def test_compensated_with_an_uncompensated_step() -> None:
-    """S4."""
+    """S4: the checker reports a compensated saga that left a step uncompensated."""
     assert (
         "reserve may have happened"
         in complaints(
@@ -97,20 +97,20 @@ def test_compensated_although_an_answer_never_came() -> None:
 
 
 def test_compensation_overlapping_an_action() -> None:
-    """S5."""
+    """S5: the checker reports a compensation that overlaps an action."""
     made = compensated()
     made[3].end_order = 100
     assert [each for each in complaints(made, COMPENSATED) if each.startswith("S5")]
 
 
 def test_undone_in_the_wrong_order() -> None:
-    """S5."""
+    """S5: the checker reports compensations that ran in the wrong order."""
     made = compensated()
     wrong = calls(*((call.step, call.direction, call.outcome) for call in (*made[:4], made[5], made[4], made[6])))
     assert [each for each in complaints(wrong, COMPENSATED) if "was undone before authorize" in each]
 
 
 def test_committed_after_an_accepted_abort() -> None:
-    """S10."""
+    """S10: the checker reports a saga that committed after an accepted abort."""
     assert complaints(committed(), COMMITTED, abort_accepted=True)
     assert complaints(compensated(), COMPENSATED, abort_accepted=False)
