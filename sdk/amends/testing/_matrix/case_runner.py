@@ -21,7 +21,7 @@ import time
 from collections import defaultdict
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, NoReturn, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
 import grpc
 
@@ -45,7 +45,7 @@ from amends.testing._matrix.outcomes import (
 from amends.testing._matrix.point_faults import PointWatcher
 from amends.testing._matrix.report import Result, findings_of, letter_text, state_text
 from amends.testing._matrix.world import Trait
-from amends.testing._runtime.journal import JournalEvent, Noted
+from amends.testing._runtime.journal import Noted
 from amends.testing._runtime.virtual_time import VirtualLoop
 from amends.v1 import operator_service_pb2, saga_pb2, saga_service_pb2
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
@@ -54,9 +54,9 @@ from amends.v1.saga_service_pb2_grpc import SagaServiceStub
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 
-    from amends._client.client import SagaClient
     from amends._client.handle import SagaHandle
     from amends.testing._matrix.cases import AnySaga, FaultCase
+    from amends.testing._matrix.environment import Environment
     from amends.testing._matrix.faults import Controls, Injector, Send
     from amends.testing._matrix.world import End, MatrixSpec, World
     from amends.testing._runtime.fault import CallSite, WriteSite
@@ -98,44 +98,6 @@ class Timing:
 
     rest_s: float = 300.0
     too_late_s: float = 10.0
-
-
-class Environment(Protocol):
-    """The coordinator and participants that a case runs against."""
-
-    @property
-    def client(self) -> SagaClient:
-        """A client of the coordinator."""
-        ...
-
-    @property
-    def channel(self) -> grpc.aio.Channel:
-        """A channel to the coordinator's public services."""
-        ...
-
-    async def settled(self, saga_id: str) -> saga_pb2.Saga:
-        """Return the saga once it has ended or needs an operator."""
-        ...
-
-    def kill(self) -> None:
-        """Stop the coordinator as SIGKILL would. A replacement starts automatically."""
-        ...
-
-    async def restart(self, participant: str | None = None) -> None:
-        """Restart one participant, or all of them, discarding in-memory state."""
-        ...
-
-    def timeline(self) -> str:
-        """Format the events so far."""
-        ...
-
-    def note(self, what: JournalEvent) -> None:
-        """Add an event to the timeline. It may be called from any thread."""
-        ...
-
-    def coordinator_faults(self) -> Sequence[str]:
-        """Return the coordinator's internal errors so far."""
-        ...
 
 
 class CaseRunner:

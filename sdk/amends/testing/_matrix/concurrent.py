@@ -34,7 +34,7 @@ from amends.testing._runtime.virtual_time import StuckError, run
 
 if TYPE_CHECKING:
     from amends._client.client import SagaClient
-    from amends.testing._matrix.case_runner import Environment
+    from amends.testing._matrix.environment import Environment
     from amends.testing._matrix.faults import Send
     from amends.testing._runtime.fault import CallSite, WriteSite
     from amends.testing._runtime.rehearsal import Rehearsal

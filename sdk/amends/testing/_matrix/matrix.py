@@ -569,7 +569,7 @@ class MatrixCase:
 
 
 class _VirtualEnvironment:
-    """A `case_runner.Environment` backed by a rehearsal."""
+    """An `environment.Environment` backed by a rehearsal."""
 
     def __init__(self, rehearsal: Rehearsal) -> None:
         self._rehearsal = rehearsal
