@@ -31,7 +31,7 @@ from amends.errors import AmendsError, SignalNotExpectedError
 from amends.participant._wire import error_reason
 from amends.results import Compensated
 from amends.testing._matrix.cases import COMPENSATED, COMPENSATION_FAILED, EITHER, NO_FAULT, Record
-from amends.testing._matrix.family import HANDLER, Relative, path_of, with_path
+from amends.testing._matrix.family import HANDLER, Relative, path_in, path_of, with_path
 from amends.testing._matrix.faults import ACTION, COMPENSATION, LOOKUP, Delivery, SignalFault
 from amends.testing._matrix.invariants import REJECTIONS, SEALED, SUCCEEDED, UNKNOWN, History, ObservedCall, violations
 from amends.testing._matrix.keyed_requests import KeyedRequests
@@ -139,7 +139,7 @@ class CaseRunner:
     @property
     def deadline_s(self) -> float:
         """See `faults.Controls`."""
-        path = "".join(self._case.step.rpartition("~")[:2])
+        path = path_in(self._case.step)
         for relative in reversed(self.script.relatives.values()):
             if relative.path == path and relative.saga is not None:
                 return relative.begin_s + timeout_of(relative.saga).total_seconds()
@@ -154,8 +154,9 @@ class CaseRunner:
         """See `faults.Controls`."""
         self._kill()
         while True:  # a killed process never resumes; `run` cancels this wait at the latest
-            self._killed.append(asyncio.get_running_loop().create_future())
-            await self._killed[-1]
+            forever: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+            self._killed.append(forever)
+            await forever
 
     async def abort(self) -> None:
         """See `faults.Controls`."""
@@ -176,7 +177,8 @@ class CaseRunner:
     async def arrive(self) -> None:
         """See `faults.Controls`."""
         while self._delayed:
-            await self._delayed.pop(0)()
+            send = self._delayed.pop(0)
+            await send()
 
     async def run(self, environment: Environment, world: World) -> None:
         """Run and check the case. The environment must have `script` installed."""
@@ -221,7 +223,7 @@ class CaseRunner:
             seed=self._seed,
             end=self._end,
             findings=tuple(self._findings),
-            timeline=self._active_environment.timeline() if self._active_environment is not None else "",
+            timeline="" if self._active_environment is None else self._active_environment.timeline(),
             met=self.script.triggered,
             warnings=tuple(sorted(self._warnings)),
         )
@@ -251,8 +253,10 @@ class CaseRunner:
         """Return the saga once it has ended with no open dead letter, or None if it never does."""
         while True:
             saga = await self._environment.settled(self._saga_id)
-            letters = (*_open(saga), *await self._letters_of_relatives(has_ended=saga.state in ENDED))
-            if saga.state in ENDED and not letters:
+            has_ended = saga.state in ENDED
+            letters = list(_open_letters(saga))
+            letters += await self._letters_of_relatives(has_ended=has_ended)
+            if has_ended and not letters:
                 return saga
             if not letters:
                 return self._give_up(saga, "although it has no open dead letter")
@@ -266,10 +270,13 @@ class CaseRunner:
 
     async def _letters_of_relatives(self, *, has_ended: bool) -> list[saga_pb2.DeadLetter]:
         """Return their open dead letters. Once the saga has ended, first wait for those that outlive it."""
-        found: dict[str, saga_pb2.Saga] = {}
-        while saga_id := next((relative for relative in self.script.relatives if relative not in found), None):
-            found[saga_id] = await (self._environment.settled if has_ended else self._environment.client.get)(saga_id)
-        return [letter for saga in found.values() for letter in _open(saga)]
+        fetch = self._environment.settled if has_ended else self._environment.client.get
+        sagas: dict[str, saga_pb2.Saga] = {}
+        # More relatives may start during each wait.
+        while unfetched := [saga_id for saga_id in self.script.relatives if saga_id not in sagas]:
+            saga_id = unfetched[0]
+            sagas[saga_id] = await fetch(saga_id)
+        return [letter for saga in sagas.values() for letter in _open_letters(saga)]
 
     async def _wait_for_expiry(self) -> bool:
         """Let real time pass if the last reply was `TryLater`. Return whether another round is worth a try."""
@@ -282,8 +289,9 @@ class CaseRunner:
             _waited_in_vain.add(step)
         if step in _waited_in_vain:
             return False
-        for _ in range(round(waits_s[0] / REAL_WAITS_S[0])):  # A longer job would pass for a service.
-            await asyncio.to_thread(time.sleep, REAL_WAITS_S[0])
+        shortest_s = REAL_WAITS_S[0]
+        for _ in range(round(waits_s[0] / shortest_s)):  # A longer job would pass for a service.
+            await asyncio.to_thread(time.sleep, shortest_s)
         return True
 
     async def _settle(self, letter: saga_pb2.DeadLetter) -> bool:
@@ -334,28 +342,29 @@ class CaseRunner:
         state = state_text(saga)
         if state == COMPENSATION_FAILED and state in self._case.ends:
             return saga
-        letters = "; ".join(letter_text(letter) for letter in _open(saga))
+        letters = "; ".join(letter_text(letter) for letter in _open_letters(saga))
         self._end = f"{state}, {letters}" if letters else state
         hint = REAL_CLOCK_HINT if self._operator_rounds >= OPERATOR_ROUNDS else ""
-        self.add_finding(f"L1: the saga is {state} and never ends, {why}" + (f": {letters}" if letters else "") + hint)
+        details = f": {letters}" if letters else ""
+        self.add_finding(f"L1: the saga is {state} and never ends, {why}{details}{hint}")
         return None
 
     async def _check_stable(self, ended: saga_pb2.Saga) -> None:
         """Deliver delayed requests, wait, and check that the result is unchanged."""
         self.script.lift()
-        calls = len(self.script.calls)
+        calls_at_end = len(self.script.calls)
         if self._delayed:
             await self._environment.restart()  # exposes participants that keep idempotency keys only in memory
         await self.arrive()
         await self._rest()
-        now = await self._environment.client.get(self._saga_id)
-        for letter in _open(now):
-            if letter not in _open(ended):
+        later = await self._environment.client.get(self._saga_id)
+        for letter in _open_letters(later):
+            if letter not in _open_letters(ended):
                 self.add_finding(f"a dead letter was opened after the end: {letter_text(letter)}")
-        if (now.state, now.output, now.failure) != (ended.state, ended.output, ended.failure):
-            self.add_finding(f"S8: the saga was {state_text(ended)} and is {state_text(now)} a while later")
+        if (later.state, later.output, later.failure) != (ended.state, ended.output, ended.failure):
+            self.add_finding(f"S8: the saga was {state_text(ended)} and is {state_text(later)} a while later")
         once_compensated = {step.name for step in self._matrix.saga.steps_once_compensated}
-        for call in self.script.calls[calls:]:
+        for call in self.script.calls[calls_at_end:]:
             if call.step not in once_compensated and not call.saga_id:
                 self.add_finding(f"S8: {call} was made after the end")
 
@@ -377,7 +386,7 @@ class CaseRunner:
             self._end += ", after an operator's retry"
         self._state = state
         self._actions = _action_states(saga)
-        seen = History(
+        history = History(
             saga=self._matrix.saga,
             calls=self.script.calls_of(self._saga_id),
             state=state,
@@ -386,11 +395,11 @@ class CaseRunner:
             settled_by_hand=self._unchecked_steps(),
         )
         if self.script.triggered:
-            self._check_demands(saga, seen)
+            self._check_demands(saga, history)
         if self._case.name == f"{self._matrix.saga.name}/{NO_FAULT}":
             for host in self._requests.unused_hosts():
                 self.warn(f"key_conflicts= lists {host!r}, but the saga sends it no idempotency key without a fault")
-        for violation in violations(seen):
+        for violation in violations(history):
             self.add_finding(violation)
 
     async def _check_relatives(self, root: saga_pb2.Saga) -> None:
@@ -405,13 +414,16 @@ class CaseRunner:
                 sagas.append((relative.saga, saga))
                 for violation in violations(self._history(relative.saga, saga)):
                     self.add_finding(f"{relative.saga_id}: {violation}")
-        handled: set[str] = set()
+        with_handler: set[str] = set()
         for builder, saga in sagas:  # a parent comes before its children
-            if builder.definition().HasField("on_dead_letter") or saga.parent_saga_id in handled:
-                handled.add(saga.saga_id)
-            count = sum(relative.parent_id == saga.saga_id and relative.saga is None for relative in relatives)
-            if saga.saga_id in handled and count != len(saga.dead_letters):
-                self.add_finding(f"{saga.saga_id} has {len(saga.dead_letters)} dead letters and sent {count} notices")
+            if builder.definition().HasField("on_dead_letter") or saga.parent_saga_id in with_handler:
+                with_handler.add(saga.saga_id)
+            started = [relative for relative in relatives if relative.parent_id == saga.saga_id]
+            notice_count = len([relative for relative in started if relative.saga is None])
+            if saga.saga_id in with_handler and notice_count != len(saga.dead_letters):
+                self.add_finding(
+                    f"{saga.saga_id} has {len(saga.dead_letters)} dead letters and sent {notice_count} notices"
+                )
 
     def _history(self, definition: AnySaga, child: saga_pb2.Saga) -> History:
         return History(
@@ -422,26 +434,30 @@ class CaseRunner:
             settled_by_hand=frozenset(step for saga_id, step in self._resolved if saga_id == child.saga_id),
         )
 
-    def _check_demands(self, saga: saga_pb2.Saga, seen: History) -> None:
+    def _check_demands(self, saga: saga_pb2.Saga, history: History) -> None:
         """Check what the case demands once its faults have fired."""
-        if seen.state not in self._case.ends and not (self.script.injectors and self._is_excused(saga, seen)):
-            who = "the scenario" if self._case.scenario and not self.script.injectors else "this fault"
-            self.add_finding(f"{who} must lead to {' or '.join(sorted(self._case.ends))}, and the saga is {seen.state}")
+        has_faults = bool(self.script.injectors)
+        if history.state not in self._case.ends and not (has_faults and self._is_excused(saga, history)):
+            cause = "the scenario" if self._case.scenario and not has_faults else "this fault"
+            allowed = " or ".join(sorted(self._case.ends))
+            self.add_finding(f"{cause} must lead to {allowed}, and the saga is {history.state}")
         if saga.unproven and Trait.UNPROVEN in self._matrix.forbid:
             self.add_finding("the end is unproven, which this matrix forbids")
         if self._operator_rounds and COMPENSATION_FAILED not in self._case.ends:
             if Trait.PARKED in self._matrix.forbid:
                 self.add_finding("the saga needed an operator, which this matrix forbids")
-            elif not self.script.injectors:
+            elif not has_faults:
                 self.warn(f"{self._case.name} needed an operator, although the matrix injected no fault")
 
-    def _is_excused(self, saga: saga_pb2.Saga, seen: History) -> bool:
+    def _is_excused(self, saga: saga_pb2.Saga, history: History) -> bool:
         """Whether correct code may end in this state, although the case expects another."""
-        if {"FAILED", "TIMED_OUT"} & {seen.actions.get(self._case.step), self.script.states.get(self._case.step)}:
+        step = self._case.step
+        step_states = {history.actions.get(step), self.script.states.get(step)}
+        if step_states & {"FAILED", "TIMED_OUT"}:
             return True  # the fault failed an optional step, so the saga took another branch
         if self.script.relatives:  # A child passes its reason on, so the calls of all sagas count.
-            seen = replace(seen, calls=self.script.calls, actions=self.script.states)
-        return seen.state == COMPENSATED and reached_limit(saga.failure) and handlers_recovered(seen)
+            history = replace(history, calls=self.script.calls, actions=self.script.states)
+        return history.state == COMPENSATED and reached_limit(saga.failure) and handlers_recovered(history)
 
     async def _check_world(self, world: World, end: End) -> None:
         self._findings += await findings_of(lambda: world.check(end), "check")
@@ -458,25 +474,26 @@ class CaseRunner:
 
     def _serve_waits(self, child: Relative | None) -> None:
         """Send the signals of the saga or of a new child, and interrupt its timers as the case says."""
-        saga_id, path = (child.saga_id, child.path) if child else (self._saga_id, "")
+        saga_id = child.saga_id if child else self._saga_id
+        path = child.path if child else ""
         owner = child.saga.name if child and child.saga else ""
-        keys = {key: key.rpartition(".") for key in self._matrix.signals}
-        signals = {path + step: self._matrix.signals[key] for key, (saga, _, step) in keys.items() if saga == owner}
+        signals: dict[str, object] = {}
+        for key, message in self._matrix.signals.items():
+            saga_name, _, step = key.rpartition(".")
+            if saga_name == owner:
+                signals[path + step] = message
         for step, message in signals.items():
-            self._spawn(self._deliver_signal(step, partial(self._signal, saga_id, step.removeprefix(path), message)))
+            send = partial(self._signal, saga_id, step.removeprefix(path), message)
+            self._spawn(self._deliver_signal(step, send))
         for injector in self.script.injectors:
-            is_own = "".join(injector.at[0].rpartition("~")[:2]) == path and not injector.fire_count
-            if isinstance(injector, SignalFault) and is_own and injector.at[0] not in signals:
+            is_due_here = path_in(injector.at.step) == path and not injector.fire_count
+            if isinstance(injector, SignalFault) and is_due_here and injector.at.step not in signals:
                 self._spawn(self._interrupt_timer(injector))
 
     async def _deliver_signal(self, step: str, send: Callable[[], Awaitable[bool]]) -> None:
         """Send a signal when its step begins to wait, or as the case's fault says."""
-        found = (
-            injector
-            for injector in self.script.injectors
-            if isinstance(injector, SignalFault) and injector.targets(step, ACTION)
-        )
-        fault = next(found, None)
+        signal_faults = (injector for injector in self.script.injectors if isinstance(injector, SignalFault))
+        fault = next((injector for injector in signal_faults if injector.targets(step, ACTION)), None)
         delivery = None if fault is None else fault.delivery
         if delivery is not Delivery.EARLY:
             await self.script.waiting[step].wait()
@@ -493,14 +510,15 @@ class CaseRunner:
         if delivery is Delivery.BEFORE_KILL:
             self._kill()
         elif delivery is Delivery.REPEATED:
-            again = await send()
+            accepted_again = await send()
             await self.script.lifted.wait()
-            if {again, await send()} != {accepted}:
+            accepted_after_end = await send()
+            if {accepted_again, accepted_after_end} != {accepted}:
                 self.add_finding(f"S11: the repeated signal of {step} got another answer")
 
     async def _interrupt_timer(self, fault: SignalFault) -> None:
         """Apply a fault to a sleep, or to a wait that gets no signal."""
-        await self.script.waiting[fault.at[0]].wait()
+        await self.script.waiting[fault.at.step].wait()
         fault.fires(*fault.at)
         if fault.delivery in (Delivery.AFTER_KILL, Delivery.BEFORE_KILL):
             self._kill()
@@ -522,7 +540,7 @@ class CaseRunner:
             await SagaServiceStub(self._environment.channel).AbortSaga(request)
         except grpc.aio.AioRpcError as refusal:
             if error_reason(refusal) == "PAST_POINT_OF_NO_RETURN":
-                self._abort_accepted = bool(self._abort_accepted)
+                self._abort_accepted = bool(self._abort_accepted)  # False, unless an earlier abort was accepted
             else:
                 self.add_finding(f"AbortSaga failed with {refusal.code().name}: {refusal.details()}")
         else:
@@ -534,7 +552,7 @@ class CaseRunner:
         return task
 
 
-def _open(saga: saga_pb2.Saga) -> Iterator[saga_pb2.DeadLetter]:
+def _open_letters(saga: saga_pb2.Saga) -> Iterator[saga_pb2.DeadLetter]:
     return (letter for letter in saga.dead_letters if not letter.HasField("close_time"))
 
 
@@ -601,7 +619,7 @@ class Script:
     async def call(self, site: CallSite, send: Send) -> Answer:
         """Wrap and record a call."""
         site = replace(site, step=self._path(site.saga_id) + site.step)
-        seen = ObservedCall(
+        observed = ObservedCall(
             saga_id=site.saga_id if site.saga_id in self.relatives else "",
             step=site.step,
             direction=site.direction,
@@ -611,21 +629,23 @@ class Script:
             order=self._next(),
             after_fault=any(injector.fire_count for injector in self.injectors),
         )
-        self.calls.append(seen)
+        self.calls.append(observed)
         try:
-            answer = await self._answer(site, partial(self._deliver, site, seen, send))
-            seen.outcome = str(answer.outcome)
+            answer = await self._answer(site, partial(self._deliver, site, observed, send))
+            observed.outcome = str(answer.outcome)
         except asyncio.CancelledError:
-            seen.outcome = "UNKNOWN"
+            observed.outcome = "UNKNOWN"
             raise
         finally:
-            seen.end_order = self._next()
+            observed.end_order = self._next()
         return answer
 
     async def write(self, site: WriteSite, commit: Callable[[], Awaitable[T]]) -> T:
         """Wrap a ledger write."""
-        call = site.parent_call
-        path = self._path(site.parent_saga_id) + (path_of(*call) if call else HANDLER) if site.parent_saga_id else ""
+        path = ""
+        if site.parent_saga_id:
+            last_segment = path_of(*site.parent_call) if site.parent_call else HANDLER
+            path = self._path(site.parent_saga_id) + last_segment
         site = with_path(site, path)
         for injector in self.injectors:
             await injector.before_write(self._controls, site)
@@ -650,23 +670,24 @@ class Script:
         """Return the attempts and the children of one saga, in start order and without its path."""
         owner = saga_id if saga_id in self.relatives else ""
         path = self._path(saga_id)
-        calls = (*self.calls, *(relative.call for relative in self.relatives.values() if relative.call))
-        own = (replace(call, step=call.step.removeprefix(path)) for call in calls if call.saga_id == owner)
-        return sorted(own, key=lambda call: call.order)
+        child_calls = [relative.call for relative in self.relatives.values() if relative.call]
+        calls = self.calls + child_calls
+        saga_calls = (replace(call, step=call.step.removeprefix(path)) for call in calls if call.saga_id == owner)
+        return sorted(saga_calls, key=lambda call: call.order)
 
-    async def _deliver(self, site: CallSite, seen: ObservedCall, send: Send) -> Answer:
+    async def _deliver(self, site: CallSite, observed: ObservedCall, send: Send) -> Answer:
         """Send one copy of a request, and record and check the handler's own answer."""
         outcome = UNKNOWN
-        was_done = site.direction == LOOKUP and self._is_done(seen)
+        was_done = site.direction == LOOKUP and self._is_done(observed)
         try:
-            answer = await self.points.attempt(site, seen.visits, send)
+            answer = await self.points.attempt(site, observed.visits, send)
             outcome = str(answer.outcome)
         finally:
-            seen.replies.append(outcome)
+            observed.replies.append(outcome)
         if outcome in REJECTIONS and site.direction == ACTION:
-            self._check_rejection(seen)
-        elif was_done and answer.status_code == "NOT_FOUND" and self._is_done(seen):
-            self._report_absence(seen)
+            self._check_rejection(observed)
+        elif was_done and answer.status_code == "NOT_FOUND" and self._is_done(observed):
+            self._report_absence(observed)
         return answer
 
     def _is_done(self, lookup: ObservedCall) -> bool:
@@ -708,8 +729,9 @@ class Script:
         if call is not None and not call.outcome and site.state in EITHER:
             call.outcome = SEALED if site.state == COMPENSATED else SUCCEEDED
             call.end_order = self._next()
-            for injector in self.injectors if call.outcome == SUCCEEDED else ():
-                await injector.child_committed(self._controls, call.step, call.direction)
+            if call.outcome == SUCCEEDED:
+                for injector in self.injectors:
+                    await injector.child_committed(self._controls, call.step, call.direction)
 
     def _new_relative(self, site: WriteSite, path: str) -> Relative:
         now_s = asyncio.get_running_loop().time()
@@ -718,10 +740,13 @@ class Script:
         if site.parent_call is None:
             return relative
         name, direction = site.parent_call
-        saga = (parent and parent.saga) or self._saga
+        saga = parent.saga if parent and parent.saga else self._saga
         steps = {step.name: step for step in (*saga.steps, *saga.steps_once_compensated)}
         step = steps.get(name.partition(".")[0])  # A handler may start a saga that the matrix does not know.
-        if step is None or (child := child_of(step, compensation=direction != ACTION)) is None:
+        if step is None:
+            return relative
+        child = child_of(step, compensation=direction != ACTION)
+        if child is None:
             return relative
         owner = parent.saga_id if parent else ""
         call = ObservedCall(

@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 AnyStep: TypeAlias = Step[Any, Any]
 AnySaga: TypeAlias = Saga[Any, Any]
 InjectorFactory: TypeAlias = "Callable[[], tuple[faults.Injector, ...]]"
+"""Creates new injectors for one run. `tuple` is the factory that creates none."""
 
 COMMITTED = "COMMITTED"
 COMPENSATED = "COMPENSATED"
@@ -79,7 +80,10 @@ class FaultCase:
     @property
     def direction(self) -> str:
         """The direction of the affected call: "action", "compensation" or "lookup"."""
-        return next((direction for direction in (COMPENSATION, LOOKUP) if direction in self.call), ACTION)
+        for direction in (COMPENSATION, LOOKUP):
+            if direction in self.call:
+                return direction
+        return ACTION
 
     @property
     def name(self) -> str:
@@ -130,13 +134,22 @@ class Record:
         """The steps that ran."""
         called = {call.step.partition(".")[0] for call in self.calls}
         begun = {name for name, state in self.actions.items() if state != "SKIPPED"}
-        is_called = {step.name: step.has_action and not child_of(step) for step in self.all_steps}
-        return [step for step in self.all_steps if step.name in (called if is_called[step.name] else begun)]
+        sends_request = {step.name for step in self.all_steps if step.has_action and not child_of(step)}
+        ran = (called & sends_request) | (begun - sends_request)
+        return [step for step in self.all_steps if step.name in ran]
 
     def rejected(self, step: AnyStep) -> list[int]:
         """Return the numbers of a step's rejected items. A step that is no fan-out counts as item 0."""
-        names = [name.partition(".") for name, state in self.actions.items() if state in ("REJECTED", "FAILED")]
-        return [int(item or 0) for name, _, item in names if name == step.name and (item or step.options.item is None)]
+        numbers: list[int] = []
+        for action, state in self.actions.items():
+            name, _, item = action.partition(".")
+            if name != step.name or state not in ("REJECTED", "FAILED"):
+                continue
+            if item:
+                numbers.append(int(item))
+            elif step.options.item is None:
+                numbers.append(0)
+        return numbers
 
 
 def baseline_of(saga: str, end: str = COMMITTED, scenario: str = "") -> FaultCase:
@@ -167,7 +180,8 @@ class Cases:
         self._end = COMMITTED if record is None else record.state
         self._ran = (*saga.steps, *saga.steps_once_compensated) if record is None else tuple(record.steps)
         forms = [step.options.form for step in saga.steps if self._can_roll_back(step)]
-        spare = timeout_of(saga) - sum((form.sleep.ToTimedelta() for form in forms), timedelta())
+        asleep = sum((form.sleep.ToTimedelta() for form in forms), timedelta())
+        spare = timeout_of(saga) - asleep
         self._short_timeout = spare.total_seconds() < SHORT_TIMEOUT_S
 
     def baseline(self) -> FaultCase:
@@ -188,8 +202,10 @@ class Cases:
 
     def steps(self) -> list[AnyStep]:
         """Return the steps on the path, and the `on_compensated` steps that any rollback of it runs."""
-        after = self._saga.steps_once_compensated if self._end == COMMITTED and self.any_rollback() else ()
-        return list(dict.fromkeys((*self._ran, *(step for step in after if step.options.when is None))))
+        steps = list(self._ran)
+        if self._end == COMMITTED and self.any_rollback():
+            steps += [step for step in self._saga.steps_once_compensated if step.options.when is None]
+        return list(dict.fromkeys(steps))
 
     def may_branch_at(self, step: AnyStep, unseen: Sequence[AnyStep]) -> bool:
         """Whether a rejection of this step, or the timeout of this wait, may lead to one of the unseen steps."""
@@ -207,8 +223,10 @@ class Cases:
         for case in self._by_form(step):
             if self._end != COMMITTED:
                 yield replace(case, ends=BACK | {self._end})
+            elif in_doubt and case.ends == FORWARD:
+                yield replace(case, ends=EITHER)
             else:
-                yield replace(case, ends=EITHER) if in_doubt and case.ends == FORWARD else case
+                yield case
 
     def _by_form(self, step: AnyStep) -> Iterator[FaultCase]:
         match form_of(step.options.form):
@@ -216,8 +234,10 @@ class Cases:
                 yield from self._child_action(step)
             case Form.CALL if not step.has_action:  # an effect, which the client performs
                 yield from self._compensations(step)
+            case Form.CALL | Form.POLL if step.begins_once_compensated:
+                yield from self._once_compensated(step)
             case Form.CALL | Form.POLL:
-                yield from self._once_compensated(step) if step.begins_once_compensated else self._calls(step)
+                yield from self._calls(step)
             case Form.SIGNAL:
                 yield from self._signals(step)
             case Form.SLEEP:
@@ -230,9 +250,9 @@ class Cases:
         for case in self._actions(step):
             if not (0 in rejected and case.fault == "soft-abort"):  # only a success can ask for a rollback
                 yield case
-        for item in rejected[:1]:
-            for fault in (*catalogue.TRANSIENT, *catalogue.UNSETTLED) if item else ():
-                yield self._case(step, ACTION, fault, EITHER, item=item)
+        if rejected and rejected[0] != 0:  # the cases above aim at item 0
+            for fault in (*catalogue.TRANSIENT, *catalogue.UNSETTLED):
+                yield self._case(step, ACTION, fault, EITHER, item=rejected[0])
         if step.kind is StepKind.COMPENSATABLE:
             yield from self._late_actions(step)
             yield from self._compensations(step)
@@ -241,13 +261,15 @@ class Cases:
 
     def _child_action(self, step: AnyStep) -> Iterator[FaultCase]:
         if step.begins_once_compensated:
-            if (rolled_back := self.any_rollback() if self._end == COMMITTED else tuple) is not None:
+            rolled_back = self.any_rollback() if self._end == COMMITTED else tuple
+            if rolled_back is not None:
                 yield from self._child(step, ACTION, BACK, rolled_back)
             return
         is_early = self._can_roll_back(step)
         for case in self._child(step, ACTION, FORWARD, tuple):
             # The child's own cases say how it may end. Only a transient fault is sure to leave the parent alone.
-            is_transient = case.fault in _TRANSIENT and all(map(self._outlasts_faults, (step, *step.after)))
+            concerned = (step, *step.after)
+            is_transient = case.fault in _TRANSIENT and all(self._outlasts_faults(other) for other in concerned)
             if is_early and case.ends == BACK and self._can_reject(step) and step.kind is not StepKind.PIVOT:
                 yield case
             else:
@@ -267,13 +289,14 @@ class Cases:
         inner = Cases(child.saga)
         for fault in catalogue.AROUND_CHILD:
             yield self._case(step, direction, fault, ends, before=before)
-        must_succeed = not (child.detached or step.options.best_effort) and (
-            ends == BACK or not self._can_roll_back(step)
-        )
-        if must_succeed and (rejection := inner.any_rollback()) is not None:
+        may_fail = child.detached or step.options.best_effort
+        must_succeed = not may_fail and (ends == BACK or not self._can_roll_back(step))
+        rejection = inner.any_rollback() if must_succeed else None
+        if rejection is not None:
             refused = self._case(step, direction, catalogue.REFUSED_UNTIL_PARKED, ends, before=before)
             yield replace(refused, troubles=_both(below(path, rejection), before))
-        for case in list(inner.all())[1:]:
+        _baseline, *inner_cases = inner.all()
+        for case in inner_cases:
             yield replace(
                 case,
                 saga=self._saga.name,
@@ -286,7 +309,8 @@ class Cases:
     def latest_rollbacks(self) -> dict[str, InjectorFactory]:
         """Return the faults that force a rollback after each last compensatable step, by step name."""
         steps = [step for step in self._saga.steps if step.kind is StepKind.COMPENSATABLE]
-        followed = {name for step in steps if not step.is_optional for name in ancestors_of(step.after)}
+        required = [step for step in steps if not step.is_optional]
+        followed = {name for step in required for name in ancestors_of(step.after)}
         return {step.name: self._rolled_back(step) for step in steps if step.name not in followed}
 
     def _actions(self, step: AnyStep) -> Iterator[FaultCase]:
@@ -321,7 +345,8 @@ class Cases:
             yield self._case(step, ACTION, fault, survived, call="signal")
         back = BACK if self._can_roll_back(step) else FORWARD
         # The steps that follow a timeout may reject.
-        late = EITHER if step.options.best_effort or (step.continues_on_timeout and back is BACK) else back
+        goes_on = step.options.best_effort or (step.continues_on_timeout and back is BACK)
+        late = EITHER if goes_on else back
         yield self._case(step, ACTION, catalogue.SIGNAL_LATE, late, call="signal")
         yield self._case(step, ACTION, catalogue.ABORTED_WAITING, back, call="signal")
 
@@ -347,7 +372,8 @@ class Cases:
         rolled_back = self._rollback_after(step)
         never_arrives = _never_arrives(step)
         if child_of(step, compensation=True):
-            yield from () if 0 in self._rejected(step) else self._child(step, COMPENSATION, BACK, rolled_back)
+            if 0 not in self._rejected(step):
+                yield from self._child(step, COMPENSATION, BACK, rolled_back)
             return
         others = (catalogue.LATE_UNDO, *catalogue.UNTIL_PARKED, catalogue.ABORTED_DURING, catalogue.DUPLICATE_RACES)
         if 0 not in self._rejected(step):
@@ -386,8 +412,10 @@ class Cases:
         refusing = [other for other in later if self._surely_runs(other)]
         if not step.has_action:
             refusing = refusing or later
+        if refusing:
+            return rejection_of(refusing[-1])
         abort = faults.AbortAtCommit if child_of(step) else faults.SoftAbort
-        return rejection_of(refusing[-1]) if refusing else lambda: (abort(_target(step), persistent=True),)
+        return lambda: (abort(_target(step), persistent=True),)
 
     def _rollback_after(self, step: AnyStep) -> InjectorFactory:
         return self._rolled_back(step) if self._end == COMMITTED else tuple
@@ -409,8 +437,8 @@ class Cases:
         """Whether the saga can still roll back when this step is called."""
         if step.begins_once_compensated or step.kind is StepKind.RETRIABLE:
             return False
-        passed = {other.name for other in self._saga.steps if other.kind in (StepKind.PIVOT, StepKind.RETRIABLE)}
-        return not passed & ancestors_of(step.after)
+        irreversible = {other.name for other in self._saga.steps if other.kind in (StepKind.PIVOT, StepKind.RETRIABLE)}
+        return not irreversible & ancestors_of(step.after)
 
     def _survives(self, step: AnyStep, fault: FaultKind) -> bool:
         """Whether the saga must commit despite this transient fault.
@@ -459,23 +487,25 @@ class Cases:
 
 def _handler_cases(cases: Sequence[FaultCase]) -> Iterator[FaultCase]:
     """Yield the faults at a saga's dead letter handler. The first of its cases that parks a call leads there."""
-    own = [case for case in cases if "~" not in case.step]
-    parking = [case for case in own if case.fault == catalogue.REFUSED_UNTIL_PARKED.name]
-    parking += [case for case in reversed(own) if case.fault == "request-always-lost"]  # at a pivot
+    top_level = [case for case in cases if "~" not in case.step]
+    parking = [case for case in top_level if case.fault == catalogue.REFUSED_UNTIL_PARKED.name]
+    parking += [case for case in reversed(top_level) if case.fault == "request-always-lost"]  # at a pivot
     step = f"{HANDLER}on_dead_letter"
-    for start in sorted(parking, key=lambda case: case.call != COMPENSATION)[:1]:
-        for fault in (*catalogue.TRANSIENT, *catalogue.UNTIL_PARKED, catalogue.DUPLICATE_RACES):
-            troubles = _both(partial(fault.injectors, step, ACTION), start.troubles)
-            aimed = replace(start, step=step, call=ACTION, fault=fault.name, story=fault.story)
-            yield replace(aimed, troubles=troubles, setup=start.troubles)
+    if not parking:
+        return
+    start = next((case for case in parking if case.call == COMPENSATION), parking[0])
+    for fault in (*catalogue.TRANSIENT, *catalogue.UNTIL_PARKED, catalogue.DUPLICATE_RACES):
+        troubles = _both(partial(fault.injectors, step, ACTION), start.troubles)
+        aimed = replace(start, step=step, call=ACTION, fault=fault.name, story=fault.story)
+        yield replace(aimed, troubles=troubles, setup=start.troubles)
 
 
 def _both(first: InjectorFactory, second: InjectorFactory) -> InjectorFactory:
     return lambda: (*first(), *second())
 
 
-def _may_overlap(one: AnyStep, other: AnyStep) -> bool:
-    return one.name not in ancestors_of(other.after) and other.name not in ancestors_of(one.after)
+def _may_overlap(step: AnyStep, other: AnyStep) -> bool:
+    return step.name not in ancestors_of(other.after) and other.name not in ancestors_of(step.after)
 
 
 def _target(step: AnyStep, item: int = 0) -> str:
@@ -485,7 +515,8 @@ def _target(step: AnyStep, item: int = 0) -> str:
 def rejection_of(step: AnyStep) -> InjectorFactory:
     """Return the injectors that reject a step, roll its child back, or let a wait time out."""
     if child := child_of(step):
-        return below(path_of(_target(step), ACTION), Cases(child.saga).any_rollback() or tuple)
+        rollback = Cases(child.saga).any_rollback() or tuple
+        return below(path_of(_target(step), ACTION), rollback)
     if not step.has_action:
         return lambda: (faults.SignalFault(step.name, faults.Delivery.LATE),)
     return lambda: (faults.Refused(_target(step), sealed=True, persistent=True),)

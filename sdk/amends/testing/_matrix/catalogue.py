@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from functools import partial
 from typing import TypeAlias
 
 from amends.testing._matrix import faults
@@ -35,8 +34,16 @@ def _killed(moment: WritePoint) -> InjectorFactory:
     return lambda step, direction: (faults.Killed(step, direction, moment=moment),)
 
 
-def _late_race(other: str, step: str, direction: str) -> tuple[Injector, ...]:
-    return faults.RequestLate(step, direction, persistent=True), faults.Race(step, other, is_symmetric=False)
+def _late_race(name: str, rival: str) -> FaultKind:
+    """Return the fault in which a late request races with its step's call in the direction `rival`."""
+    return FaultKind(
+        f"late-arrival-races-{name}",
+        f"no request arrives in time; the first is interleaved with its {rival}, on two replicas",
+        lambda step, direction: (
+            faults.RequestLate(step, direction, persistent=True),
+            faults.Race(step, rival, is_symmetric=False),
+        ),
+    )
 
 
 LOST = (
@@ -198,14 +205,8 @@ DUPLICATE_RACES_UNDO = FaultKind(
         faults.Race(step, faults.COMPENSATION, is_symmetric=False),
     ),
 )
-LATE_RACES_UNDO, LATE_RACES_LOOKUP = (
-    FaultKind(
-        f"late-arrival-races-{name}",
-        f"no request arrives in time; the first is interleaved with its {other}, on two replicas",
-        partial(_late_race, other),
-    )
-    for name, other in (("undo", faults.COMPENSATION), ("lookup", faults.LOOKUP))
-)
+LATE_RACES_UNDO = _late_race("undo", faults.COMPENSATION)
+LATE_RACES_LOOKUP = _late_race("lookup", faults.LOOKUP)
 LATE_UNDO = FaultKind(
     "late-arrival",
     "the first request is held back and arrives after the saga's end",

@@ -127,7 +127,8 @@ class Recording(Fragment):
         if isinstance(request, pb.OpenSagaRequest):
             self.saga_id = request.saga_id
             self.resumes = self.resumes or request.resume
-            self._handler_step = request.on_dead_letter if request.HasField("on_dead_letter") else self._handler_step
+            if request.HasField("on_dead_letter"):
+                self._handler_step = request.on_dead_letter
             self.timeout = request.timeout.ToTimedelta() or None
             return
         if isinstance(request, pb.AnnounceStepRequest):
@@ -144,7 +145,9 @@ class Recording(Fragment):
 
 
 def _step_names(request: Any) -> list[str]:
-    return [step.name for step in request.steps] if isinstance(request, pb.CommitSagaRequest) else [request.step]
+    if isinstance(request, pb.CommitSagaRequest):
+        return [step.name for step in request.steps]
+    return [request.step]
 
 
 def _method_of(step: AnyStep) -> str:
@@ -153,8 +156,11 @@ def _method_of(step: AnyStep) -> str:
 
 def with_positions(record: Record, again: Record) -> Record:
     """Name each step after its position if a second run gave it another name."""
-    pairs = enumerate(zip(record.known_steps, again.known_steps, strict=False), 1)
-    names = {name: f"{POSITION_PREFIX}{position}" for position, ((name, _), (other, _)) in pairs if name != other}
+    names: dict[str, str] = {}
+    pairs = zip(record.known_steps, again.known_steps, strict=False)
+    for position, ((name, _), (second_name, _)) in enumerate(pairs, 1):
+        if name != second_name:
+            names[name] = f"{POSITION_PREFIX}{position}"
     recording = cast("Recording", record.saga)
     recording.rename(names)
     return replace(
@@ -248,8 +254,8 @@ class ProgramRunner(CaseRunner):
             if expected not in self._names.values() and method == _method_of(self.recording.built[name]):
                 self._names[name] = expected
                 for injector in self.script.injectors:
-                    if injector.at[0] == expected:
-                        injector.at = (name, injector.at[1])
+                    if injector.at.step == expected:
+                        injector.at = injector.at._replace(step=name)
 
     async def _reach(self, step: str, point: str) -> None:
         self.recording.points[step, point] = None
@@ -271,7 +277,8 @@ class ProgramRunner(CaseRunner):
     def _launch(self) -> None:
         self._run_has_opened = False
         client = _Client(self._environment.channel, self)
-        self._runs.append((client, self._spawn(self._run_program(client))))
+        task = self._spawn(self._run_program(client))
+        self._runs.append((client, task))
 
     async def _run_program(self, client: SagaClient) -> None:
         try:
@@ -289,19 +296,19 @@ class ProgramRunner(CaseRunner):
         rejected = {name for name in self._names if self._actions.get(name, REJECTED) == REJECTED}
         return super()._unchecked_steps() | self.recording.effects | rejected
 
-    def _is_excused(self, saga: saga_pb2.Saga, seen: History) -> bool:
+    def _is_excused(self, saga: saga_pb2.Saga, history: History) -> bool:
         """A program chooses the outcome itself after a timeout of its own, or when a step reaches a limit."""
         if not self._run_has_opened:
             return False  # The idle timeout ends a saga that the restarted program has not resumed.
-        answered = {call.step for call in seen.calls if call.outcome in (*REJECTIONS, SUCCEEDED)}
-        given_up = any(
-            state == REJECTED and step not in answered | self.recording.effects for step, state in seen.actions.items()
-        )
+        answered = {call.step for call in history.calls if call.outcome in (*REJECTIONS, SUCCEEDED)}
+        rejected = {step for step, state in history.actions.items() if state == REJECTED}
+        given_up = bool(rejected - answered - self.recording.effects)
         timed_out = bool(self._unanswered) or _is_timeout(self._error)
-        return super()._is_excused(saga, seen) or ((given_up or timed_out) and handlers_recovered(seen))
+        return super()._is_excused(saga, history) or ((given_up or timed_out) and handlers_recovered(history))
 
     async def _check_world(self, world: World, end: End) -> None:
-        if not self._runs[-1][1].done():
+        _, program_task = self._runs[-1]
+        if not program_task.done():
             self.add_finding("the saga has ended, but the program has not returned")
         await super()._check_world(world, end)
         if self._findings and not self._run_has_opened:
@@ -314,9 +321,10 @@ class ProgramRunner(CaseRunner):
         must_return = not self.script.injectors and self._case.ends == FORWARD
         if isinstance(error, _SecondSagaError) and not must_return:
             return  # `_check_saga_id` has reported it
+        scenario_rolls_back = self._case.scenario and COMMITTED not in self._case.ends
         if self._findings or must_return or isinstance(error, DefinitionError):
             self.add_finding(f"the program raised {error!r}")
-        elif not (self._is_expected(error) or (self._case.scenario and COMMITTED not in self._case.ends)):
+        elif not (self._is_expected(error) or scenario_rolls_back):
             self.warn(
                 f"the program of {self.recording.name!r} raised {type(error).__name__}, which may be a bug in its "
                 "error handling. If it reports a failure on purpose, write `raise ... from error`"
@@ -324,7 +332,8 @@ class ProgramRunner(CaseRunner):
 
     def _is_expected(self, error: BaseException) -> bool:
         if isinstance(error, BaseExceptionGroup):
-            return all(map(self._is_expected, cast("BaseExceptionGroup[BaseException]", error).exceptions))
+            group = cast("BaseExceptionGroup[BaseException]", error)
+            return all(self._is_expected(member) for member in group.exceptions)
         is_translated = error.__suppress_context__
         return is_translated or isinstance(error, OUTCOME_ERRORS) or error in self.script.points.errors
 
@@ -335,7 +344,9 @@ class _SecondSagaError(DefinitionError):
 
 def _is_timeout(error: BaseException | None) -> bool:
     """Whether an exception is a timeout, or was raised while one was handled."""
-    return error is not None and (isinstance(error, TimeoutError | WaitTimeoutError) or _is_timeout(error.__context__))
+    if error is None:
+        return False
+    return isinstance(error, TimeoutError | WaitTimeoutError) or _is_timeout(error.__context__)
 
 
 class ClientCrash(Injector):
@@ -347,8 +358,9 @@ class ClientCrash(Injector):
 
     def targets(self, step: str, direction: str) -> bool:
         """The runner lifts every fault when the saga ends, which may be before the client hears of its commit."""
-        is_commit = (step, direction) == self.at == ("", "after-commit")
-        return not self.fire_count if is_commit else super().targets(step, direction)
+        if self.at == ("", "after-commit") and (step, direction) == self.at:
+            return not self.fire_count
+        return super().targets(step, direction)
 
     async def call(self, controls: Controls, site: CallSite, send: Send) -> Answer | None:
         if not self.fires(site.step, f"during-{site.direction}"):
@@ -396,11 +408,10 @@ class ProgramCases(Cases):
     def _of_step(self, step: AnyStep) -> Iterator[FaultCase]:
         rejections = {fault.name for fault in catalogue.REFUSED}
         for case in super()._of_step(step):
-            yield (
-                replace(case, ends=case.ends | EITHER)
-                if case.fault in rejections and _returns_to_client(step)
-                else case
-            )
+            if case.fault in rejections and _returns_to_client(step):
+                yield replace(case, ends=case.ends | EITHER)
+            else:
+                yield case
 
     def _crashes(self) -> Iterator[FaultCase]:
         recording = self._recording
@@ -409,19 +420,25 @@ class ProgramCases(Cases):
         by_coordinator = {step.name for step in called if not _returns_to_client(step)}
         # A second run cannot find the steps of the first if it names them differently.
         renames = any(name.startswith(POSITION_PREFIX) for name, _ in recording.known_steps)
-        for step, point in (*recording.points, *((step.name, f"during-{ACTION}") for step in called)):
+        during_actions = [(step.name, f"during-{ACTION}") for step in called]
+        rolled_back = (usual - FORWARD) | BACK
+        resumed = usual | BACK if renames else usual
+        for step, point in (*recording.points, *during_actions):
             committed = point == "after-commit" or step in by_coordinator
-            yield self._crash(step, point, usual if committed else (usual - FORWARD) | BACK, restart=False)
+            yield self._crash(step, point, usual if committed else rolled_back, restart=False)
             if recording.resumes:
-                yield self._crash(step, point, usual | BACK if renames else usual, restart=True)
+                yield self._crash(step, point, resumed, restart=True)
 
     def _crash(self, step: str, point: str, ends: frozenset[str], *, restart: bool) -> FaultCase:
+        verb = "restarted" if restart else "killed"
+        moment = point.replace("-", " the ")
+        sequel = " and runs again" if restart else ""
         return FaultCase(
             saga=self._recording.name,
             step=step,
             call="client",
-            fault=f"{'restarted' if restart else 'killed'}-{point}",
-            story=f"the client is killed {point.replace('-', ' the ')}{' and runs again' if restart else ''}",
+            fault=f"{verb}-{point}",
+            story=f"the client is killed {moment}{sequel}",
             ends=ends,
             troubles=lambda: (ClientCrash(step, point, restart=restart),),
         )
@@ -456,7 +473,9 @@ class _InterceptedTransport(Transport):
 
     async def call_once(self, rpc: Any, request: Any, **options: Any) -> Any:
         send: Callable[[], Awaitable[Any]] = partial(super().call_once, rpc, request, **options)
-        return await (send() if self._closed else self._runner.intercept(request, send))
+        if self._closed:
+            return await send()
+        return await self._runner.intercept(request, send)
 
 
 class _RecordingRequests(StepRequests):
@@ -467,5 +486,6 @@ class _RecordingRequests(StepRequests):
         self._recording = recording
 
     def build(self, fragment: Fragment) -> Prepared[Sequence[Step]]:
-        self._recording.built |= {step.name: step for step in fragment.steps_once_compensated or fragment.steps}
+        steps = fragment.steps_once_compensated or fragment.steps
+        self._recording.built |= {step.name: step for step in steps}
         return super().build(fragment)

@@ -62,13 +62,15 @@ def members_of(sagas: object, inputs: Sequence[object] | None) -> tuple[Member, 
     if isinstance(sagas, Saga) != (inputs is not None):
         raise DefinitionError("pass one saga with inputs=[first, second], or a list of (saga, input) pairs or programs")
     given: object = sagas if inputs is None else inputs
-    if not isinstance(given, list | tuple) or len(items := cast("Sequence[object]", given)) < 2:
+    items = cast("Sequence[object]", given)
+    if not isinstance(given, list | tuple) or len(items) < 2:
         raise DefinitionError(f"a concurrent matrix needs a list of at least two inputs or sagas, got {given!r}")
     members = items if inputs is None else [(saga, item) for item in items]
     for member in members:
         is_program = callable(member) and not issubclass(type(member), Saga)
         pair = cast("tuple[object, ...]", member) if issubclass(type(member), tuple) else ()
-        if not (is_program or (len(pair) == 2 and isinstance(pair[0], Saga))):
+        is_saga_with_input = len(pair) == 2 and isinstance(pair[0], Saga)
+        if not (is_program or is_saga_with_input):
             raise DefinitionError(f"expected a (saga, input) pair or a client-driven program, got {member!r}")
     return cast("tuple[Member, ...]", tuple(members))
 
@@ -99,7 +101,7 @@ class ConcurrentSagas:
         self._members = members
         self._world = world
         self._environment = environment
-        sagas = [pair[0] for member in members if (pair := _pair(member)) is not None]
+        sagas = [saga for member in members if (saga := _saga_of(member)) is not None]
         self.name = name or (sagas[0].name if sagas else "saga")
         self._spec = MatrixSpec(
             Recording(self.name), None, cast("WorldMaker", world), traits_of(forbid), signals, metadata
@@ -108,7 +110,8 @@ class ConcurrentSagas:
             raise DefinitionError("metadata= applies only to declared sagas; a program passes its own to client.open")
         waits = [wait for saga in sagas for wait in signal_steps(saga)]
         names = {name for name, _ in waits}
-        if signals.keys() | {name for name, step in waits if step.continues_on_timeout} != names:
+        optional = {name for name, step in waits if step.continues_on_timeout}
+        if signals.keys() | optional != names:
             raise DefinitionError(f"signals= must have exactly the wait_for steps of the sagas: {sorted(names)}")
         self._with_locks = [number for number, member in enumerate(members) if _has_locks(member)]
         self._plans = {case.name: (case, plan) for case, plan in self._all_plans()}
@@ -119,43 +122,47 @@ class ConcurrentSagas:
 
     def run(self, case: FaultCase, *, seed: int) -> Result:
         """Run a case under all of its schedules."""
-        plan = self._plans[case.name][1]
-        once = partial(self._run_once, case, plan, seed)
+        _, plan = self._plans[case.name]
+        run_once = partial(self._run_once, case, plan, seed)
         if plan.two_replicas:
             scheduler = Scheduler(Schedule(plan.search.firsts[0]))
-            serial = run_scheduled(once, scheduler)
-            if not (scheduler.has_second_replica and (serial.consistent or _replicas_share_data(once, plan))):
+            serial = run_scheduled(run_once, scheduler)
+            can_use_two = scheduler.has_second_replica and (serial.consistent or _replicas_share_data(run_once, plan))
+            if not can_use_two:
                 return replace(serial, findings=(), met=False, skip_reason=ONE_REPLICA)
             if not (serial.consistent and scheduler.replicas_differ):
                 return serial  # with equal replicas, the case on one replica has made the same runs
-        return explore(once, plan.search, seed=seed)
+        return explore(run_once, plan.search, seed=seed)
 
     def run_in_sequence(self, troubles: InjectorFactory) -> Result:
         """Run the sagas once, one after another, each with these faults."""
-        plan = _Plan(dict.fromkeys(range(len(self._members)), troubles), Search(firsts=(0,)))
-        return run_scheduled(partial(self._run_once, self.cases()[0], plan, 0), Scheduler(Schedule(0)))
+        rollbacks = dict.fromkeys(range(len(self._members)), troubles)
+        plan = _Plan(rollbacks, Search(firsts=(0,)))
+        run_once = partial(self._run_once, self.cases()[0], plan, seed=0)
+        return run_scheduled(run_once, Scheduler(Schedule(0)))
 
     def _all_plans(self) -> Iterator[tuple[FaultCase, _Plan]]:
         everyone = range(len(self._members))
         distinct = [number for number in everyone if self._members[number] not in self._members[:number]]
         plans = [("no-fault", "the sagas are interleaved", _Plan({}, Search(firsts=distinct)))]
-        last: dict[int, InjectorFactory] = {}
+        last_rollbacks: dict[int, InjectorFactory] = {}
         for number, member in enumerate(self._members):
             rollbacks = _rollbacks(member)
             firsts = [number]
             if _has_locks(member):
                 firsts += [other for other in self._with_locks if other != number]
             for step, rollback in rollbacks.items():
-                last[number] = rollback
+                last_rollbacks[number] = rollback
                 after = f"-after-{step}" if len(rollbacks) > 1 else ""
                 plan = _Plan({number: rollback}, Search(firsts=firsts, is_tried=_concerns_rollback))
                 story = f"{_saga_id(number)} rolls back while the others run"
                 plans.append((f"{_saga_id(number)}-rolls-back{after}", story, plan))
         for fault, story, plan in plans:
             yield self._case(fault, story), plan
-        if len(last) > 1:
+        if len(last_rollbacks) > 1:
             search = Search(firsts=distinct, is_tried=lambda point: not point.place)
-            yield self._case("all-roll-back", "the sagas are interleaved, and all roll back"), _Plan(last, search)
+            plan = _Plan(last_rollbacks, search)
+            yield self._case("all-roll-back", "the sagas are interleaved, and all roll back"), plan
         for fault, story, plan in plans:
             yield self._case(f"{fault}-on-two-replicas", f"{story}, on two replicas"), replace(plan, two_replicas=True)
 
@@ -170,6 +177,7 @@ class ConcurrentSagas:
             self._runner(number, replace(case, troubles=plan.rollbacks.get(number, tuple)), seed)
             for number in range(len(self._members))
         ]
+        # The order wraps around: the sagas before the schedule's first lane start last.
         start_order = sorted(self._with_locks, key=lambda number: number < scheduler.first)
         together = _Together(runners, scheduler, start_order)
         findings: list[str] = []
@@ -185,16 +193,16 @@ class ConcurrentSagas:
         except StuckError as stuck:
             findings.append(f"L1: {stuck}")
         results = [(runner.saga_id, runner.result()) for runner in runners]
+        _, first_result = results[0]
+        saga_findings = [f"{saga_id}: {finding}" for saga_id, result in results for finding in result.findings]
+        saga_warnings = [warning for _, result in results for warning in result.warnings]
         return replace(
-            results[0][1],
+            first_result,
             case=case,
             end="; ".join(f"{saga_id} {result.end}" for saga_id, result in results),
-            findings=(
-                *(f"{saga_id}: {finding}" for saga_id, result in results for finding in result.findings),
-                *findings,
-            ),
+            findings=(*saga_findings, *findings),
             met=all(result.met for _, result in results),
-            warnings=(*(text for _, result in results for text in result.warnings), *warnings),
+            warnings=(*saga_warnings, *warnings),
             notes=(ONE_WRITER,) if scheduler.uses_sqlite else (),
         )
 
@@ -204,28 +212,37 @@ class ConcurrentSagas:
         if (pair := _pair(member)) is None:
             program = partial(_run_program, cast("Program", member))
             return ProgramRunner(replace(spec, signals={}), program, case, seed=seed)
-        saga, given = pair
+        saga, saga_input = pair
         signals = {name: spec.signals[name] for name, _ in signal_steps(saga) if name in spec.signals}
-        return CaseRunner(replace(spec, saga=saga, input=given, signals=signals), case, seed=seed)
+        return CaseRunner(replace(spec, saga=saga, input=saga_input, signals=signals), case, seed=seed)
 
 
-def _replicas_share_data(once: Callable[[], Result], plan: _Plan) -> bool:
+def _replicas_share_data(run_once: Callable[[], Result], plan: _Plan) -> bool:
     """Whether the sagas pass if all call the second replica, while the world's latest servicers get no call.
 
     If not, the world keeps its data in the servicers, or the case on one replica reports the same failure.
     """
     scheduler = Scheduler(Schedule(plan.search.firsts[0]))
     scheduler.only_second_replica = True
-    return run_scheduled(once, scheduler).consistent
+    return run_scheduled(run_once, scheduler).consistent
 
 
 def _pair(member: object) -> tuple[AnySaga, object] | None:
     return cast("tuple[AnySaga, object]", member) if isinstance(member, tuple) else None
 
 
-def _has_locks(member: Member) -> bool:
+def _saga_of(member: Member) -> AnySaga | None:
+    """Return a member's declared saga, or None for a program."""
     pair = _pair(member)
-    return pair is not None and has_locks(pair[0])
+    if pair is None:
+        return None
+    saga, _ = pair
+    return saga
+
+
+def _has_locks(member: Member) -> bool:
+    saga = _saga_of(member)
+    return saga is not None and has_locks(saga)
 
 
 def _saga_id(number: int) -> str:
@@ -233,8 +250,10 @@ def _saga_id(number: int) -> str:
 
 
 def _rollbacks(member: Member) -> Mapping[str, InjectorFactory]:
-    pair = _pair(member)
-    return Cases(pair[0]).latest_rollbacks() if pair is not None else {"": lambda: (AbortBeforeCommit(),)}
+    saga = _saga_of(member)
+    if saga is None:
+        return {"": lambda: (AbortBeforeCommit(),)}
+    return Cases(saga).latest_rollbacks()
 
 
 def _concerns_rollback(point: Point) -> bool:
@@ -291,7 +310,9 @@ class _Together:
         if len({runner.saga_id for runner in self._runners}) < len(self._runners):
             raise DefinitionError("the programs of a concurrent matrix must open sagas with different IDs")
         ends = [share.end for share in shares if share.end is not None]
-        return await findings_of(lambda: world.check_all(ends), "check_all") if len(ends) == len(shares) else []
+        if len(ends) < len(shares):
+            return []
+        return await findings_of(lambda: world.check_all(ends), "check_all")
 
     async def _run_saga(self, number: int, environment: Environment, share: _Share) -> None:
         if (earlier := self._starts_after.get(number)) is not None:
@@ -300,22 +321,21 @@ class _Together:
 
     async def call(self, site: CallSite, send: Send) -> Answer:
         """See `Fault`."""
-        if (found := self._owner(site.saga_id)) is None:
+        owner = self._owner(site.saga_id)
+        if owner is None:
             return await send()
-        runner, lane = found
+        runner, lane = owner
         return await lane.call(f"{site.step}/{site.direction}", lambda: runner.script.call(site, send))
 
     async def write(self, site: WriteSite, commit: Callable[[], Awaitable[T]]) -> T:
         """See `Fault`."""
-        if (found := self._owner(site.parent_saga_id or site.saga_id)) is None:
+        owner = self._owner(site.parent_saga_id or site.saga_id)
+        if owner is None:
             return await commit()
-        runner, lane = found
+        runner, lane = owner
         result = await runner.script.write(site, commit)
-        if (
-            site.saga_id == runner.saga_id
-            and site.state in EITHER
-            and all(change.state != "PENDING" for change in site.changes)
-        ):
+        has_ended = site.saga_id == runner.saga_id and site.state in EITHER
+        if has_ended and all(change.state != "PENDING" for change in site.changes):
             self._scheduler.finish(lane)
         return result
 
@@ -324,4 +344,7 @@ class _Together:
 
     def _owner(self, saga_id: str) -> tuple[CaseRunner, Lane] | None:
         pairs = zip(self._runners, self._scheduler.lanes, strict=False)  # the lanes open after the coordinator starts
-        return next((pair for pair in pairs if saga_id in (pair[0].saga_id, *pair[0].script.relatives)), None)
+        for runner, lane in pairs:
+            if saga_id == runner.saga_id or saga_id in runner.script.relatives:
+                return runner, lane
+        return None

@@ -41,7 +41,7 @@ class Recorder:
 
     def record(self, case: FaultCase) -> Record:
         """Return the record of a run of this case without its own fault."""
-        key = (case.scenario, *(part.identity for part in case.setup()))
+        key = (case.scenario, *(injector.identity for injector in case.setup()))
         if key not in self._records:
             self._records[key] = self._run(replace(case, troubles=case.setup))
         return self._records[key]
@@ -62,8 +62,9 @@ class DiscoveredCall:
     @property
     def attempts(self) -> Sequence[ObservedCall]:
         """The call's attempts without a fault of its own. Reading this may run the saga."""
-        at = (self.typical.step, self.typical.direction)
-        return [call for call in self.recorder.record(self.typical).calls if (call.step, call.direction) == at]
+        target = (self.typical.step, self.typical.direction)
+        record = self.recorder.record(self.typical)
+        return [call for call in record.calls if (call.step, call.direction) == target]
 
     @property
     def visits(self) -> Sequence[Sequence[Visit]]:

@@ -51,13 +51,19 @@ def path_of(step: str, direction: str) -> str:
     return f"{step}~" if direction == ACTION else f"{step}-undo~"
 
 
+def path_in(step: str) -> str:
+    """Return the path that a step's name begins with: "ship.0~" for "ship.0~charge", or "" if it has none."""
+    parents, separator, _ = step.rpartition("~")
+    return parents + separator
+
+
 def below(path: str, make: Callable[[], tuple[Injector, ...]]) -> Callable[[], tuple[Injector, ...]]:
     """Aim a child's injectors at the child that has this path."""
 
     def aimed() -> tuple[Injector, ...]:
         injectors = make()
         for injector in injectors:
-            injector.at = (path + injector.at[0], injector.at[1])
+            injector.at = injector.at._replace(step=path + injector.at.step)
         return injectors
 
     return aimed
@@ -65,19 +71,21 @@ def below(path: str, make: Callable[[], tuple[Injector, ...]]) -> Callable[[], t
 
 def with_path(site: WriteSite, path: str) -> WriteSite:
     """Return a write with its steps named as a case names them."""
-    return (
-        replace(site, changes=tuple(replace(change, step=path + change.step) for change in site.changes))
-        if path
-        else site
-    )
+    if not path:
+        return site
+    changes = tuple(replace(change, step=path + change.step) for change in site.changes)
+    return replace(site, changes=changes)
 
 
 def signal_steps(saga: Saga[Any, Any]) -> Iterator[tuple[str, Step[Any, Any]]]:
     """Yield the waits of a saga and its descendants by their keys in `signals=`, such as "shipment.delivered"."""
-    for member in (family := [saga]):  # the list grows
+    family = [saga]
+    for member in family:  # the list grows
         for step in (*member.steps, *member.steps_once_compensated):
             if step.options.signal_class:
-                yield step.name if member is saga else f"{member.name}.{step.name}", step
-            for child in filter(None, (call.method.child for call in calls_of(step))):
-                if child.saga not in family:
+                key = step.name if member is saga else f"{member.name}.{step.name}"
+                yield key, step
+            for call in calls_of(step):
+                child = call.method.child
+                if child and child.saga not in family:
                     family.append(child.saga)

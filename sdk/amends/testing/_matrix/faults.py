@@ -7,7 +7,7 @@ import math
 from abc import ABC, abstractmethod
 from dataclasses import replace
 from enum import Enum, auto
-from typing import TYPE_CHECKING, NoReturn, Protocol
+from typing import TYPE_CHECKING, NamedTuple, NoReturn, Protocol
 
 from amends.participant.context import StepKind
 from amends.testing._runtime.in_process import ProcessDied
@@ -81,6 +81,13 @@ class Controls(Protocol):
         ...
 
 
+class Target(NamedTuple):
+    """The call at which an injector fires."""
+
+    step: str
+    direction: str
+
+
 class Injector:
     """Base class of injectors. Its hooks do nothing.
 
@@ -91,7 +98,7 @@ class Injector:
     """
 
     def __init__(self, step: str, direction: str = ACTION, *, persistent: bool = False) -> None:
-        self.at = (step, direction)
+        self.at = Target(step, direction)
         self.persistent = persistent
         self.fire_count = 0
         self.lifted = False
@@ -131,7 +138,9 @@ class Injector:
 
 class _CallInjector(Injector, ABC):
     async def call(self, controls: Controls, site: CallSite, send: Send) -> Answer | None:
-        return await self.inject(controls, site, send) if self.fires(site.step, site.direction) else None
+        if not self.fires(site.step, site.direction):
+            return None
+        return await self.inject(controls, site, send)
 
     @abstractmethod
     async def inject(self, controls: Controls, site: CallSite, send: Send) -> Answer:
@@ -171,8 +180,8 @@ class RequestLate(_CallInjector):
     _method = ""
 
     async def call(self, controls: Controls, site: CallSite, send: Send) -> Answer | None:
-        is_replay = (site.step, site.direction, site.method) == (self.at[0], LOOKUP, self._method)
-        if is_replay and self.at[1] == ACTION and self.persistent and not self.lifted:
+        is_replay = (site.step, site.direction, site.method) == (self.at.step, LOOKUP, self._method)
+        if is_replay and self.at.direction == ACTION and self.persistent and not self.lifted:
             return _lost("the network holds the request back")
         return await super().call(controls, site, send)
 
@@ -203,7 +212,9 @@ class NotSent(_CallInjector):
         now_s = asyncio.get_running_loop().time()
         self._since_s = min(self._since_s, now_s)
         until_s = self._since_s + self._down_s if self._down_s else controls.deadline_s + 1.0
-        return await _down(self._since_s, until_s) if now_s < until_s else await send()
+        if now_s < until_s:
+            return await _down(self._since_s, until_s)
+        return await send()
 
 
 class Refused(_CallInjector):
@@ -295,9 +306,8 @@ class Race(_CallInjector):
         scheduler = current_scheduler.get()
         assert scheduler is not None
         first, second = scheduler.open(("replica 1", "replica 2"))
-        answer, _ = await asyncio.gather(
-            first.only_call(send), second.only_call(send if self.is_symmetric else controls.arrive)
-        )
+        rival = send if self.is_symmetric else controls.arrive
+        answer, _ = await asyncio.gather(first.only_call(send), second.only_call(rival))
         return answer
 
 
@@ -390,11 +400,13 @@ class _WriteInjector(Injector, ABC):
         self._moment = moment
 
     def _matches(self, site: WriteSite) -> bool:
-        announced = self._moment in _ANNOUNCED
-        return any(
-            (change.step, change.direction) == self.at and announced is (change.state == "PENDING" and change.begins)
-            for change in site.changes
-        ) and self.fires(*self.at)
+        """Whether the injector fires at this write. It counts the firing if so."""
+        wants_announcement = self._moment in _ANNOUNCED
+        for change in site.changes:
+            is_announcement = change.state == "PENDING" and change.begins
+            if (change.step, change.direction) == self.at and is_announcement is wants_announcement:
+                return self.fires(*self.at)
+        return False
 
     async def before_write(self, controls: Controls, site: WriteSite) -> None:
         if self._moment in _BEFORE and self._matches(site):

@@ -84,67 +84,69 @@ class History:
         """Yield each step that was neither skipped nor resolved, with its name. A fan-out appears once per item."""
         for step in self.saga.steps:
             items = [name for name in self.actions if name.startswith(f"{step.name}.")]
-            for name in [step.name] if step.options.item is None else items:
+            names = [step.name] if step.options.item is None else items
+            for name in names:
                 if self.actions.get(name) != "SKIPPED" and name not in self.settled_by_hand:
                     yield name, step
 
 
-def violations(seen: History) -> list[str]:
+def violations(history: History) -> list[str]:
     """Describe each violation, prefixed with the invariant's number."""
-    return [f"{number}: {violation}" for number, check in _CHECKS for violation in check(seen)]
+    return [f"{number}: {violation}" for number, check in _CHECKS for violation in check(history)]
 
 
-def _one_key(seen: History) -> Iterator[str]:
+def _one_key(history: History) -> Iterator[str]:
     keys: dict[tuple[str, str], str] = {}
-    for call in seen.calls:
+    for call in history.calls:
         key = keys.setdefault((call.step, call.direction), call.key)
         if key != call.key:
             yield f"{call} was made with the key {call.key}, an earlier attempt with {key}"
     if len(set(keys.values())) != len(keys):
         yield "two different calls were made with one key"
-    for earlier, later in combinations(seen.calls, 2):
+    for earlier, later in combinations(history.calls, 2):
         if earlier.key == later.key and _overlaps(earlier, later):
             yield f"{later} began before {earlier} had ended"
 
 
-def _committed_means_done(seen: History) -> Iterator[str]:
-    if seen.state != "COMMITTED":
+def _committed_means_done(history: History) -> Iterator[str]:
+    if history.state != "COMMITTED":
         return
-    for name, step in seen.executions():
-        answers = {call.outcome for call in (*seen.of(name, ACTION), *seen.of(name, LOOKUP))}
-        state = seen.actions.get(name)
+    for name, step in history.executions():
+        answers = {call.outcome for call in (*history.of(name, ACTION), *history.of(name, LOOKUP))}
+        state = history.actions.get(name)
         succeeded = SUCCEEDED in answers if step.has_action else state == SUCCEEDED
-        goes_on = step.options.best_effort if state == "FAILED" else step.continues_on_timeout and state == "TIMED_OUT"
-        if not (succeeded or goes_on):
+        may_fail = state == "FAILED" and step.options.best_effort
+        may_time_out = state == "TIMED_OUT" and step.continues_on_timeout
+        if not (succeeded or may_fail or may_time_out):
             yield f"the saga is COMMITTED, but {name} never answered that it succeeded"
-    for call in seen.calls:
+    for call in history.calls:
         if call.direction == COMPENSATION:
             yield f"the saga is COMMITTED, but {call} was made"
             return
 
 
-def _compensated_means_undone(seen: History) -> Iterator[str]:
-    if seen.state != "COMPENSATED":
+def _compensated_means_undone(history: History) -> Iterator[str]:
+    if history.state != "COMPENSATED":
         return
-    for name, step in seen.executions():
+    for name, step in history.executions():
         if step.kind is StepKind.READ_ONLY:
             continue
-        if step.options.form.action.HasField("rejected_if") and seen.actions.get(name) == REJECTED:
+        if step.options.form.action.HasField("rejected_if") and history.actions.get(name) == REJECTED:
             continue  # The rejection was observed as an OK response. The world's check finds any effect.
-        undone = any(call.outcome in _SETTLES_AN_UNDO for call in seen.of(name, COMPENSATION))
-        if not undone and (not step.has_action or _may_have_happened(seen, name)):
+        undone = any(call.outcome in _SETTLES_AN_UNDO for call in history.of(name, COMPENSATION))
+        if not undone and (not step.has_action or _may_have_happened(history, name)):
             yield f"the saga is COMPENSATED, but {name} may have happened and was not undone"
 
 
-def _skipped_means_no_call(seen: History) -> Iterator[str]:
-    for call in seen.calls:
-        if seen.actions.get(call.step.partition(".")[0]) == "SKIPPED":
+def _skipped_means_no_call(history: History) -> Iterator[str]:
+    for call in history.calls:
+        if history.actions.get(call.step.partition(".")[0]) == "SKIPPED":
             yield f"{call} was made, although its step was skipped"
 
 
-def _may_have_happened(seen: History, step: str) -> bool:
-    actions = seen.of(step, ACTION)
-    lookups = seen.of(step, LOOKUP)
+def _may_have_happened(history: History, step: str) -> bool:
+    actions = history.of(step, ACTION)
+    lookups = history.of(step, LOOKUP)
     outcomes = {call.outcome for call in (*actions, *lookups)}
     if SUCCEEDED in outcomes:
         return True
@@ -153,45 +155,44 @@ def _may_have_happened(seen: History, step: str) -> bool:
     return bool(outcomes & {UNKNOWN, ""}) and bool(actions)
 
 
-def _no_concurrent_compensation(seen: History) -> Iterator[str]:
-    undos = [call for call in seen.calls if call.direction == COMPENSATION]
+def _no_concurrent_compensation(history: History) -> Iterator[str]:
+    undos = [call for call in history.calls if call.direction == COMPENSATION]
     for undo in undos:
-        for call in seen.calls:
+        for call in history.calls:
             if call.direction != COMPENSATION and call.order < undo.order and _overlaps(call, undo):
                 yield f"{undo} began while {call} was under way"
 
 
-def _newest_first(seen: History) -> Iterator[str]:
-    begun = {step.name: seen.of(step.name, COMPENSATION) for step in seen.saga.steps}
-    for step in seen.saga.steps:
+def _newest_first(history: History) -> Iterator[str]:
+    begun = {step.name: history.of(step.name, COMPENSATION) for step in history.saga.steps}
+    for step in history.saga.steps:
         for earlier in ancestors_of(step.after):
             undos = begun[step.name]
-            older = begun[earlier]
-            if undos and older and older[0].order < undos[0].order:
+            earlier_undos = begun[earlier]
+            if undos and earlier_undos and earlier_undos[0].order < undos[0].order:
                 yield f"{earlier} was undone before {step.name}, which depends on it"
-            yield from (
-                f"{old} began while {undo} was under way" for undo in undos for old in older if _overlaps(undo, old)
-            )
+            for undo, earlier_undo in product(undos, earlier_undos):
+                if _overlaps(undo, earlier_undo):
+                    yield f"{earlier_undo} began while {undo} was under way"
 
 
-def _children_end_first(seen: History) -> Iterator[str]:
-    for step in seen.saga.steps:
-        children = [
-            call for direction in (ACTION, COMPENSATION) for call in seen.of(step.name, direction) if call.is_child
-        ]
-        undos = [call for name in sorted(ancestors_of(step.after)) for call in seen.of(name, COMPENSATION)]
+def _children_end_first(history: History) -> Iterator[str]:
+    for step in history.saga.steps:
+        calls = history.of(step.name, ACTION) + history.of(step.name, COMPENSATION)
+        children = [call for call in calls if call.is_child]
+        undos = [call for name in sorted(ancestors_of(step.after)) for call in history.of(name, COMPENSATION)]
         for child, undo in product(children, undos):
             if child.order < undo.order < (child.end_order or math.inf):
                 yield f"{undo} began before the child of {child.step} had ended"
 
 
-def _abort_is_kept(seen: History) -> Iterator[str]:
-    if seen.abort_accepted and seen.state == "COMMITTED":
+def _abort_is_kept(history: History) -> Iterator[str]:
+    if history.abort_accepted and history.state == "COMMITTED":
         yield "an abort was accepted, and the saga is COMMITTED"
-    pivots = (step.name for step in seen.saga.steps if step.kind is StepKind.PIVOT)
-    pivot_failed = any(seen.actions.get(name) in (REJECTED, "RESOLVED") for name in pivots)
-    if seen.abort_accepted is False and seen.state != "COMMITTED" and not pivot_failed:
-        yield f"an abort was refused, and the saga is {seen.state}"
+    pivots = (step.name for step in history.saga.steps if step.kind is StepKind.PIVOT)
+    pivot_failed = any(history.actions.get(name) in (REJECTED, "RESOLVED") for name in pivots)
+    if history.abort_accepted is False and history.state != "COMMITTED" and not pivot_failed:
+        yield f"an abort was refused, and the saga is {history.state}"
 
 
 def _overlaps(earlier: ObservedCall, later: ObservedCall) -> bool:

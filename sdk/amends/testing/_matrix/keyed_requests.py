@@ -46,8 +46,9 @@ class KeyedRequests:
         if request is None:
             return point
         first = self._first.setdefault((request.host, request.key, point.name), request)
-        # Only the fields' names, because a value may be a secret.
-        if changed := sorted({name for name, _ in first.fields.items() ^ request.fields.items()}):
+        differences = first.fields.items() ^ request.fields.items()
+        changed = sorted({name for name, _ in differences})  # Only the fields' names, because a value may be a secret.
+        if changed:
             self._warn(
                 f"{CHANGED_REQUEST}: {point.name} at {request.host} was repeated with another {', '.join(changed)}. "
                 "Many APIs refuse that. Build the request from the step's input, and use current_step().step_time "

@@ -122,7 +122,8 @@ class FaultMatrix(Generic[In, Out]):
                 raise DefinitionError(f"two scenarios are named {scenario.name!r}")
             self._check_scenario(scenario)
         waits = dict(signal_steps(saga))
-        if self.signals.keys() | {name for name, step in waits.items() if step.continues_on_timeout} != waits.keys():
+        optional = {name for name, step in waits.items() if step.continues_on_timeout}
+        if self.signals.keys() | optional != waits.keys():
             raise DefinitionError(f"signals= must have exactly the wait_for steps of {saga.name!r}: {sorted(waits)}")
 
     @staticmethod
@@ -259,17 +260,17 @@ class FaultMatrix(Generic[In, Out]):
         Raises:
             LookupError: No case has this name. The message lists the alternatives.
         """
-        found = {case.name: case for case in self._listed_cases}
+        by_name = {case.name: case for case in self._listed_cases}
         if name == self._late_discovery.name:
             return self._late_discovery
-        if name not in found:
-            found = {case.name: case for case in self.cases()}
-        if name not in found:
-            near = [other for other in found if other.split("/")[:2] == name.split("/")[:2]]
-            raise LookupError(
-                f"the matrix of {self.saga.name!r} has no case {name!r}; it has: {', '.join(near or found)}"
-            )
-        return found[name]
+        if name not in by_name:
+            by_name = {case.name: case for case in self.cases()}
+        if name not in by_name:
+            prefix = name.split("/")[:2]
+            similar = [other for other in by_name if other.split("/")[:2] == prefix]
+            alternatives = ", ".join(similar or by_name)
+            raise LookupError(f"the matrix of {self.saga.name!r} has no case {name!r}; it has: {alternatives}")
+        return by_name[name]
 
     def not_run(self) -> tuple[str, ...]:
         """List the actions and compensations that no case runs, such as "gift_wrap/compensation".
@@ -299,9 +300,10 @@ class FaultMatrix(Generic[In, Out]):
             verify_reset: Skip a passing case of several runs if the world keeps data between runs. Its handlers then
                 take every request for a duplicate. The pytest plugin sets this for a test with fixtures.
         """
-        found = self.case(case) if isinstance(case, str) else case
-        result = self._run(found, seed)
-        if not (verify_reset and self._has_several_runs(found) and self._keeps_data):
+        if isinstance(case, str):
+            case = self.case(case)
+        result = self._run(case, seed)
+        if not (verify_reset and self._has_several_runs(case) and self._keeps_data):
             return result
         if result.consistent:
             return replace(result, met=False, skip_reason=NOT_RESET)
@@ -313,29 +315,32 @@ class FaultMatrix(Generic[In, Out]):
     @cached_property
     def _keeps_data(self) -> bool:
         """Whether the check fails for a saga that commits, or for a following one that has no effect."""
-        results = (self._run_with(troubles) for troubles in (tuple, lambda: (AllRefused(),)))
-        return any(finding.startswith("World.check") for result in results for finding in result.findings)
+        for troubles in (tuple, lambda: (AllRefused(),)):
+            result = self._run_with(troubles)
+            if any(finding.startswith("World.check") for finding in result.findings):
+                return True
+        return False
 
     def _run_with(self, troubles: InjectorFactory) -> Result:
         return self._run(replace(self._baselines()[0], troubles=troubles), 0)
 
-    def _run(self, found: FaultCase, seed: int) -> Result:
+    def _run(self, case: FaultCase, seed: int) -> Result:
         runs = 0
 
-        def run_once(case: FaultCase) -> Result:
+        def run_once(case_to_run: FaultCase) -> Result:
             nonlocal runs
             runs += 1
-            return run_case(self._runner(case, seed), self._spec(case).world, seed=seed)
+            return run_case(self._runner(case_to_run, seed), self._spec(case_to_run).world, seed=seed)
 
-        if isinstance(found, LateCases):
-            result = self._discover_and_run(found, seed)
+        if isinstance(case, LateCases):
+            result = self._discover_and_run(case, seed)
         else:
-            result = run_with_races(found, lambda: run_once(found), seed=seed)
-        if not result.consistent and (runs > 1 or isinstance(found, LateCases)):
+            result = run_with_races(case, lambda: run_once(case), seed=seed)
+        if not result.consistent and (runs > 1 or isinstance(case, LateCases)):
             # A world that a fixture resets holds the data of this case's earlier runs. `no-fault` has its own test.
-            baseline = next(baseline for baseline in self._baselines() if baseline.scenario == found.scenario)
+            baseline = next(baseline for baseline in self._baselines() if baseline.scenario == case.scenario)
             if not run_once(baseline).consistent:
-                return replace(result, case=found, findings=(), met=False, skip_reason=NOT_RESET)
+                return replace(result, case=case, findings=(), met=False, skip_reason=NOT_RESET)
         return result
 
     @cached_property
@@ -353,7 +358,8 @@ class FaultMatrix(Generic[In, Out]):
         return self._cases_before_discovery()
 
     def _cases_before_discovery(self) -> tuple[FaultCase, ...]:
-        return (*self._listed_cases, *self._baselines()[1:], self._late_discovery)
+        _, *scenario_baselines = self._baselines()
+        return (*self._listed_cases, *scenario_baselines, self._late_discovery)
 
     @property
     def _late_discovery(self) -> FaultCase:
@@ -382,8 +388,8 @@ class FaultMatrix(Generic[In, Out]):
             results.append(result)
             if not result.consistent:
                 return merged(result, results, f"{late.name} stopped at case {len(results)} of {len(cases)}")
-        skipped = sum(not result.met for result in results)
-        notes = [f"{late.name} skipped {skipped} of its {len(cases)} cases"] if skipped else []
+        skipped = [result for result in results if not result.met]
+        notes = [f"{late.name} skipped {len(skipped)} of its {len(cases)} cases"] if skipped else []
         return merged(replace(results[0], case=late), results, *notes)
 
     def _explore(self) -> bool:
@@ -391,8 +397,8 @@ class FaultMatrix(Generic[In, Out]):
         self._explorer = None
         self._explored_for_test = ""
         explorer = Explorer(Recorder(self._record), self._cases_for)
-        own, *others = self._baselines()
-        passes = explorer.explore(own, self._listed_cases or None)
+        main_baseline, *others = self._baselines()
+        passes = explorer.explore(main_baseline, self._listed_cases or None)
         for baseline in others:
             explorer.explore(baseline)
         self._explorer = explorer
@@ -428,7 +434,8 @@ class FaultMatrix(Generic[In, Out]):
 
     def _spec(self, case: FaultCase) -> MatrixSpec:
         spec = MatrixSpec(self.saga, self.input, self.world, self.forbid, self.signals, self.metadata)
-        given = {name: getattr(self._scenario(case), name, None) for name in ("input", "world", "signals", "metadata")}
+        scenario = self._scenario(case)
+        given = {name: getattr(scenario, name, None) for name in ("input", "world", "signals", "metadata")}
         changes: dict[str, Any] = {name: value for name, value in given.items() if value is not None}
         return replace(spec, key_conflicts=self._key_conflicts, **changes)
 
@@ -481,7 +488,8 @@ class _ProgramMatrix(FaultMatrix[Any, None]):
 
     def _runner(self, case: FaultCase, seed: int) -> ProgramRunner:
         scenario = self._scenario(case)
-        return ProgramRunner(self._spec(case), (scenario and scenario.program) or self._program, case, seed=seed)
+        program = scenario.program if scenario and scenario.program else self._program
+        return ProgramRunner(self._spec(case), program, case, seed=seed)
 
 
 class _ConcurrentMatrix(FaultMatrix[Any, None]):
@@ -502,8 +510,8 @@ class _ConcurrentMatrix(FaultMatrix[Any, None]):
     def _run_with(self, troubles: InjectorFactory) -> Result:
         return self._sagas.run_in_sequence(troubles)
 
-    def _run(self, found: FaultCase, seed: int) -> Result:
-        return self._sagas.run(found, seed=seed)
+    def _run(self, case: FaultCase, seed: int) -> Result:
+        return self._sagas.run(case, seed=seed)
 
 
 AnyMatrix: TypeAlias = FaultMatrix[Any, Any]
@@ -560,7 +568,8 @@ class MatrixCase:
         """
         __tracebackhide__ = True  # hide this frame from pytest's report
         self.was_run = True
-        self.result = result = self.matrix.run(self.case, seed=self.seed, verify_reset=self._verify_reset)
+        result = self.matrix.run(self.case, seed=self.seed, verify_reset=self._verify_reset)
+        self.result = result
         if not result.consistent:
             raise FaultMatrixFailure(result.report(replay=self.replay))
         if not result.met and self._unmet is not None:
@@ -592,7 +601,8 @@ class _VirtualEnvironment:
         self._rehearsal.kill()
 
     async def restart(self, participant: str | None = None) -> None:
-        await self._rehearsal.restart(*(self._rehearsal.participants if participant is None else (participant,)))
+        names = self._rehearsal.participants if participant is None else (participant,)
+        await self._rehearsal.restart(*names)
 
     def timeline(self) -> str:
         return self._rehearsal.timeline()

@@ -38,15 +38,13 @@ def reached_limit(failure: saga_pb2.Failure) -> bool:
     return failure.reason not in DECISIONS | BAD_PAYLOADS and not rejected_in_response
 
 
-def handlers_recovered(seen: History) -> bool:
+def handlers_recovered(history: History) -> bool:
     """Whether no handler rejected its action after the fault, or kept failing."""
-    failed = [
-        call
-        for call in seen.calls
-        if call.direction == ACTION and call.after_fault and call.replies and seen.actions.get(call.step) != SUCCEEDED
-    ]
+    actions = [call for call in history.calls if call.direction == ACTION and call.after_fault]
+    failed = [call for call in actions if call.replies and history.actions.get(call.step) != SUCCEEDED]
     rejected = any(REJECTIONS.intersection(call.replies) for call in failed)
-    return not rejected and max(Counter(call.step for call in failed).values(), default=0) < FAILED_ATTEMPTS
+    failures_per_step = Counter(call.step for call in failed)
+    return not rejected and max(failures_per_step.values(), default=0) < FAILED_ATTEMPTS
 
 
 def unrecovered(visits: Sequence[Visit]) -> list[Visit]:

@@ -91,7 +91,8 @@ class Explorer:
             return False
         cases = self._cases_for(record)
         start = replace(baseline, known_steps=record.known_steps)
-        self._add(self._placed(cases.all(), start, record) if listed is None else listed, record, cases.steps())
+        first_path_cases = self._placed(cases.all(), start, record) if listed is None else listed
+        self._add(first_path_cases, record, cases.steps())
         self._follow_rejections(_Path(replace(start, ends=start.ends | EITHER)))
         if listed is not None:
             self._own_steps = {step.name for step in cases.steps()}
@@ -110,16 +111,18 @@ class Explorer:
 
         def is_called(step: str, direction: str) -> bool:
             aimed = (call for call in calls if _own_step(call.typical) == step)
-            return any(case.attempts for case in aimed if _own_direction(case.typical) == direction)
+            return any(call.attempts for call in aimed if _own_direction(call.typical) == direction)
 
         for name, step in self._steps.items():
             if name not in self._ran and not is_called(name, ACTION):
                 yield f"{name}/{ACTION}"
             if step.kind is StepKind.COMPENSATABLE and not is_called(name, COMPENSATION):
                 yield f"{name}/{COMPENSATION}"
-        inner = [call for call in calls if "~" in call.typical.step and call.typical.call in (ACTION, COMPENSATION)]
-        ran = {(case.typical.step, case.typical.call) for case in inner if case.attempts}
-        yield from sorted(map("/".join, {(case.typical.step, case.typical.call) for case in inner} - ran))
+        in_children = [call for call in calls if "~" in call.typical.step]
+        child_calls = [call for call in in_children if call.typical.call in (ACTION, COMPENSATION)]
+        names = {f"{call.typical.step}/{call.typical.call}" for call in child_calls}
+        ran = {f"{call.typical.step}/{call.typical.call}" for call in child_calls if call.attempts}
+        yield from sorted(names - ran)
 
     def _follow_rejections(self, root: _Path) -> None:
         """Reject each step in turn, breadth first, and add the cases of the steps that this leads to."""
@@ -127,26 +130,28 @@ class Explorer:
         paths = deque([(root, record.steps)])
         combinations = 0
         while paths:
-            path, new = paths.popleft()
+            path, new_steps = paths.popleft()
             record = self._recorder.record(path.start)
             cases = self._cases_for(record)
             for position, step in enumerate(record.steps[path.first :], path.first):
-                unseen = [step for step in record.all_steps if _identity(step) not in self._covered]
+                unseen = [other for other in record.all_steps if _identity(other) not in self._covered]
                 if not cases.may_branch_at(step, unseen):
                     continue
+                is_combination = step not in new_steps
                 if len(path.start.rejections) == MAX_REJECTIONS:
                     self._skip(path.start, step, f"{MAX_REJECTIONS} rejections on a path")
-                elif step not in new and combinations == MAX_COMBINATIONS:
+                elif is_combination and combinations == MAX_COMBINATIONS:
                     self._skip(path.start, step, f"{MAX_COMBINATIONS} combinations of rejections")
                 else:
-                    combinations += step not in new
-                    start, found = self._reject(path.start, step)
+                    if is_combination:
+                        combinations += 1
+                    start, revealed = self._reject(path.start, step)
                     if len(self._recorder.record(start).steps) > position + 1:
-                        paths.append((_Path(start, position + 1), found))
+                        paths.append((_Path(start, position + 1), revealed))
 
     def _skip(self, start: FaultCase, step: AnyStep, limit: str) -> None:
         parts = (start.saga, start.scenario, *start.rejections, _label(step))
-        self.skipped_paths.setdefault(limit, "/".join(filter(None, parts)))
+        self.skipped_paths.setdefault(limit, "/".join(part for part in parts if part))
 
     def _reject(self, start: FaultCase, step: AnyStep) -> tuple[FaultCase, list[AnyStep]]:
         """Extend a path by a rejection and add its cases. Return the path's start and its new steps."""
@@ -160,10 +165,10 @@ class Explorer:
             return start, []
         start = replace(start, known_steps=record.known_steps)
         cases = self._cases_for(record)
-        new = [step_cases for step_cases in cases.steps() if _identity(step_cases) not in self._covered]
-        baseline = [_on_path(cases.baseline(), start)] if new or not record.consistent else []
-        self._add([*baseline, *self._placed(cases.following(new), start, record)], record, new)
-        return start, new
+        new_steps = [path_step for path_step in cases.steps() if _identity(path_step) not in self._covered]
+        baseline = [_on_path(cases.baseline(), start)] if new_steps or not record.consistent else []
+        self._add([*baseline, *self._placed(cases.following(new_steps), start, record)], record, new_steps)
+        return start, new_steps
 
     def _placed(self, cases: Iterable[FaultCase], start: FaultCase, record: Record) -> Iterator[FaultCase]:
         """Put cases on a path, without the faults that would repeat what their method has been through."""
@@ -182,18 +187,21 @@ class Explorer:
         self._ran.update(step.name for step in record.steps)
         self._covered.update(map(_identity, steps))
         self._methods.update(_method(step, record) for step in steps)
-        waiting = [step for step in record.saga.steps_once_compensated if step.options.when is not None]
+        conditional = [step for step in record.saga.steps_once_compensated if step.options.when is not None]
         for call in calls_of(given, self._recorder):
-            if call.typical.call == COMPENSATION and not self._covered.issuperset(map(_identity, waiting)):
+            if call.typical.call == COMPENSATION and not self._covered.issuperset(map(_identity, conditional)):
                 self._follow_rollback(call.typical)
 
     def _follow_rollback(self, start: FaultCase) -> None:
         """Add the cases of the `on_compensated` steps whose condition holds in the rollback of this case."""
         record = self._recorder.record(start)
-        new = [step for step in record.steps if step.begins_once_compensated and _identity(step) not in self._covered]
-        if new and record.is_usable:
+        new_steps = [
+            step for step in record.steps if step.begins_once_compensated and _identity(step) not in self._covered
+        ]
+        if new_steps and record.is_usable:
             start = replace(start, rejections=(*start.rejections, f"{start.step}-compensated"))
-            self._add(self._placed(self._cases_for(record).following(new), start, record), record, new)
+            following = self._cases_for(record).following(new_steps)
+            self._add(self._placed(following, start, record), record, new_steps)
 
 
 def _label(step: AnyStep) -> str:
@@ -203,12 +211,17 @@ def _label(step: AnyStep) -> str:
 
 def _own_step(case: FaultCase) -> str:
     """Return the saga's step that has the case's call, or whose child has."""
-    return case.step.partition("~")[0].removesuffix("-undo").partition(".")[0]
+    call, _, _ = case.step.partition("~")
+    step, _, _item = call.removesuffix("-undo").partition(".")
+    return step
 
 
 def _own_direction(case: FaultCase) -> str:
+    """Return the direction of the case's call, or of the saga's call whose child has it."""
     call, is_in_child, _ = case.step.partition("~")
-    return case.direction if not is_in_child else COMPENSATION if call.endswith("-undo") else ACTION
+    if not is_in_child:
+        return case.direction
+    return COMPENSATION if call.endswith("-undo") else ACTION
 
 
 def _on_path(case: FaultCase, start: FaultCase) -> FaultCase:
@@ -224,8 +237,10 @@ def _on_path(case: FaultCase, start: FaultCase) -> FaultCase:
 
 def _calls(step: AnyStep) -> Hashable:
     """Identify the handlers that a step calls."""
-    calls = (step.action if step.has_action else None, step.compensation, step.lookup)
-    return (step.kind, *(call and call.call.method.full_name for call in calls))
+    action = step.action if step.has_action else None
+    calls = (action, step.compensation, step.lookup)
+    methods = (call.call.method.full_name if call else None for call in calls)
+    return (step.kind, *methods)
 
 
 def _identity(step: AnyStep) -> Hashable:
@@ -235,4 +250,6 @@ def _identity(step: AnyStep) -> Hashable:
 
 def _method(step: AnyStep, record: Record) -> Hashable:
     """Identify the code that a step runs. A handler that rejects runs other code than one that succeeds."""
-    return (_calls(step) if step.has_action else _identity(step), bool(record.rejected(step)))
+    code = _calls(step) if step.has_action else _identity(step)
+    is_rejected = bool(record.rejected(step))
+    return (code, is_rejected)

@@ -54,7 +54,8 @@ def point_cases(call: Call) -> Iterator[FaultCase]:
     if kind in (ACTION, COMPENSATION, CLIENT):
         branches: set[Hashable] = set()
         for spec in specs:
-            is_statement = points[spec.point][0].point.is_statement
+            first_visit = points[spec.point][0]
+            is_statement = first_visit.point.is_statement
             if not (spec.persistent or spec.failure == CRASH or is_statement):
                 yield from _error_path_cases(call, replace(spec, delays_retry=False), set(points), branches)
             if kind == ACTION and spec.delays_retry:
@@ -69,21 +70,23 @@ def _error_path_cases(call: Call, first: PointSpec, known: set[str], branches: s
     `branches` collects the sequences of points that have their `_fallback_cases`.
     """
     attempts = call.after(_injectors(call, first)).visits
-    firsts = [first]
-    if len(_by_point(attempts[:1]).get(first.point, ())) > first.number:
-        firsts.append(replace(first, persistent=True))
-    for first_visit in firsts:
-        failed = call.after(_injectors(call, first_visit))
-        found = {name: visits[:1] for name, visits in _by_point(failed.visits).items() if name not in known}
-        known = known | set(found)
-        for visits in found.values():
+    first_faults = [first]
+    visits_in_first_attempt = _by_point(attempts[:1]).get(first.point, ())
+    if len(visits_in_first_attempt) > first.number:  # the handler retries the point itself
+        first_faults.append(replace(first, persistent=True))
+    for first_fault in first_faults:
+        failed = call.after(_injectors(call, first_fault))
+        new_points = {name: visits[:1] for name, visits in _by_point(failed.visits).items() if name not in known}
+        known = known | set(new_points)
+        for visits in new_points.values():
             for spec in _specs(visits, ""):
-                yield _case(failed, spec, first=first_visit)
+                yield _case(failed, spec, first=first_fault)
         succeeded = [SUCCEEDED in attempt.replies for attempt in failed.attempts]
         branch = tuple((visit.point.name, visit.returned) for visits in failed.visits for visit in visits)
-        if any(succeeded if found else succeeded[:1]) and branch not in branches:
+        has_fallback = any(succeeded) if new_points else any(succeeded[:1])
+        if has_fallback and branch not in branches:
             branches.add(branch)
-            yield from _fallback_cases(call, first_visit)
+            yield from _fallback_cases(call, first_fault)
 
 
 def _fallback_cases(call: Call, first: PointSpec) -> Iterator[FaultCase]:
@@ -106,23 +109,31 @@ def _fallback_cases(call: Call, first: PointSpec) -> Iterator[FaultCase]:
     yield then(failed, "abort-without-reply", "the saga is aborted without the reply", lambda: (LeftUnknown(step),))
     usual = _by_point(call.after(soft_abort, COMPENSATION).visits)
     for name, visits in _by_point(undo.visits).items():
-        for spec in () if name in usual else _specs(visits[:1], OF_UNKNOWN):
+        if name in usual:
+            continue
+        for spec in _specs(visits[:1], OF_UNKNOWN):
             yield then(undo, _name(spec), _story(spec), _injectors(undo, spec))
 
 
 def _refused_retry_cases(call: Call, first: PointSpec) -> Iterator[FaultCase]:
     """Fail the retry with each error that proves no effect. It proves nothing about the first call, which had one."""
     failed = call.after(_injectors(call, first))
-    calls = [visit.point for visits in failed.visits for visit in visits if visit.point.name == first.point]
-    for failure in calls[1].failures if len(calls) > 1 else ():
+    reached = [visit.point for visits in failed.visits for visit in visits]
+    calls = [point for point in reached if point.name == first.point]
+    if len(calls) < 2:
+        return
+    retry = calls[1]
+    for failure in retry.failures:
         if not (failure.may_follow_effect or failure.suggests_absence):
-            yield _case(failed, PointSpec(point=first.point, number=2, failure=failure.name, after=False), first=first)
+            spec = PointSpec(point=first.point, number=2, failure=failure.name, after=False)
+            yield _case(failed, spec, first=first)
 
 
 def _cases_of_unknown(action: Call, specs: Sequence[PointSpec]) -> Iterator[FaultCase]:
     """Fail the points of the compensation's branch that finds the work by its key."""
     step = action.typical.step
-    last = [spec for spec in specs if spec.after and spec.persistent][-1:]
+    persistent_after_effect = [spec for spec in specs if spec.after and spec.persistent]
+    last = persistent_after_effect[-1:]
 
     def unknown() -> tuple[Injector, ...]:
         return (LeftUnknown(step), *(PointFault(step, ACTION, spec) for spec in last))
@@ -139,7 +150,8 @@ def _specs(visits: Sequence[Visit], kind: str) -> Iterator[PointSpec]:
     """Yield the faults at one point. The calls that do most of a saga's work get every combination."""
     is_action = kind in (ACTION, CLIENT)
     is_main = kind in (ACTION, CLIENT, COMPENSATION)
-    for number in sorted({1, min(2, len(visits)), len(visits)}):
+    first_second_and_last = sorted({1, min(2, len(visits)), len(visits)})
+    for number in first_second_and_last:
         visit = visits[number - 1]
         for index, failure in enumerate(visit.point.failures):
             if failure.suggests_absence and (is_action or not kind):
@@ -148,15 +160,18 @@ def _specs(visits: Sequence[Visit], kind: str) -> Iterator[PointSpec]:
             yield spec
             if visit.point.is_statement:
                 continue
-            if index == 0 or is_main or LOOKUP in kind:
+            is_first_failure = index == 0
+            if is_first_failure or is_main or LOOKUP in kind:
                 yield replace(spec, persistent=True)
-            if failure.may_follow_effect and visit.returned and (index == 0 or is_main):
-                yield replace(spec, after=True, delays_retry=is_main and index == 0 and number == 1)
+            if failure.may_follow_effect and visit.returned and (is_first_failure or is_main):
+                yield replace(spec, after=True, delays_retry=is_main and is_first_failure and number == 1)
                 if is_action:
                     yield replace(spec, after=True, persistent=True)
         if visit.has_context and not visit.point.is_statement and kind in (ACTION, COMPENSATION):
-            for after in (False, True) if visit.returned else (False,):
-                yield PointSpec(point=visit.point.name, number=number, failure=CRASH, after=after)
+            crash = PointSpec(point=visit.point.name, number=number, failure=CRASH, after=False)
+            yield crash
+            if visit.returned:
+                yield replace(crash, after=True)
 
 
 def _by_point(attempts: Sequence[Sequence[Visit]]) -> dict[str, list[Visit]]:
@@ -184,14 +199,19 @@ def _case(call: Call, spec: PointSpec, first: PointSpec | None = None) -> FaultC
 def _name(spec: PointSpec) -> str:
     number = f".{spec.number}" if spec.number > 1 else ""
     always = "always-" if spec.persistent else ""
-    return f"{always}{spec.failure}-{'after' if spec.after else 'before'}-{spec.point}{number}"
+    moment = "after" if spec.after else "before"
+    return f"{always}{spec.failure}-{moment}-{spec.point}{number}"
 
 
 def _story(spec: PointSpec) -> str:
-    if spec.persistent:
-        subject = f"every call of {spec.point}" + (f" from call {spec.number} on" if spec.number > 1 else "")
+    if spec.persistent and spec.number > 1:
+        subject = f"every call of {spec.point} from call {spec.number} on"
+    elif spec.persistent:
+        subject = f"every call of {spec.point}"
+    elif spec.number > 1:
+        subject = f"call {spec.number} of {spec.point}"
     else:
-        subject = f"call {spec.number} of {spec.point}" if spec.number > 1 else spec.point
+        subject = spec.point
     if spec.failure == CRASH:
         return f"the participant crashes {'after' if spec.after else 'before'} {subject}"
     if spec.after:

@@ -113,7 +113,9 @@ class PointFault(Injector):
     def __init__(self, step: str, direction: str, spec: PointSpec) -> None:
         super().__init__(step, direction, persistent=spec.persistent)
         self.spec = spec
-        self._call_count = self._failed_attempts = self._earlier_failures = 0
+        self._call_count = 0
+        self._failed_attempts = 0
+        self._earlier_failures = 0
         self._end_s: float | None = None
 
     @property
@@ -135,7 +137,8 @@ class PointFault(Injector):
             return None  # another marker with the same name
         now_s = time.monotonic()
         self._end_s = self._end_s or now_s + MAX_REAL_S
-        is_spent = now_s > self._end_s or self.fire_count - self._earlier_failures >= MAX_FAILURES_PER_ATTEMPT
+        failures_in_attempt = self.fire_count - self._earlier_failures
+        is_spent = now_s > self._end_s or failures_in_attempt >= MAX_FAILURES_PER_ATTEMPT
         if is_spent or not self.fires(*self.at):
             return None
         visit.injected = failure
@@ -200,7 +203,7 @@ class PointWatcher:
         self._faults = [injector for injector in injectors if isinstance(injector, PointFault)]
         self._is_over = is_over
         self.program_visits: list[Visit] = []
-        self._has_saga: Callable[[], bool] = bool
+        self._has_saga: Callable[[], bool] = lambda: False
         self._note: Callable[[str], None] = lambda _: None
         self._running: list[_Caller] = []
         self._lock = threading.Lock()
@@ -238,33 +241,41 @@ class PointWatcher:
                 self._running.remove(caller)
             _caller.set(outer)
 
-    def _callers(self, own: _Caller | None) -> list[_Caller]:
-        if own is not None and own in self._running:
-            return [own] if own.at != PROGRAM or self._has_saga() else []
-        handlers = [visit for visit in self._running if visit.at != PROGRAM]
-        return handlers or ([own] if own is not None else self._running[-1:] if self._has_saga() else [])
+    def _callers(self, current: _Caller | None) -> list[_Caller]:
+        """Return the callers that a point belongs to. `current` is the one in its context, which may have ended."""
+        if current is not None and current in self._running:
+            is_set_up = current.at == PROGRAM and not self._has_saga()
+            return [] if is_set_up else [current]
+        if handlers := [caller for caller in self._running if caller.at != PROGRAM]:
+            return handlers
+        if current is not None:
+            return [current]
+        return self._running[-1:] if self._has_saga() else []
 
     def _reach(self, point: Point) -> AfterEffect | None:
         if self._is_over():
             return None
-        own = _caller.get()
+        current = _caller.get()
         point = replace(point, name=_NOT_IN_NAMES.sub("-", point.name))
         with self._lock:
-            callers = self._callers(own)
-            has_crashed = own is not None and own.has_crashed and own in self._running
-            if has_crashed and point.name.rpartition(".")[2] not in ENDS_CONNECTION:
+            callers = self._callers(current)
+            has_crashed = current is not None and current.has_crashed and current in self._running
+            _, _, method = point.name.rpartition(".")
+            if has_crashed and method not in ENDS_CONNECTION:
                 raise ProcessDied
             if not callers or (point.is_statement and _may_be_in_dependency(callers[0])):
                 return None
-            has_context = callers == [own] and own in self._running
+            has_context = callers == [current] and current in self._running
             visit = Visit(self._requests.sent(point), has_context)
             for caller in callers:
                 caller.visits.append(visit)
             places = dict.fromkeys(caller.at for caller in callers)
-            due = [fault for fault in self._faults for at in places if fault.is_due(at, point)]
-        self._inject(visit, [fault for fault in due if not fault.spec.after], "before its effect")
+            due = [fault for fault in self._faults for place in places if fault.is_due(place, point)]
+        due_before = [fault for fault in due if not fault.spec.after]
+        due_after = [fault for fault in due if fault.spec.after]
+        self._inject(visit, due_before, "before its effect")
         visit.returned = point.is_statement  # Nothing reports the end of a statement.
-        return partial(self._returned, visit, [fault for fault in due if fault.spec.after])
+        return partial(self._returned, visit, due_after)
 
     def _returned(self, visit: Visit, due: Sequence[PointFault]) -> None:
         visit.returned = True
@@ -279,6 +290,7 @@ class PointWatcher:
             if error is not None:
                 self.errors.append(error)
                 self._note(f"{visit.point.name} fails {moment}: {fault.spec.failure}")
-                if isinstance(error, ProcessDied) and (own := _caller.get()) is not None:
-                    own.has_crashed = True
+                caller = _caller.get()
+                if isinstance(error, ProcessDied) and caller is not None:
+                    caller.has_crashed = True
                 raise error

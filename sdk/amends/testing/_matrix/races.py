@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from amends.testing._matrix.report import Result
     from amends.testing._matrix.world import Participants
     from amends.testing._runtime.fault import Fault
+    from amends.testing._runtime.scheduler import Lane
     from amends.testing._runtime.virtual_time import VirtualLoop
 
 W = TypeVar("W", bound="Participants")
@@ -73,7 +74,8 @@ def run_with_races(case: FaultCase, run: Callable[[], Result], *, seed: int) -> 
     race = race_of(case)
     if race is None:
         return run()
-    return explore(run, Search(firsts=(0,) if race.is_symmetric else (0, 1), share_key=True), seed=seed)
+    firsts = (0,) if race.is_symmetric else (0, 1)
+    return explore(run, Search(firsts=firsts, share_key=True), seed=seed)
 
 
 def explore(run: Callable[[], Result], search: Search, *, seed: int) -> Result:
@@ -81,14 +83,16 @@ def explore(run: Callable[[], Result], search: Search, *, seed: int) -> Result:
     results: list[Result] = []
     schedulers: list[Scheduler] = []
     for schedule in _schedules(search, schedulers, seed):
-        schedulers.append(Scheduler(schedule))
-        result = run_scheduled(run, schedulers[-1])
-        if schedulers[-1].transactions.were_shared:
+        scheduler = Scheduler(schedule)
+        schedulers.append(scheduler)
+        result = run_scheduled(run, scheduler)
+        if scheduler.transactions.were_shared:
             result = replace(result, findings=(), met=False, skip_reason=SHARED_CONNECTION)
         results.append(result)
         if not result.consistent:
             return merged(result, results)
-    return merged(next((result for result in results if result.met), results[0]), results)
+    first_met = next((result for result in results if result.met), results[0])
+    return merged(first_met, results)
 
 
 def run_scheduled(run: Callable[[], Result], scheduler: Scheduler) -> Result:
@@ -109,9 +113,11 @@ def _schedules(search: Search, runs: Sequence[Scheduler], seed: int) -> Iterator
         lanes = runs[-1].lanes
         if not lanes:
             return  # the case never reached its race
-        can_overlap |= len(lanes[first].points) > 1
-        points = [point for point in _first_and_last(lanes[first].points[1:]) if search.is_tried(point)]
-        if search.share_key and all(any(point.guarded for point in lane.points) for lane in lanes):
+        later_points = lanes[first].points[1:]
+        if later_points:
+            can_overlap = True
+        points = [point for point in _first_and_last(later_points) if search.is_tried(point)]
+        if search.share_key and all(_has_opened_barrier(lane) for lane in lanes):
             points = [point for point in points if not point.guarded]
             seeded_runs = 0
         kept = random.Random(seed).sample(points, min(len(points), MOST_SWITCHES))
@@ -119,12 +125,18 @@ def _schedules(search: Search, runs: Sequence[Scheduler], seed: int) -> Iterator
         for point in points:
             if point in kept and not (point.guarded and point.call in locked):
                 yield SwitchOnce(first, point)
-                if point.guarded and runs[-1].lanes and runs[-1].lanes[first].made_wait:
+                switched_lanes = runs[-1].lanes
+                if point.guarded and switched_lanes and switched_lanes[first].made_wait:
                     locked.add(point.call)
     if can_overlap:
         yield LockStep(search.firsts[0])
         for index in range(seeded_runs):
-            yield Seeded(search.firsts[-1 - index % len(search.firsts)], f"{seed} {index}")
+            from_end = index % len(search.firsts)
+            yield Seeded(search.firsts[-1 - from_end], f"{seed} {index}")
+
+
+def _has_opened_barrier(lane: Lane) -> bool:
+    return any(point.guarded for point in lane.points)
 
 
 def _first_and_last(points: Sequence[Point]) -> Iterator[Point]:

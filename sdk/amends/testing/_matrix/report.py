@@ -71,14 +71,13 @@ class Result:
             replay: The command that reruns this case.
         """
         case = self.case
-        rows = [
-            ("step", f"{case.step}, {case.call}" if case.step else "none"),
-            *([("after", ", ".join(case.rejections))] if case.rejections else []),
-            ("fault", case.story),
-            ("end", self.end),
-            *(("wrong", finding) for finding in self.findings),
-            *(("advice", advice) for advice in advice_for(f"{self.findings} {self.timeline}") if self.findings),
-        ]
+        rows = [("step", f"{case.step}, {case.call}" if case.step else "none")]
+        if case.rejections:
+            rows.append(("after", ", ".join(case.rejections)))
+        rows += [("fault", case.story), ("end", self.end)]
+        rows += [("wrong", finding) for finding in self.findings]
+        if self.findings:
+            rows += [("advice", advice) for advice in advice_for(f"{self.findings} {self.timeline}")]
         lines = [f"{case.name}: {_count(len(self.findings))} wrong"]
         lines += [_row(name, text) for name, text in rows]
         lines += [
@@ -98,7 +97,8 @@ def merged(result: Result, runs: Sequence[Result], *notes: str) -> Result:
     """Return one result with the warnings, notes and skip reasons of all runs of its case, and these notes."""
     warnings = {warning for run in runs for warning in run.warnings}
     all_notes = {note for run in runs for note in (*run.notes, run.skip_reason)} | set(notes)
-    return replace(result, warnings=tuple(sorted(warnings)), notes=tuple(sorted(all_notes - {"", result.skip_reason})))
+    all_notes -= {"", result.skip_reason}
+    return replace(result, warnings=tuple(sorted(warnings)), notes=tuple(sorted(all_notes)))
 
 
 def letter_text(letter: saga_pb2.DeadLetter) -> str:
@@ -106,7 +106,8 @@ def letter_text(letter: saga_pb2.DeadLetter) -> str:
     reason = saga_pb2.DeadLetter.Reason.Name(letter.reason).removeprefix("REASON_")
     direction = saga_pb2.Direction.Name(letter.direction).removeprefix("DIRECTION_").lower()
     where = f"{letter.step}/{direction}" if letter.step else "the saga"
-    return f"{where} needs an operator: {reason}" + (f" ({letter.last_error})" if letter.last_error else "")
+    last_error = f" ({letter.last_error})" if letter.last_error else ""
+    return f"{where} needs an operator: {reason}{last_error}"
 
 
 def state_text(saga: saga_pb2.Saga) -> str:
@@ -126,15 +127,22 @@ async def findings_of(check: Callable[[], object], method: str) -> list[str]:
         return [_check_text(error, method)]
     if inspect.isgenerator(returned) or inspect.isasyncgen(returned):
         return [f"World.{method} has a `yield`, so it checked nothing; use `assert`"]
-    return [f"World.{method} returned False; use `assert` to show what is wrong"] if returned is False else []
+    if returned is False:
+        return [f"World.{method} returned False; use `assert` to show what is wrong"]
+    return []
 
 
 def _check_text(error: BaseException, method: str) -> str:
     """Describe a failure of a world's check, quoting the source line if the error has no message."""
     frames = traceback.extract_tb(error.__traceback__)
-    here = next((frame for frame in reversed(frames) if frame.name == method), frames[-1] if frames else None)
-    message = str(error) or (here.line if here is not None else "") or "no message"
-    place = f"\n{_relative(here.filename)}:{here.lineno}, in {here.name}" if here is not None else ""
+    innermost = frames[-1] if frames else None
+    check_frame = next((frame for frame in reversed(frames) if frame.name == method), innermost)
+    source_line = ""
+    place = ""
+    if check_frame is not None:
+        source_line = check_frame.line or ""
+        place = f"\n{_relative(check_frame.filename)}:{check_frame.lineno}, in {check_frame.name}"
+    message = str(error) or source_line or "no message"
     return f"World.{method}: {type(error).__name__}: {message}{place}"
 
 
@@ -152,12 +160,21 @@ def _folded(lines: Sequence[str]) -> Iterator[str]:
     events = [_TIME_AND_ATTEMPT.sub("", line) for line in lines]
     start = 0
     while start < len(lines):
-        repeats = ((size, _repeat_count(events, start, size)) for size in range(1, LONGEST_ATTEMPT + 1))
-        size, count = next(((size, count) for size, count in repeats if count >= 4), (1, 1))
+        size, count = _repeated_block(events, start)
         yield from lines[start : start + size]
         if count > 1:
-            yield f"{'…':>12}  the last {'line repeats' if size == 1 else f'{size} lines repeat'} {count - 2} times"
+            repeats = "line repeats" if size == 1 else f"{size} lines repeat"
+            yield f"{'…':>12}  the last {repeats} {count - 2} times"
         start += size * max(1, count - 1)
+
+
+def _repeated_block(events: Sequence[str], start: int) -> tuple[int, int]:
+    """Return the size and count of the shortest block at `start` that occurs four or more times, or else (1, 1)."""
+    for size in range(1, LONGEST_ATTEMPT + 1):
+        count = _repeat_count(events, start, size)
+        if count >= 4:
+            return size, count
+    return 1, 1
 
 
 def _repeat_count(events: Sequence[str], start: int, size: int) -> int:

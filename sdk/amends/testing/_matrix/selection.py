@@ -46,7 +46,8 @@ class Selection:
     def in_parts(self, cases: Sequence[FaultCase]) -> Iterator[FaultCase]:
         """Yield the selected cases. A large `discovered-cases` comes in parts, which test workers can share."""
         selected = self.of(cases)
-        part_count = 1 + len(selected) * len({case.scenario for case in cases}) // CASES_PER_PART
+        scenarios = {case.scenario for case in cases}
+        part_count = 1 + len(selected) * len(scenarios) // CASES_PER_PART
         for case in selected:
             if not isinstance(case, LateCases):
                 yield case
@@ -62,7 +63,9 @@ class Selection:
             return ""
         text = f"runs {len(selected)} of {len(cases)} listed cases"
         missing = {case.fault for case in cases} - {case.fault for case in selected}
-        return f"{text}, and never injects {len(missing)} of their faults; sample=True injects all" if missing else text
+        if missing:
+            text += f", and never injects {len(missing)} of their faults; sample=True injects all"
+        return text
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
