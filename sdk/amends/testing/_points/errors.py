@@ -56,18 +56,24 @@ class PointErrors:
         for index, error in enumerate((*self._any_time, *self._before)):
             kind = error if isinstance(error, type) else type(error)
             label = "TimeoutError" if kind is InjectedTimeoutError else kind.__name__
-            label = f"{label}-{index + 1}" if label in failures else label
+            if label in failures:
+                label = f"{label}-{index + 1}"
             may_follow_effect = index < len(self._any_time) and not _proves_no_effect(kind)
             failures[label] = Failure(label, partial(_instance, error), may_follow_effect)
         return Point(name, tuple(failures.values()))
 
 
 def _listed(argument: str, errors: object) -> tuple[Error, ...]:
-    found = tuple(cast("Sequence[object]", errors)) if isinstance(errors, (list, tuple, set, frozenset)) else (errors,)
-    for error in found:
-        if not (isinstance(error, Exception) or (isinstance(error, type) and issubclass(error, Exception))):
+    is_set = isinstance(errors, (set, frozenset))
+    is_collection = is_set or isinstance(errors, (list, tuple))
+    listed = list(cast("Sequence[object]", errors)) if is_collection else [errors]
+    for error in listed:
+        is_exception_class = isinstance(error, type) and issubclass(error, Exception)
+        if not (isinstance(error, Exception) or is_exception_class):
             raise TypeError(f"{argument}= takes an exception class or instance, or a list of them, got {error!r}")
-    return cast("tuple[Error, ...]", tuple(sorted(found, key=repr)) if isinstance(errors, (set, frozenset)) else found)
+    if is_set:
+        listed.sort(key=repr)
+    return cast("tuple[Error, ...]", tuple(listed))
 
 
 def _proves_no_effect(kind: type[Exception]) -> bool:

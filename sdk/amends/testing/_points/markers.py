@@ -109,17 +109,21 @@ class FailurePoint:
         return cast("F", wrap(function, Wrapping(self._name, self._errors)))
 
     def __enter__(self) -> None:
-        if (after := reach(partial(self._errors.point, self._name))) is not None:
+        after = reach(partial(self._errors.point, self._name))
+        if after is not None:
             _open.set((*_open.get(), (self, after)))
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         blocks = _open.get()
-        if blocks and blocks[-1][0] is self:
+        if not blocks:
+            return
+        marker, after = blocks[-1]
+        if marker is self:
             _open.set(blocks[:-1])
             if kind is None:
-                blocks[-1][1]()
+                after()
 
     async def __aenter__(self) -> None:
         await suspend_if_interleaved()

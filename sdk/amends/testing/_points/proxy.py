@@ -12,7 +12,7 @@ from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from enum import Enum
 from functools import lru_cache, partial, wraps
 from types import ModuleType, SimpleNamespace
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from google.protobuf.message import Message
 
@@ -59,11 +59,19 @@ class Wrapping:
     @property
     def leads_to_point(self) -> bool:
         """Whether `methods` names something below this object."""
-        return any(method.startswith(".".join((*self.path, ""))) for method in self.methods or ())
+        prefix = ".".join((*self.path, ""))
+        return any(method.startswith(prefix) for method in self.methods or ())
 
     def reach(self) -> AfterEffect | None:
         """Report a call of this object."""
         return reach(lambda: self.errors.point(".".join((self.name, *self.path))))
+
+
+class _State(NamedTuple):
+    """What a proxy holds."""
+
+    target: Any
+    wrapping: Wrapping
 
 
 def wrap(target: object, wrapping: Wrapping) -> Any:
@@ -71,7 +79,7 @@ def wrap(target: object, wrapping: Wrapping) -> Any:
     if inspect.isroutine(target) or isinstance(target, partial):
         return _function(cast("Callable[..., Any]", target), wrapping)
     proxy = object.__new__(_proxy_class(_type_of(target)))
-    object.__setattr__(proxy, "_amends_state", (target, wrapping))
+    object.__setattr__(proxy, "_amends_state", _State(target, wrapping))
     return proxy
 
 
@@ -119,8 +127,8 @@ def _type_of(value: object) -> type:
     return type(value)
 
 
-def _state(proxy: object) -> tuple[Any, Wrapping]:
-    return cast("tuple[Any, Wrapping]", object.__getattribute__(proxy, "_amends_state"))
+def _state(proxy: object) -> _State:
+    return cast("_State", object.__getattribute__(proxy, "_amends_state"))
 
 
 class _Proxy:
@@ -137,14 +145,16 @@ class _Proxy:
             return value
         below = dataclasses.replace(wrapping, path=(*wrapping.path, name))
         is_listed = below.leads_to_point or (below.is_point and below.methods is not None and callable(value))
-        return wrap(value, below) if is_listed or (below.is_point and _has_calls(value)) else value
+        if is_listed or (below.is_point and _has_calls(value)):
+            return wrap(value, below)
+        return value
 
     def __setattr__(self, name: str, value: object) -> None:
-        is_nested = issubclass(type(value), _Proxy) and _state(value)[1].path
-        setattr(_state(self)[0], name, _unwrapped(value) if is_nested else value)
+        is_nested = issubclass(type(value), _Proxy) and _state(value).wrapping.path
+        setattr(_state(self).target, name, _unwrapped(value) if is_nested else value)
 
     def __delattr__(self, name: str) -> None:
-        delattr(_state(self)[0], name)
+        delattr(_state(self).target, name)
 
     def __copy__(self) -> Any:
         target, wrapping = _state(self)
@@ -162,7 +172,8 @@ def _proxy_class(kind: type) -> type[_Proxy]:
     for name in (*_FORWARDED, "__call__"):
         owner = next((base for base in kind.__mro__ if name in vars(base)), None)
         if owner is not None:
-            members[name] = vars(owner)[name] and (_call if name == "__call__" else _forwarder(name))
+            method = _call if name == "__call__" else _forwarder(name)
+            members[name] = vars(owner)[name] and method  # None stays: `__hash__ = None` turns a protocol off
     if hasattr(kind, "__dataclass_fields__"):
         members["__dataclass_fields__"] = cast("Any", kind).__dataclass_fields__
     return type(kind.__name__, (_Proxy,), members)
@@ -171,19 +182,24 @@ def _proxy_class(kind: type) -> type[_Proxy]:
 def _call(proxy: object, /, *args: Any, **kwargs: Any) -> Any:
     target, wrapping = _state(proxy)
     is_point = wrapping.is_point and not isinstance(target, type)
-    return (_function(target, wrapping) if is_point else target)(*args, **kwargs)
+    function = _function(target, wrapping) if is_point else target
+    return function(*args, **kwargs)
 
 
 def _forwarder(name: str) -> Callable[..., Any]:
     def forward(proxy: object, /, *args: Any) -> Any:
-        target = _state(proxy)[0]
-        args = tuple(map(_unwrapped, args))
-        if name in ("__eq__", "__ne__"):
-            return target == args[0] if name == "__eq__" else target != args[0]
+        target = _state(proxy).target
+        args = tuple(_unwrapped(argument) for argument in args)
+        if name == "__eq__":
+            return target == args[0]
+        if name == "__ne__":
+            return target != args[0]
         result = getattr(_type_of(target), name)(target, *args)
         if name == "__aenter__":
             return _entered_async(proxy, result)
-        return _entered(proxy, result) if name == "__enter__" or result is target else result
+        if name == "__enter__" or result is target:
+            return _entered(proxy, result)
+        return result
 
     return forward
 
@@ -201,7 +217,7 @@ async def _entered_async(proxy: object, entering: Awaitable[object]) -> object:
 
 
 def _unwrapped(value: object) -> object:
-    return _state(value)[0] if issubclass(type(value), _Proxy) else value
+    return _state(value).target if issubclass(type(value), _Proxy) else value
 
 
 def _has_calls(value: object) -> bool:
@@ -220,8 +236,10 @@ def _has_calls(value: object) -> bool:
         return not _is_standard(value.__name__)
     if _has_methods(type(value), _is_method_or_property):
         return True
+    if _is_data(type(value)):
+        return False
     # A namespace without methods, such as the `chat` of `client.chat.completions.create`.
-    children = () if _is_data(type(value)) else getattr(value, "__dict__", {}).values()
+    children = getattr(value, "__dict__", {}).values()
     return any(inspect.isroutine(child) or _has_methods(_type_of(child), inspect.isroutine) for child in children)
 
 
@@ -232,8 +250,9 @@ def _is_method_or_property(member: object) -> bool:
 def _has_methods(kind: type, is_method: Callable[[object], bool]) -> bool:
     if _is_data(kind):
         return False
-    own = (base for base in kind.__mro__ if not _is_standard(base.__module__))
-    return any(is_method(member) for base in own for name, member in vars(base).items() if not name.startswith("_"))
+    bases = (base for base in kind.__mro__ if not _is_standard(base.__module__))
+    public_members = (member for base in bases for name, member in vars(base).items() if not name.startswith("_"))
+    return any(is_method(member) for member in public_members)
 
 
 def _is_data(kind: type) -> bool:

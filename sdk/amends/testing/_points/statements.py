@@ -51,11 +51,14 @@ def reporting_statements(listener: Callable[[Point], object]) -> Generator[None]
 
 def point_name(sql: str) -> str | None:
     """Name a statement by its verb and first table. Return None if it uses no table of the application."""
-    found = _STATEMENT.match(sql)
-    if found is None:
+    statement = _STATEMENT.match(sql)
+    if statement is None:
         return None
-    table = found["table"].rpartition(".")[2].strip('"`')
-    return None if table.startswith(_INTERNAL_TABLES) else f"{found['verb'].upper()}:{table}"
+    _schema, _, quoted_table = statement["table"].rpartition(".")
+    table = quoted_table.strip('"`')
+    if table.startswith(_INTERNAL_TABLES):
+        return None
+    return f"{statement['verb'].upper()}:{table}"
 
 
 def _before_statement(listener: Callable[[Point], object], connection: Any, sql: str) -> None:
