@@ -47,7 +47,8 @@ class LoopWatch:
         self._older = frozenset(threading.enumerate())
         self._iteration = -1
         self._position: tuple[FrameType, int] | None = None
-        self._iteration_since_s = self._position_since_s = 0.0
+        self._iteration_since_s = 0.0
+        self._position_since_s = 0.0
         self._report = ""
         self._can_interrupt = False
         self._closed = threading.Event()
@@ -77,14 +78,17 @@ class LoopWatch:
 
     def _watch(self) -> None:
         while not self._closed.wait(LOOK_AGAIN_S):
-            if self._iteration != (iteration := self._iterations()):
+            iteration = self._iterations()
+            if iteration != self._iteration:
                 self._iteration = iteration
                 self._iteration_since_s = time.monotonic()
                 self._position = None
             elif report := self._blockage():
                 is_first = not self._report
                 self._report = self._report or report
-                self._iteration_since_s = self._position_since_s = time.monotonic()
+                now_s = time.monotonic()
+                self._iteration_since_s = now_s
+                self._position_since_s = now_s
                 if self._can_interrupt:
                     signal.pthread_kill(self._thread_id, signal.SIGURG)
                 elif is_first:
@@ -98,13 +102,14 @@ class LoopWatch:
         if frame is None or any(module_of(caller).startswith(DEBUGGERS) for caller in callers(frame)):
             self._iteration_since_s = now_s
             return ""
-        working = (thread for thread, frame in others.items() if not waits_for_lock(frame))
+        working = (thread for thread, other_frame in others.items() if not waits_for_lock(other_frame))
         may_be_released = any(thread not in self._older or is_in_pool(others[thread]) for thread in working)
         if self._position != (frame, frame.f_lasti) or may_be_released or not waits_for_lock(frame):
             self._position = (frame, frame.f_lasti)
             self._position_since_s = now_s
         # After the first report, the run has failed and only needs to end.
-        is_deadlock = now_s - self._position_since_s > (LOOK_AGAIN_S if self._report else LOCK_WAIT_S)
+        lock_wait_s = LOOK_AGAIN_S if self._report else LOCK_WAIT_S
+        is_deadlock = now_s - self._position_since_s > lock_wait_s
         if not is_deadlock and now_s - self._iteration_since_s <= self._patience_s:
             return ""
         if waits_for_lock(frame):

@@ -20,11 +20,15 @@ class DaemonPool(ThreadPool):
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         """See `concurrent.futures.Executor`. The wait ends early if the remaining threads all wait for a lock."""
         super().shutdown(wait=False, cancel_futures=cancel_futures)
+        if not wait:
+            return
         end_s = time.monotonic() + LONGEST_SHUTDOWN_S
-        while (
-            wait and (alive := [worker for worker in self._workers if worker.is_alive()]) and time.monotonic() < end_s
-        ):
-            alive[0].join(0.1)
+        while True:
+            alive = [worker for worker in self._workers if worker.is_alive()]
+            if not alive or time.monotonic() >= end_s:
+                return
+            awaited = alive[0]
+            awaited.join(0.1)
             frames = thread_frames()
-            if alive[0] in frames and all(waits_for_lock(frames[ident]) for ident in alive if ident in frames):
+            if awaited in frames and all(waits_for_lock(frames[worker]) for worker in alive if worker in frames):
                 return

@@ -119,7 +119,7 @@ class Threads:
     ) -> None:
         wait = _wait_at(frame.f_code, frame.f_lasti)
         is_running = thread in activity.running
-        wants_job = wait is _Wait.QUEUE or any(module_of(caller) == "queue" for caller in callers(frame)[1:2])
+        wants_job = wait is _Wait.QUEUE or _is_called_by_queue(frame)
         if wants_job and not is_running:
             self._workers.add(thread)
         if wait is _Wait.TIMED and wants_job and not is_in_pool(frame):
@@ -155,7 +155,13 @@ def _state(thread: threading.Thread, frame: FrameType) -> object:
         return frame.f_code, frame.f_lasti
     if b"State:\tR" in status or b"State:\tD" in status:
         return None
-    return frame.f_lasti, status.partition(b"voluntary_ctxt_switches")[2]
+    _, _, context_switches = status.partition(b"voluntary_ctxt_switches")
+    return frame.f_lasti, context_switches
+
+
+def _is_called_by_queue(frame: FrameType) -> bool:
+    stack = callers(frame)
+    return len(stack) > 1 and module_of(stack[1]) == "queue"
 
 
 def _is_starting_thread(frame: FrameType) -> bool:
@@ -177,7 +183,8 @@ def is_in_pool(frame: FrameType) -> bool:
 
 def _has_lost_callers(frame: FrameType) -> bool:
     """A running thread moves on while it is observed, and a generator or coroutine that yields forgets its callers."""
-    return bool(callers(frame)[-1].f_code.co_flags & (CO_GENERATOR | CO_COROUTINE | CO_ASYNC_GENERATOR))
+    outermost = callers(frame)[-1]
+    return bool(outermost.f_code.co_flags & (CO_GENERATOR | CO_COROUTINE | CO_ASYNC_GENERATOR))
 
 
 _CALL_PARTS = frozenset({"CALL", "CALL_KW", "PRECALL", "KW_NAMES", "NOT_TAKEN"})
@@ -193,15 +200,14 @@ def _wait_at(code: CodeType, offset: int) -> _Wait:
     """
     if code is threading.Thread.join.__code__:  # Before Python 3.13, it calls `lock.acquire(block, timeout)`.
         return _Wait.TIMED
-    done = [instruction for instruction in dis.get_instructions(code) if instruction.offset <= offset]
-    if done and done[-1].opname == "BEFORE_WITH":
+    executed = [instruction for instruction in dis.get_instructions(code) if instruction.offset <= offset]
+    if executed and executed[-1].opname == "BEFORE_WITH":
         return _Wait.LOCK
     has_timeout = False
-    for instruction in reversed(done):
+    for instruction in reversed(executed):
         if instruction.opname in ("LOAD_METHOD", "LOAD_ATTR", "LOAD_SPECIAL"):
-            wait = _BLOCKING_METHODS.get(
-                instruction.argrepr if instruction.opname == "LOAD_SPECIAL" else instruction.argval, _Wait.OTHER
-            )
+            method = instruction.argrepr if instruction.opname == "LOAD_SPECIAL" else instruction.argval
+            wait = _BLOCKING_METHODS.get(method, _Wait.OTHER)
             return _Wait.TIMED if has_timeout and wait is not _Wait.OTHER else wait
         if instruction.opname == "LOAD_CONST" and (instruction.argval is True or isinstance(instruction.argval, tuple)):
             continue  # block=True, or the names of keyword arguments
@@ -243,7 +249,8 @@ class Descriptors:
         raw = transport.get_extra_info("socket")
         if raw is None:  # already closed
             return
-        descriptor = self._transports[transport] = raw.fileno()
+        descriptor = raw.fileno()
+        self._transports[transport] = descriptor
         self._writers.pop(descriptor, None)
         for name in ("write", "writelines", "resume_reading"):
 
@@ -259,7 +266,8 @@ class Descriptors:
     def answered(self, events: Iterable[tuple[selectors.SelectorKey, int]]) -> None:
         """Record where each writer waited when its answer began to arrive."""
         for key, mask in events:
-            if mask & selectors.EVENT_READ and (writer := self._writers.get(key.fd)) is not None:
+            writer = self._writers.get(key.fd)
+            if mask & selectors.EVENT_READ and writer is not None:
                 self._reading_at.setdefault(key.fd, _position(task_frames(writer)))
 
     def observe(self, activity: Activity) -> None:
@@ -267,25 +275,27 @@ class Descriptors:
         if not self.any_watched:
             return
         keys = [key for key in self._watched.values() if key.fd not in self._own]
-        sockets = {key.fd: found for key in keys if (found := _socket(key.fd)) is not None}
-        servers = {_port(open_socket.local) for open_socket in sockets.values() if open_socket.is_server}
-        addresses = {open_socket.local for open_socket in sockets.values() if open_socket.local}
+        sockets = {key.fd: _socket(key.fd) for key in keys}
+        open_sockets = [open_socket for open_socket in sockets.values() if open_socket is not None]
+        servers = {_port(open_socket.local) for open_socket in open_sockets if open_socket.is_server}
+        addresses = {open_socket.local for open_socket in open_sockets if open_socket.local}
         followed = {descriptor for transport, descriptor in self._transports.items() if not transport.is_closing()}
         for key in keys:
-            found = sockets.get(key.fd)
+            connection = sockets[key.fd]
             if key.fd in self.grpc:
                 is_pending = self._has_grpc_call()
-            elif found is None:
+            elif connection is None:
                 is_pending = True
-            elif found.peer and (found.peer in addresses or _is_local(found, servers)):
+            elif connection.peer and (connection.peer in addresses or _is_local(connection, servers)):
                 is_pending = False
             elif key.events & selectors.EVENT_WRITE:
                 is_pending = True
             elif key.fd in followed:
                 is_pending = self._awaits_answer(key.fd)
             else:
-                is_pending = found.is_stream and _port(found.local) not in servers
-            (activity.pending if is_pending else activity.listeners).add(_identity(key.fd))
+                is_pending = connection.is_stream and _port(connection.local) not in servers
+            sources = activity.pending if is_pending else activity.listeners
+            sources.add(_identity(key.fd))
 
     def _awaits_answer(self, descriptor: int) -> bool:
         """A writer that has ended, sleeps or waits for more work expects no answer.
@@ -333,14 +343,16 @@ def _socket(descriptor: int) -> _Socket | None:
         peer = None
         with suppress(OSError):  # not connected
             peer = borrowed.getpeername()
-        return _Socket(borrowed.getsockname(), peer, peer is None, borrowed.type == socket.SOCK_STREAM)
+        is_stream = borrowed.type == socket.SOCK_STREAM
+        return _Socket(local=borrowed.getsockname(), peer=peer, is_server=peer is None, is_stream=is_stream)
     finally:
         borrowed.detach()
 
 
 def _is_local(connection: _Socket, servers: set[object]) -> bool:
     """Whether a connection leads to a server in the same loop."""
-    is_same_host = isinstance(connection.peer, str | bytes) or connection.peer[0] == connection.local[0]
+    is_unix_socket = isinstance(connection.peer, str | bytes)
+    is_same_host = is_unix_socket or connection.peer[0] == connection.local[0]
     return is_same_host and _port(connection.peer) in servers
 
 

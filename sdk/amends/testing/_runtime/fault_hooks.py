@@ -156,17 +156,22 @@ def _write_site(write: LedgerWrite) -> WriteSite:
         for intent in write.intents
         if not intent.waits_for
     )
-    queued = (intent for intent in write.intents if intent.waits_for)
+    queued = tuple(
+        f"{intent.step}/{intent.direction.value.lower()} waits for {intent.waits_for}"
+        for intent in write.intents
+        if intent.waits_for
+    )
     parent = write.saga.links and write.saga.links.parent
+    parent_call = None
+    if parent and parent.step:
+        parent_call = (parent.step, Direction(parent.direction.value.lower()))
     return WriteSite(
         saga_id=write.saga.id,
         state=write.saga.state.value,
         changes=changes,
         verb=write.verb,
         parent_saga_id=parent.saga_id if parent else "",
-        parent_call=(parent.step, Direction(parent.direction.value.lower())) if parent and parent.step else None,
-        queued=tuple(
-            f"{intent.step}/{intent.direction.value.lower()} waits for {intent.waits_for}" for intent in queued
-        ),
+        parent_call=parent_call,
+        queued=queued,
         awaits_locks=awaits_locks(write.saga),
     )

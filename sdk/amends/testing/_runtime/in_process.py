@@ -65,7 +65,8 @@ class InProcessServer:
         if self.is_coordinator:
             return await self._unary(method, request, context)
         left_s = context.time_remaining()
-        with handling(None if left_s is None else asyncio.get_running_loop().time() + left_s):
+        deadline_s = None if left_s is None else asyncio.get_running_loop().time() + left_s
+        with handling(deadline_s):
             return await self._unary(method, request, context)
 
     async def _unary(self, method: str, request: bytes, context: InProcessContext) -> bytes:

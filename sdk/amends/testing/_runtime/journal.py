@@ -112,7 +112,8 @@ class CoordinatorFailed:
     error: str
 
     def __str__(self) -> str:
-        return f"FAULT   the coordinator failed{f' on {self.saga_id}' if self.saga_id else ''}: {self.error}"
+        where = f" on {self.saga_id}" if self.saga_id else ""
+        return f"FAULT   the coordinator failed{where}: {self.error}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -181,9 +182,9 @@ def _line(entry: Entry, *, several: bool) -> str:
 def _follows(before: JournalEvent, what: JournalEvent) -> bool:
     if isinstance(before, Called) and isinstance(what, Delivered):
         return before.site == what.site
-    return (
-        isinstance(before, Replied) and isinstance(what, ResultReceived) and before == Replied(what.site, what.answer)
-    )
+    if isinstance(before, Replied) and isinstance(what, ResultReceived):
+        return before == Replied(what.site, what.answer)
+    return False
 
 
 def _format_answer(answer: Answer | None, default: str) -> str:

@@ -81,7 +81,8 @@ class Span:
         """Return the earliest real time at which a paced clock may show `when_s`."""
         length_s = self.end_s - self.begin_s
         used_s = min(when_s - self.begin_s, length_s)
-        curve_s = min(length_s, LONGEST_PACED_S) * (used_s / length_s) ** 4 if length_s > 0 else 0.0
+        used_share = used_s / length_s if length_s > 0 else 0.0
+        curve_s = min(length_s, LONGEST_PACED_S) * used_share**4
         return self.real_begin_s + max(curve_s, min(used_s, SETTLE_S))
 
 
@@ -113,9 +114,9 @@ class Call:
     def slept(self, delay_s: float) -> None:
         """Count a sleep. One that is slightly shorter than the last was computed from the real clock."""
         self.sleep_count += 1
-        self.is_polling |= (
-            self.sleep_count > FREE_SLEEPS or 0.9 * self.last_sleep_s < delay_s < self.last_sleep_s - 1e-6
-        )
+        is_slightly_shorter = 0.9 * self.last_sleep_s < delay_s < self.last_sleep_s - 1e-6
+        if self.sleep_count > FREE_SLEEPS or is_slightly_shorter:
+            self.is_polling = True
         self.last_sleep_s = delay_s
 
 
@@ -186,7 +187,8 @@ class Pacer:
         task = asyncio.current_task(self._loop)
         call = self._caller(task)
         if self._is_quiet:
-            self._is_quiet = (creator in _PRIMITIVES or creator.startswith(_OWN_PACKAGES)) and self._is_routine(task)
+            is_internal = creator in _PRIMITIVES or creator.startswith(_OWN_PACKAGES)
+            self._is_quiet = is_internal and self._is_routine(task)
         is_own_wait = is_held or creator in _PRIMITIVES or creator.startswith("amends.testing.")
         if call not in (None, self.main) and not is_own_wait:
             self._handed_over[future] = time.monotonic()
@@ -218,7 +220,8 @@ class Pacer:
         span = Span(self._loop.time(), handle.when())
         is_periodic = False
         if call is None and task is not None:
-            count = self._timer_counts[task] = self._timer_counts.get(task, 0) + 1
+            count = self._timer_counts.get(task, 0) + 1
+            self._timer_counts[task] = count
             is_periodic = count > 1 or (self._has_served and not self.calls)
         elif call is not None and call is not self.main and not is_timeout:
             call.slept(span.end_s - span.begin_s)
@@ -242,12 +245,14 @@ class Pacer:
         """Look at the external work, and return whether any is pending."""
         # Most timers are an idle coordinator's or a poller's. Looking at every thread for each would dominate a run.
         if self._is_quiet and not (has_turns or self._has_timer_fired() or self._is_awaited()):
-            self.descriptors.observe(watched := Activity())
+            watched = Activity()
+            self.descriptors.observe(watched)
             if watched.pending <= self._services:
                 return False
-        self._is_quiet = not self._observe(has_turns=has_turns) and not self.calls
+        is_pending = self._observe(has_turns=has_turns)
+        self._is_quiet = not is_pending and not self.calls
         if len(self._timers) <= FEW_TIMERS:
-            self._live_timers()
+            self._live_timers()  # drops the timers that have ended
         # Otherwise the next handler would start, and could overtake the one whose thread is waking.
         return self._pause is not None or (has_turns and self._waking_s() > 0)
 
@@ -260,9 +265,11 @@ class Pacer:
 
     def _forget_previous(self, span: Span) -> None:
         """A poller that sets the same timer again waits for nothing else."""
+        length_s = span.end_s - span.begin_s
         for index, timer in enumerate(self._timers):
             ends_now = abs(timer.span.end_s - span.begin_s) < 2e-6
-            if ends_now and abs(span.begin_s - timer.span.begin_s - (span.end_s - span.begin_s)) < 2e-6:
+            age_s = span.begin_s - timer.span.begin_s
+            if ends_now and abs(age_s - length_s) < 2e-6:
                 del self._timers[index]
                 return
 
@@ -271,7 +278,8 @@ class Pacer:
         return len(self._timers) > FEW_TIMERS or any(timer.span.end_s <= now_s for timer in self._timers)
 
     def _observe(self, *, has_turns: bool) -> bool:
-        activity = self.activity = Activity()
+        activity = Activity()
+        self.activity = activity
         self._threads.observe(activity, self._is_awaited)
         self.descriptors.observe(activity)
         activity.pending |= self._jobs
@@ -327,18 +335,23 @@ class Pacer:
             return False
         timers = self._live_timers()
         spans = [call.span for call in self.calls if call.span is not None]
-        limit_s = min((span.begin_s + DEADLINE_SHARE * (span.end_s - span.begin_s) for span in spans), default=math.inf)
-        timeout_s = min((timer.span.end_s for timer in timers if timer.is_timeout and timer.call), default=math.inf)
+        limits_s = [span.begin_s + DEADLINE_SHARE * (span.end_s - span.begin_s) for span in spans]
+        limit_s = min(limits_s, default=math.inf)
+        timeouts_s = [timer.span.end_s for timer in timers if timer.is_timeout and timer.call]
+        first_timeout_s = min(timeouts_s, default=math.inf)
         for timer in timers:
             end_s = timer.span.end_s
             if not (timer.is_timeout or timer.is_periodic):
                 silence_s = self._handler_silence_s()
             elif end_s > limit_s:
                 continue
+            elif timer.is_timeout or end_s >= first_timeout_s:
+                silence_s = TIMEOUT_SILENCE_S
             else:
-                silence_s = TIMEOUT_SILENCE_S if timer.is_timeout or end_s >= timeout_s else BACKGROUND_SILENCE_S
-            is_only_waiting = not silence_s and not any(timer.real_s > 0 for timer in self._paced(when_s))
-            if is_only_waiting or (pause.silent_s >= max(silence_s, end_s - pause.begin_s)):
+                silence_s = BACKGROUND_SILENCE_S
+            is_only_waiting = not silence_s and not any(timeout.real_s > 0 for timeout in self._paced(when_s))
+            has_been_silent = pause.silent_s >= max(silence_s, end_s - pause.begin_s)
+            if is_only_waiting or has_been_silent:
                 return True
         return False
 
@@ -349,8 +362,8 @@ class Pacer:
         if not (self.calls or self.activity.listeners):
             return 0.0
         paced = list(self._paced(when_s))
-        real_s = max((timer.real_s for timer in paced), default=0.0)
-        if real_s <= 0 and any(timer.is_deadline for timer in paced):
+        real_s = max((timeout.real_s for timeout in paced), default=0.0)
+        if real_s <= 0 and any(timeout.is_deadline for timeout in paced):
             self._mute |= self.activity.listeners
         return real_s
 
@@ -397,7 +410,8 @@ class Pacer:
         if self._has_served and module_of(frames[-1]) not in _PRIMITIVES and not self.main.awaits_own_future:
             return True
         modules = (module_of(frame) for frame in reversed(frames))
-        return next((module for module in modules if not module.startswith("asyncio.")), "").startswith(_OWN_PACKAGES)
+        innermost = next((module for module in modules if not module.startswith("asyncio.")), "")
+        return innermost.startswith(_OWN_PACKAGES)
 
     def _has_been_silent(self, real_s: float) -> bool:
         return self._pause is not None and not self.activity.running and self._pause.silent_s >= real_s
@@ -412,7 +426,8 @@ class Pacer:
         has_lasted = pause is not None and pause.silent_s + pause.running_s >= HANDOVER_SILENCE_S
         for future, sources in tuple(self._held.items()):
             if future.done():
-                del self._held[future], self._held_calls[future]
+                del self._held[future]
+                del self._held_calls[future]
             elif sources is not None:
                 activity.demote(sources)
                 activity.running -= sources
@@ -460,6 +475,13 @@ class Pacer:
 
 @dataclass(frozen=True, slots=True)
 class _Paced:
+    """A timeout that slows the clock down.
+
+    Attributes:
+        real_s: The real seconds that must still pass before the clock moves.
+        is_deadline: Whether that move reaches the call's deadline.
+    """
+
     real_s: float
     is_deadline: bool
 

@@ -72,7 +72,7 @@ class Participant:
             partial(check_name, self.name),
             partial(check_interceptors, self._interceptors),
             partial(require_services, self.name, self._given),
-            *(partial(add_service, added, *given) for given in self._given),
+            *(partial(add_service, added, servicer, service) for servicer, service in self._given),
         ]
         for check in checks:
             try:

@@ -161,12 +161,16 @@ class Rehearsal:
         self._loop = loop
         self._fault: Fault = NoFault() if fault is None else fault
         self._settings = {**SETTINGS, **(settings or {})}
-        before = interceptors or {}
-        second = second_replicas or {}
+        interceptors = interceptors or {}
+        second_replicas = second_replicas or {}
         begin_call = partial(begin_handler, loop.turn)
         self._participants = {
             name: Participant(
-                name, servicers, begin=begin_call, interceptors=before.get(name, ()), second_replica=second.get(name)
+                name,
+                servicers,
+                begin=begin_call,
+                interceptors=interceptors.get(name, ()),
+                second_replica=second_replicas.get(name),
             )
             for name, servicers in participants.items()
         }
@@ -175,8 +179,9 @@ class Rehearsal:
         for participant in self._participants.values():
             for text in participant.refusals():
                 self._warn(text)
-        for text in refused_settings(settings) if settings else ():
-            self._warn(f"embedded mode would refuse these settings: {text}")
+        if settings:
+            for text in refused_settings(settings):
+                self._warn(f"embedded mode would refuse these settings: {text}")
         self._restarted = restarted
         self._store = MemoryStore()
         self._journal = Journal()
@@ -312,9 +317,9 @@ class Rehearsal:
         """Crash and restart the named participants, cancelling their calls. See the `restarted` argument."""
         for name in participants:
             await self._participants[name].die()
-        begun = None if self._restarted is None else self._restarted()
+        new_servicers = None if self._restarted is None else self._restarted()
         for name in participants:
-            self._participants[name].restart(None if begun is None else begun[name])
+            self._participants[name].restart(None if new_servicers is None else new_servicers[name])
             self.note(ParticipantRestarted(name))
 
     @property
@@ -382,9 +387,9 @@ class Rehearsal:
 
     def _check_coordinator(self) -> None:
         """Raise if the coordinator stopped and will not be replaced."""
-        gone = next((entry.what for entry in self.journal if isinstance(entry.what, CoordinatorFailed)), None)
-        if gone is not None and not gone.saga_id:
-            raise CoordinatorFailedError(f"{gone}\n{self.timeline()}")
+        failure = next((entry.what for entry in self.journal if isinstance(entry.what, CoordinatorFailed)), None)
+        if failure is not None and not failure.saga_id:
+            raise CoordinatorFailedError(f"{failure}\n{self.timeline()}")
 
     def _serve(self, details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler[Any, Any] | None:
         if self._incarnation is None:
@@ -394,15 +399,20 @@ class Rehearsal:
                 grpc.aio.Metadata(),
                 details="failed to connect: the coordinator was killed",
             )
-        found = (handler.service(details) for handler in self._incarnation.coordinator.handlers)
-        return next((handler for handler in found if handler is not None), None)
+        method_handlers = (handler.service(details) for handler in self._incarnation.coordinator.handlers)
+        return next((handler for handler in method_handlers if handler is not None), None)
 
     def _participant_died(self, name: str) -> None:
-        self._loop.call_soon_threadsafe(lambda: self.later(self.restart(name)).add_done_callback(self._replaced))
+        def restart() -> None:
+            restarting = self.later(self.restart(name))
+            restarting.add_done_callback(self._replaced)
+
+        self._loop.call_soon_threadsafe(restart)
 
     def _forget(self, task: asyncio.Task[Any]) -> None:
         self._tasks.pop(task, None)
-        if not task.cancelled() and (error := task.exception()) is not None:
+        error = None if task.cancelled() else task.exception()
+        if error is not None:
             self.note(f"a task passed to later() raised {error!r}")
 
 
@@ -425,12 +435,12 @@ class OperatorRequiredError(AmendsError):
     """The saga cannot continue without an operator. Retry or resolve the dead letters in `saga` or its child."""
 
     def __init__(self, saga: saga_pb2.Saga, timeline: str) -> None:
-        open_ones = ", ".join(
+        open_letters = ", ".join(
             f"{letter.step} {saga_pb2.DeadLetter.Reason.Name(letter.reason).removeprefix('REASON_')}"
             for letter in saga.dead_letters
             if not letter.HasField("close_time")
         )
-        super().__init__(f"saga {saga.saga_id!r} needs an operator: {open_ones or blocked_child(saga)}\n{timeline}")
+        super().__init__(f"saga {saga.saga_id!r} needs an operator: {open_letters or blocked_child(saga)}\n{timeline}")
         self.saga = saga
 
 
@@ -444,17 +454,19 @@ def is_settled(store: MemoryStore, saga_id: str) -> bool:
     if record is None:
         return True
     saga = record.stored.saga
-    if saga.dead_letters and (saga.plan.on_dead_letter or (saga.links and saga.links.handler)):
+    has_handler = saga.plan.on_dead_letter or (saga.links and saga.links.handler)
+    if saga.dead_letters and has_handler:
         has_started_all = saga.links is not None and saga.links.notified == len(saga.dead_letters)
-        if not (
-            has_started_all and all(is_settled(store, handler_id) for handler_id in _handler_sagas(store, saga_id))
-        ):
+        if not has_started_all:
             return False
-    calls = [intent for intent in saga.intents if intent.awaits_child] if saga.plan.child_call_count else []
-    if not all(call.last_error and not call.in_flight and _is_blocked(store, call.child_id) for call in calls):
+        if not all(is_settled(store, handler_id) for handler_id in _handler_sagas(store, saga_id)):
+            return False
+    child_calls = [intent for intent in saga.intents if intent.awaits_child] if saga.plan.child_call_count else []
+    if not all(call.last_error and not call.in_flight and _is_blocked(store, call.child_id) for call in child_calls):
         return False
     active = (intent.in_flight or intent.waiting for intent in saga.intents)  # lazy: most calls return without it
-    if calls:  # The saga's timeout would only abort these children. A saga that has ended stays due, against retention.
+    # The saga's timeout would only abort these children. A saga that has ended stays due, against retention.
+    if child_calls:
         return not any(active) and (saga.state.ended or saga.due_time in (None, saga.deadline_time))
     if saga.state.value == "COMPENSATION_FAILED":
         return True
@@ -471,9 +483,14 @@ def _is_blocked(store: MemoryStore, child_id: str) -> bool:
 
 
 def _handler_sagas(store: MemoryStore, saga_id: str) -> list[str]:
-    sagas = (record.stored.saga for record in store.records.values())
-    parents = ((saga.id, saga.links and saga.links.parent) for saga in sagas)
-    return [child_id for child_id, parent in parents if parent and parent.saga_id == saga_id and not parent.step]
+    """Return the ids of the sagas that call this saga's dead letter handler."""
+    handler_ids: list[str] = []
+    for record in store.records.values():
+        saga = record.stored.saga
+        parent = saga.links and saga.links.parent
+        if parent and parent.saga_id == saga_id and not parent.step:
+            handler_ids.append(saga.id)
+    return handler_ids
 
 
 TARGET = "rehearsal:7070"

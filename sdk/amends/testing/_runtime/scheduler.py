@@ -46,8 +46,11 @@ BLOCKED_S = 0.1
 BUSY_ROUNDS = 10
 """A lane gets this many times `BLOCKED_S` if the process is busy, or if its database is merely slow."""
 
-MOST_VISITS, MOST_SLEEPS = 200, 2
-"""How often a lane may reach one place, or one `time.sleep`, before it counts as polling."""
+MOST_VISITS = 200
+"""How often a lane may reach one place before it counts as polling."""
+
+MOST_SLEEPS = 2
+"""The same for one `time.sleep`."""
 
 IN_SDK = (("amends", 0),)
 """The place of a point without a frame of the user's code, such as a barrier's commit."""
@@ -78,7 +81,9 @@ class Lane:
         self.waiters: list[Callable[[], object]] = []
         self.starting = 0
         self.call_name = "the program"
-        self.stalled = self.finished = self.made_wait = False
+        self.stalled = False
+        self.finished = False
+        self.made_wait = False
 
     @contextmanager
     def entered(self) -> Generator[None]:
@@ -190,7 +195,8 @@ class Scheduler:
     def pause_thread(self, lane: Lane, place: Place, *, sleeps: bool = False) -> None:
         """Report a point in a handler's thread, and block while the lane is paused."""
         with self._lock:
-            if self._may_continue(lane, place, MOST_SLEEPS if sleeps else MOST_VISITS, continues=place == IN_SDK):
+            most_visits = MOST_SLEEPS if sleeps else MOST_VISITS
+            if self._may_continue(lane, place, most_visits, continues=place == IN_SDK):
                 return
             resumed = threading.Event()
             lane.waiters.append(resumed.set)
@@ -241,7 +247,8 @@ class Scheduler:
         guarded = step is not None and step.state.guard is not None
         point = Point(call, place, lane.visits[call, place], guarded, continues)
         lane.points.append(point)
-        if step is not None and (left_s := step.time_remaining()) is not None:
+        left_s = None if step is None else step.time_remaining()
+        if left_s is not None:
             self._sleep_left_s = min(self._sleep_left_s, left_s / 4)
         self.transactions.check(lane.number)
         if self.transactions.blocks_loop(lane.number):
@@ -253,9 +260,11 @@ class Scheduler:
             self._recent[place] += 1
             if self._recent[place] > most_visits:
                 self._stall(lane)
-            elif self._schedule.switches(lane.number, point) and (other := self._after(lane)) is not None:
-                self._note(f"{lane.name} pauses {point}")
-                self._run(other)
+            elif self._schedule.switches(lane.number, point):
+                other = self._after(lane)
+                if other is not None:
+                    self._note(f"{lane.name} pauses {point}")
+                    self._run(other)
         return self._running is lane
 
     def _others(self, lane: Lane) -> list[Lane]:
@@ -268,7 +277,7 @@ class Scheduler:
     def _stall(self, lane: Lane) -> None:
         paused = [other for other in self._others(lane) if other.waiters]
         if paused:
-            other = min(paused, key=lambda each: each.stalled)
+            other = next((candidate for candidate in paused if not candidate.stalled), paused[0])
             lane.stalled = True
             other.stalled = False
             other.made_wait = True
@@ -284,14 +293,17 @@ class Scheduler:
 
     def _resume(self, lane: Lane) -> None:
         while lane.waiters:
-            lane.waiters.pop(0)()
+            resume = lane.waiters.pop(0)
+            resume()
 
     async def _watch_loop(self, turn: Callable[[], Awaitable[None]]) -> None:
         while await self._changed.wait():
             self._changed.clear()
             await turn()
             lane = self._running
-            if self._changed.is_set() or lane is None or lane.starting or not any(e.waiters for e in self.lanes):
+            if self._changed.is_set() or lane is None or lane.starting:
+                continue
+            if not any(other.waiters for other in self.lanes):
                 continue
             if lane.sleepers and self.transactions.blocks_loop(lane.number):
                 continue
@@ -314,7 +326,7 @@ class Scheduler:
         while not self._closed.wait(BLOCKED_S / 4):
             with self._lock:
                 lane = self._running
-                rounds = rounds + 1
+                rounds += 1
                 if progress != self._progress or lane is None or self.transactions.blocks_loop(lane.number):
                     progress = self._progress
                     cpu_s = time.process_time()
@@ -335,7 +347,10 @@ def is_on_second_replica() -> bool:
 async def begin_handler(turn: Callable[[], Awaitable[None]]) -> None:
     """Wait until a handler may start."""
     lane = current_lane.get()
-    await (turn() if lane is None else lane.scheduler.begin(lane, turn))
+    if lane is None:
+        await turn()
+    else:
+        await lane.scheduler.begin(lane, turn)
 
 
 def _complete(future: asyncio.Future[None]) -> None:

@@ -52,14 +52,13 @@ def _without_gc() -> Generator[None]:
 
 def thread_frames() -> dict[threading.Thread, FrameType]:
     """Return the innermost frame of every other thread, except watchdogs."""
-    others = [
-        thread for thread in threading.enumerate() if thread.name != WATCHDOG and thread.ident != threading.get_ident()
-    ]
+    this_thread = threading.get_ident()
+    others = [thread for thread in threading.enumerate() if thread.name != WATCHDOG and thread.ident != this_thread]
     if not others:
         return {}
     with _without_gc():
         frames = sys._current_frames()  # noqa: SLF001  # pyright: ignore[reportPrivateUsage] - documented
-    frames.pop(threading.get_ident(), None)  # this frame would refer to itself
+    frames.pop(this_thread, None)  # this frame would refer to itself
     return {thread: frames[thread.ident] for thread in others if thread.ident in frames}
 
 

@@ -62,7 +62,9 @@ def reporting_points() -> Generator[None]:
         context = options.get("context")
         lane = current_lane.get() if context is None else context.get(current_lane)
         work: Any = coroutine if lane is None else _LaneCoroutine(coroutine, lane)
-        return asyncio.Task(work, loop=loop, **options) if factory is None else factory(loop, work, **options)
+        if factory is None:
+            return asyncio.Task(work, loop=loop, **options)
+        return factory(loop, work, **options)
 
     loop.set_task_factory(create_task)
     threading.setprofile(_profile)
@@ -96,8 +98,10 @@ class _LaneCoroutine(Coroutine[Any, Any, Any]):
         place = self._place
         self._place = ()
         lane.sleepers.discard(self)
-        if place and (resumed := lane.scheduler.pause_task(lane, place, continues=self._continues)) is not None:
-            return next(resumed.__await__())
+        if place:
+            resumed = lane.scheduler.pause_task(lane, place, continues=self._continues)
+            if resumed is not None:
+                return next(resumed.__await__())  # makes the task wait for that future
         return self._step(self._inner.send, value)
 
     def throw(self, *error: Any) -> Any:  # pyright: ignore[reportIncompatibleMethodOverride] - passes any form on
@@ -122,7 +126,8 @@ class _LaneCoroutine(Coroutine[Any, Any, Any]):
         chain = list(_awaiting(self._inner))
         frames = [frame for _, frame in chain]
         self._place = _place(frames)
-        callees = [frame for (_, caller), (frame, _) in pairwise(chain) if (_line(caller),) == self._place[-1:]]
+        last_user_line = self._place[-1] if self._place else None
+        callees = [callee for (_, caller), (callee, _) in pairwise(chain) if _line(caller) == last_user_line]
         self._continues = bool(callees) and self._callee() is callees[-1]
         self._callee = ref(callees[-1]) if callees else object
         if awaited is not None and frames and frames[-1].f_code is asyncio.sleep.__code__:
@@ -152,12 +157,12 @@ def _python_call(frame: FrameType) -> None:
     name = frame.f_code.co_name
     owner = arguments.get("self")
     if name == "connect":
-        if _package(frame).startswith("psycopg") and (lane := current_lane.get()) is not None:
+        lane = current_lane.get()
+        if _package(frame).startswith("psycopg") and lane is not None:
             lane.scheduler.transactions.connect(lane.number)
     elif _package(frame) != "aiosqlite":
-        _statement(
-            frame, name, owner, query=arguments.get("query"), blocks=not type(owner).__name__.startswith("Async")
-        )
+        is_async = type(owner).__name__.startswith("Async")
+        _statement(frame, name, owner, query=arguments.get("query"), blocks=not is_async)
     elif hasattr(type(cast("object", owner)), "in_transaction"):
         _statement(frame, name, owner, blocks=False)
 
@@ -180,13 +185,17 @@ def _c_call(frame: FrameType, function: Any) -> None:
 def _statement(frame: FrameType, name: str, owner: object, *, blocks: bool, query: object = None) -> None:
     """Handle a call of a driver's connection or cursor."""
     lane = current_lane.get()
-    if lane is None or lane.finished or (name in ("cursor", "__exit__") and blocks and not _is_connection(owner)):
+    if lane is None or lane.finished:
+        return
+    if name in ("cursor", "__exit__") and blocks and not _is_connection(owner):
         return
     if name != "cursor":
         _pause(lane, frame)
-    may_lock = name != "cursor" and not (isinstance(query, str) and PLAIN_SELECT.match(query))
+    is_plain_select = isinstance(query, str) and PLAIN_SELECT.match(query)
+    may_lock = name != "cursor" and not is_plain_select
     connection = owner if _is_connection(owner) else getattr(owner, "connection", None)
-    lane.scheduler.uses_sqlite |= isinstance(connection, sqlite3.Connection) or _package(frame) == "aiosqlite"
+    if isinstance(connection, sqlite3.Connection) or _package(frame) == "aiosqlite":
+        lane.scheduler.uses_sqlite = True
     on_loop = blocks and running_loop() is not None
     lane.scheduler.transactions.use(
         lane.number, connection, ends=name in ENDS_TRANSACTION, may_lock=may_lock, on_loop=on_loop
@@ -207,11 +216,11 @@ def _pause(lane: Lane | None, frame: FrameType, *, sleeps: bool = False) -> None
 
 def _place(frames: Iterable[FrameType]) -> Place:
     """Return the lines of the user's code. If all code is installed, the outermost package counts as the user's."""
-    foreign = [frame for frame in frames if _package(frame) not in NOT_USER_CODE]
-    own = [frame for frame in foreign if _is_own_code(frame)]
-    if not own and foreign and _package(foreign[0]) not in ("sqlalchemy", "django", *DRIVERS):
-        own = [frame for frame in foreign if _package(frame) == _package(foreign[0])]
-    return tuple(map(_line, own))
+    candidates = [frame for frame in frames if _package(frame) not in NOT_USER_CODE]
+    user_frames = [frame for frame in candidates if _is_own_code(frame)]
+    if not user_frames and candidates and _package(candidates[0]) not in ("sqlalchemy", "django", *DRIVERS):
+        user_frames = [frame for frame in candidates if _package(frame) == _package(candidates[0])]
+    return tuple(map(_line, user_frames))
 
 
 def _line(frame: FrameType) -> tuple[str, int]:
@@ -228,8 +237,10 @@ def _package(frame: FrameType) -> str:
 
 def _owner(function: Any) -> str:
     """Return the package of the class that defines a built-in method, whose instance may be of a subclass."""
-    classes = type(cast("object", getattr(function, "__self__", None))).__mro__
-    return classes[max(len(classes) - 2, 0)].__module__.partition(".")[0]
+    instance = cast("object", getattr(function, "__self__", None))
+    classes = type(instance).__mro__
+    root_class = classes[-2] if len(classes) > 1 else object  # the last one before `object`
+    return root_class.__module__.partition(".")[0]
 
 
 def _calling(frame: FrameType | None) -> Iterator[FrameType]:
@@ -240,6 +251,9 @@ def _calling(frame: FrameType | None) -> Iterator[FrameType]:
 
 def _awaiting(waiting: object) -> Iterator[tuple[object, FrameType]]:
     """Yield each coroutine of an await chain, with its frame."""
-    while (frame := getattr(waiting, "cr_frame", None) or getattr(waiting, "gi_frame", None)) is not None:
+    while True:
+        frame = getattr(waiting, "cr_frame", None) or getattr(waiting, "gi_frame", None)
+        if frame is None:
+            return
         yield waiting, frame
         waiting = getattr(waiting, "cr_await", None) or getattr(waiting, "gi_yieldfrom", None)

@@ -64,7 +64,10 @@ class Transactions:
         """Record which of the lane's connections are in a transaction now."""
         for use in tuple(self._uses.values()):
             if lane in use.users:
-                use.in_transaction = use.in_transaction | {lane} if _in_transaction(use.connection) else set()
+                if _in_transaction(use.connection):
+                    use.in_transaction = use.in_transaction | {lane}
+                else:
+                    use.in_transaction = set()
                 self.were_shared |= len(use.in_transaction) > 1
 
     def blocks_loop(self, lane: int) -> bool:

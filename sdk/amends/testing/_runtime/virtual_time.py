@@ -76,7 +76,7 @@ def monotonic() -> float:
     Use it as the clock of a fake whose leases or caches expire. If several threads call `run` at once, the latest
     run's clock applies.
     """
-    latest = _running_loops[-1:]
+    latest = _running_loops[-1:]  # a slice, because another thread may end its run at any moment
     return latest[0].time() if latest else time.monotonic()
 
 
@@ -135,9 +135,8 @@ def run(
     random.seed(seed)
     loop = VirtualLoop(seed=seed, patience_s=patience_s, longest=longest)
     runner = asyncio.Runner(loop_factory=lambda: loop)
-    with LoopWatch(
-        lambda: loop.iterations, patience_s=max(patience_s, PATIENCE_S), error=loop.stop_as_stuck
-    ).watching():
+    watch = LoopWatch(lambda: loop.iterations, patience_s=max(patience_s, PATIENCE_S), error=loop.stop_as_stuck)
+    with watch.watching():
         _running_loops.append(loop)
         try:
             return runner.run(_as_main(main))
@@ -166,7 +165,8 @@ def handling(deadline_s: float | None) -> Generator[None]:
     if not isinstance(loop, VirtualLoop):
         yield
         return
-    call = Call(asyncio.current_task(), None if deadline_s is None else Span(loop.time(), deadline_s))
+    span = None if deadline_s is None else Span(loop.time(), deadline_s)
+    call = Call(asyncio.current_task(), span)
     current_call.set(call)
     loop.pacer.begin(call)
     try:
@@ -257,7 +257,9 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         super().add_reader(fd, callback, *args)
         descriptor = fd if isinstance(fd, int) else fd.fileno()
         self.pacer.descriptors.grpc.discard(descriptor)
-        if str(getattr(getattr(callback, "func", callback), "__module__", "")).startswith("grpc"):
+        function = getattr(callback, "func", callback)  # unwraps a partial
+        module = str(getattr(function, "__module__", ""))
+        if module.startswith("grpc"):
             self.pacer.descriptors.grpc.add(descriptor)
 
     # The arguments of all overloads pass through.
@@ -270,7 +272,8 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         return self._followed(await super().create_unix_connection(*args, **kwargs))
 
     def _followed(self, connection: Any) -> Any:
-        self.pacer.descriptors.follow(connection[0])
+        transport, _protocol = connection
+        self.pacer.descriptors.follow(transport)
         return connection
 
     async def turn(self) -> None:
@@ -279,7 +282,8 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         Work that stays silent may be waiting for the caller, for example for its lock. The caller then resumes anyway.
         """
         turn: asyncio.Future[None] = asyncio.Future(loop=self)
-        self._turns.append((turn, current_call.get() in self.pacer.calls))
+        is_in_handler = current_call.get() in self.pacer.calls
+        self._turns.append((turn, is_in_handler))
         await turn
 
     def begin_next(self) -> bool:
@@ -322,8 +326,10 @@ class VirtualLoop(asyncio.SelectorEventLoop):
                 return True
         elif self.begin_next():
             return True
+        elif delay_s is None:
+            may_move = not pacer.may_be_woken()
         else:
-            may_move = not pacer.may_be_woken() if delay_s is None else pacer.real_s_before(when_s) <= 0
+            may_move = pacer.real_s_before(when_s) <= 0
         if may_move:
             self._check_deadlines(when_s)
             self.jump(delay_s)
@@ -345,7 +351,8 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 
     def stop_as_stuck(self, report: str) -> StuckError:
         """Return the error for a call that blocks the loop. Also cancel the run, because a handler may catch it."""
-        if (main := self.pacer.main.task) is not None and not (main.done() or main.cancelling()):
+        main = self.pacer.main.task
+        if main is not None and not (main.done() or main.cancelling()):
             self.call_soon_threadsafe(main.cancel)
         return StuckError(report)
 
@@ -408,7 +415,8 @@ class _Selector(selectors.DefaultSelector):
         wait_s, longest_s = LOOK_AGAIN_S
         # Most queries end sooner, and waiting for one is much cheaper than looking at every thread.
         is_recent = time.monotonic() - self._observed_at_s < longest_s
-        if events := self._poll(wait_s if is_recent and loop.is_waiting_outside else 0):
+        first_wait_s = wait_s if is_recent and loop.is_waiting_outside else 0
+        if events := self._poll(first_wait_s):
             return events
         is_pending = loop.observe()
         if loop.pacer.activity.running:
@@ -416,16 +424,18 @@ class _Selector(selectors.DefaultSelector):
             is_pending = loop.observe()
         self._observed_at_s = time.monotonic()
         # Poll after each look, because a thread may have finished just before it.
-        while not (events := self._poll(0)) and not loop.advance(timeout, is_pending=is_pending):
+        while True:
+            events = self._poll(0)
+            if events or loop.advance(timeout, is_pending=is_pending):
+                return events
             began_s = time.monotonic()
             if events := self._poll(min(wait_s, loop.real_s_left())):
                 if not is_pending:
                     loop.pacer.answered()
-                break
+                return events
             loop.pacer.waited(min(time.monotonic() - began_s, 2 * wait_s))  # a stalled machine is not silence
             wait_s = min(1.5 * wait_s, longest_s)
             is_pending = loop.observe()
-        return events
 
     def _poll(self, real_s: float) -> Events:
         self._loop.iterations += 1
