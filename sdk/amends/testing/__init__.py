@@ -129,8 +129,9 @@ if not TYPE_CHECKING:
             for module_name in _MODULES:
                 module = _import(module_name)
                 if name in vars(module):
-                    globals()[name] = found = vars(module)[name]
-                    return found
+                    export = vars(module)[name]
+                    globals()[name] = export
+                    return export
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}", name=name, obj=import_module(__name__))
 
     def __dir__() -> list[str]:

@@ -24,10 +24,11 @@ FIXTURE = "fault_case"
 MARK = "fault_matrix"
 HARMLESS_FIXTURES = frozenset({FIXTURE, "request", "event_loop_policy"})
 """Fixtures that no world relies on. pytest-asyncio adds the last one to every test."""
+
+# Names of user properties, which carry a test's notes to the summary from any worker process.
 UNMET = "fault_matrix_unmet"
 NOT_RUN = "fault_matrix_not_run"
 WARNING = "fault_matrix_warning"
-"""Names of user properties, which carry a test's notes to the summary from any worker process."""
 
 STATUSES = ("passed", "skipped", "failed", "xfailed", "xpassed")
 
@@ -91,7 +92,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 def _matrices_of(mark: pytest.Mark, test: str) -> list[AnyMatrix]:
     from amends.testing._matrix.matrix import is_matrix
 
-    matrices = list(filter(is_matrix, mark.args))
+    matrices = [argument for argument in mark.args if is_matrix(argument)]
     if not matrices or len(matrices) < len(mark.args):
         raise pytest.UsageError(
             f"{test}: write @pytest.mark.{MARK}(MATRIX), with a FaultMatrix in each position, got {mark.args!r}"
@@ -164,10 +165,11 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     reports = (report for status in STATUSES for report in stats.get(status, ()))
     notes = [note for report in reports for note in getattr(report, "user_properties", ())]
     lines = sorted({text for name, text in notes if name in (NOT_RUN, WARNING)})
-    if unmet := sum(name == UNMET for name, _ in notes):
-        lines.insert(0, f"{unmet} skipped because the fault was never triggered")
+    if unmet := [text for name, text in notes if name == UNMET]:
+        lines.insert(0, f"{len(unmet)} skipped because the fault was never triggered")
     failures = (*stats.get("failed", ()), *stats.get("error", ()))
-    if terminalreporter.config.getoption("numprocesses", None) and any(map(_concerns_a_matrix, failures)):
+    worker_count = terminalreporter.config.getoption("numprocesses", None)
+    if worker_count and any(_concerns_a_matrix(report) for report in failures):
         from amends.testing._matrix.advice import SHARED_DATABASE
 
         lines.append(SHARED_DATABASE)
@@ -195,8 +197,8 @@ def _replay_command(item: pytest.Function) -> str:
     path = item.path
     here = Path.cwd()
     file = path.relative_to(here) if path.is_relative_to(here) else path
-    test = "::".join((str(file), *item.nodeid.split("::")[1:]))
+    _, *names = item.nodeid.split("::")
+    test = "::".join((str(file), *names))
     options = item.config.option
-    return f"python -m pytest {shlex.quote(test)} --fault-seed={options.fault_seed}" + (
-        " --fault-all" if options.fault_all else ""
-    )
+    command = f"python -m pytest {shlex.quote(test)} --fault-seed={options.fault_seed}"
+    return f"{command} --fault-all" if options.fault_all else command

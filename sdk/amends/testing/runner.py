@@ -33,6 +33,8 @@ from amends.testing._matrix.selection import Selection
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
+    from amends.testing._matrix.cases import FaultCase
+
 SHOW_EVERY = 25
 
 FAILS_WITHOUT_FAULT = (
@@ -73,44 +75,54 @@ def main(arguments: Sequence[str] | None = None) -> int:
     sys.path.insert(0, os.getcwd())  # noqa: PTH109 - as `python -m pytest` does
     try:
         matrices = {import_path: load(import_path) for import_path in options.matrix}
-        named = {path: [matrix.case(clean(name)) for name in options.case] for path, matrix in matrices.items()}
+        named_cases = {path: _cases_named(matrix, options.case) for path, matrix in matrices.items()}
     except (ImportError, LookupError, SyntaxError, TypeError) as error:
         sys.stderr.write(f"fault_matrix: {error}\n")
         return 2
     selection = Selection(sample=options.sample)
-    jobs = [
-        Job(import_path, case.name, options.seed)
-        for import_path in options.matrix
-        for case in named[import_path] or selection.of(matrices[import_path].cases())
-    ]
+    jobs: list[Job] = []
+    for import_path in options.matrix:
+        cases = named_cases[import_path] or selection.of(matrices[import_path].cases())
+        jobs += [Job(import_path, case.name, options.seed) for case in cases]
     begin_s = time.monotonic()
-    results = list(zip(jobs, _with_progress(_run_jobs(jobs, options.workers), len(jobs)), strict=True))
+    job_results = _with_progress(_run_jobs(jobs, options.workers), len(jobs))
+    results = list(zip(jobs, job_results, strict=True))
     _print_notes(results)
-    for import_path, matrix in () if options.case else matrices.items():
-        if missing := matrix.not_run():
-            _print(f"no case of {import_path} runs: {', '.join(missing)}")
-        for limit in matrix.limits_reached():
-            _print(f"note: {limit}")
-        if options.sample:
-            _print(f"the sample of {import_path} has {len(matrix.sample())} of its {len(matrix.cases())} cases")
+    if not options.case:
+        for import_path, matrix in matrices.items():
+            _print_omissions(import_path, matrix, is_sample=options.sample)
     judged = [job for job, result in results if result.met or not result.consistent]
-    good = sum(result.met and result.consistent for _, result in results)
+    passed_count = len([job for job, result in results if result.met and result.consistent])
     untested = matrices.keys() - {job.import_path for job in judged}
     for import_path in sorted(untested):
         _print(f"{import_path}: every case was skipped, so this run proves nothing")
-    if options.workers > 1 and good < len(judged):
+    if options.workers > 1 and passed_count < len(judged):
         _print(SHARED_DATABASE)
     _print(f"ran with seed {options.seed} in {time.monotonic() - begin_s:.0f} s")
-    _print(f"fault_matrix: sagas={len(options.matrix)} cases={len(judged)} consistent={good}")
+    _print(f"fault_matrix: sagas={len(options.matrix)} cases={len(judged)} consistent={passed_count}")
     # Earlier releases exit with 0 for a named case whose fault never fires, and scripts may rely on that.
-    return 0 if good == len(judged) and (options.case or not untested) else 1
+    return 0 if passed_count == len(judged) and (options.case or not untested) else 1
+
+
+def _cases_named(matrix: AnyMatrix, names: Sequence[str]) -> list[FaultCase]:
+    return [matrix.case(clean(name)) for name in names]
+
+
+def _print_omissions(import_path: str, matrix: AnyMatrix, *, is_sample: bool) -> None:
+    if missing := matrix.not_run():
+        _print(f"no case of {import_path} runs: {', '.join(missing)}")
+    for limit in matrix.limits_reached():
+        _print(f"note: {limit}")
+    if is_sample:
+        _print(f"the sample of {import_path} has {len(matrix.sample())} of its {len(matrix.cases())} cases")
 
 
 def _print_notes(results: Sequence[tuple[Job, JobResult]]) -> None:
     passed = [(job, result) for job, result in results if result.consistent]
     if unmet := [job.case for job, result in passed if not (result.met or result.text)]:
         _print(f"{len(unmet)} skipped because the fault was never triggered: {', '.join(unmet)}")
-    for reason, count in Counter(result.text for _, result in passed if result.text).items():
+    skip_reasons = Counter(result.text for _, result in passed if result.text)
+    for reason, count in skip_reasons.items():
         _print(f"{count} skipped: {reason}")
     for note in sorted({note for _, result in results for note in result.notes}):
         _print(f"note: {note}")
@@ -132,12 +144,12 @@ def load(import_path: str) -> AnyMatrix:
             raise ImportError(f"no such file: {module}")
         module = module_name(Path(module).resolve())
     try:
-        found: object = getattr(import_module(module), name, None) if module and name else None
+        matrix: object = getattr(import_module(module), name, None) if module and name else None
     except SystemExit as error:
         raise ImportError(f'{module} exits when it is imported: add `if __name__ == "__main__":`') from error
-    if not is_matrix(found):
+    if not is_matrix(matrix):
         raise TypeError(f"{import_path} is not a FaultMatrix: expected MODULE:NAME, such as my_tests:ORDER")
-    return found
+    return matrix
 
 
 def run_job(job: Job) -> JobResult:
