@@ -45,36 +45,45 @@ class OutageIndex:
     __slots__ = ("answered_times", "by_targets", "silent")
 
     def __init__(self, original: OutageIndex | None = None) -> None:
-        self.by_targets: dict[StepName, dict[Targets, StepSet]] = {} if original is None else original.by_targets
-        self.answered_times: dict[Scope, int] = {} if original is None else original.answered_times.copy()
-        self.silent: Timelines[Scope] = Timelines() if original is None else original.silent.copy()
+        if original is None:
+            self.by_targets: dict[StepName, dict[Targets, StepSet]] = {}
+            self.answered_times: dict[Scope, int] = {}
+            self.silent: Timelines[Scope] = Timelines()
+        else:
+            self.by_targets = original.by_targets  # `update` replaces it, and never changes it
+            self.answered_times = original.answered_times.copy()
+            self.silent = original.silent.copy()
 
     def update(self, view: SagaRows, step: StepPlan, call: Intent) -> None:
         """Replace what the index knows of a call."""
         group, member = view.plan.place(step)
         if call.direction is Direction.COMPENSATION:
-            self._update_compensation(view, step, (group,) if group else (), call)
+            fan_out = (group,) if group else ()
+            self._update_compensation(view, step, fan_out, call)
         elif call.direction is ACTION:
             known = self.by_targets.get(group, {})
             targets = targets_of(step, call)
             is_listed = known.get(targets, 0) & member
             if not is_listed:  # the step is new, or its action went to another participant
-                moved = {target: rest for target, steps in known.items() if (rest := steps & ~member)}
+                others = ~member
+                moved = {old_targets: steps & others for old_targets, steps in known.items() if steps & others}
                 moved[targets] = moved.get(targets, 0) | member
                 self.by_targets = {**self.by_targets, group: moved}
 
     def _update_compensation(self, view: SagaRows, step: StepPlan, fan_out: tuple[Scope, ...], call: Intent) -> None:
         """A call that cannot start speaks for its service. One that hangs speaks only for its method."""
         targets = targets_of(step, view.intent(step.name, ACTION))
+        service = targets[:1]
+        method = targets[1:]
         silent: tuple[Scope, ...] = ()
         if call.state in _ANSWERED:  # such a row never changes again
             for scope in (*fan_out, *targets):
                 self.answered_times[scope] = max(call.updated_time, self.answered_times.get(scope, call.updated_time))
         elif call.state is PENDING and is_stalled(view.plan, call):
-            silent = (*fan_out, *targets[:1])
+            silent = (*fan_out, *service)
         elif call.state is IntentState.PARKED and unanswered(call) and _spent_its_budget(view, call):
             did_not_start = bool(call.attempts) and call.attempts[-1].outcome is Outcome.NOT_SENT
-            silent = (*fan_out, *(targets[:1] if did_not_start else targets[1:]))
+            silent = (*fan_out, *service) if did_not_start else (*fan_out, *method)
         self.silent.put(call.key, [(scope, call.created_time) for scope in silent])
 
 
@@ -84,7 +93,8 @@ def targets_of(step: StepPlan, action: Intent | None) -> Targets:
         return ()
     participant = action.participant or step.participant
     method = step.compensation.method
-    return Target(participant, method.partition("/")[0]), Target(participant, method)
+    service = method.partition("/")[0]
+    return Target(participant, service), Target(participant, method)
 
 
 def is_stalled(plan: Plan, call: Intent) -> bool:

@@ -133,16 +133,18 @@ class SagaIndex(Struct):
         state = action.state
         if state in _RUNNING and items.running & member:
             return
+        if item.best_effort and not items.done & member:
+            items = _with_ended_item(items, item, action)
         items = replace(
-            _with_ended_item(items, item, action) if item.best_effort and not items.done & member else items,
+            items,
             started=with_member(items.started, member, state is not _QUEUED),
             running=with_member(items.running, member, state in _RUNNING),
             done=with_member(items.done, member, is_done(view.plan, action)),
             responded=with_member(items.responded, member, action.response is not None and not action.bypassed),
         )
         self.items = {**self.items, name: items}
-        if (whole := view.intent(name, ACTION)) is not None:
-            self._update_step(view, view.plan.by_name[name], whole)
+        if (fan_out_action := view.intent(name, ACTION)) is not None:
+            self._update_step(view, view.plan.by_name[name], fan_out_action)
 
     def _is_idle(self, step: StepPlan, action: Intent) -> bool:
         if action.state is not _WAITING or not isinstance(step.form, ForEachPlan):
@@ -164,12 +166,14 @@ def is_done(plan: Plan, action: Intent) -> bool:
 
 
 def _timers(step: StepPlan, intent: Intent) -> list[tuple[Timer, int]]:
+    """Return the lists that hold a pending or waiting call, with its time in each. A list without an order uses 0."""
     if intent.state is _WAITING:
         if intent.child_problem.endswith(LOST_OUTCOME):
             return [(Timer.CHILD, 0), (Timer.BLOCKED_CHILD, 0), (Timer.LOST_CHILD, 0)]
         if intent.is_child:
             return [(Timer.CHILD, 0), (Timer.BLOCKED_CHILD, 0)] if intent.child_problem else [(Timer.CHILD, 0)]
-        return [] if (end_time := intent.wait_end_time) is None else [(SIGNAL, end_time)]
+        end_time = intent.wait_end_time
+        return [] if end_time is None else [(SIGNAL, end_time)]
     retry_time = intent.next_attempt_time
     timers: list[tuple[Timer, int]] = [(Timer.BEST_EFFORT, 0)] if step.best_effort else []
     call = step.action if intent.direction is ACTION else step.call(intent.direction)
@@ -189,14 +193,14 @@ def _timers(step: StepPlan, intent: Intent) -> list[tuple[Timer, int]]:
 def _with_ended_item(items: ItemProgress, item: StepPlan, action: Intent) -> ItemProgress:
     """An item ends once, and its row never changes afterwards."""
     time = action.updated_time
-    if action.state not in (_SUCCEEDED, IntentState.FAILED) or (
-        items.answered_time is not None and time <= items.answered_time
-    ):
+    if action.state not in (_SUCCEEDED, IntentState.FAILED):
+        return items
+    if items.answered_time is not None and time <= items.answered_time:
         return items
     if action.state is IntentState.FAILED and unanswered(action):
         spent_us = min(item.action.retry.total_timeout_us, action.spent_us + action.unsent_us)
         return replace(items, silent=(*items.silent, (time, spent_us)), silent_us=items.silent_us + spent_us)
     if action.state is IntentState.FAILED and not action.attempt:
         return items
-    silent = tuple(entry for entry in items.silent if entry[0] > time)
+    silent = tuple((failed_time, spent_us) for failed_time, spent_us in items.silent if failed_time > time)
     return replace(items, answered_time=time, silent=silent, silent_us=sum(spent_us for _, spent_us in silent))

@@ -42,7 +42,11 @@ class UndoStatus(Enum):
     PARKED = "an operator must decide"
 
 
-_DONE, _OWED, _IN_PROGRESS, _STALLED, _BLOCKED = UndoStatus
+_DONE = UndoStatus.DONE
+_OWED = UndoStatus.OWED
+_IN_PROGRESS = UndoStatus.IN_PROGRESS
+_STALLED = UndoStatus.STALLED
+_BLOCKED = UndoStatus.PARKED
 
 
 class Calls(FastStrEnum):
@@ -95,7 +99,9 @@ class UndoSets(Struct, frozen=True):
 
     def blocking(self, plan: Plan) -> StepSet:
         """Return those that the compensations of older steps wait for."""
-        return self.owed | self.in_progress | (self.parked if guards.parked_blocks_older(plan.failure_policy) else 0)
+        if guards.parked_blocks_older(plan.failure_policy):
+            return self.owed | self.in_progress | self.parked
+        return self.owed | self.in_progress
 
 
 _NO_SETS = UndoSets()
@@ -115,14 +121,20 @@ class RollbackIndex:
     __slots__ = ("calls", "full", "items", "left_count", "outages", "steps")
 
     def __init__(self, original: RollbackIndex | None = None) -> None:
-        self.steps: UndoSets = _NO_SETS if original is None else original.steps
-        self.items: dict[StepName, UndoSets] = {} if original is None else original.items.copy()
-        self.left_count: int = 0 if original is None else original.left_count
-        self.full: StepSet = 0 if original is None else original.full
-        self.calls: Timelines[Calls] = Timelines() if original is None else original.calls.copy()
-        self.outages: OutageIndex | None = (
-            None if original is None or original.outages is None else OutageIndex(original.outages)
-        )
+        if original is None:
+            self.steps: UndoSets = _NO_SETS
+            self.items: dict[StepName, UndoSets] = {}
+            self.left_count: int = 0
+            self.full: StepSet = 0
+            self.calls: Timelines[Calls] = Timelines()
+            self.outages: OutageIndex | None = None
+        else:
+            self.steps = original.steps
+            self.items = original.items.copy()
+            self.left_count = original.left_count
+            self.full = original.full
+            self.calls = original.calls.copy()
+            self.outages = None if original.outages is None else OutageIndex(original.outages)
 
     @property
     def startable(self) -> StepSet:
@@ -140,14 +152,15 @@ class RollbackIndex:
         group, member = plan.place(step)
         before = self.items.get(group, _NO_SETS) if group else self.steps
         after = before.with_member(member, _sets_of(view, step))
-        self.left_count += bool(after.left & member) - bool(before.left & member)
+        self.left_count += after.left.bit_count() - before.left.bit_count()
         if step.item_of is None:
             self.steps = after
             return
         self.items[group] = after
-        whole = 1 << plan.position(group)
-        self.steps = self.steps.with_member(whole, after)
-        self.full = with_member(self.full, whole, not guards.has_free_slot(step.item_of, after.in_progress.bit_count()))
+        fan_out = 1 << plan.position(group)
+        self.steps = self.steps.with_member(fan_out, after)
+        is_full = not guards.has_free_slot(step.item_of, after.in_progress.bit_count())
+        self.full = with_member(self.full, fan_out, is_full)
 
 
 def _lists(plan: Plan, call: Intent) -> list[tuple[Calls, int]]:
@@ -159,26 +172,28 @@ def _lists(plan: Plan, call: Intent) -> list[tuple[Calls, int]]:
         return lists
     if call.next_attempt_time is not None:
         return [*lists, (Calls.FORWARD_RETRIES, call.next_attempt_time)]
+    if call.direction is _LOOKUP:
+        return [*lists, (Calls.SENT_LOOKUPS, call.attempt_start_time)]
     sent = Calls.SENT_EFFECTS if call.by_client else Calls.SENT_ACTIONS
-    return [*lists, (Calls.SENT_LOOKUPS if call.direction is _LOOKUP else sent, call.attempt_start_time)]
+    return [*lists, (sent, call.attempt_start_time)]
 
 
 def _sets_of(view: SagaRows, step: StepPlan) -> UndoSets:
-    """Return the sets of one step."""
+    """Return the sets of one step, as a `source` for `UndoSets.with_member`. Only each field's truth value counts."""
     action = view.intent(step.name, ACTION)
     compensation = view.intent(step.name, _COMPENSATION)
     undoable = action is not None and step.compensation is not None and guards.needs_compensation(action)
     status = _undo_status(view, step, action, compensation, undoable=undoable)
     return UndoSets(
-        status is not _DONE,
-        status is _OWED,
-        status is _IN_PROGRESS,
-        status is _BLOCKED,
-        status is _BLOCKED or status is _STALLED,
-        undoable,
-        compensation is not None,
-        view.dead_letters.open_count and len(view.dead_letters.open_for(step.name, _COMPENSATION)),
-        view.plan.child_call_count and action is not None and action.awaits_child,
+        left=status is not _DONE,
+        owed=status is _OWED,
+        in_progress=status is _IN_PROGRESS,
+        parked=status is _BLOCKED,
+        stuck=status is _BLOCKED or status is _STALLED,
+        undoable=undoable,
+        begun=compensation is not None,
+        reported=view.dead_letters.open_count and len(view.dead_letters.open_for(step.name, _COMPENSATION)),
+        awaiting_child=view.plan.child_call_count and action is not None and action.awaits_child,
     )
 
 

@@ -39,7 +39,10 @@ class Timelines(Struct, Generic[N]):
     def until(self, name: N, time: int) -> list[IntentKey]:
         """Return the calls whose time is at most `time`."""
         entries = self.lists.get(name)
-        return [key for _, key in entries[: bisect_left(entries, (time + 1,))]] if entries else []
+        if not entries:
+            return []
+        end = bisect_left(entries, (time + 1,))
+        return [key for _, key in entries[:end]]
 
     def put(self, key: IntentKey, places: Sequence[tuple[N, int]]) -> None:
         """Put a call into exactly these lists."""
@@ -49,18 +52,20 @@ class Timelines(Struct, Generic[N]):
                 if len(lists[name]) == 1:
                     del lists[name]
                 else:
-                    entries = self._own(name)
+                    entries = self._unshared(name)
                     del entries[bisect_left(entries, (time, key))]
         if places:
             self.places[key] = places
             for name, time in places:
                 if name in lists:
-                    insort(self._own(name), (time, key))
+                    insort(self._unshared(name), (time, key))
                 else:
                     lists[name] = [(time, key)]
 
-    def _own(self, name: N) -> list[Entry]:
+    def _unshared(self, name: N) -> list[Entry]:
+        """Return a list that may be changed. One that the original still uses is copied first."""
         entries = self.lists[name]
         if entries is self.shared.get(name):
-            entries = self.lists[name] = entries.copy()
+            entries = entries.copy()
+            self.lists[name] = entries
         return entries

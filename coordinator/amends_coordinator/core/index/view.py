@@ -34,9 +34,11 @@ class SagaView:
         self.saga = saga
         if saga.dead_letters:
             self.dead_letters = IndexedDeadLetters.of(saga.dead_letters)
-        stored = self._stored = saga.intents
+        stored = saga.intents
+        self._stored = stored
         self._changed: dict[IntentKey, Intent] = {}
         self._index: SagaIndex = stored.cached_index or SagaIndex(Timelines())
+        # Without a cached index, every intent is unindexed.
         self._unindexed = stored.unindexed.copy() if stored.cached_index else stored.by_key.with_changes({})
 
     def intent(self, step: StepName, direction: Direction) -> Intent | None:
@@ -52,8 +54,10 @@ class SagaView:
         """Return intents in the order of their creation."""
         if len(keys) > 1:
             stored = self._stored.by_key
-            new = {key: at for at, key in enumerate(self._changed, start=len(stored)) if key not in stored}
-            keys = sorted(keys, key=lambda key: new[key] if key in new else stored.position(key))
+            new_positions = {
+                key: position for position, key in enumerate(self._changed, start=len(stored)) if key not in stored
+            }
+            keys = sorted(keys, key=lambda key: new_positions[key] if key in new_positions else stored.position(key))
         return [self._row(key) for key in keys]
 
     def rows(self, *lists: Iterable[Entry]) -> Iterator[Intent]:

@@ -99,7 +99,8 @@ class AddedStep(Struct, frozen=True, kw_only=True):
         if (step := instances.get(key)) is None:
             if len(instances) >= _CACHED_INSTANCES:
                 instances.clear()
-            step = instances[key] = self._instantiate()
+            step = self._instantiate()
+            instances[key] = step
         return step
 
     def _instantiate(self) -> StepPlan:
@@ -172,13 +173,20 @@ class ClientPlan(Plan):
         return self.index.position(name)
 
     def step_at(self, position: int) -> StepPlan:
-        return self.placed[position][0]
+        step, _ = self.placed[position]
+        return step
 
     def ancestors_of(self, steps: StepSet) -> StepSet:
-        return self.placed[steps.bit_length() - 1][1] if steps else 0
+        if not steps:
+            return 0
+        _, ancestors = self.placed[steps.bit_length() - 1]  # the newest step has the ancestors of all older ones
+        return ancestors
 
     def names(self, steps: StepSet) -> tuple[StepName, ...]:
-        return tuple([self.placed[position][0].name for position in ascending(steps)]) if steps else ()
+        if not steps:
+            return ()
+        # This inlines `step_at`, because it runs for every step that a client adds.
+        return tuple([self.placed[position][0].name for position in ascending(steps)])
 
     def extended(self, new: Iterable[AddedStep]) -> ClientPlan:
         """Return the plan with more steps, given in the order of their positions."""
@@ -192,12 +200,15 @@ class ClientPlan(Plan):
         frontier = self.frontier
         position = len(self.placed)
         has_timers = self.has_timed_step
-        ancestors = self.placed[position - 1][1] if position else 0
+        ancestors = 0
+        if position:
+            _, ancestors = self.placed[position - 1]
         for added_step in new:
             step = added_step.to_plan()
             has_timers = has_timers or added_step.template.has_timers
             if added_step.role is StepRole.ON_COMPENSATED:
-                step = replace(step, after=tuple(last.name for last in on_compensated[-1:]))
+                previous = (on_compensated[-1].name,) if on_compensated else ()
+                step = replace(step, after=previous)
                 on_compensated += (step,)
             else:
                 steps.append(step)
@@ -206,13 +217,15 @@ class ClientPlan(Plan):
                 else:
                     frontier |= 1 << position
             for name in added_step.settled:
-                ancestors |= 1 << (positions[name] if name in positions else self.index.position(name))
+                settled_position = positions[name] if name in positions else self.index.position(name)
+                ancestors |= 1 << settled_position
             name = added_step.name
             added[name] = added_step
             index[name] = step
             positions[name] = position
             placed[position] = (step, ancestors)
             position += 1
+        by_name = self.index.updated(index)
         plan = object.__new__(ClientPlan)  # `replace` is slow, and would drop every cached property
         attributes = vars(plan)
         attributes.update(
@@ -221,7 +234,7 @@ class ClientPlan(Plan):
             added=self.added.updated(added),
             frontier=frontier & ~ancestors,
             placed=self.placed.updated(placed),
-            index=(by_name := self.index.updated(index)),
+            index=by_name,
             by_name=by_name,
             has_timed_step=has_timers,
             has_timers=has_timers,
@@ -236,7 +249,7 @@ class ClientPlan(Plan):
 _NO_STEPS = StepGraph({}, 0, 0)
 
 _KEPT_BY_CALLS = frozenset(
-    {field.name for field in fields(ClientPlan)}
+    {declared.name for declared in fields(ClientPlan)}
     | {"by_name", "has_flow", "has_timers", "fan_outs", "sleeps", "forward_only", "graph"}
 )
 """The fields of a `ClientPlan`, and the cached properties that are still valid after a call or an effect is added."""

@@ -45,15 +45,19 @@ class Decision(Struct, frozen=True):
 
     def with_announced(self, announced: Sequence[Intent]) -> Decision:
         """Return a copy whose announced intents are replaced, in both the saga and the records."""
-        intents = self.saga.intents.updated(dict(zip(map(key_of, announced), announced, strict=True)))
-        changed = tuple(map(intents.by_key.__getitem__, map(key_of, self.records.intents)))
+        # This runs for every call, so `map` does the loops.
+        announced_by_key = dict(zip(map(key_of, announced), announced, strict=True))
+        intents = self.saga.intents.updated(announced_by_key)
+        changed_keys = map(key_of, self.records.intents)
+        changed = tuple(map(intents.by_key.__getitem__, changed_keys))
         records = replace(self.records, intents=changed, announced=tuple(announced))
         return Decision(replace(self.saga, intents=intents), records, self.instructions, self.changed)
 
     def followed_by(self, second: Decision) -> Decision:
         """Merge in the decision that follows this one before it is written. `second` wins on conflicts."""
-        keys = {intent.key: None for intent in (*self.records.intents, *second.records.intents)}
         rows = second.saga.intents.by_key
+        # These two dicts are ordered sets.
+        changed = {intent.key: None for intent in (*self.records.intents, *second.records.intents)}
         announced = {intent.key: None for intent in (*self.records.announced, *second.records.announced)}
         reannounced = {intent.key for intent in second.records.announced}
         kept = tuple(
@@ -62,7 +66,7 @@ class Decision(Struct, frozen=True):
         return Decision(
             saga=second.saga,
             records=Records(
-                intents=tuple(rows[key] for key in keys),
+                intents=tuple(rows[key] for key in changed),
                 dead_letters=(*self.records.dead_letters, *second.records.dead_letters),
                 announced=tuple(rows[key] for key in announced if rows[key].in_flight),
                 steps=self.records.steps,
@@ -74,9 +78,8 @@ class Decision(Struct, frozen=True):
     def without_rows(self) -> Decision:
         """Drop the changed rows and `Park` instructions, so that each merge of a long chain need not copy them."""
         records = Records(announced=self.records.announced, steps=self.records.steps)
-        return replace(
-            self, records=records, instructions=tuple(e for e in self.instructions if not isinstance(e, Park))
-        )
+        kept = tuple(instruction for instruction in self.instructions if not isinstance(instruction, Park))
+        return replace(self, records=records, instructions=kept)
 
     def with_rows_of(self, earlier: Sequence[Decision]) -> Decision:
         """Put back what `without_rows` dropped from the earlier decisions of a chain."""

@@ -28,7 +28,7 @@ class FlatMap(dict[K, V]):
         entries = self | changes
         if len(entries) <= MAX_FLAT:
             return FlatMap(entries)
-        return LayeredMap(entries, {key: at for at, key in enumerate(entries)}, {}, {})
+        return LayeredMap(entries, {key: position for position, key in enumerate(entries)}, {}, {})
 
     def with_changes(self, changes: dict[K, V]) -> dict[K, V]:
         """Return all entries in a new dict."""
@@ -75,12 +75,12 @@ class LayeredMap(Mapping[K, V]):
 
     def find(self, key: K) -> V | None:
         """Like `get`, but faster."""
-        found = self._recent.get(key)
-        return self._older.get(key) if found is None else found
+        recent = self._recent.get(key)
+        return self._older.get(key) if recent is None else recent
 
     def position(self, key: K) -> int:
-        found = self._recent_positions.get(key)
-        return self._older_positions[key] if found is None else found
+        recent = self._recent_positions.get(key)
+        return self._older_positions[key] if recent is None else recent
 
     def values(self) -> ValuesView[V]:
         return self._merged().values()

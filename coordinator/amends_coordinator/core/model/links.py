@@ -79,7 +79,8 @@ def derived_id(parent: SagaId, label: str, number: int) -> SagaId:
     """Return the id for the attempt `number` to start a saga for `parent`. No step name contains a hyphen."""
     name = f"{parent}~{label}" if number == 1 else f"{parent}~{label}-{number}"
     if len(name) > MAX_ID_LENGTH:
-        name = f"{name[:KEPT_LENGTH]}~{sha256(name.encode()).hexdigest()[:DIGEST_LENGTH]}"
+        digest = sha256(name.encode()).hexdigest()[:DIGEST_LENGTH]
+        name = f"{name[:KEPT_LENGTH]}~{digest}"
     return SagaId(name)
 
 

@@ -295,7 +295,9 @@ class StepPlan:
         """How long the step may take in a healthy saga in which nobody sends a signal."""
         if isinstance(self.form, SleepPlan):
             return self.form.duration_us
-        return self.form.timeout_us if isinstance(self.form, SignalPlan) and self.form.continues_on_timeout else 0
+        if isinstance(self.form, SignalPlan) and self.form.continues_on_timeout:
+            return self.form.timeout_us
+        return 0
 
     @property
     def reads_time(self) -> bool:
@@ -366,7 +368,7 @@ class StepPlan:
         """Return the plan of one direction, or raise `KeyError` if the step has none."""
         if direction is ACTION:
             return self.action
-        plan = self.compensation if direction is Direction.COMPENSATION else self.lookup or self.replay
+        plan = self.compensation if direction is Direction.COMPENSATION else (self.lookup or self.replay)
         if plan is None:
             raise KeyError(f"step {self.name} has no {direction}")
         return plan
@@ -387,7 +389,8 @@ class _StepIndex(dict[StepName, StepPlan]):
                 raise KeyError(name)
             if len(self._items) >= _CACHED_ITEMS:
                 self._items.clear()
-            item = self._items[name] = replace(group.form.item, name=name, item_of=group.form)
+            item = replace(group.form.item, name=name, item_of=group.form)
+            self._items[name] = item
         return item
 
 
@@ -411,12 +414,14 @@ class StepGraph(NamedTuple):
         nodes = dict[int, StepNode]()
         later = dict[StepName, StepSet]()
         for step in reversed(steps):
-            at = position(step.name)
+            step_position = position(step.name)
             followers = later.get(step.name, 0)
             for name in step.after:
-                later[name] = later.get(name, 0) | followers | 1 << at
-            nodes[at] = StepNode(step, set_of(map(position, step.after)), followers)
-        return cls(nodes, set_of(nodes), set_of(at for at, node in nodes.items() if node.step.has_flow))
+                later[name] = later.get(name, 0) | followers | (1 << step_position)
+            predecessors = set_of(map(position, step.after))
+            nodes[step_position] = StepNode(step, predecessors, followers)
+        flow = set_of(step_position for step_position, node in nodes.items() if node.step.has_flow)
+        return cls(nodes, set_of(nodes), flow)
 
 
 @dataclass(frozen=True)
@@ -467,12 +472,12 @@ class Plan:
 
     def ancestors_of(self, steps: StepSet) -> StepSet:
         """Return the steps that are compensated after any of these."""
-        found = 0
+        all_ancestors = 0
         while steps:
             ancestors, covered = self._ancestors[steps.bit_length() - 1]
-            found |= ancestors
+            all_ancestors |= ancestors
             steps &= ~covered
-        return found
+        return all_ancestors
 
     def is_forward_only(self, name: StepName) -> bool:
         """Whether a step, or the fan-out of an item, is in `forward_only`."""
@@ -494,14 +499,18 @@ class Plan:
 
     @cached_property
     def _ancestors(self) -> list[tuple[StepSet, StepSet]]:
-        """By position: a step's ancestors, and the steps that have no other ancestors."""
-        found: list[StepSet] = []
+        """By position: a step's ancestors, and the steps that it covers, because they have no other ancestors."""
+        by_position: list[StepSet] = []
         for step in self.steps:
-            own = 0
-            for at in map(self.position, step.after):
-                own |= found[at] | 1 << at
-            found.append(own)
-        return [(own, set_of(at for at, other in enumerate(found) if is_subset(other, own))) for own in found]
+            ancestors = 0
+            for position in map(self.position, step.after):
+                ancestors |= by_position[position] | (1 << position)
+            by_position.append(ancestors)
+
+        def covered_by(ancestors: StepSet) -> StepSet:
+            return set_of(position for position, other in enumerate(by_position) if is_subset(other, ancestors))
+
+        return [(ancestors, covered_by(ancestors)) for ancestors in by_position]
 
     @cached_property
     def graph(self) -> StepGraph:
@@ -522,7 +531,9 @@ class Plan:
 
     @cached_property
     def fan_outs(self) -> tuple[StepName, ...]:
-        return tuple(step.name for step in self.steps if isinstance(step.form, ForEachPlan)) if self.has_flow else ()
+        if not self.has_flow:
+            return ()
+        return tuple(step.name for step in self.steps if isinstance(step.form, ForEachPlan))
 
     @cached_property
     def has_timers(self) -> bool:
@@ -536,7 +547,8 @@ class Plan:
     def longest_timeout_us(self) -> int:
         """The timeout, plus the planned delays that postpone it past the point of no return."""
         late = (step for step in self.steps if self.is_forward_only(step.name))
-        return self.timeout_us + sum(LONGEST_SLEEP_US if step.reads_time else step.planned_delay_us for step in late)
+        delays_us = (LONGEST_SLEEP_US if step.reads_time else step.planned_delay_us for step in late)
+        return self.timeout_us + sum(delays_us)
 
     @cached_property
     def needs_link_format(self) -> bool:

@@ -44,9 +44,8 @@ def progress_of(saga: Saga, period: int) -> SagaProgress:
     """Return the group that a saga belongs to."""
 
     def states(step: StepName) -> list[str]:
-        return [
-            call.state.value if (call := saga.intent(step, way)) else "" for way in (ACTION, Direction.COMPENSATION)
-        ]
+        calls = (saga.intent(step, ACTION), saga.intent(step, Direction.COMPENSATION))
+        return [call.state.value if call else "" for call in calls]
 
     plan = saga.plan
     if isinstance(plan, ClientPlan):
@@ -57,5 +56,10 @@ def progress_of(saga: Saga, period: int) -> SagaProgress:
         ]
     else:
         begun = (intent.step for intent in saga.intents if intent.direction is ACTION)
-        steps = [StepProgress("", "", "".join(name.partition(".")[:2]), *states(name)) for name in begun]
+        steps = [StepProgress("", "", _without_item_number(name), *states(name)) for name in begun]
     return SagaProgress(plan.name, plan.version, saga.state, saga.point_of_no_return_passed, period, frozenset(steps))
+
+
+def _without_item_number(name: StepName) -> str:
+    declared, dot, _ = name.partition(".")
+    return declared + dot

@@ -317,12 +317,16 @@ class IndexedIntents(Rows[IntentKey, Intent]):
     ) -> IndexedIntents:
         """Return a copy with intents replaced or appended. Without an `index`, the cached one is kept."""
         result: IndexedIntents = object.__new__(IndexedIntents)
-        pending = result.pending = self.pending.copy()
+        pending = self.pending.copy()
         size = self.payload_bytes
         for key, new in changed.items():
-            size += len(new.request) + len(new.response) if new.response else len(new.request)
+            size += len(new.request)
+            if new.response:
+                size += len(new.response)
             if old := self.by_key.find(key):
-                size -= len(old.request) + len(old.response) if old.response else len(old.request)
+                size -= len(old.request)
+                if old.response:
+                    size -= len(old.response)
                 pending.pop(key, None)
             if new.state is PENDING:
                 pending[key] = new.participant, new.method.partition("/")[0], new.unsettled
@@ -330,6 +334,7 @@ class IndexedIntents(Rows[IntentKey, Intent]):
             index = self.cached_index
             unindexed = _NO_ROWS if index is None else self.unindexed | changed
         result.by_key = self.by_key.updated(changed)
+        result.pending = pending
         result.payload_bytes = size
         result.cached_index = index
         result.unindexed = unindexed
@@ -435,7 +440,8 @@ class Saga(Struct, frozen=True, kw_only=True, weakref=True):
         group = self.intent(StepName(name), Direction.ACTION) if index else None
         if group is None:
             return None
-        if group.state in STEP_DONE or (group.state is IntentState.WAITING and int(index) >= group.item_count):
+        is_past_the_list = group.state is IntentState.WAITING and int(index) >= group.item_count
+        if group.state in STEP_DONE or is_past_the_list:
             return replace(group, step=step, state=IntentState.SKIPPED, response=None, resolution=None, last_error="")
         return None
 
@@ -476,8 +482,9 @@ class Saga(Struct, frozen=True, kw_only=True, weakref=True):
         `progress_time` stores it, so that a sleeping saga does not count as stalled. No column marks such a saga, but
         only its `progress_time` can be later than its `updated_time`. The SQL ledger makes the same comparison.
         """
-        sleeps = self.progress_time > self.updated_time and self.state is RUNNING and self.plan.sleeps
-        return self.progress_time if sleeps else None
+        if self.progress_time > self.updated_time and self.state is RUNNING and self.plan.sleeps:
+            return self.progress_time
+        return None
 
     @property
     def last_progress_time(self) -> Instant:

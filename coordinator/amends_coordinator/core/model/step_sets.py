@@ -28,7 +28,7 @@ def is_subset(steps: StepSet, others: StepSet) -> bool:
 
 def contains(steps: StepSet, position: int) -> bool:
     """Whether the step at a position is a member."""
-    return bool(steps >> position & 1)
+    return bool((steps >> position) & 1)
 
 
 def below(position: int) -> StepSet:
@@ -43,7 +43,11 @@ def with_member(steps: StepSet, member: StepSet, is_member: object) -> StepSet:
 
 def nth(steps: StepSet, number: int) -> int:
     """Return the position of a member, counting from 0 at the lowest."""
-    return bisect_right(range(steps.bit_length()), number, key=lambda at: (steps & below(at + 1)).bit_count())
+
+    def count_up_to(position: int) -> int:
+        return (steps & below(position + 1)).bit_count()
+
+    return bisect_right(range(steps.bit_length()), number, key=count_up_to)
 
 
 def ascending(steps: StepSet) -> Iterator[int]:
