@@ -86,7 +86,8 @@ def mark_barrier_missing(step: StepPlan, intent: Intent) -> Intent:
     """Record that the attempt in flight may reach an instance without the barrier that its method declared."""
     if step.kind is StepKind.READ_ONLY or not step.call(intent.direction).barrier_annotated:
         return intent
-    return replace(intent, attempts=(*intent.attempts[:-1], replace(intent.attempts[-1], barrier_missing=True)))
+    marked = replace(intent.attempts[-1], barrier_missing=True)
+    return replace(intent, attempts=(*intent.attempts[:-1], marked))
 
 
 def attempts_at(step: StepPlan, action: Intent, instances: tuple[str, ...]) -> tuple[Attempt, ...]:

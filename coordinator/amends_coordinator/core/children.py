@@ -63,7 +63,8 @@ def settle_child(draft: Draft, call: Intent, answer: AttemptResult) -> Failure |
     elif answer.outcome is Outcome.REJECTED_SEALED:
         if child is None and call.unsettled:  # the input was refused, but an earlier start may still commit
             draft.change(unproven=True)
-        return _reject(draft, draft.put(draft.close_attempt(call, answer), unsettled=False), answer)
+        closed = draft.close_attempt(call, answer)
+        return _reject(draft, draft.put(closed, unsettled=False), answer)
     elif child is None:
         _start_again(draft, draft.close_attempt(call, answer), answer)
     elif child.may_abort and guards.must_abort_child(draft.saga, call):
@@ -202,13 +203,15 @@ def room_of(saga: Saga) -> int:
 
 def parent_link(saga: Saga, call: Intent) -> Parent:
     """Return what the child of a call stores about its parent."""
-    group = saga.intent(declared_name(call.step), ACTION) if saga.plan.by_name[call.step].item_of else None
+    step = saga.plan.by_name[call.step]
+    group = saga.intent(declared_name(call.step), ACTION) if step.item_of else None
+    item_count = group.item_count if group else 1
     return Parent(
         saga_id=saga.id,
         step=call.step,
         direction=call.direction,
         is_awaited=not plan_of(saga, call).detached,
-        room=room_of(saga) // (group.item_count if group else 1),
+        room=room_of(saga) // item_count,
     )
 
 
@@ -259,8 +262,8 @@ def as_held(child: Saga) -> Saga:
 
 def handler_of(saga: Saga) -> tuple[str, DefinitionVersion] | None:
     """Return the name and version of the definition to start for a dead letter of the saga."""
-    if (own := saga.plan.on_dead_letter) is not None:
-        return own.name, own.version
+    if (handler := saga.plan.on_dead_letter) is not None:
+        return handler.name, handler.version
     return None if saga.links is None else saga.links.handler
 
 
@@ -278,7 +281,8 @@ def status(view: SagaView) -> str:
     if call := child_with_lost_outcome(view):
         return call.child_problem
     if view.dead_letters.open_count:
-        return _needs_operator(saga, next(filter(guards.letter_is_open, view.dead_letters)))
+        oldest_open = next(filter(guards.letter_is_open, view.dead_letters))
+        return _needs_operator(saga, oldest_open)
     blocked = view.rows(view.index.timers.entries(Timer.BLOCKED_CHILD))
     return next((call.child_problem for call in blocked), "")
 
@@ -293,7 +297,8 @@ def result_of(child: Saga) -> AttemptResult:
     facts = ChildFacts(id=child.id, unproven=child.unproven and child.state.ended, may_abort=may_abort)
     if child.state is SagaState.COMMITTED:
         return AttemptResult(outcome=Outcome.SUCCEEDED, status_code="OK", response=child.output or b"", child=facts)
-    if not guards.child_is_undone(child) or (failure := child.failure) is None:
+    failure = child.failure
+    if not guards.child_is_undone(child) or failure is None:
         return AttemptResult(outcome=Outcome.UNKNOWN, message=status(SagaView(child)), child=facts)
     return AttemptResult(
         outcome=Outcome.REJECTED_SEALED,
@@ -308,7 +313,9 @@ def result_of(child: Saga) -> AttemptResult:
 def owes_report(view: SagaView) -> bool:
     """Whether the saga has a parent that lacks its current status."""
     links = view.saga.links
-    return links is not None and links.parent is not None and links.parent.is_awaited and links.reported != status(view)
+    if links is None or links.parent is None:
+        return False
+    return links.parent.is_awaited and links.reported != status(view)
 
 
 def owes_notice(view: SagaView) -> bool:

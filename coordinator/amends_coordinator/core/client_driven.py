@@ -115,8 +115,10 @@ def not_open(saga: Saga) -> CommandRefusedError:
         )
     if saga.failure is not None:
         cause = f"it failed with {saga.failure.reason}"
+    elif saga.point_of_no_return_passed:
+        cause = "its commit was accepted"
     else:
-        cause = "its commit was accepted" if saga.point_of_no_return_passed else "it timed out"
+        cause = "it timed out"
     return CommandRefusedError(Refusal.SAGA_ENDED, f"saga {saga.id} is no longer open, because {cause}")
 
 
@@ -183,11 +185,11 @@ def is_idle(draft: Draft) -> bool:
 
 def timeout_times(draft: Draft) -> list[Instant]:
     """Return when `apply_timeouts` has something to check."""
-    times: list[Instant] = []
+    times: list[Instant] = []  # only the earliest `give_up_time`
     if EFFECT in draft.index.timers.lists:
         for effect in _pending_effects(draft):
             if times and _runs_beyond(draft, effect, times[0] - 1):
-                break
+                break  # neither this effect nor a later one is given up earlier
             times = [min([*times, give_up_time(draft, effect)])]
     idle_time = idle_due_time(draft)
     return times if idle_time is None else [*times, idle_time]
@@ -264,11 +266,11 @@ def _add_step(draft: Draft, request: AddStep) -> None:
     if step.role is StepRole.EFFECT and not step.effect_timeout_us:
         step = replace(step, effect_timeout_us=_session(draft).idle_timeout_us)
     _append(draft, step)
-    plan = draft.plan.by_name[step.name]
+    step_plan = draft.plan.by_name[step.name]
     if step.role is StepRole.EFFECT:
-        _begin_effect(draft, new_intent(draft, plan, ACTION), request)
+        _begin_effect(draft, new_intent(draft, step_plan, ACTION), request)
     elif step.role is StepRole.CALL:
-        draft.announce(new_intent(draft, plan, ACTION), deadline_of(draft, plan, ACTION))
+        draft.announce(new_intent(draft, step_plan, ACTION), deadline_of(draft, step_plan, ACTION))
 
 
 def _append(draft: Draft, step: AddedStep) -> None:
@@ -297,10 +299,11 @@ def _is_repeat(known: AddedStep, step: AddedStep) -> bool:
 
 
 def _defining_call(step: AddedStep) -> tuple[CallPlan, bytes]:
-    plan = step.template.by_name[step.template_step]
+    """Return the call and the request that identify a step. An effect has no method, so its compensation does."""
+    step_plan = step.template.by_name[step.template_step]
     if step.role is StepRole.EFFECT:
-        return plan.call(Direction.COMPENSATION), step.compensation_request
-    return plan.action, step.request
+        return step_plan.call(Direction.COMPENSATION), step.compensation_request
+    return step_plan.action, step.request
 
 
 def _commit(draft: Draft, request: Commit) -> None:
@@ -308,7 +311,7 @@ def _commit(draft: Draft, request: Commit) -> None:
     steps = request.steps
     accepted = [plan.added[step.name] for step in plan.commit_steps]
     if _session(draft).committing and len(accepted) == len(steps) and all(map(_is_repeat, accepted, steps)):
-        return
+        return  # the client repeats the commit that was accepted
     _require_open(draft)
     if unsettled := plan.names(plan.frontier & ~draft.index.settled):
         raise CommandRefusedError(
@@ -323,7 +326,7 @@ def _commit(draft: Draft, request: Commit) -> None:
             raise _name_in_use(draft, step.name)
         _append(draft, step)
     rejected_count = sum(
-        intent.state is IntentState.REJECTED and intent.direction is ACTION for intent in draft.intents
+        1 for intent in draft.intents if intent.state is IntentState.REJECTED and intent.direction is ACTION
     )
     session = replace(_session(draft), committing=True, rejected_count=rejected_count)
     draft.change(client=session, point_of_no_return_passed=True, unproven=draft.saga.unproven or request.unproven)
@@ -331,13 +334,16 @@ def _commit(draft: Draft, request: Commit) -> None:
 
 def _open_late_report(draft: Draft) -> DeadLetter | None:
     """Return a contradiction that no operator has checked. The effect may be missing or doubled."""
-    late = (letter for letter in draft.dead_letters if letter.reason is DeadLetterReason.LATE_REPORT)
-    return next(filter(guards.letter_is_open, late), None)
+    for letter in draft.dead_letters:
+        if letter.reason is DeadLetterReason.LATE_REPORT and guards.letter_is_open(letter):
+            return letter
+    return None
 
 
 def _begin_effect(draft: Draft, action: Intent, request: AddStep) -> None:
-    draft.announce(action, deadline_of(draft, draft.plan.by_name[action.step], ACTION))
-    action = action_of(draft, draft.plan.by_name[action.step])
+    step = draft.plan.by_name[action.step]
+    draft.announce(action, deadline_of(draft, step, ACTION))
+    action = action_of(draft, step)
     *earlier, latest = action.attempts
     draft.put(action, attempts=(*earlier, replace(latest, announcement=request.announcement)))
 
@@ -414,7 +420,9 @@ def _is_new_report(draft: Draft, action: Intent, report: Report) -> bool:
 
 
 def _give_up_effect(draft: Draft, action: Intent, message: str) -> None:
-    failure = settle_unknown(draft, draft.plan.by_name[action.step], _close_as_unknown(draft, action, message))
+    step = draft.plan.by_name[action.step]
+    closed = _close_as_unknown(draft, action, message)
+    failure = settle_unknown(draft, step, closed)
     if failure is not None and draft.saga.state is RUNNING:
         roll_back(draft, failure)
 
@@ -435,9 +443,8 @@ def _replace_driver(draft: Draft) -> None:
 
 
 def _close_as_unknown(draft: Draft, action: Intent, message: str) -> Intent:
-    return draft.put(
-        draft.close_attempt(action, AttemptResult(outcome=Outcome.UNKNOWN, message=message)), unsettled=True
-    )
+    closed = draft.close_attempt(action, AttemptResult(outcome=Outcome.UNKNOWN, message=message))
+    return draft.put(closed, unsettled=True)
 
 
 def _roll_back_for(draft: Draft, step: StepName | None, reason: str, message: str) -> None:

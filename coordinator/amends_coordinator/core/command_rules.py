@@ -87,7 +87,8 @@ def decide_command(saga: Saga, command: Command) -> Decision:
         case ResolveDeadLetter():
             _resolve(draft, _open_letter(draft, command.letter), command)
         case Signal() | ReportChildren():
-            if not (record_signal(draft, command) if isinstance(command, Signal) else _apply_reports(draft, command)):
+            is_news = record_signal(draft, command) if isinstance(command, Signal) else _apply_reports(draft, command)
+            if not is_news:
                 return Draft(saga, command.at).finished(saga.due_time)  # This does not even restart the timeout.
         case RunNow():
             _run_now(draft)
@@ -103,9 +104,11 @@ def _apply_reports(draft: Draft, command: ReportChildren) -> bool:
     is_news = False
     for report in command.reports:
         before = draft.intent(report.step, report.direction)
-        if (failure := children.apply_report(draft, report)) is not None and draft.saga.state is SagaState.RUNNING:
+        failure = children.apply_report(draft, report)
+        if failure is not None and draft.saga.state is SagaState.RUNNING:
             roll_back(draft, failure)
-        is_news |= draft.intent(report.step, report.direction) is not before
+        if draft.intent(report.step, report.direction) is not before:
+            is_news = True
     return is_news
 
 
@@ -121,7 +124,9 @@ def _open_letter(draft: Draft, letter_id: DeadLetterId) -> DeadLetter:
 
 
 def _parked_call(draft: Draft, letter: DeadLetter) -> tuple[StepPlan, Intent]:
-    intent = None if letter.step is None or letter.direction is None else draft.intent(letter.step, letter.direction)
+    intent = None
+    if letter.step is not None and letter.direction is not None:
+        intent = draft.intent(letter.step, letter.direction)
     if intent is None or letter.reason in INFORMATIONAL or intent.state is not IntentState.PARKED:
         raise CommandRefusedError(
             Refusal.NOTHING_TO_REPEAT, f"dead letter {letter.id} has no call to retry; resolve it to close it"
@@ -143,7 +148,8 @@ def _retry(draft: Draft, letter: DeadLetter, *, forced: bool) -> None:
 
 def _retry_compensation(draft: Draft, step: StepPlan, parked: Intent, *, forced: bool) -> None:
     member = 1 << draft.plan.position(declared_name(step.name))
-    if not guards.may_retry_compensation(member, draft.plan.ancestors_of(draft.rollback.steps.left)):
+    ancestors_of_left = draft.plan.ancestors_of(draft.rollback.steps.left)
+    if not guards.may_retry_compensation(member, ancestors_of_left):
         raise CommandRefusedError(
             Refusal.OUT_OF_ORDER,
             f"steps that depend on {step.name} are not compensated; settle their dead letters first, newest first",
@@ -159,11 +165,11 @@ def _retry_action(draft: Draft, step: StepPlan, parked: Intent, *, forced: bool)
     rolls_back = draft.saga.state in guards.ROLLING_BACK and not (parked.is_child and parked.unsettled)
     window_ended = guards.key_expired(step.action, parked, draft.at.now)
     expired = window_ended and not forced
-    once = step.at_most_once and parked.unsettled
+    forbids_repeat = step.at_most_once and parked.unsettled
     if step.has_flow and parked.attempt == 0 and not rolls_back:
         _require_predecessors(draft, step)
         draft.move(parked, IntentMove.QUEUE)  # its condition and concurrency limit still apply
-    elif not (rolls_back or expired or once):
+    elif not (rolls_back or expired or forbids_repeat):
         _require_predecessors(draft, step)
         _stop_lookup(draft, step)
         _call_again(draft, parked, key_expired=window_ended)
@@ -184,9 +190,10 @@ def _require_predecessors(draft: Draft, step: StepPlan) -> None:
     position = draft.plan.position(declared_name(step.name))
     graph = draft.plan.graph
     unfinished = graph.members & ~draft.index.done
-    for at in descending(unfinished & below(position)):
-        if contains(graph.nodes[at].later, position):
-            name = graph.nodes[at].step.name
+    for earlier_position in descending(unfinished & below(position)):
+        earlier = graph.nodes[earlier_position]
+        if contains(earlier.later, position):
+            name = earlier.step.name
             raise CommandRefusedError(Refusal.OUT_OF_ORDER, f"{step.name} comes after {name}; settle that one first")
 
 
@@ -262,13 +269,13 @@ def _resolve_action(draft: Draft, step: StepPlan, parked: Intent, command: Resol
     lookup = draft.intent(step.name, Direction.LOOKUP)
     if lookup is not None and lookup.state is IntentState.PENDING:
         draft.move(lookup, IntentMove.DROP)
-    found = _record_resolution(draft, parked, command)
+    resolved = _record_resolution(draft, parked, command)
     rejected = command.resolution is not Resolution.HAPPENED and guards.may_be_rejected(draft.plan, step)
     if draft.saga.state is SagaState.RUNNING and rejected:
         failure = Failure(
             step=step.name,
             reason=f"RESOLVED_{command.resolution}",
-            status_code=found.last_code,
+            status_code=resolved.last_code,
             message=f"{command.actor} found that it {_describe(command.resolution)}",
             time=draft.at.now,
         )
@@ -331,9 +338,9 @@ def _terminate_forward(draft: Draft, step: StepPlan) -> None:
     action = draft.intent(step.name, Direction.ACTION)
     if action is None:
         _park_terminated(draft, new_intent(draft, step, Direction.ACTION))
-    elif action.state is IntentState.QUEUED or (
-        action.state is IntentState.WAITING and isinstance(step.form, SignalPlan | SleepPlan)
-    ):
+        return
+    is_in_wait = action.state is IntentState.WAITING and isinstance(step.form, SignalPlan | SleepPlan)
+    if action.state is IntentState.QUEUED or is_in_wait:
         _park_terminated(draft, action)
     elif action.state in (IntentState.PENDING, IntentState.UNKNOWN):
         _stop_lookup(draft, step)
@@ -352,9 +359,10 @@ def _terminate_backward(draft: Draft, step: StepPlan) -> None:
     elif action.state is IntentState.PENDING or (action.state is IntentState.UNKNOWN and had_lookup):
         _park_terminated(draft, _cancel_attempt(draft, action))
     elif step.compensation is not None and guards.needs_compensation(action):
-        owed = compensation or new_intent(draft, step, Direction.COMPENSATION)
-        if owed.state is IntentState.PENDING:
-            _park_terminated(draft, owed if compensation is None else _cancel_attempt(draft, owed))
+        if compensation is None:
+            _park_terminated(draft, new_intent(draft, step, Direction.COMPENSATION))
+        elif compensation.state is IntentState.PENDING:
+            _park_terminated(draft, _cancel_attempt(draft, compensation))
 
 
 def _is_nothing_owed(action: Intent) -> bool:

@@ -126,7 +126,8 @@ class Draft(SagaView):
     @property
     def pending(self) -> list[Intent]:
         """All pending intents. A rule that runs for every event uses `index` instead."""
-        return [intent for intent in self.in_order([*self._stored.pending | self._changed]) if intent.state is PENDING]
+        candidates = [*self._stored.pending | self._changed]
+        return [intent for intent in self.in_order(candidates) if intent.state is PENDING]
 
     @property
     def has_pending(self) -> bool:
@@ -159,7 +160,9 @@ class Draft(SagaView):
     def put(self, intent: Intent, **changes: Unpack[IntentChanges]) -> Intent:
         """Add or update an intent and return the new row."""
         key = intent.step, intent.direction
-        row = self._changed[key] = self._unindexed[key] = replace(intent, updated_time=self.at.now, **changes)
+        row = replace(intent, updated_time=self.at.now, **changes)
+        self._changed[key] = row
+        self._unindexed[key] = row
         return row
 
     def move(self, intent: Intent, move: IntentMove, **changes: Unpack[IntentChanges]) -> Intent:
@@ -179,7 +182,8 @@ class Draft(SagaView):
         if number == 1 or (intent.was_held and intent.attempts[-1].outcome is Outcome.NOT_SENT):
             self._progressed = True  # The time on hold is no stall.
         if intent.waits_for:
-            intent = replace(intent, waits_for="", created_time=self.at.now if number == 1 else intent.created_time)
+            created_time = self.at.now if number == 1 else intent.created_time
+            intent = replace(intent, waits_for="", created_time=created_time)
         attempt = Attempt(number=number, node=self.at.node, start_time=self.at.now)
         if self.plan.child_call_count and intent.is_child:
             attempt = replace(attempt, child_id=_next_child_id(self.saga.id, intent))
@@ -244,9 +248,10 @@ class Draft(SagaView):
         error_reason: str = "",
     ) -> None:
         number = len(self.dead_letters) + 1
-        where = f"{step or '-'}/{direction.value.lower() if direction else '-'}"
+        step_part = step or "-"
+        direction_part = direction.value.lower() if direction else "-"
         letter = DeadLetter(
-            id=DeadLetterId(f"{self.saga.id}/{where}/{number}"),
+            id=DeadLetterId(f"{self.saga.id}/{step_part}/{direction_part}/{number}"),
             step=step,
             direction=direction,
             reason=reason,
@@ -264,8 +269,10 @@ class Draft(SagaView):
     def _put_dead_letter(self, letter: DeadLetter) -> None:
         self.dead_letters = self.dead_letters.updated([letter])
         self._letters_changed[letter.id] = letter
-        if letter.step and letter.direction and (call := self.intent(letter.step, letter.direction)) is not None:
-            self._unindexed[call.key] = call
+        if letter.step and letter.direction:
+            call = self.intent(letter.step, letter.direction)
+            if call is not None:
+                self._unindexed[call.key] = call  # the index also depends on a call's dead letters
 
     def open_letters(self, step: StepName, direction: Direction) -> tuple[DeadLetter, ...]:
         """Return the open dead letters that block a call."""
@@ -296,7 +303,8 @@ class Draft(SagaView):
         now = max(self.at.now, saga.created_time)  # list queries and durations rely on this order
         progress_time = now if self._progressed else saga.progress_time
         if self.plan.sleeps:  # store `Saga.sleep_end_time`, or clear it
-            progress_time = max(now, end) if (end := self._sleep_end_time()) is not None else min(progress_time, now)
+            sleep_end_time = self._sleep_end_time()
+            progress_time = min(progress_time, now) if sleep_end_time is None else max(now, sleep_end_time)
         letters: tuple[DeadLetter, ...] = ()
         if self.dead_letters is not NO_LETTERS:
             saga = replace(saga, dead_letters=self.dead_letters)
@@ -305,9 +313,8 @@ class Draft(SagaView):
             saga = replace(saga, ended_time=now)
         intents = self._stored.updated(changed, self._index, self._unindexed)
         decided = replace(saga, intents=intents, due_time=due_time, updated_time=now, progress_time=progress_time)
-        records = Records(
-            tuple(changed.values()), letters, tuple(map(changed.__getitem__, self._announced)), self._steps
-        )
+        announced = tuple(map(changed.__getitem__, self._announced))  # their latest rows, without a loop in Python
+        records = Records(tuple(changed.values()), letters, announced, self._steps)
         return Decision(decided, records, tuple(self._instructions), changed=True)
 
     def _sleep_end_time(self) -> Instant | None:
@@ -330,13 +337,15 @@ def _next_child_id(parent: SagaId, call: Intent) -> SagaId:
     """A call keeps its child until that child has rolled back, or turns out to be an unrelated saga."""
     if call.attempts and call.attempts[-1].outcome not in REFUSALS:
         return call.child_id
-    return derived_id(parent, call.step if call.direction is ACTION else f"{call.step}-undo", call.attempt + 1)
+    label = call.step if call.direction is ACTION else f"{call.step}-undo"
+    return derived_id(parent, label, call.attempt + 1)
 
 
 def _trim_attempts(intent: Intent) -> Intent:
     """Replace the oldest middle attempt by a count under its status code."""
     attempts = intent.attempts
     counts = Counter(intent.attempts_left_out)
-    counts[attempts[FIRST_ATTEMPTS_KEPT].status_code or "NO_ANSWER"] += 1
+    dropped = attempts[FIRST_ATTEMPTS_KEPT]
+    counts[dropped.status_code or "NO_ANSWER"] += 1
     kept = (*attempts[:FIRST_ATTEMPTS_KEPT], *attempts[FIRST_ATTEMPTS_KEPT + 1 :])
     return replace(intent, attempts=kept, attempts_left_out=MappingProxyType(dict(counts)))

@@ -52,9 +52,11 @@ WAITING = IntentState.WAITING
 
 def advance_flow(draft: Draft, graph: StepGraph) -> Failure | None:
     """Start, skip or finish the declared steps that need these rules. A failure asks the caller to roll back."""
-    to_visit = graph.flow and graph.flow & ~draft.index.idle
+    if not graph.flow:
+        return None
+    to_visit = graph.flow & ~draft.index.idle
     while to_visit:
-        first = to_visit & -to_visit
+        first = to_visit & -to_visit  # the member with the lowest position
         index = draft.index
         step, predecessors, later = graph.nodes[first.bit_length() - 1]
         to_visit &= ~first
@@ -122,7 +124,8 @@ def record_signal(draft: Draft, signal: Signal) -> bool:
         action = draft.move(action, IntentMove.QUEUE)
     if action.state not in ACCEPTS_SIGNAL:
         raise CommandRefusedError(Refusal.SIGNAL_NOT_EXPECTED, f"step {step.name} is already {action.state}")
-    if _has_timed_out(draft, step, action, signal.arrival_time or draft.at.now) and not signal.is_paused:
+    arrival_time = signal.arrival_time or draft.at.now
+    if _has_timed_out(draft, step, action, arrival_time) and not signal.is_paused:
         raise CommandRefusedError(Refusal.SIGNAL_NOT_EXPECTED, f"the wait of step {step.name} has timed out")
     draft.put(action, response=signal.payload)
     return True
@@ -187,22 +190,28 @@ def _start_fan_out(draft: Draft, step: StepPlan, action: Intent, count: int) -> 
     if count > MAX_ITEMS:
         message = f"the list has {count} items; the limit is {MAX_ITEMS}"
         return fail_step(draft, step, action, "TOO_MANY_ITEMS", message)
-    if step.declared.has_child and count > (room := room_of(draft.saga)):
-        message = f"the list has {count} items; the limit on descendants leaves room for {room}"
-        return fail_step(draft, step, action, "TOO_MANY_CHILDREN", message)
+    if step.declared.has_child:
+        room = room_of(draft.saga)
+        if count > room:
+            message = f"the list has {count} items; the limit on descendants leaves room for {room}"
+            return fail_step(draft, step, action, "TOO_MANY_CHILDREN", message)
     draft.move(action, IntentMove.WAIT, request=as_item_count(count))
     return None
 
 
 def _schedule(draft: Draft, action: Intent) -> None:
-    draft.put(draft.move(action, IntentMove.START), next_attempt_time=draft.at.now)
+    started = draft.move(action, IntentMove.START)
+    draft.put(started, next_attempt_time=draft.at.now)
 
 
 def _length_us(draft: Draft, sleep: SleepPlan) -> int:
     """Return how long a sleep would last if it began now."""
     if sleep.read_us is None:
         return sleep.duration_us
-    return max(0, sleep.read_us(draft.payloads) - (draft.at.now if sleep.is_until else 0))
+    length_us = sleep.read_us(draft.payloads)
+    if sleep.is_until:  # the data holds the end, not the length
+        length_us -= draft.at.now
+    return max(0, length_us)
 
 
 def _start_timer(draft: Draft, action: Intent, duration_us: int) -> Instant:
@@ -218,7 +227,8 @@ def _advance_sleep(draft: Draft, sleep: SleepPlan, action: Intent) -> None:
     length_us = _length_us(draft, sleep)
     if sleep.is_until and length_us and action.wait_end_time != draft.at.now + length_us:
         action = replace(action, next_attempt_time=None)  # a time from the data does not move with a clock or a restore
-    if guards.sleep_has_ended(_start_timer(draft, action, length_us), draft.at.now):
+    end_time = _start_timer(draft, action, length_us)
+    if guards.sleep_has_ended(end_time, draft.at.now):
         draft.move(action, IntentMove.COMPLETE)
 
 
@@ -241,7 +251,8 @@ def _advance_wait(draft: Draft, step: StepPlan, signal: SignalPlan, action: Inte
 
 
 def _queued_items(draft: Draft, group: Intent) -> Iterator[tuple[StepPlan, Intent]]:
-    for index in ascending(draft.index.items.get(group.step, NO_ITEMS).queued(group.item_count)):
+    items = draft.index.items.get(group.step, NO_ITEMS)
+    for index in ascending(items.queued(group.item_count)):
         item = draft.plan.by_name[item_name(group.step, index)]
         if (queued := _queued(draft, item)) is not None:
             yield item, queued
@@ -258,6 +269,10 @@ def _advance_items(draft: Draft, for_each: ForEachPlan, group: Intent) -> None:
         draft.move(group, IntentMove.COMPLETE)
     running = items.running.bit_count()
     queue = _queued_items(draft, group)
-    while guards.has_free_slot(for_each, running) and (found := next(queue, None)) is not None:
-        _schedule(draft, found[1])
+    while guards.has_free_slot(for_each, running):
+        next_item = next(queue, None)
+        if next_item is None:
+            return
+        _, queued = next_item
+        _schedule(draft, queued)
         running += 1

@@ -33,18 +33,19 @@ def clamp_future_times(draft: Draft) -> None:
     """Limit the saga's deadline, retries and polls, and the attempts from which settle delays and effects count."""
     now = draft.at.now
     clamp_deadline(draft)
-    for found in draft.intents:
-        if found.state not in _OPEN:
+    for stored in draft.intents:
+        if stored.state not in _OPEN:
             continue
-        intent = found
-        if found.waiting and _is_too_far_ahead(draft.plan.by_name[found.step], found, now):
-            intent = draft.put(found, next_attempt_time=now)
+        intent = stored
+        if stored.waiting and _is_too_far_ahead(draft.plan.by_name[stored.step], stored, now):
+            intent = draft.put(stored, next_attempt_time=now)
         last = intent.attempts[-1] if intent.attempts else None
         if last is not None and max(last.start_time, last.end_time or last.start_time) > now:
             end_time = None if last.end_time is None else min(last.end_time, now)
             last = replace(last, start_time=min(last.start_time, now), end_time=end_time)
             draft.put(intent, attempts=(*intent.attempts[:-1], last))
-            if _key_can_expire(draft.plan.by_name[found.step], intent) and (intent.unsettled or intent.in_flight):
+            may_have_run = intent.unsettled or intent.in_flight
+            if _key_can_expire(draft.plan.by_name[intent.step], intent) and may_have_run:
                 draft.change(unproven=True)  # the key's age is unknown, so it may have expired
 
 
@@ -78,4 +79,5 @@ def _is_too_far_ahead(step: StepPlan, intent: Intent, now: Instant) -> bool:
         longest_us = max(longest_us, step.form.interval_us)
     if intent.direction is Direction.LOOKUP and step.settle_delay_us is not None:
         longest_us = max(longest_us, 2 * step.action.timeout_us + step.settle_delay_us + 1)  # see `settled_time`
-    return intent.updated_time > now or (intent.next_attempt_time or now) > now + longest_us
+    retry_time = intent.next_attempt_time or now
+    return intent.updated_time > now or retry_time > now + longest_us

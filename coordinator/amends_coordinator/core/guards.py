@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 ROLLING_BACK = frozenset({SagaState.COMPENSATING, SagaState.COMPENSATION_FAILED})
 REFUSALS = frozenset({Outcome.REJECTED, Outcome.REJECTED_SEALED, Outcome.WIRING_FAULT})
 _OUTCOMES = frozenset({IntentState.SUCCEEDED, IntentState.REJECTED, IntentState.RESOLVED})
-_method = attrgetter("method")
+_method_of = attrgetter("method")
 
 
 def sleep_has_ended(end_time: Instant, now: Instant) -> bool:
@@ -123,8 +123,11 @@ def unanswered_instances(action: Intent) -> tuple[str, ...]:
 
     An attempt that was cancelled, or whose node crashed, has none recorded. It gets an id that equals no real one.
     """
-    unknown = [attempt for attempt in action.attempts if attempt.outcome in (Outcome.UNKNOWN, None)]
-    return tuple(sorted({instance for attempt in unknown for instance in attempt.instances or ("unknown",)}))
+    instances: set[str] = set()
+    for attempt in action.attempts:
+        if attempt.outcome in (Outcome.UNKNOWN, None):
+            instances.update(attempt.instances or ("unknown",))
+    return tuple(sorted(instances))
 
 
 def forced_undo_is_unproven(step: StepPlan, compensation: Intent, answer: AttemptResult) -> bool:
@@ -173,7 +176,9 @@ def may_repeat_action(state: SagaState, step: StepPlan, intent: Intent, now: Ins
     """Whether an action may be retried. A rollback, `at_most_once` and an expired key each forbid it."""
     if state in ROLLING_BACK:
         return False
-    return not (intent.unsettled and step.at_most_once) and not key_expired(step.action, intent, now)
+    if intent.unsettled and step.at_most_once:
+        return False
+    return not key_expired(step.action, intent, now)
 
 
 def key_expired(call: CallPlan, intent: Intent, now: Instant) -> bool:
@@ -231,7 +236,7 @@ def soft_abort_applies(plan: Plan, step: StepPlan) -> bool:
 
 def no_forward_call_in_flight(intents: Iterable[Intent]) -> bool:
     """Whether no action or lookup is in flight, which compensations require (S5)."""
-    return not any(i.in_flight and i.direction is not Direction.COMPENSATION for i in intents)
+    return not any(intent.in_flight and intent.direction is not Direction.COMPENSATION for intent in intents)
 
 
 def parked_blocks_older(policy: FailurePolicy) -> bool:
@@ -327,7 +332,7 @@ def client_handles_rejection(saga: Saga, action: Intent | None) -> bool:
 
 def client_awaits_call(pending: Iterable[Intent]) -> bool:
     """Whether the coordinator is executing a step, which suspends the idle timeout."""
-    return any(map(_method, pending))  # an effect has no method
+    return any(map(_method_of, pending))  # an effect has no method
 
 
 def idle_since_handover(session: ClientSession, handover_time: Instant, now: Instant) -> Instant:

@@ -45,8 +45,11 @@ class RollbackOutages:
         self.down: set[Scope] = set()
         if view.rollback.steps.stuck and guards.stalled_is_skipped(view.plan.failure_policy):
             index = view.outages
-            began = ((scope, calls[-1][0]) for scope, calls in index.silent.lists.items())
-            self.down = {scope for scope, time in began if index.answered_times.get(scope, time) <= time}
+            for scope, silent_calls in index.silent.lists.items():
+                began_time, _ = silent_calls[-1]  # of the newest one
+                answered_time = index.answered_times.get(scope)
+                if answered_time is None or answered_time <= began_time:
+                    self.down.add(scope)
 
     def covers_fan_out(self, name: StepName) -> bool:
         """Whether the compensations of a fan-out's items are stuck."""
@@ -59,16 +62,18 @@ class RollbackOutages:
 
 def may_reach(targets: Targets, target: Target) -> bool:
     """Whether a compensation may go to a target. An undo-only step has no participant until it is sent."""
-    return any(
-        own.name == target.name
-        and (own.participant == target.participant or not (own.participant and target.participant))
-        for own in targets
-    )
+    for candidate in targets:
+        is_either_unknown = not candidate.participant or not target.participant
+        if candidate.name == target.name and (candidate.participant == target.participant or is_either_unknown):
+            return True
+    return False
 
 
 def items_meet_an_outage(for_each: ForEachPlan, items: ItemProgress) -> bool:
     """Whether a best-effort fan-out's items failed without any answer for a whole budget at full concurrency."""
-    return items.silent_us >= max(MIN_SILENT_ITEMS, for_each.concurrency) * for_each.item.action.retry.total_timeout_us
+    item_count = max(MIN_SILENT_ITEMS, for_each.concurrency)
+    budget_us = for_each.item.action.retry.total_timeout_us
+    return items.silent_us >= item_count * budget_us
 
 
 def max_queue_wait_us(saga: Saga, call: Intent) -> int | None:
@@ -101,7 +106,7 @@ def waits_while_participant_replies(saga: Saga) -> bool:
 
 
 def _has_pending_effect(intents: IndexedIntents) -> bool:
-    return not all(map(_service_of_route, intents.pending.values()))
+    return not all(map(_service_of_route, intents.pending.values()))  # an effect has no service
 
 
 def _delays_older_steps(saga: Saga) -> bool:
@@ -110,8 +115,10 @@ def _delays_older_steps(saga: Saga) -> bool:
         return True  # an effect has a timeout
     if not 0 < len(intents.pending) < saga.compensations_owed:
         return False
-    if not saga.plan.fan_outs and max_queue_wait_us(saga, intents.by_key[next(reversed(intents.pending))]) is not None:
-        return True  # the usual case needs no index
+    if not saga.plan.fan_outs:
+        last_key = next(reversed(intents.pending))
+        if max_queue_wait_us(saga, intents.by_key[last_key]) is not None:
+            return True  # the usual case needs no index
     view = SagaView(saga)
     rollback = view.rollback
     is_awaited = Calls.AWAITED in rollback.calls.lists and guards.stalled_is_skipped(saga.plan.failure_policy)

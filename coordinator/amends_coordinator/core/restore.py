@@ -57,16 +57,17 @@ def resume_paused(saga: Saga, paused_time: Instant, at: EventContext) -> Decisio
     if saga.client is not None and guards.abort_applies(saga):
         draft.change(client=replace(saga.client, restored=True))
     restart_idle_timeout(draft)
-    for found in saga.intents:
-        intent = _mark_lost_outcome(draft, found)
+    for stored in saga.intents:
+        intent = _mark_lost_outcome(draft, stored)
         if intent.next_attempt_time is not None:
             # An operator's command may have set this time during the pause.
-            waited_us = min(lost_us, max(0, at.now - found.updated_time))
+            waited_us = min(lost_us, max(0, at.now - stored.updated_time))
             draft.put(intent, next_attempt_time=Instant(intent.next_attempt_time + waited_us))
         elif intent.by_client and intent.in_flight:  # an effect's timers count from the times of its attempt
             *earlier, last = intent.attempts
             end_time = None if last.end_time is None else moved(last.end_time)
-            draft.put(intent, attempts=(*earlier, replace(last, start_time=moved(last.start_time), end_time=end_time)))
+            last = replace(last, start_time=moved(last.start_time), end_time=end_time)
+            draft.put(intent, attempts=(*earlier, last))
     return draft.finished(None if saga.due_time is None else at.now)
 
 
@@ -74,7 +75,8 @@ def _mark_lost_outcome(draft: Draft, intent: Intent) -> Intent:
     is_unknown = intent.direction is ACTION and not intent.by_client and (intent.in_flight or intent.unsettled)
     if not (is_unknown and intent.attempts and may_be_undone(draft.saga)):
         return intent
-    return draft.put(intent, attempts=(*intent.attempts[:-1], replace(intent.attempts[-1], restored=True)))
+    *earlier, last = intent.attempts
+    return draft.put(intent, attempts=(*earlier, replace(last, restored=True)))
 
 
 def with_doubt(saga: Saga) -> Saga:
@@ -87,7 +89,7 @@ def with_doubt(saga: Saga) -> Saga:
 
 def report_missing_client(draft: Draft) -> None:
     """Open a dead letter when a timeout expires. If an operator only closes it, the idle timeout opens another."""
-    letters = _letters(draft)
+    letters = _missing_client_letters(draft)
     is_late = not letters and draft.at.now >= draft.saga.deadline_time
     if (is_late or is_idle(draft)) and not any(map(guards.letter_is_open, letters)):
         draft.open_dead_letter(None, None, DeadLetterReason.OUTCOME_UNKNOWN, CLIENT_MISSING)
@@ -100,9 +102,14 @@ def reports_missing_client(letter: DeadLetter) -> bool:
 
 def missing_client_times(draft: Draft) -> list[Instant]:
     """Return when `report_missing_client` has something to check."""
-    letters = _letters(draft)
-    times = [idle_due_time(draft), None if letters else draft.saga.deadline_time]
-    return [] if any(map(guards.letter_is_open, letters)) else [time for time in times if time is not None]
+    letters = _missing_client_letters(draft)
+    idle_time = idle_due_time(draft)
+    if any(map(guards.letter_is_open, letters)):
+        return []
+    times: list[Instant] = [] if idle_time is None else [idle_time]
+    if not letters:
+        times.append(draft.saga.deadline_time)
+    return times
 
 
 def stop_awaiting_client(draft: Draft) -> None:
@@ -110,7 +117,7 @@ def stop_awaiting_client(draft: Draft) -> None:
     session = draft.saga.client
     if session is not None and session.restored:
         draft.change(client=replace(session, restored=False))
-        for letter in filter(guards.letter_is_open, _letters(draft)):
+        for letter in filter(guards.letter_is_open, _missing_client_letters(draft)):
             draft.close_dead_letter(letter)
 
 
@@ -128,5 +135,5 @@ def restart_expired_timeouts(draft: Draft) -> None:
             draft.put(intent, attempts=(*earlier, replace(last, start_time=now)))
 
 
-def _letters(draft: Draft) -> list[DeadLetter]:
+def _missing_client_letters(draft: Draft) -> list[DeadLetter]:
     return [letter for letter in draft.dead_letters if reports_missing_client(letter)]

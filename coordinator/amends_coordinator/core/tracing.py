@@ -55,12 +55,15 @@ class Sampling:
         trace = _trace(saga.id, saga.created_time, saga.traceparent, self.ratio, self.parent_based)
         if trace.sampled:
             return trace
-        if saga.state not in EXPORTED_STATES and (
-            saga.state is not SagaState.COMPENSATING or IndexedDeadLetters.of(saga.dead_letters).reasons <= FAULTS
-        ):
-            return None
-        is_slow = (saga.ended_time or saga.updated_time) - saga.created_time - _slept_us(saga) >= self.slow_s * 1e6
-        return trace if is_slow or (self.keep_failed and saga.state is not SagaState.COMMITTED) else None
+        if saga.state not in EXPORTED_STATES:
+            if saga.state is not SagaState.COMPENSATING:
+                return None
+            if IndexedDeadLetters.of(saga.dead_letters).reasons <= FAULTS:  # it has no other kind of dead letter
+                return None
+        awake_us = (saga.ended_time or saga.updated_time) - saga.created_time - _slept_us(saga)
+        if awake_us >= self.slow_s * 1e6:
+            return trace
+        return trace if self.keep_failed and saga.state is not SagaState.COMMITTED else None
 
 
 def _slept_us(saga: Saga) -> int:
@@ -94,7 +97,8 @@ def _trace(saga_id: str, created_time: int, traceparent: str, ratio: float, pare
     else:
         trace_id = _digest(_origin(saga_id, created_time), size=16)
         parent_span_id = ""
-    return Trace(trace_id=trace_id, parent_span_id=parent_span_id, sampled=int(trace_id[16:], 16) < ratio * _RANGE)
+    sampled = int(trace_id[16:], 16) < ratio * _RANGE  # the low 64 bits of the id serve as a random number
+    return Trace(trace_id=trace_id, parent_span_id=parent_span_id, sampled=sampled)
 
 
 def saga_span_id(saga: Saga) -> str:
