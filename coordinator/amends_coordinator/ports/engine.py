@@ -104,7 +104,7 @@ class BuildRequest(Struct, frozen=True, kw_only=True):
 
 
 class OtherSagas(Protocol):
-    """What an executor asks of its saga's children, parent, dead letter handler and builders. All is safe to repeat."""
+    """An executor's requests to its saga's children, parent, dead letter handler and builders. Safe to repeat."""
 
     async def call(self, parent: Saga, call: Intent) -> AttemptResult:
         """Make sure that a call's child exists, abort it if the parent rolls back, and describe it."""

@@ -52,7 +52,8 @@ class Registrant:
         becomes_default = wants_default and is_allowed and current != DefaultVersion(definition.version, self.owner)
         # Without authentication every SDK client registers its sagas, so only a replaced default is worth an entry.
         replaces = becomes_default and current is not None and current.version != definition.version
-        if self.audit is None or not (replaces or (self.owner and (is_new or becomes_default))):
+        is_authenticated_change = bool(self.owner) and (is_new or becomes_default)
+        if self.audit is None or not (replaces or is_authenticated_change):
             return DefaultChange(becomes_default, None)
         details = {
             "name": definition.name,

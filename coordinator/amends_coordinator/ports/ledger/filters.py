@@ -34,8 +34,9 @@ class Span:
         return self.earliest is not None or self.latest is not None
 
     def holds(self, instant: Instant) -> bool:
-        after = self.earliest is None or instant >= self.earliest
-        return after and (self.latest is None or instant <= self.latest)
+        if self.earliest is not None and instant < self.earliest:
+            return False
+        return self.latest is None or instant <= self.latest
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

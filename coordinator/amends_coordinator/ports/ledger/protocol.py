@@ -11,7 +11,7 @@ One conformance suite (tests/coordinator/ledger/conformance) holds every adapter
 * Fencing (S7): no write of a fenced node is applied.
 * Group commit: concurrent writes share a transaction, and none waits for a batch to fill.
 
-No method blocks the event loop. Adapters translate driver errors to `LedgerError`. Any method may raise
+No method blocks the event loop. Adapters translate database driver errors to `LedgerError`. Any method may raise
 `LedgerUnavailableError` and is safe to retry. Any write may raise `NodeFencedError` or `WriteRefusedError`.
 """
 
