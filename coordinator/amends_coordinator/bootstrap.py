@@ -79,6 +79,11 @@ stall while the event loop is busy."""
 RETRY_DELAY_S = 1.0
 """Delay between attempts to reacquire the ledger after being fenced."""
 
+# The parameters of `mallopt`, from malloc.h.
+_M_TRIM_THRESHOLD = -1
+_M_MMAP_THRESHOLD = -3
+_M_ARENA_MAX = -8
+
 
 async def serve(
     settings: Settings,
@@ -257,10 +262,10 @@ def _tune_gc() -> None:
 def _tune_malloc() -> None:
     """Make glibc return large buffers at once. By default, each thread keeps up to 64 MiB after a large response."""
     if platform.libc_ver()[0] == "glibc":
-        mallopt, trim_threshold, mmap_threshold, arena_max = ctypes.CDLL(None).mallopt, -1, -3, -8  # from malloc.h
-        mallopt(trim_threshold, 8 << 20)
-        mallopt(mmap_threshold, 2 << 20)  # above the default payload limit, because mapped pages cost page faults
-        mallopt(arena_max, 1)  # otherwise one thread cannot reuse the payload buffers that another has freed
+        mallopt = ctypes.CDLL(None).mallopt
+        mallopt(_M_TRIM_THRESHOLD, 8 << 20)
+        mallopt(_M_MMAP_THRESHOLD, 2 << 20)  # above the default payload limit, because mapped pages cost page faults
+        mallopt(_M_ARENA_MAX, 1)  # otherwise one thread cannot reuse the payload buffers that another has freed
 
 
 def main(
@@ -291,11 +296,11 @@ def migrate(url: str | None = None) -> str:
         SettingsError, LedgerError: the migration failed.
     """
     settings = Settings.load(ledger_url=url)
-    chosen = settings.ledger_url
-    if chosen == MEMORY_URL:
+    ledger_url = settings.ledger_url
+    if ledger_url == MEMORY_URL:
         return "a ledger in memory has no schema; there is nothing to do"
-    upgrade(chosen, schema=settings.ledger_schema)
-    return f"the ledger {place_of(chosen)} has the schema of this release"
+    upgrade(ledger_url, schema=settings.ledger_schema)
+    return f"the ledger {place_of(ledger_url)} has the schema of this release"
 
 
 async def _until_signal(work: Callable[..., Coroutine[Any, Any, int | None]]) -> int | None:
@@ -314,8 +319,10 @@ def _open_exports(settings: Settings, *, embedded: bool) -> Exports | None:
         return None
     from amends_coordinator.telemetry.exporters import ExportError, Exports
 
-    # An application's workers share their settings. Under one name, their counters would overwrite each other.
-    name = f"{settings.node_name or socket.gethostname()}-{os.getpid()}" if embedded else settings.node_name
+    name = settings.node_name
+    if embedded:
+        # An application's workers share their settings. Under one name, their counters would overwrite each other.
+        name = f"{name or socket.gethostname()}-{os.getpid()}"
     try:
         return Exports(config, clock=SystemClock(), node_name=name, owns_logging=not embedded)
     except ExportError as error:

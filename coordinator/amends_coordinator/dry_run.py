@@ -53,6 +53,7 @@ if TYPE_CHECKING:
 
     from google.protobuf.descriptor import FieldDescriptor
 
+    from amends_coordinator.core.model.plan import StepPlan
     from amends_coordinator.core.model.states import Direction
     from amends_coordinator.definitions.compiled import CompiledDefinition
 
@@ -70,13 +71,14 @@ def refusals(sent: pb.SagaDefinition, resolved: pb.SagaDefinition) -> list[Viola
     payload_bytes = parse_size(variable("AMENDS_PAYLOAD_LIMIT_BYTES")) or 1 << 20
     saga_bytes = parse_size(variable("AMENDS_SAGA_LIMIT_BYTES")) or 64 * max(payload_bytes, 1 << 20)
     run = _DryRun(SizeLimits(payload_bytes=payload_bytes, saga_bytes=saga_bytes))
-    if sent.ByteSize() > (limit_bytes := max(REGISTRATION_LIMIT_BYTES, 4 * payload_bytes)):
+    limit_bytes = max(REGISTRATION_LIMIT_BYTES, 4 * payload_bytes)
+    if sent.ByteSize() > limit_bytes:
         problem = f"it has {sent.ByteSize()} bytes, and a request may have {limit_bytes}"
-        run.found.append(Violation("definition", f"{problem}; raise AMENDS_PAYLOAD_LIMIT_BYTES"))
+        run.violations.append(Violation("definition", f"{problem}; raise AMENDS_PAYLOAD_LIMIT_BYTES"))
     fields = Schema(resolved.descriptors).message(resolved.input_type).fields_by_name
     with run.reporting("definition"):
-        run.saga(resolved, b"", frozenset(fields), None, "")
-    return run.found
+        run.saga(resolved, b"", unknown=frozenset(fields), room=None, at="")
+    return run.violations
 
 
 @dataclass(slots=True)
@@ -89,39 +91,57 @@ class _State:
 
     def knows(self, binding: pb.Binding) -> bool:
         kind, step, path = source_of(binding) or ("", "", "")
-        return kind != "step_response" and (step, path.partition(".")[0]) in self.known
+        field_name = path.partition(".")[0]
+        return kind != "step_response" and (step, field_name) in self.known
+
+    def runs(self, step: pb.Step, planned: StepPlan) -> bool | None:
+        """Whether a step runs, or None if its condition reads an unknown field."""
+        if planned.when is None:
+            return True
+        if not self.knows(as_binding(step.when)):
+            return None
+        return planned.when(self.saga.payloads)
 
 
 class _DryRun:
     def __init__(self, limits: SizeLimits) -> None:
-        self.found: list[Violation] = []
+        self.violations: list[Violation] = []
         self._limits = limits
         self._catalog = Catalog()
         self._now = Instant(time.time_ns() // 1_000)
         self._checked: set[object] = set()
 
     def saga(self, definition: pb.SagaDefinition, value: bytes, unknown: _Names, room: int | None, at: str) -> None:
-        """Check a saga, once for each input. `core.children` explains `room`.
+        """Check a saga, once for each input.
+
+        `value` is what is known of the input, and `unknown` names its other fields. `at` starts the path of each
+        violation. `core.children` explains `room`, which is None for a saga without a parent.
 
         Raises:
             PayloadError: The saga cannot start.
         """
-        if (key := (definition.version, value, unknown, room)) in self._checked:
+        key = (definition.version, value, unknown, room)
+        if key in self._checked:
             return
         compiled = self._catalog.compiled(as_stored(definition))
         now = self._now
-        kind = compiled.schema.message(definition.input_type)
+        input_type = compiled.schema.message(definition.input_type)
         times: dict[str, Any] = dict.fromkeys(("created_time", "updated_time", "progress_time", "deadline_time"), now)
         saga = Saga(id=SagaId(""), plan=compiled.plan, input=value, **times)
-        EntryChecks(definition, compiled.schema, kind).check_fits(message_class(kind).FromString(value), "", unknown)
+        checks = EntryChecks(definition, compiled.schema, input_type)
+        checks.check_fits(message_class(input_type).FromString(value), "", unknown)
         self._limits.check_start(saga, compiled)
-        state = _State(compiled, saga, {("", field.name) for field in kind.fields if field.name not in unknown})
-        room = MAX_DESCENDANTS // max(compiled.plan.child_call_count, 1) if room is None else room
+        known = {("", field.name) for field in input_type.fields if field.name not in unknown}
+        state = _State(compiled, saga, known)
+        if room is None:
+            room = MAX_DESCENDANTS // max(compiled.plan.child_call_count, 1)
         ends_us: dict[str, int] = {}
         for group, steps in (("steps", definition.steps), ("on_compensated", definition.on_compensated)):
             for index, step in enumerate(steps):
-                ends_us[step.name] = begin_us = max((ends_us[name] for name in step.after), default=0)
-                with self.reporting(place := f"{at}{group}[{index}]"):
+                begin_us = max((ends_us[name] for name in step.after), default=0)
+                ends_us[step.name] = begin_us
+                place = f"{at}{group}[{index}]"
+                with self.reporting(place):
                     ends_us[step.name] += self._step(state, step, room, begin_us, place)
         self._checked.add(key)
 
@@ -135,30 +155,34 @@ class _DryRun:
             state.compiled.participant(state.saga, planned.name)
         if isinstance(planned.form, ForEachPlan) and state.knows(as_binding(step.for_each)):
             count = planned.form.count(payloads)
-        runs = planned.when is None or (planned.when(payloads) if state.knows(as_binding(step.when)) else None)
+        runs = state.runs(step, planned)
         limit = min(room, MAX_ITEMS) if planned.declared.has_child and runs is not False else MAX_ITEMS
         if count is not None and count > limit:
             raise PayloadError(f"the list has {count} items, and step {step.name} takes at most {limit}")
         if runs is False or count == 0:
             return 0
         self._calls(state, step, room // (count or 1), at)
-        if not isinstance(sleep := planned.form, SleepPlan):
+        sleep = planned.form
+        if not isinstance(sleep, SleepPlan):
             return 0
         length_us = sleep.duration_us
         if sleep.read_us is not None and state.knows(as_binding(time_source(step))):
-            length_us = max(0, sleep.read_us(payloads) - (self._now + begin_us if sleep.is_until else 0))
+            counted_from_us = self._now + begin_us if sleep.is_until else 0
+            length_us = max(0, sleep.read_us(payloads) - counted_from_us)
         if planned.reads_time and length_us >= LONGEST_SLEEP_US:
             raise PayloadError(f"step {step.name} would sleep beyond the limit of 366 days")
         if plan.is_forward_only(planned.name):
             return 0  # The timeout no longer rolls the saga back.
-        if length_us + (begin_us if runs and not plan.has_default_timeout else 0) >= plan.timeout_us:
+        earlier_sleeps_us = begin_us if runs and not plan.has_default_timeout else 0
+        if earlier_sleeps_us + length_us >= plan.timeout_us:
             timeout = readable(plan.timeout_us)
             raise PayloadError(f"step {step.name} would sleep beyond the timeout of {plan.name} ({timeout})")
         return length_us if runs else 0
 
     def _calls(self, state: _State, step: pb.Step, room: int, at: str) -> None:
         for direction, call in calls_of(step):
-            with self.reporting(place := f"{at}.{direction.lower()}"):
+            place = f"{at}.{direction.lower()}"
+            with self.reporting(place):
                 request, unknown = self._request(state, step, direction, call)
                 if call.HasField("saga"):
                     self.saga(call.saga, request, unknown, room, f"{place}.saga.")
@@ -168,22 +192,25 @@ class _DryRun:
         compiled = state.compiled
         name = StepName(step.name)
         template = deepcopy(call.request)
-        kind, parse = compiled.request_parser(name, direction)
-        unknown = {field.name for field in kind.fields if _may_change(field)}
+        request_type, parse = compiled.request_parser(name, direction)
+        unknown = {field.name for field in request_type.fields if _may_change(field)}
         for binding in call.request.bindings:
             if not (binding.HasField("default_value") or state.knows(binding)):
-                unknown.add(binding.target.partition(".")[0].partition("[")[0])
+                first_segment = binding.target.partition(".")[0]
+                field_name = first_segment.partition("[")[0]
+                unknown.add(field_name)
                 template.bindings.remove(binding)
                 template.forwards_message = False
         request = compiled.bind_partially(state.saga, name, direction, template)
         now = self._now
         intent = Intent(step=name, direction=direction, method="", request=request, created_time=now, updated_time=now)
         self._limits.check_request(intent, compiled, len(request))
-        gaps = complete(parsed := parse(request), "request", sender=Sender.PYTHON, unknown=unknown)
+        parsed = parse(request)
+        gaps = complete(parsed, "request", sender=Sender.PYTHON, unknown=unknown)
         unknown |= {gap.path[0].name for gap in gaps if gap.need is not Need.RUN_VALIDATOR}
         if direction is ACTION and not step.HasField("for_each"):
             state.saga = replace(state.saga, intents=IndexedIntents.of([*state.saga.intents, intent]))
-            state.known |= {(name, field.name) for field in kind.fields if field.name not in unknown}
+            state.known |= {(name, field.name) for field in request_type.fields if field.name not in unknown}
         return parsed.SerializePartialToString(deterministic=True), frozenset(unknown)
 
     @contextmanager
@@ -192,12 +219,14 @@ class _DryRun:
         try:
             yield
         except (BindingError, PayloadError, UnreadableResponseError) as error:
-            self.found.append(Violation(path, f"this fails whenever a saga reaches it: {error}"))
+            self.violations.append(Violation(path, f"this fails whenever a saga reaches it: {error}"))
 
 
 def _may_change(field: FieldDescriptor) -> bool:
     """Whether a Python class may replace the field's value, or a value inside it."""
-    inner = (
-        [inner for kind in reachable_types(field.message_type) for inner in kind.fields] if field.message_type else []
-    )
-    return any(map(may_change, filter(None, map(field_rule, (field, *inner)))))
+    fields = [field]
+    if field.message_type:
+        for message_type in reachable_types(field.message_type):
+            fields.extend(message_type.fields)
+    rules = map(field_rule, fields)
+    return any(may_change(rule) for rule in rules if rule)

@@ -77,13 +77,13 @@ class EmbeddedSettings(Settings):
     def of(cls, url: str, given: Mapping[str, object]) -> Settings:
         """Apply `given` over the environment. Raises `SettingsError`, or `LedgerError` for the URL."""
         faults = [
-            f"settings has {name!r}, which {'the url argument sets' if name == 'ledger_url' else _why_unused(name)}."
+            f"settings has {name!r}, which {_why_unused(name)}."
             for name in given
             if name in _SERVER_SETTINGS or name == "ledger_url" or name not in Settings.model_fields
         ]
         if faults:
             raise SettingsError(faults)
-        ledger_identity(url, "")
+        ledger_identity(url, "")  # raises if the URL is invalid
         defaults = {name: Settings.model_fields[name].default for name in _SERVER_SETTINGS}
         return cls.load(ledger_url=url, **defaults, **given)
 
@@ -95,6 +95,8 @@ class EmbeddedSettings(Settings):
 
 
 def _why_unused(name: str) -> str:
+    if name == "ledger_url":
+        return "the url argument sets"
     return "applies only to `amends serve`" if name in _SERVER_SETTINGS else "is not a coordinator setting"
 
 

@@ -76,8 +76,8 @@ class Coordinator:
     ) -> None:
         ids = SystemIds()
         clock = LedgerClock(SystemClock()) if ledger.shared else SystemClock()
-        # The ledger stores node ids of at most 64 characters.
-        self.node = NodeId(f"{(settings.node_name or socket.gethostname())[:51]}-{ids.token()[:12]}")
+        node_name = settings.node_name or socket.gethostname()
+        self.node = NodeId(f"{node_name[:51]}-{ids.token()[:12]}")  # The ledger stores at most 64 characters.
         security = security or Security(settings)
         self._security = security
         self._server = server or ApiServer(api_settings(settings, security, embedding))
@@ -273,7 +273,8 @@ class Coordinator:
                     exports.gauges.measured(None)
             # The queries visit every unfinished saga. With very many, they run less often.
             spent_s = self._clock.elapsed_s() - began_s
-            await asyncio.sleep(max(exports.config.interval_s, min(4 * spent_s, MAX_MEASURE_PAUSE_S)))
+            pause_s = min(4 * spent_s, MAX_MEASURE_PAUSE_S)
+            await asyncio.sleep(max(exports.config.interval_s, pause_s))
 
     async def _watch_health(self) -> None:
         """Report NOT_SERVING while the ledger fails, or the sweeper has made no pass for a whole lease."""
@@ -305,6 +306,7 @@ def _static_participants(
 
 def _engine_settings(settings: Settings) -> EngineSettings:
     config = settings.telemetry()
+    propagates_traces = config.traces_enabled and "tracecontext" in config.propagators
     return EngineSettings(
         sweep_interval_s=settings.sweep_interval_s,
         heartbeat_interval_s=settings.heartbeat_interval_s,
@@ -317,7 +319,7 @@ def _engine_settings(settings: Settings) -> EngineSettings:
         abort_grace_s=settings.abort_grace_s,
         retention_s=settings.retention_s,
         delete_after_s=settings.delete_after_s,
-        trace_ratio=config.ratio if config.traces_enabled and "tracecontext" in config.propagators else None,
+        trace_ratio=config.ratio if propagates_traces else None,
         trace_parent_based=config.parent_based,
     )
 

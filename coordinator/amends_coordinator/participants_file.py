@@ -56,9 +56,9 @@ def _is_string_list(value: object) -> bool:
 
 
 def _is_string_table(value: object) -> bool:
-    return isinstance(value, dict) and all(
-        isinstance(element, str) for element in cast("dict[str, object]", value).values()
-    )
+    if not isinstance(value, dict):
+        return False
+    return all(isinstance(element, str) for element in cast("dict[str, object]", value).values())
 
 
 def _is_number(value: object) -> bool:
@@ -82,16 +82,16 @@ def read_participants(name: str, *, payload_limit_bytes: int) -> Sequence[Static
         return []
     file = Path(name)
     faults: list[str] = []
-    found: list[StaticRequest] = []
+    requests: list[StaticRequest] = []
     for participant, table in _tables(file, faults).items():
         parser = _TableParser(file, participant, payload_limit_bytes)
         request = parser.request(table)
         faults += parser.faults
         if request is not None:
-            found.append(request)
+            requests.append(request)
     if faults:
         raise SettingsError([clean_text(fault) for fault in faults])
-    return found
+    return requests
 
 
 def _tables(file: Path, faults: list[str]) -> dict[str, Any]:
@@ -132,10 +132,12 @@ class _TableParser:
         for key, value in cast("dict[str, Any]", table).items():
             if key not in KINDS:
                 self._fault(key, f"unknown key; expected one of {', '.join(KINDS)}")
-            elif not KINDS[key][1](value):  # the message omits the value, which may be a misplaced secret
-                self._fault(key, f"must be {KINDS[key][0]}")
-            else:
+                continue
+            expected, is_valid = KINDS[key]
+            if is_valid(value):
                 self._read(message, key, value)
+            else:  # the message omits the value, which may be a misplaced secret
+                self._fault(key, f"must be {expected}")
         if self.faults:
             return None
         checks = Checks()
@@ -194,7 +196,9 @@ class _TableParser:
 
     def _fault(self, key: str, message: str) -> None:
         where = f"[{TABLE}.{self._participant}]"
-        self.faults.append(f"{self._file}: {where}{f' {key}' if key else ''}: {message}.")
+        if key:
+            where += f" {key}"
+        self.faults.append(f"{self._file}: {where}: {message}.")
 
 
 INITIAL_BACKOFF_S = 1.0

@@ -22,7 +22,8 @@ if TYPE_CHECKING:
 async def serve_read_only(settings: Settings, unix_address: str) -> AsyncGenerator[None]:
     """Serve while the block runs. Other RPCs return UNIMPLEMENTED. Raises `LedgerError` or `CannotListenError`."""
     settings = settings.model_copy(update={"start_held": False, "participants_file": ""})  # both would write
-    server = ApiServer(replace(api_settings(settings, Security(settings)), unix_address=unix_address, read_only=True))
+    api = api_settings(settings, Security(settings))
+    server = ApiServer(replace(api, unix_address=unix_address, read_only=True))
     coordinator = _coordinator(settings, server)
     try:
         try:

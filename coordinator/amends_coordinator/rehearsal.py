@@ -176,7 +176,7 @@ class RehearsedRegistry(Registry):
 
     def check_plan(self, plan: Plan) -> None:
         """See `Registry`."""
-        services = {name for participant in self.participants() for name in participant.participant.services}
+        services = {service for announced in self.participants() for service in announced.participant.services}
         for fault in unserved_calls(plan, self.participants(), services):
             self.warn(f"embedded mode would refuse saga {plan.name!r}: {fault}")
 
@@ -212,7 +212,8 @@ class RehearsedCoordinator:
         self._participants = participants
         telemetry = RehearsedTelemetry(hooks)
         engine_settings = EngineSettings(**settings)  # type: ignore[arg-type]  # counts among them are whole numbers
-        self._limit_bytes = limit_bytes = engine_settings.payload_limit_bytes
+        limit_bytes = engine_settings.payload_limit_bytes
+        self._limit_bytes = limit_bytes
         catalog = RehearsedCatalog(ledger_name=ledger_name)
         self._registry = RehearsedRegistry(ledger=self._ledger, clock=clock, telemetry=telemetry, lease_us=LEASE_US)
         self._registry.warn = warn
@@ -267,7 +268,7 @@ class RehearsedCoordinator:
         """
         await self._engine.open()
         await self._registry.load()
-        known = {participant.participant.name for participant in self._registry.participants()}
+        known = {announced.participant.name for announced in self._registry.participants()}
         for participant in self._participants:
             if participant.name not in known:
                 self._check_registration(participant)
@@ -347,10 +348,12 @@ def refused_settings(settings: Mapping[str, float]) -> list[str]:
 
 def sleeps_ending_before(store: MemoryStore, time: Instant) -> Iterator[tuple[str, str]]:
     """Yield the definition and the step of each sleep that has ended, and whose `until` is earlier than `time`."""
-    for saga in (record.stored.saga for record in store.records.values()):
+    for record in store.records.values():
+        saga = record.stored.saga
         for name in sorted(saga.plan.sleeps):
             sleep = saga.plan.by_name[name].form
             action = saga.intent(name, ACTION)
-            read_us = sleep.read_us if isinstance(sleep, SleepPlan) and sleep.is_until else None
-            if read_us and action and action.state is IntentState.SUCCEEDED and read_us(saga.payloads) < time:
+            read_end_time = sleep.read_us if isinstance(sleep, SleepPlan) and sleep.is_until else None
+            has_ended = action is not None and action.state is IntentState.SUCCEEDED
+            if read_end_time and has_ended and read_end_time(saga.payloads) < time:
                 yield saga.plan.name, name

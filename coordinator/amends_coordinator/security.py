@@ -26,13 +26,17 @@ class Security:
     """
 
     def __init__(self, settings: Settings) -> None:
-        own = (settings.tls_cert_file, settings.tls_key_file)
-        client = (settings.participant_cert_file or own[0], settings.participant_key_file or own[1])
+        cert_file = settings.tls_cert_file
+        key_file = settings.tls_key_file
+        client_cert_file = settings.participant_cert_file or cert_file
+        client_key_file = settings.participant_key_file or key_file
         participant_ca = settings.participant_ca_file
         try:
-            self._tls = watch_tls(settings.tls_client_ca_file, *own, server=True) if own[0] else None
+            self._tls = watch_tls(settings.tls_client_ca_file, cert_file, key_file, server=True) if cert_file else None
             self.credentials = None if self._tls is None else server_credentials(self._tls)
-            self.participant_tls = watch_tls(participant_ca, *client) if participant_ca else None
+            self.participant_tls = (
+                watch_tls(participant_ca, client_cert_file, client_key_file) if participant_ca else None
+            )
             self.rules = _access_rules(settings)
         except CredentialsError as error:
             raise SettingsError([str(error)]) from None
@@ -40,7 +44,8 @@ class Security:
     def certificate_lifetime_used(self) -> float:
         """Return the largest share of its validity period that a certificate in use has spent, or 0 without TLS."""
         chains = [files.get().chain for files in (self._tls, self.participant_tls) if files is not None]
-        return max((leaf.lifetime_used() for chain in chains for leaf in read_certificates(chain)[:1]), default=0.0)
+        leaves = (leaf for chain in chains for leaf in read_certificates(chain)[:1])
+        return max((leaf.lifetime_used() for leaf in leaves), default=0.0)
 
 
 def _access_rules(settings: Settings) -> AccessRules:

@@ -244,10 +244,12 @@ class Settings(BaseSettings):
             if not isinstance(value, str) or name not in cls.model_fields:
                 continue
             # Quotes are valid in a schema's name, so removing them could hide an existing ledger.
-            values[name] = text = value.strip() if name == "ledger_schema" else clean(value)
+            text = value.strip() if name == "ledger_schema" else clean(value)
+            values[name] = text
+            is_memory_url = name == "ledger_url" and text.lower() == "memory:"
             if not text and cls.model_fields[name].annotation is not str:  # a blank ledger URL must stay an error
                 del values[name]
-            elif name in {"log_level", "log_format"} or (name, text.lower()) == ("ledger_url", "memory:"):
+            elif name in {"log_level", "log_format"} or is_memory_url:
                 values[name] = "warning" if text.lower() == "warn" else text.lower()
             elif name.endswith(("_dir", "_file", "jwks")):
                 values[name] = expand_home(text)
@@ -288,9 +290,8 @@ class Settings(BaseSettings):
         try:
             settings = cls(**given)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType] checked at run time
         except ValidationError as error:
-            raise SettingsError(
-                [_describe(fault["loc"], fault["msg"], fault["input"]) for fault in error.errors()]
-            ) from None
+            faults = [_describe(fault["loc"], fault["msg"], fault["input"]) for fault in error.errors()]
+            raise SettingsError(faults) from None
         settings.check()
         return settings
 
@@ -325,14 +326,15 @@ class Settings(BaseSettings):
         first = self.prometheus_port
         last = self.prometheus_port + self.workers - 1
         overlaps = last > 65_535 or any(first <= port <= last for port in (self.port, self.health_port))
-        problems = {
-            "need a postgresql:// AMENDS_LEDGER_URL": not self.ledger_url.lower().startswith("postgres"),
-            "need Linux, which balances the connections of a shared port": sys.platform != "linux",
-            f"need ports {first} to {last} for metrics; change AMENDS_PROMETHEUS_PORT": first and overlaps,
-        }
-        return [
-            f"AMENDS_WORKERS is {self.workers}: several workers {text}." for text, found in problems.items() if found
-        ]
+        is_linux = sys.platform == "linux"
+        problems: list[str] = []
+        if not self.ledger_url.lower().startswith("postgres"):
+            problems.append("need a postgresql:// AMENDS_LEDGER_URL")
+        if not is_linux:
+            problems.append("need Linux, which balances the connections of a shared port")
+        if self.prometheus_port and overlaps:
+            problems.append(f"need ports {first} to {last} for metrics; change AMENDS_PROMETHEUS_PORT")
+        return [f"AMENDS_WORKERS is {self.workers}: several workers {problem}." for problem in problems]
 
     def _security_faults(self) -> list[str]:
         faults = [
@@ -356,8 +358,8 @@ def misspelt(environment: Iterable[str]) -> dict[str, str]:
     """Map misspelt variables to the intended ones. Others are fine: Kubernetes sets some for a service named amends."""
     known = {f"{PREFIX}{name.upper()}" for name in Settings.model_fields}
     unknown = (name for name in environment if name.startswith(PREFIX) and name not in known | _CLIENT_VARIABLES)
-    near = {name: difflib.get_close_matches(name, known, n=1, cutoff=MISSPELLING_CUTOFF) for name in unknown}
-    return {name: found[0] for name, found in near.items() if found}
+    closest = {name: difflib.get_close_matches(name, known, n=1, cutoff=MISSPELLING_CUTOFF) for name in unknown}
+    return {name: matches[0] for name, matches in closest.items() if matches}
 
 
 def _describe(location: tuple[int | str, ...], message: str, value: object) -> str:
@@ -368,8 +370,10 @@ def _describe(location: tuple[int | str, ...], message: str, value: object) -> s
     if "unable to parse string as a number" in message and field.endswith("_s"):
         reason = "expected a number of seconds, or a duration such as 500ms, 5m or 30d"
     elif "unable to parse string as an integer" in message:
-        size = "a number of bytes, or a size in KiB, MiB or GiB such as 64MiB"
-        reason = f"expected {size if field.endswith('_bytes') else 'a valid integer, such as 1000'}"
+        if field.endswith("_bytes"):
+            reason = "expected a number of bytes, or a size in KiB, MiB or GiB such as 64MiB"
+        else:
+            reason = "expected a valid integer, such as 1000"
     if str(value).startswith("tcp://") and field.endswith("port"):
         reason = (
             "Kubernetes sets this for a Service of the same name; set it to a number, or `enableServiceLinks: false`"

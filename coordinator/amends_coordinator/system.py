@@ -67,6 +67,6 @@ class SystemIds:
 
 def _uuid7(time_ms: int, rest: int) -> UUID:
     """RFC 9562: 48 bits of time, version 7, 12 bits, variant 2, 62 bits."""
-    high = rest >> 62 & 0xFFF
+    high = (rest >> 62) & 0xFFF
     low = rest & ((1 << 62) - 1)
-    return UUID(int=time_ms << 80 | 0x7 << 76 | high << 64 | 0b10 << 62 | low)
+    return UUID(int=(time_ms << 80) | (0x7 << 76) | (high << 64) | (0b10 << 62) | low)

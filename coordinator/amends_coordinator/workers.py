@@ -43,7 +43,8 @@ async def supervise(settings: Settings, run_node: RunNode, *, ready: Ready, stop
         CannotListenError: A port is not available.
     """
     with ExitStack() as reserved:
-        port: int = reserved.enter_context(reserve_port(settings.host, settings.port)).getsockname()[1]
+        api_socket = reserved.enter_context(reserve_port(settings.host, settings.port))
+        port: int = api_socket.getsockname()[1]
         if settings.health_port:
             reserved.enter_context(reserve_port(settings.host, settings.health_port))
         starting = set(range(settings.workers))
@@ -54,16 +55,16 @@ async def supervise(settings: Settings, run_node: RunNode, *, ready: Ready, stop
             starting.discard(index)
 
         async def keep_running(index: int) -> bool:
-            own = _worker_settings(settings, index, port)
+            worker = _worker_settings(settings, index, port)
             while not stopping.is_set():
-                code = await _run_worker(own, run_node, lambda: worker_ready(index), stopping)
+                code = await _run_worker(worker, run_node, lambda: worker_ready(index), stopping)
                 if stopping.is_set():
                     return code in (0, -signal.SIGTERM)  # A worker that is still loading has no signal handler.
-                _log.error(names.WORKER_EXITED, **{names.NODE: own.node_name, names.ERROR: f"exit code {code}"})
+                _log.error(names.WORKER_EXITED, **{names.NODE: worker.node_name, names.ERROR: f"exit code {code}"})
                 if index in starting:
                     stopping.set()
                     return False
-                own = own.model_copy(update={"start_held": False})  # a restart must not undo a release
+                worker = worker.model_copy(update={"start_held": False})  # a restart must not undo a release
                 with suppress(TimeoutError):
                     await asyncio.wait_for(stopping.wait(), RESTART_DELAY_S)
             return True
@@ -74,7 +75,8 @@ async def supervise(settings: Settings, run_node: RunNode, *, ready: Ready, stop
 
 def _worker_settings(settings: Settings, index: int, port: int) -> Settings:
     """Each worker needs its own name and Prometheus port, or the workers' counters would overwrite each other."""
-    name = f"{(settings.node_name or socket.gethostname())[:60]}-{index}"
+    node_name = settings.node_name or socket.gethostname()
+    name = f"{node_name[:60]}-{index}"
     metrics = {"prometheus_port": settings.prometheus_port + index} if settings.prometheus_port else {}
     return settings.model_copy(update={"port": port, "node_name": name, **metrics})
 
@@ -83,8 +85,8 @@ async def _run_worker(
     settings: Settings, run_node: RunNode, on_ready: Callable[[], None], stopping: asyncio.Event
 ) -> int | None:
     """Run one child process to its end and return its exit code."""
-    ours, theirs = _SPAWN.Pipe()
-    process = _SPAWN.Process(target=_worker_main, args=(settings, run_node, theirs), name=settings.node_name)
+    supervisor_end, worker_end = _SPAWN.Pipe()
+    process = _SPAWN.Process(target=_worker_main, args=(settings, run_node, worker_end), name=settings.node_name)
 
     async def stop_on_request() -> None:
         await stopping.wait()
@@ -92,14 +94,14 @@ async def _run_worker(
         await asyncio.sleep(settings.stop_grace_s + 2 * settings.lease_ttl_s)  # releasing sagas may take a lease
         process.kill()
 
-    with ours:
-        with theirs:
+    with supervisor_end:
+        with worker_end:
             process.start()
         stopper = asyncio.create_task(stop_on_request(), name="stop worker")
         try:
-            await _readable(ours.fileno())
+            await _readable(supervisor_end.fileno())
             with suppress(EOFError):
-                ours.recv()
+                supervisor_end.recv()
                 on_ready()
             await _readable(process.sentinel)
         finally:
