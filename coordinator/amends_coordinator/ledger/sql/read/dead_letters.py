@@ -71,7 +71,10 @@ def find(connection: Connection, letter_id: DeadLetterId) -> FoundLetter | None:
     """Return a dead letter. Raises `UnreadableSagaError` if its row is corrupt."""
     try:
         row = connection.execute(_FOUND_BY_ID, {"id": letter_id}).mappings().first()
-        return None if row is None else _with_waiter_counts(connection, [_found(connection, row)])[0]
+        if row is None:
+            return None
+        (letter,) = _with_waiter_counts(connection, [_found(connection, row)])
+        return letter
     except Exception as error:
         problem = describe_corruption(error)
         if problem is None:
@@ -99,13 +102,14 @@ def _page(
 ) -> LetterPage:
     statement = _wanted(_FOUND, wanted, time_check).order_by(_LETTER.c.opened_time, _LETTER.c.id).limit(limit + 1)
     if after is not None:
-        position = tuple_(literal(after[0], InstantType()), literal(after[1]))
+        after_time, after_id = after
+        position = tuple_(literal(after_time, InstantType()), literal(after_id))
         statement = statement.where(tuple_(_LETTER.c.opened_time, _LETTER.c.id) > position)
     rows = connection.execute(statement).mappings().all()
     shown = rows[:limit]
-    further = (shown[-1]["opened_time"], DeadLetterId(shown[-1]["id"])) if len(rows) > limit else None
+    next_position = (shown[-1]["opened_time"], DeadLetterId(shown[-1]["id"])) if len(rows) > limit else None
     readable = [letter for row in shown if (letter := _found_or_logged(connection, row)) is not None]
-    return LetterPage(letters=_with_waiter_counts(connection, readable), next=further)
+    return LetterPage(letters=_with_waiter_counts(connection, readable), next=next_position)
 
 
 def _with_waiter_counts(connection: Connection, letters: Sequence[FoundLetter]) -> tuple[FoundLetter, ...]:
@@ -122,7 +126,7 @@ def groups(connection: Connection, wanted: LetterFilter) -> Sequence[LetterGroup
 
 def _groups(connection: Connection, wanted: LetterFilter, time_check: str) -> Sequence[LetterGroup]:
     call = schema.intent.c
-    kinds = (
+    group_key = (
         call.method,
         call.last_code,
         call.participant,
@@ -133,10 +137,11 @@ def _groups(connection: Connection, wanted: LetterFilter, time_check: str) -> Se
     )
     count = func.count().label("letters")
     oldest = func.min(_LETTER.c.opened_time).label("oldest_time")
-    columns: list[ColumnElement[Any]] = [*kinds, count, oldest, func.max(_LETTER.c.opened_time).label("newest_time")]
+    newest = func.max(_LETTER.c.opened_time).label("newest_time")
+    columns: list[ColumnElement[Any]] = [*group_key, count, oldest, newest]
     statement = _wanted(select(*columns).select_from(_WITH_CALL), wanted, time_check)
-    rows = connection.execute(statement.group_by(*kinds)).mappings()
-    known = set(DeadLetterReason)
+    rows = connection.execute(statement.group_by(*group_key)).mappings()
+    known_reasons = set(DeadLetterReason)
     return [
         LetterGroup(
             method=clean(row["method"] or ""),
@@ -151,7 +156,7 @@ def _groups(connection: Connection, wanted: LetterFilter, time_check: str) -> Se
             newest_time=row["newest_time"],
         )
         for row in rows
-        if row["reason"] in known
+        if row["reason"] in known_reasons
     ]
 
 
@@ -170,7 +175,7 @@ def audit_page(
 
     def read(time_check: str) -> AuditPage:
         key = (table.c.created_time, table.c.id)
-        last = None
+        last_scanned = None
         statement = select(table).order_by(*(column.desc() for column in key))
         if time_check:
             statement = statement.where(is_valid_time(table.c.created_time, time_check))
@@ -179,12 +184,18 @@ def audit_page(
         if before is not None:
             statement = statement.where(tuple_(*key) < position(*before))
         if not with_routine:
-            last = connection.execute(statement.with_only_columns(*key).offset(AUDIT_SCAN_LIMIT - 1).limit(1)).first()
-            statement = statement.where(~_IS_ROUTINE, tuple_(*key) >= position(*last) if last else true())
+            scan_end = statement.with_only_columns(*key).offset(AUDIT_SCAN_LIMIT - 1).limit(1)
+            last_scanned = connection.execute(scan_end).first()
+            is_scanned = tuple_(*key) >= position(*last_scanned) if last_scanned else true()
+            statement = statement.where(~_IS_ROUTINE, is_scanned)
         rows = connection.execute(statement.limit(limit + 1)).mappings().all()
         shown = rows[:limit]
-        further = (shown[-1]["created_time"], shown[-1]["id"]) if len(rows) > limit else last
-        return AuditPage(entries=tuple(map(_entry, shown)), next=None if further is None else (further[0], further[1]))
+        next_position = None
+        if len(rows) > limit:
+            next_position = (shown[-1]["created_time"], shown[-1]["id"])
+        elif last_scanned is not None:
+            next_position = (last_scanned.created_time, last_scanned.id)
+        return AuditPage(entries=tuple(map(_entry, shown)), next=next_position)
 
     return skipping_corrupt_times(connection, "audit entries", read)
 
@@ -198,7 +209,7 @@ def _nodes(connection: Connection, time_check: str) -> Sequence[NodeRow]:
     statement = select(table).order_by(table.c.started_time.desc(), table.c.node_id.desc())
     if time_check:
         statement = statement.where(
-            *(is_valid_time(time, time_check) for time in (table.c.started_time, table.c.heartbeat_time))
+            is_valid_time(table.c.started_time, time_check), is_valid_time(table.c.heartbeat_time, time_check)
         )
     rows = connection.execute(statement).mappings()
     return [

@@ -73,13 +73,13 @@ def conditions(wanted: SagaFilter) -> dict[str, Condition]:
         "stalled": (since is not None, {"of_stalled_since": since, **_line_values(wanted.lines)}),
         "without_parent": (wanted.without_parent, {"of_any_parent": HAS_PARENT}),
     }
-    found = {name: Condition((name, 0, 0), values) for name, (is_asked, values) in asked.items() if is_asked}
+    by_name = {name: Condition((name, 0, 0), values) for name, (is_asked, values) in asked.items() if is_asked}
     for number, (key, value) in enumerate(sorted(wanted.labels.items())):
         values = {f"of_label_key_{number}": key, f"of_label_value_{number}": value}
-        found[f"label {key}"] = Condition(("label", number, 0), values)
+        by_name[f"label {key}"] = Condition(("label", number, 0), values)
     if served is not None:
-        found["participant"] = _is_served(served)
-    return found
+        by_name["participant"] = _is_served(served)
+    return by_name
 
 
 def _line_values(lines: LineStates) -> Values:
@@ -103,21 +103,21 @@ def plans(wanted: SagaFilter) -> list[QueryPlan]:
     if wanted.parent_id is not None:
         return [QueryPlan((_family_scan(wanted.parent_id),))]
     states = sorted(wanted.possible_states)
-    own: list[QueryPlan] = []
+    by_state: list[QueryPlan] = []
     if wanted.attention_required:
-        own.append(_by_state(states, _marked("ix_saga_attention", "attention")))
+        by_state.append(_by_state(states, _marked("ix_saga_attention", "attention")))
     if wanted.unproven:
-        own.append(_by_state(states, _marked("ix_saga_unproven", "unproven")))
+        by_state.append(_by_state(states, _marked("ix_saga_unproven", "unproven")))
     if wanted.stalled_since is not None:
-        own.append(_by_state(states, _unfinished))
+        by_state.append(_by_state(states, _unfinished))
     if wanted.definition_name:
-        own.append(_by_state(states, _of_definition(wanted.definition_name, wanted.definition_version)))
-    further = [QueryPlan((_labelled(key, value),)) for key, value in wanted.labels.items()]
+        by_state.append(_by_state(states, _of_definition(wanted.definition_name, wanted.definition_version)))
+    by_other_table = [QueryPlan((_labelled(key, value),)) for key, value in wanted.labels.items()]
     if wanted.served_by is not None:
-        further.append(_served(states, wanted.served_by))
-    if not own and (not further or len(states) < STATES):
-        own.append(_by_state(states, _in_state))
-    return own + further
+        by_other_table.append(_served(states, wanted.served_by))
+    if not by_state and (not by_other_table or len(states) < STATES):
+        by_state.append(_by_state(states, _in_state))
+    return by_state + by_other_table
 
 
 def window_plan(wanted: SagaFilter) -> QueryPlan:
@@ -177,26 +177,31 @@ def _labelled(key: str, value: str) -> IndexScan:
 def _served(states: Sequence[SagaState], served: ServedBy) -> QueryPlan:
     """Scan a participant's sagas by definition, by input choice and by unfinished state. The scans may overlap."""
     values = {"participant": served.participant}
-    chosen = IndexScan(index="ix_saga_participant_participant", values=values, covers=frozenset({"participant"}))
-    kinds = [_of_definition(name, "") for name in sorted(served.names)]
-    kinds += [_of_definition(name, version) for name, version in sorted(served.versions)]
-    if len(kinds) > MAX_DEFINITIONS:
-        return QueryPlan((chosen, *(_in_state(state) for state in states)))
-    settled = [scan(state) for state in states if state.ended for scan in kinds]
+    by_input_choice = IndexScan(
+        index="ix_saga_participant_participant", values=values, covers=frozenset({"participant"})
+    )
+    scan_builders = [_of_definition(name, "") for name in sorted(served.names)]
+    scan_builders += [_of_definition(name, version) for name, version in sorted(served.versions)]
+    if len(scan_builders) > MAX_DEFINITIONS:
+        return QueryPlan((by_input_choice, *(_in_state(state) for state in states)))
+    final_states = (state for state in states if state.ended)
+    settled = [build_scan(state) for state in final_states for build_scan in scan_builders]
     covering = [replace(scan, covers=scan.covers | {"participant"}) for scan in settled]
-    return QueryPlan((chosen, *covering, *(_in_state(state) for state in states if not state.ended)))
+    unfinished = [_in_state(state) for state in states if not state.ended]
+    return QueryPlan((by_input_choice, *covering, *unfinished))
 
 
 def _is_served(served: ServedBy) -> Condition:
     names = sorted(served.names)
     versions = sorted(version for _, version in served.versions)
-    sizes = _power_of_two(len(names)), _power_of_two(len(versions))
+    name_count = _power_of_two(len(names))
+    version_count = _power_of_two(len(versions))
     values = {
         "of_participant": served.participant,
-        **_padded("of_name", names, sizes[0]),
-        **_padded("of_one_version", versions, sizes[1]),
+        **_padded("of_name", names, name_count),
+        **_padded("of_one_version", versions, version_count),
     }
-    return Condition(("participant", *sizes), values)
+    return Condition(("participant", name_count, version_count), values)
 
 
 def _power_of_two(count: int) -> int:
@@ -206,7 +211,9 @@ def _power_of_two(count: int) -> int:
 
 def _padded(name: str, values: Sequence[str], count: int) -> Values:
     """Return `count` parameters, padded with the last value or with "", which matches no name."""
-    filled = [*values, *[values[-1] if values else ""] * (count - len(values))]
+    filler = values[-1] if values else ""
+    padding = [filler] * (count - len(values))
+    filled = [*values, *padding]
     return {f"{name}_{number}": value for number, value in enumerate(filled)}
 
 

@@ -117,9 +117,8 @@ _READ_BY_CONDITIONS = (
 @lru_cache(CACHED)
 def rows(index: str, *, is_below: bool, is_since: bool, time_check: str) -> Select[*tuple[Any, ...]]:
     """Select `size` positions after the first `skipped`, newest first, optionally bounded by `below_*` and `since`."""
-    return _rows(index, (), is_below=is_below, is_since=is_since, time_check=time_check).offset(
-        bindparam("skipped", type_=Integer())
-    )
+    query = _rows(index, (), is_below=is_below, is_since=is_since, time_check=time_check)
+    return query.offset(bindparam("skipped", type_=Integer()))
 
 
 @lru_cache(CACHED)
@@ -127,16 +126,18 @@ def filtered_rows(
     index: str, shapes: tuple[Shape, ...], *, is_below: bool, is_since: bool, time_check: str
 ) -> Select[*tuple[Any, ...]]:
     """Select the rows of a slice that match (`is_wanted`), plus its last row (where `number` equals `size`)."""
-    of = INDEXES[index]
+    source = INDEXES[index]
     size = bindparam("size", type_=Integer())
-    further = _READ_BY_CONDITIONS if of.table is _saga else ()
-    found = _rows(index, further, is_below=is_below, is_since=is_since, time_check=time_check).subquery().c
-    is_wanted: ColumnElement[bool] = and_(*(_condition(shape, found if further else _saga.c) for shape in shapes))
-    if not further:  # One lookup per row. For a join, PostgreSQL would hash the slice and scan every saga.
-        is_wanted = select(is_wanted).select_from(_saga).where(_saga.c.id == found.id).scalar_subquery()
-    number = func.row_number().over(order_by=(found.created_time.desc(), found.id.desc()))
-    each = select(found.created_time, found.id, is_wanted.label("is_wanted"), number.label("number")).subquery().c
-    return select(*each).where(or_(each.is_wanted, each.number == size)).order_by(each.number)
+    extra_columns = _READ_BY_CONDITIONS if source.table is _saga else ()
+    scanned = _rows(index, extra_columns, is_below=is_below, is_since=is_since, time_check=time_check).subquery().c
+    saga_row = scanned if extra_columns else _saga.c
+    is_wanted: ColumnElement[bool] = and_(*(_condition(shape, saga_row) for shape in shapes))
+    if not extra_columns:  # One lookup per row. For a join, PostgreSQL would hash the slice and scan every saga.
+        is_wanted = select(is_wanted).select_from(_saga).where(_saga.c.id == scanned.id).scalar_subquery()
+    number = func.row_number().over(order_by=(scanned.created_time.desc(), scanned.id.desc()))
+    columns = (scanned.created_time, scanned.id, is_wanted.label("is_wanted"), number.label("number"))
+    tested = select(*columns).subquery().c
+    return select(*tested).where(or_(tested.is_wanted, tested.number == size)).order_by(tested.number)
 
 
 @lru_cache(CACHED)
@@ -166,33 +167,33 @@ def queue_rows(shapes: tuple[Shape, ...]) -> Select[*tuple[Any, ...]]:
 @lru_cache(1)
 def written_count() -> Select[*tuple[Any, ...]]:
     """Count the sagas in a final state that were updated in a time range, up to `most`."""
-    found = select(_saga.c.id).where(_settled, _written).limit(bindparam("most", type_=Integer()))
-    hinted = found.with_hint(_saga, "INDEXED BY ix_saga_updated", "sqlite")
+    written = select(_saga.c.id).where(_settled, _written).limit(bindparam("most", type_=Integer()))
+    hinted = written.with_hint(_saga, "INDEXED BY ix_saga_updated", "sqlite")
     return select(func.count()).select_from(hinted.subquery())
 
 
 def _rows(
-    index: str, further: tuple[str, ...], *, is_below: bool, is_since: bool, time_check: str
+    index: str, extra_columns: tuple[str, ...], *, is_below: bool, is_since: bool, time_check: str
 ) -> Select[*tuple[Any, ...]]:
-    of = INDEXES[index]
-    table = of.table.c
-    columns = (table.created_time, table[of.id_name].label("id"), *(table[name] for name in further))
-    found = select(*columns).where(*of.where).with_hint(of.table, f"INDEXED BY {index}", "sqlite")
+    source = INDEXES[index]
+    table = source.table.c
+    columns = (table.created_time, table[source.id_name].label("id"), *(table[name] for name in extra_columns))
+    query = select(*columns).where(*source.where).with_hint(source.table, f"INDEXED BY {index}", "sqlite")
     created_time: ColumnElement[Any] = table.created_time
-    saga_id: ColumnElement[Any] = table[of.id_name]
+    saga_id: ColumnElement[Any] = table[source.id_name]
     if time_check:
-        found = found.where(is_valid_time(created_time, time_check))
-    if of.is_sorted_here:
+        query = query.where(is_valid_time(created_time, time_check))
+    if source.is_sorted_here:
         # The unordered subquery stops the planner from scanning the whole ordered index for the few rows in range.
-        inside = found.offset(0).subquery()
-        found = select(inside)
+        inside = query.offset(0).subquery()
+        query = select(inside)
         created_time = inside.c.created_time
         saga_id = inside.c.id
     if is_since:
-        found = found.where(created_time >= _instant("since"))
+        query = query.where(created_time >= _instant("since"))
     if is_below:
-        found = found.where(tuple_(created_time, saga_id) < tuple_(_instant("below_time"), bindparam("below_id")))
-    return found.order_by(created_time.desc(), saga_id.desc()).limit(bindparam("size", type_=Integer()))
+        query = query.where(tuple_(created_time, saga_id) < tuple_(_instant("below_time"), bindparam("below_id")))
+    return query.order_by(created_time.desc(), saga_id.desc()).limit(bindparam("size", type_=Integer()))
 
 
 def _condition(shape: Shape, row: Columns) -> ColumnElement[bool]:
@@ -200,9 +201,10 @@ def _condition(shape: Shape, row: Columns) -> ColumnElement[bool]:
     kind, first, second = shape
     if kind == "participant":
         chosen = (_chosen.c.saga_id == row.id, _chosen.c.participant == bindparam("of_participant"))
-        names = row.definition_name.in_(_several("of_name", first))
+        has_name = row.definition_name.in_(_several("of_name", first))
+        has_version = row.definition_version.in_(_several("of_one_version", second))
         is_chosen = _looked_up(*chosen).scalar_subquery().is_not(None)
-        return or_(names, row.definition_version.in_(_several("of_one_version", second)), is_chosen)
+        return or_(has_name, has_version, is_chosen)
     if kind == "label":
         return _is_labelled(row, first)
     return _OF_THE_ROW[kind](row)
@@ -237,9 +239,9 @@ def _awaits_busy_child(row: Columns) -> ColumnElement[bool]:
     """Whether the saga only waits for children, and a saga below it is not stalled. Their ids begin with its own."""
     call = schema.intent.c
     below = _saga.alias("below").c
-    is_own = call.saga_id == row.id
-    child = _looked_up(is_own, call.state == IntentState.WAITING.value, call.method.startswith(CHILD_PREFIX))
-    other = _looked_up(is_own, or_(call.state == IntentState.PENDING.value, call.next_attempt_time.is_not(None)))
+    of_this_saga = call.saga_id == row.id
+    child = _looked_up(of_this_saga, call.state == IntentState.WAITING.value, call.method.startswith(CHILD_PREFIX))
+    other = _looked_up(of_this_saga, or_(call.state == IntentState.PENDING.value, call.next_attempt_time.is_not(None)))
     busy = _looked_up(below.id > row.id + "~", below.id < row.id + "~\x7f", _is_busy(below))
     has_child, has_other, has_busy = (
         lookup.correlate_except(schema.intent, below.id.table).scalar_subquery().is_not(None)
@@ -254,13 +256,13 @@ def _is_unfinished(row: Columns) -> ColumnElement[bool]:
 
 def _is_labelled(row: Columns, number: int) -> ColumnElement[bool]:
     """Use the label index, in which the rows of consecutive sagas are adjacent."""
-    there_is = _looked_up(
+    lookup = _looked_up(
         _label.c.key == bindparam(f"of_label_key_{number}"),
         _label.c.value == bindparam(f"of_label_value_{number}"),
         _label.c.created_time == row.created_time,
         _label.c.saga_id == row.id,
     )
-    return there_is.with_hint(_label, "INDEXED BY ix_saga_label_key", "sqlite").scalar_subquery().is_not(None)
+    return lookup.with_hint(_label, "INDEXED BY ix_saga_label_key", "sqlite").scalar_subquery().is_not(None)
 
 
 def _several(name: str, count: int) -> list[BindParameter[Any]]:

@@ -24,7 +24,7 @@ from amends_coordinator.ledger.sql.read import index_scans, list_statements
 from amends_coordinator.ledger.sql.read.locks import UNNUMBERED
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterable, Iterator, Sequence
 
     from sqlalchemy import Connection
 
@@ -66,14 +66,15 @@ class _Bounds(NamedTuple):
 
     @property
     def values(self) -> dict[str, object]:
-        found: dict[str, object] = {} if self.since is None else {"since": self.since}
+        parameters: dict[str, object] = {} if self.since is None else {"since": self.since}
         if self.below is not None:
-            found["below_time"], found["below_id"] = self.below
-        return found
+            parameters["below_time"], parameters["below_id"] = self.below
+        return parameters
 
     def skip_to(self, position: Position) -> _Bounds:
         """Return the range that starts at an older position."""
-        start = (Instant(position[0] + 1), SagaId(""))
+        created_time, _ = position
+        start = (Instant(created_time + 1), SagaId(""))
         return _Bounds(start if self.below is None else min(self.below, start), self.since)
 
 
@@ -86,9 +87,9 @@ def find(
     latest = wanted.latest_created_time
     everything = _Bounds(before, wanted.created.earliest)
     bounds = everything if latest is None else everything.skip_to((latest, SagaId("")))
-    return (
-        _PageSearch(connection, wanted, limit, time_check).page(bounds) if wanted.possible_states else Found([], None)
-    )
+    if not wanted.possible_states:
+        return Found([], None)
+    return _PageSearch(connection, wanted, limit, time_check).page(bounds)
 
 
 def _find_in_queue(connection: Connection, wanted: SagaFilter, *, limit: int, after: Position | None) -> Found:
@@ -100,7 +101,7 @@ def _find_in_queue(connection: Connection, wanted: SagaFilter, *, limit: int, af
     statement = list_statements.queue_rows(tuple(condition.shape for condition in conditions))
     created = index_scans.creation_range(wanted)
     values = {
-        **{name: value for condition in conditions for name, value in condition.values.items()},
+        **_values_of(conditions),
         **created,
         "lock_id": wanted.lock_id,
         "after_position": -1,
@@ -108,15 +109,22 @@ def _find_in_queue(connection: Connection, wanted: SagaFilter, *, limit: int, af
         "after_id": "",
         "size": limit + 1,
     }
-    if after is not None and after[0] >= UNNUMBERED:
-        values |= {"after_time": after[0] - UNNUMBERED, "after_id": after[1]}
-    elif after is not None:
-        values["after_position"] = after[0]
+    if after is not None:
+        after_place, after_id = after
+        if after_place >= UNNUMBERED:
+            values |= {"after_time": after_place - UNNUMBERED, "after_id": after_id}
+        else:
+            values["after_position"] = after_place
     rows: list[Position] = []
     for position, check_time, saga_id in connection.execute(statement, values):
         place = UNNUMBERED + check_time if position is None else position
         rows.append((Instant(place), saga_id))
-    return Found(rows[:limit], rows[limit - 1] if len(rows) > limit else None)
+    next_position = rows[limit - 1] if len(rows) > limit else None
+    return Found(rows[:limit], next_position)
+
+
+def _values_of(conditions: Iterable[Condition]) -> dict[str, object]:
+    return {name: value for condition in conditions for name, value in condition.values.items()}
 
 
 class _PageSearch:
@@ -140,9 +148,10 @@ class _PageSearch:
             if start is None:
                 return Found([], None)
             bounds = bounds.skip_to(start)
-            plan = min(plans, key=lambda each: self._cost(each, bounds, start))
+            plan = min(plans, key=lambda candidate: self._cost(candidate, bounds, start))
         others = [other for other in plans if other is not plan]
-        size = min(self._limit + 1, max(SHORT_SLICE, 2 * self._limit // len(plan.scans)))
+        twice_the_share = 2 * self._limit // len(plan.scans)
+        size = min(self._limit + 1, max(SHORT_SLICE, twice_the_share))
         return self._merged([self._hits(scan, bounds, size, others) for scan in plan.scans])
 
     def _complete(self, plans: Sequence[QueryPlan], bounds: _Bounds) -> QueryPlan | None:
@@ -165,16 +174,16 @@ class _PageSearch:
         return [condition for name, condition in self._conditions.items() if name not in scan.covers]
 
     def _merged(self, hits: Sequence[Iterator[_Hit]]) -> Found:
-        found: list[Position] = []
+        positions: list[Position] = []
         for hit in heapq.merge(*hits, key=lambda hit: hit.position, reverse=True):
             if not hit.wanted:
-                return Found(found, hit.position)
-            if found and found[-1] == hit.position:
+                return Found(positions, hit.position)
+            if positions and positions[-1] == hit.position:
                 continue  # Two scans returned this saga.
-            if len(found) == self._limit:
-                return Found(found, found[-1])
-            found.append(hit.position)
-        return Found(found, None)
+            if len(positions) == self._limit:
+                return Found(positions, positions[-1])
+            positions.append(hit.position)
+        return Found(positions, None)
 
     def _is_window_narrow(self) -> bool:
         """Return whether the sagas updated in the requested time range are few enough to sort."""
@@ -186,7 +195,8 @@ class _PageSearch:
         """Return the newest position that all plans reach, or None if one of them is empty."""
         start: Position | None = None
         for plan in plans:
-            tops = [top for scan in plan.scans if (top := self._row(scan, bounds, 0)) is not None]
+            first_rows = (self._row(scan, bounds, 0) for scan in plan.scans)
+            tops = [top for top in first_rows if top is not None]
             if not tops:
                 return None
             start = max(tops) if start is None else min(start, max(tops))
@@ -195,14 +205,15 @@ class _PageSearch:
     def _cost(self, plan: QueryPlan, bounds: _Bounds, start: Position) -> tuple[int, int]:
         """Rank short plans first, then plans that need a sort, then the others from sparse to dense."""
         ends = [self._row(scan, bounds, PROBE - 1) for scan in plan.scans]
-        spans = [start[0] - end[0] for end in ends if end is not None]
+        start_time, _ = start
+        spans = [start_time - end_time for end_time, _ in filter(None, ends)]
         if not spans:
             return (0, 0)
         return (1, 0) if plan.is_window else (2, -min(spans))
 
     def _row(self, scan: IndexScan, bounds: _Bounds, number: int) -> Position | None:
-        found = self._rows(scan, bounds, size=1, skipped=number)
-        return found[0] if found else None
+        positions = self._rows(scan, bounds, size=1, skipped=number)
+        return positions[0] if positions else None
 
     def _rows(self, scan: IndexScan, bounds: _Bounds, *, size: int, skipped: int = 0) -> list[Position]:
         statement = list_statements.rows(
@@ -233,7 +244,7 @@ class _PageSearch:
         size = max(FIRST_SLICE, self._limit + 1)
         missing = self._limit + 1
         shapes = tuple(condition.shape for condition in remaining)
-        asked = {name: value for condition in remaining for name, value in condition.values.items()}
+        asked = _values_of(remaining)
         while True:
             statement = list_statements.filtered_rows(
                 scan.index,
@@ -245,13 +256,13 @@ class _PageSearch:
             values = {**scan.values, **asked, **bounds.values, "size": size}
             rows = self._connection.execute(statement, values).all()
             self._visits_left -= size
-            fits = [_Hit((created_time, saga_id), wanted=True) for created_time, saga_id, fits, _ in rows if fits]
-            yield from fits
-            if not rows or rows[-1][3] < size:
+            hits = [_Hit((row.created_time, row.id), wanted=True) for row in rows if row.is_wanted]
+            yield from hits
+            if not rows or rows[-1].number < size:
                 return
-            last = (rows[-1][0], rows[-1][1])
+            last = (rows[-1].created_time, rows[-1].id)
             bounds = bounds._replace(below=last)
-            if not fits and others:
+            if not hits and others:
                 start = self._start(others, bounds)
                 if start is None:
                     return
@@ -259,6 +270,6 @@ class _PageSearch:
             if self._visits_left <= 0:
                 yield _Hit(last, wanted=False)
                 return
-            missing -= len(fits)
-            expected = 2 * missing * size // len(fits) if fits else MAX_VISITS  # twice the rows that fill the page
+            missing -= len(hits)
+            expected = 2 * missing * size // len(hits) if hits else MAX_VISITS  # twice the rows that fill the page
             size = max(FIRST_SLICE, min(4 * size, expected, self._visits_left))

@@ -88,12 +88,10 @@ def add_queue_facts(connection: Connection, found: dict[SagaId, StoredSaga | Unr
     }
     if not locking:
         return
-    blockers = _blockers(
-        connection, [saga_id for saga_id, stored in locking.items() if guards.awaits_locks(stored.saga)]
-    )
-    counts = waiter_counts(
-        connection, [saga_id for saga_id, stored in locking.items() if stored.saga.attention_required]
-    )
+    waiters = [saga_id for saga_id, stored in locking.items() if guards.awaits_locks(stored.saga)]
+    blockers = _blockers(connection, waiters)
+    needing_attention = [saga_id for saga_id, stored in locking.items() if stored.saga.attention_required]
+    counts = waiter_counts(connection, needing_attention)
     for saga_id in blockers.keys() | counts.keys():
         stored = locking[saga_id]
         with_blockers = replace(stored.saga, blockers=tuple(sorted(blockers.get(saga_id, ()))))
@@ -103,9 +101,8 @@ def add_queue_facts(connection: Connection, found: dict[SagaId, StoredSaga | Unr
 def _blockers(connection: Connection, waiters: Sequence[SagaId]) -> dict[SagaId, list[Blocker]]:
     blockers = defaultdict[SagaId, list[Blocker]](list)
     for start in range(0, len(waiters), SLICE):
-        for saga_id, lock_id, first_id, is_holder in connection.execute(
-            _BLOCKERS, {"ids": waiters[start : start + SLICE]}
-        ):
+        rows = connection.execute(_BLOCKERS, {"ids": waiters[start : start + SLICE]})
+        for saga_id, lock_id, first_id, is_holder in rows:
             if first_id not in (None, saga_id):
                 blockers[saga_id].append(Blocker(lock_id, first_id, is_holder=bool(is_holder)))
     return blockers

@@ -36,11 +36,12 @@ def adapt_queries(connection: Connection) -> None:
 
 
 def _subqueries(connection: Connection) -> dict[str, str]:
-    found = inspect(connection).get_multi_columns(filter_names=list(metadata.tables))
+    stored_columns = inspect(connection).get_multi_columns(filter_names=list(metadata.tables))
     subqueries: dict[str, str] = {}
     for name, table in metadata.tables.items():
-        stored = {column["name"] for column in found.get((None, name), ())}
-        if missing := [_default(column).label(column.name) for column in table.c if column.name not in stored]:
+        stored = {column["name"] for column in stored_columns.get((None, name), ())}
+        missing = [_default(column).label(column.name) for column in table.c if column.name not in stored]
+        if missing:
             query = select(text("*"), *missing).select_from(table) if stored else select(*missing).where(false())
             subqueries[name] = str(query.compile(connection, compile_kwargs={"literal_binds": True}))
     return subqueries

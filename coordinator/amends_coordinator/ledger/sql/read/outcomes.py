@@ -37,19 +37,19 @@ _UNFINISHED = (
 
 
 def count_outcomes(connection: Connection, edges: Sequence[Instant]) -> Mapping[str, Outcomes]:
-    found: defaultdict[str, Outcomes] = defaultdict(Outcomes)
+    by_definition: defaultdict[str, Outcomes] = defaultdict(Outcomes)
     values = {f"edge_{index}": edge for index, edge in enumerate(edges)}
     for name, bucket, *counts in connection.execute(_bucket_counts(len(edges) - 1), values):
         for state, count in zip(_FINAL, counts, strict=True):
             if count:
-                found[name].final[state, bucket] = count
-    for name, outcomes in found.items():
+                by_definition[name].final[state, bucket] = count
+    for name, outcomes in by_definition.items():
         read = partial(_compensation_us, connection, name, edges)
         outcomes.compensation_us.extend(skipping_corrupt_times(connection, "sagas", read))
-    for name, word, count, sleeping_count in connection.execute(_UNFINISHED):
-        found[name].unfinished[SagaState(word)] = count
-        found[name].sleeping_count += sleeping_count
-    return dict(found)
+    for name, state_name, count, sleeping_count in connection.execute(_UNFINISHED):
+        by_definition[name].unfinished[SagaState(state_name)] = count
+        by_definition[name].sleeping_count += sleeping_count
+    return dict(by_definition)
 
 
 def _in_range(name: object, state: SagaState, start: object, end: object, *columns: Any) -> Select[*tuple[Any, ...]]:
@@ -66,8 +66,12 @@ def _in_range(name: object, state: SagaState, start: object, end: object, *colum
 def _bucket_counts(bucket_count: int) -> Select[*tuple[Any, ...]]:
     edges = [bindparam(f"edge_{index}", type_=InstantType()) for index in range(bucket_count + 1)]
     rows = (
-        select(literal_column(str(n), Integer()).label("n"), edges[n].label("since"), edges[n + 1].label("until"))
-        for n in range(bucket_count)
+        select(
+            literal_column(str(bucket), Integer()).label("n"),
+            edges[bucket].label("since"),
+            edges[bucket + 1].label("until"),
+        )
+        for bucket in range(bucket_count)
     )
     buckets = union_all(*rows).subquery()
     names = select(schema.saga_definition.c.name).distinct().subquery()

@@ -56,7 +56,8 @@ def outline_columns(table: Table) -> list[ColumnElement[Any]]:
     size = size_of(table)
     names = _COLUMNS[table.name]
     columns: list[ColumnElement[Any]] = [column for column in table.columns if column.name not in names]
-    for column in (table.c[name] for name in names):
+    for name in names:
+        column = table.c[name]
         is_inline = or_(size <= INLINE_BYTES, column.is_(None))
         columns.append(case((is_inline, column), else_=literal(b"", LargeBinary())).label(column.name))
     return [*columns, size.label(_SIZE)]
@@ -103,7 +104,8 @@ class LiveSagas:
 
     def with_output(self, connection: Connection, row: RowMapping) -> RowMapping:
         """Return a row of `saga_columns` with its output, which is that of a live version if possible."""
-        if not has_large_output(row) and not (isinstance(row["output"], bytes) and len(row["output"]) > INLINE_BYTES):
+        is_worth_sharing = isinstance(row["output"], bytes) and len(row["output"]) > INLINE_BYTES
+        if not has_large_output(row) and not is_worth_sharing:
             return row
         with self._lock:
             versions = [saga for saga in self._with_outputs.values() if saga.id == row["id"]]
@@ -123,7 +125,8 @@ class ChildRows(NamedTuple):
 
     @property
     def omitted_bytes(self) -> int:
-        return sum(size for rows in self for row in rows if (size := row[_SIZE]) > INLINE_BYTES)
+        rows = (*self.intents, *self.steps, *self.letters)
+        return sum(row[_SIZE] for row in rows if row[_SIZE] > INLINE_BYTES)
 
     @property
     def omitted_intents(self) -> dict[tuple[StepName, Direction], int]:
@@ -137,10 +140,12 @@ class ChildRows(NamedTuple):
         sizes = dict.fromkeys(steps, 0)
         for row in self.intents:
             sizes[row["step"]] += row[_SIZE]
-        chosen = {step for step, total in zip(sizes, accumulate(sizes.values()), strict=True) if total <= limit_bytes}
+        running_totals = accumulate(sizes.values())
+        chosen = {step for step, total in zip(sizes, running_totals, strict=True) if total <= limit_bytes}
         shared = _shared([row for row in self.intents if row["step"] in chosen], live)
         whole = _completed(connection, schema.intent, shared, {})
-        return self._replace(intents=[*whole, *(row for row in self.intents if row["step"] not in chosen)])
+        outlines = [row for row in self.intents if row["step"] not in chosen]
+        return self._replace(intents=[*whole, *outlines])
 
     def with_payloads(self, connection: Connection, live: Saga | None) -> ChildRows:
         """Return the whole rows. Raises `DecryptionError`."""
@@ -150,7 +155,8 @@ class ChildRows(NamedTuple):
         # A client's step holds the same request as its intent.
         requests = {row["request"]: row["request"] for row in intents} if self.steps else {}
         steps = _completed(connection, schema.saga_step, self.steps, requests)
-        return ChildRows(intents, steps, _completed(connection, schema.dead_letter, self.letters, {}))
+        letters = _completed(connection, schema.dead_letter, self.letters, {})
+        return ChildRows(intents, steps, letters)
 
 
 def _shared(rows: Sequence[RowMapping], live: Saga | None) -> Sequence[RowMapping]:
@@ -164,7 +170,8 @@ def _shared(rows: Sequence[RowMapping], live: Saga | None) -> Sequence[RowMappin
 
     def shared(row: RowMapping) -> RowMapping:
         key = row["step"], row["direction"], row["state"], row["attempt"], row["updated_time"], row["response"] is None
-        if row[_SIZE] <= INLINE_BYTES or (intent := held.get(key)) is None:
+        intent = held.get(key) if row[_SIZE] > INLINE_BYTES else None
+        if intent is None:
             return row
         return cast("RowMapping", {**row, "request": intent.request, "response": intent.response, _SIZE: 0})
 
@@ -178,7 +185,8 @@ def _completed(
     keys = [column.name for column in table.primary_key]
     names = _COLUMNS[table.name]
     by_key = {tuple(row[key] for key in keys): row for row in rows}
-    for fetched in _fetch(connection, table, [row for row in rows if row[_SIZE] > INLINE_BYTES]):
+    incomplete = [row for row in rows if row[_SIZE] > INLINE_BYTES]
+    for fetched in _fetch(connection, table, incomplete):
         plain = keyring_of(connection).decrypt_row(table, fetched)
         row_key = tuple(fetched[key] for key in keys)
         values = {name: equal.get(plain[name], plain[name]) if equal else plain[name] for name in names}
@@ -190,13 +198,15 @@ def _fetch(connection: Connection, table: Table, rows: Sequence[RowMapping]) -> 
     """Yield the primary key and the stored payloads of each row."""
     keys = [column.name for column in table.primary_key]
     names = _COLUMNS[table.name]
-    for row in (row for row in rows if row[_SIZE] > SLICE_BYTES):
+    read_alone = [row for row in rows if row[_SIZE] > SLICE_BYTES]
+    read_in_batches = [row for row in rows if row[_SIZE] <= SLICE_BYTES]
+    for row in read_alone:
         values = {name: _large_value(connection, table, name, row) for name in names}
         yield cast("RowMapping", {key: row[key] for key in keys} | values)
-    for batch in _batches([row for row in rows if row[_SIZE] <= SLICE_BYTES]):
-        statement = select(*(table.c[name] for name in (*keys, *names))).where(
-            table.c.saga_id == batch[0]["saga_id"], table.c.position.in_([row["position"] for row in batch])
-        )
+    for batch in _batches(read_in_batches):
+        columns = (table.c[name] for name in (*keys, *names))
+        positions = [row["position"] for row in batch]
+        statement = select(*columns).where(table.c.saga_id == batch[0]["saga_id"], table.c.position.in_(positions))
         yield from connection.execute(statement).mappings()
 
 
@@ -208,7 +218,8 @@ def _large_value(connection: Connection, table: Table, name: str, row: RowMappin
     buffer = io.BytesIO()
     while True:
         piece = func.substr(table.c[name], buffer.tell() + 1, SLICE_BYTES, type_=LargeBinary())
-        if (data := connection.scalar(select(piece).where(*is_row))) is None:
+        data = connection.scalar(select(piece).where(*is_row))
+        if data is None:
             return None
         if buffer.write(data) < SLICE_BYTES:
             return buffer.getvalue()

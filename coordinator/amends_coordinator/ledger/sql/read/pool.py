@@ -97,7 +97,8 @@ class ReadPool:
 
     def _execute(self, query: Callable[[Connection], T], running: _RunningQuery) -> T:
         running.generation = self._generation
-        wanted = (running.generation, self._writer and self._writer.server)
+        writer_server = None if self._writer is None else self._writer.server
+        wanted = (running.generation, writer_server)
         with untraced(), self._engine.connect() as connection:
             while connection.info.setdefault("generation", wanted) != wanted:
                 connection.invalidate()  # Its next use takes another connection from the pool, or a new one.

@@ -25,23 +25,24 @@ _undo = intent.alias("undo")
 
 def count_progress(connection: Connection, times: Sequence[Instant]) -> Counter[SagaProgress]:
     periods = [(saga.c.created_time < time, index) for index, time in enumerate(times)]
-    each = select(
+    period_index = case(*periods, else_=len(times)) if times else literal(0)
+    per_saga = select(
         saga.c.definition_name,
         saga.c.definition_version,
         saga.c.state,
         saga.c.point_of_no_return_passed,
-        (case(*periods, else_=len(times)) if times else literal(0)).label("period"),
+        period_index.label("period"),
         _steps(connection.dialect.name).label("steps"),
     )
     # A compensated saga with a dead letter may still have to run an `on_compensated` step.
-    parked = each.where(text(f"attention_required AND NOT {ACTIVE}"))
-    rows = each.where(text(ACTIVE)).union_all(parked).subquery()
+    parked = per_saga.where(text(f"attention_required AND NOT {ACTIVE}"))
+    rows = per_saga.where(text(ACTIVE)).union_all(parked).subquery()
     counts: Counter[SagaProgress] = Counter()
-    for name, version, state, passed, period, steps, count in connection.execute(
-        select(rows, func.count()).group_by(*rows.c)
-    ):
+    groups = connection.execute(select(rows, func.count()).group_by(*rows.c))
+    for name, version, state, passed, period, steps, count in groups:
         if state in SagaState.__members__:  # a claim reports a corrupt row
-            progress = frozenset(StepProgress(*step.split("/", 4)) for step in (steps.split(",") if steps else ()))
+            step_texts: Sequence[str] = steps.split(",") if steps else ()
+            progress = frozenset(StepProgress(*step.split("/", 4)) for step in step_texts)
             counts[SagaProgress(name, version, SagaState(state), passed, period, progress)] += count
     return counts
 
@@ -65,9 +66,8 @@ def _steps(dialect: str) -> ColumnElement[Any]:
     added = saga_step.c
     template_step = case((added.role == StepRole.COMMIT.value, added.step), else_=TEMPLATE_STEP)
     begun = and_(_action.c.saga_id == added.saga_id, _action.c.step == added.step, is_action)
-    driven = select(listed(added.template + "/" + added.role + "/" + template_step)).select_from(
-        saga_step.outerjoin(_action, begun).outerjoin(_undo, undoes)
-    )
+    added_with_calls = saga_step.outerjoin(_action, begun).outerjoin(_undo, undoes)
+    driven = select(listed(added.template + "/" + added.role + "/" + template_step)).select_from(added_with_calls)
     return case(
         (saga.c.definition_name.startswith(CLIENT_PREFIX), driven.where(added.saga_id == saga.c.id).scalar_subquery()),
         else_=declared.where(_action.c.saga_id == saga.c.id, is_action).scalar_subquery(),

@@ -47,5 +47,5 @@ def is_in_moving_line(row: Columns) -> ColumnElement[bool]:
 def _has_pending_call(row: Columns, *conditions: ColumnElement[bool]) -> ColumnElement[bool]:
     """Build a per-row lookup. The planner might turn EXISTS into a full scan."""
     is_pending = and_(_CALL.saga_id == row.id, _CALL.state == IntentState.PENDING.value)
-    found = select(literal_column("1", Integer())).where(is_pending, *conditions).limit(1)
-    return found.correlate_except(schema.intent).scalar_subquery().is_not(None)
+    lookup = select(literal_column("1", Integer())).where(is_pending, *conditions).limit(1)
+    return lookup.correlate_except(schema.intent).scalar_subquery().is_not(None)

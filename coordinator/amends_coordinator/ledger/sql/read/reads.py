@@ -74,7 +74,8 @@ CHUNK = 500
 PAGE_BYTES = 1 << 20
 """A page of sagas ends early at this size."""
 
-DEFAULT_CACHE_KIB, LIST_CACHE_KIB = 2_000, 16_384
+DEFAULT_CACHE_KIB = 2_000
+LIST_CACHE_KIB = 16_384
 """The page cache of a SQLite reader. Lists scan large indexes repeatedly, but payloads would only fill the cache."""
 
 _log = get_logger(__name__)
@@ -103,26 +104,28 @@ def _load_chunk(
     intents = _by_saga(connection, _INTENTS, chunk)
     letters = _by_saga(connection, _DEAD_LETTERS, chunk)
     steps = _by_saga(connection, _STEPS, chunk) if any(row["client_session"] for row in rows) else {}
-    found: LoadResults = {}
+    results: LoadResults = {}
     for row in rows:
         saga_id = SagaId(row["id"])
         children = ChildRows(intents.get(saga_id, ()), steps.get(saga_id, ()), letters.get(saga_id, ()))
-        decoded = partial(_saga, connection, plans=plans, labels=labels.get(saga_id, ()))
+        decode_saga = partial(_saga, connection, plans=plans, labels=labels.get(saga_id, ()))
         is_large = children.omitted_bytes > SMALL_SAGA_BYTES
         if row["format"] > FORMAT:
-            found[saga_id] = of_later_format(saga_id, row["format"])
+            results[saga_id] = of_later_format(saga_id, row["format"])
             continue
         if is_large:
             _set_page_cache(connection, DEFAULT_CACHE_KIB)
         is_whole = not (is_large and outline)
-        with live.loading if (is_large and is_whole) or has_large_output(row) else nullcontext():
+        reads_large_payloads = (is_large and is_whole) or has_large_output(row)
+        with live.loading if reads_large_payloads else nullcontext():
             if is_whole:
                 children = children.with_payloads(connection, live.newest(saga_id) if is_large else None)
-            stored = found[saga_id] = decoded(live.with_output(connection, row), children=children)
+            stored = decode_saga(live.with_output(connection, row), children=children)
+            results[saga_id] = stored
             if isinstance(stored, StoredSaga):
                 live.add(stored.saga, is_whole=is_whole)
-    locks.add_queue_facts(connection, found)
-    return found
+    locks.add_queue_facts(connection, results)
+    return results
 
 
 def load_steps(
@@ -145,19 +148,20 @@ def load_steps(
         if not steps:
             return {saga_id: _summary(connection, row, plans, live)}
         intents = connection.execute(_INTENTS.where(schema.intent.c.step.in_(names)), chunk).mappings().all()
-        has_client = row["client_session"] is not None
-        added = connection.execute(_STEPS.where(schema.saga_step.c.step.in_(names)), chunk) if has_client else None
-        # These depend on no step that is loaded.
-        alone = [] if added is None else [cast("RowMapping", {**row, "settled": ""}) for row in added.mappings()]
-        children = ChildRows(intents, alone, ())
+        added_steps: list[RowMapping] = []
+        if row["client_session"] is not None:
+            added = connection.execute(_STEPS.where(schema.saga_step.c.step.in_(names)), chunk)
+            # These depend on no step that is loaded.
+            added_steps = [cast("RowMapping", {**step, "settled": ""}) for step in added.mappings()]
+        children = ChildRows(intents, added_steps, ())
         if children.omitted_bytes > SMALL_SAGA_BYTES:
             _set_page_cache(connection, DEFAULT_CACHE_KIB)
         children = children.with_leading_steps(connection, live.newest(saga_id), names, limit_bytes)
         return {saga_id: _saga(connection, row, plans, (), children)}
 
-    found = _bisect([saga_id], read)
-    locks.add_queue_facts(connection, found)
-    return found
+    results = _bisect([saga_id], read)
+    locks.add_queue_facts(connection, results)
+    return results
 
 
 def _set_page_cache(connection: Connection, size_kib: int) -> None:
@@ -167,10 +171,10 @@ def _set_page_cache(connection: Connection, size_kib: int) -> None:
 
 
 def _in_chunks(ids: Sequence[SagaId], read: Callable[[Sequence[SagaId]], LoadResults]) -> LoadResults:
-    found: LoadResults = {}
+    results: LoadResults = {}
     for start in range(0, len(ids), CHUNK):
-        found.update(_bisect(ids[start : start + CHUNK], read))
-    return found
+        results.update(_bisect(ids[start : start + CHUNK], read))
+    return results
 
 
 def _bisect(ids: Sequence[SagaId], read: Callable[[Sequence[SagaId]], LoadResults]) -> LoadResults:
@@ -213,21 +217,22 @@ def _saga(
         templates = [plans.get(connection, TEMPLATE_NAME, step["template"]) for step in steps]
     except UnreadableSagaError as error:
         return error
-    mine = (labels, children.intents, children.letters)
     try:
         check_types(schema.saga, (row,))
-        for table, rows in zip((schema.saga_label, schema.intent, schema.dead_letter), mine, strict=True):
-            check_types(table, rows)
+        check_types(schema.saga_label, labels)
+        check_types(schema.intent, children.intents)
+        check_types(schema.dead_letter, children.letters)
         decrypt = keyring_of(connection).decrypt_row
         if isinstance(plan, ClientPlan):
             check_types(schema.saga_step, steps)
-            plan = plan.extended(map(decode.added_step, (decrypt(schema.saga_step, step) for step in steps), templates))
+            plain_steps = (decrypt(schema.saga_step, step) for step in steps)
+            plan = plan.extended(map(decode.added_step, plain_steps, templates))
         stored = decode.stored_saga(
             decrypt(schema.saga, row),
             plan=plan,
-            labels={label["key"]: label["value"] for label in mine[0]},
-            intents=[decrypt(schema.intent, intent_row) for intent_row in mine[1]],
-            dead_letters=[decrypt(schema.dead_letter, letter_row) for letter_row in mine[2]],
+            labels={label["key"]: label["value"] for label in labels},
+            intents=[decrypt(schema.intent, intent_row) for intent_row in children.intents],
+            dead_letters=[decrypt(schema.dead_letter, letter_row) for letter_row in children.letters],
         )
     except Exception as error:  # noqa: BLE001 - a manual edit can store anything
         return _damaged(saga_id, repr(error))
@@ -253,28 +258,31 @@ def list_sagas(
     live: LiveSagas | None = None,
 ) -> Page:
     _set_page_cache(connection, LIST_CACHE_KIB)
-    positions, following = skipping_corrupt_times(
+    positions, next_position = skipping_corrupt_times(
         connection,
         "sagas",
         lambda time_check: listing.find(connection, wanted, limit=limit, before=before, time_check=time_check),
     )
-    if (count := _fitting_count(connection, [saga_id for _, saga_id in positions])) < len(positions):
-        positions, following = positions[:count], positions[count - 1]
+    count = _fitting_count(connection, [saga_id for _, saga_id in positions])
+    if count < len(positions):
+        next_position = positions[count - 1]
+        positions = positions[:count]
     ids = [saga_id for _, saga_id in positions]
-    found: dict[SagaId, StoredSaga] = {}
+    readable: dict[SagaId, StoredSaga] = {}
     shared = live or LiveSagas()
-    for saga_id, stored in _in_chunks(ids, lambda part: _summaries(connection, part, plans, shared)).items():
+    results = _in_chunks(ids, lambda part: _summaries(connection, part, plans, shared))
+    for saga_id, stored in results.items():
         if isinstance(stored, UnreadableSagaError):
             _log.error("saga unreadable", saga_id=saga_id, error=str(stored))
         else:
-            found[saga_id] = stored
+            readable[saga_id] = stored
     steps: dict[SagaId, frozenset[StepName]] = {}
-    unfinished = [saga_id for saga_id, stored in found.items() if stored.saga.state is not SagaState.COMMITTED]
+    unfinished = [saga_id for saga_id, stored in readable.items() if stored.saga.state is not SagaState.COMMITTED]
     for start in range(0, len(unfinished), CHUNK):
         steps |= _steps_done(connection, unfinished[start : start + CHUNK])
-    sagas = tuple(found[saga_id] for saga_id in ids if saga_id in found)
+    sagas = tuple(readable[saga_id] for saga_id in ids if saga_id in readable)
     queue_positions = {saga_id: position for position, saga_id in positions} if wanted.lock_id else {}
-    return Page(sagas=sagas, next=following, steps_done=steps, queue_positions=queue_positions)
+    return Page(sagas=sagas, next=next_position, steps_done=steps, queue_positions=queue_positions)
 
 
 def _fitting_count(connection: Connection, ids: Sequence[SagaId]) -> int:
@@ -282,7 +290,7 @@ def _fitting_count(connection: Connection, ids: Sequence[SagaId]) -> int:
     sizes: dict[str, int] = {}
     for start in range(0, len(ids), CHUNK):
         rows = connection.execute(_SUMMARY_BYTES, {"ids": ids[start : start + CHUNK]})
-        sizes.update((row[0], row[-1]) for row in rows)
+        sizes.update((saga_id, size) for saga_id, size in rows)
     totals = accumulate(sizes.get(saga_id, 0) for saga_id in ids)
     return next((count for count, total in enumerate(totals, start=1) if total >= PAGE_BYTES), len(ids))
 
@@ -293,14 +301,14 @@ def _summaries(connection: Connection, ids: Sequence[SagaId], plans: PlanCache, 
     labels = _by_saga(connection, _LABELS, chunk)
     letters = _by_saga(connection, _DEAD_LETTERS, chunk)
     rows = connection.execute(_SAGAS, chunk).mappings().all()
-    found = {
+    results = {
         SagaId(row["id"]): _summary(
             connection, row, plans, live, labels=labels.get(row["id"], ()), letters=letters.get(row["id"], ())
         )
         for row in rows
     }
-    locks.add_queue_facts(connection, found)
-    return found
+    locks.add_queue_facts(connection, results)
+    return results
 
 
 def _summary(
@@ -326,18 +334,17 @@ def _steps_done(connection: Connection, ids: Sequence[str]) -> dict[SagaId, froz
     rows = connection.execute(_STEPS_DONE, {"ids": ids}) if ids else ()
     return {
         SagaId(saga_id): frozenset(StepName(step) for _, step in group)
-        for saga_id, group in groupby(rows, key=lambda row: row[0])
+        for saga_id, group in groupby(rows, key=lambda row: row.saga_id)
     }
 
 
 def write_counts(connection: Connection, ids: Sequence[SagaId]) -> dict[SagaId, int]:
-    found: dict[SagaId, int] = {}
+    counts: dict[SagaId, int] = {}
     for start in range(0, len(ids), CHUNK):
         rows = connection.execute(_WRITE_COUNTS, {"ids": list(ids[start : start + CHUNK])})
-        found.update(
-            (SagaId(saga_id), version if type(version) is int else MAX_WRITE_COUNT) for saga_id, version in rows
-        )
-    return found
+        for saga_id, version in rows:
+            counts[SagaId(saga_id)] = version if type(version) is int else MAX_WRITE_COUNT
+    return counts
 
 
 def count_by_state(connection: Connection) -> dict[SagaState, int]:
@@ -359,9 +366,10 @@ def get_definition(connection: Connection, name: str, version: DefinitionVersion
     statement = statement.order_by(*_DEFAULT_FIRST)
     try:
         row = connection.execute(statement.limit(1)).mappings().first()
-        if row is not None:
-            check_types(table, (row,))
-        return None if row is None else decode.definition(row)
+        if row is None:
+            return None
+        check_types(table, (row,))
+        return decode.definition(row)
     except Exception as error:
         problem = describe_corruption(error)
         if problem is None:
@@ -374,7 +382,9 @@ def default_version(connection: Connection, name: str) -> tuple[DefaultVersion |
     table = schema.saga_definition
     statement = select(table.c.version, table.c.default_owner, table.c.default_rank).where(table.c.name == name)
     row = connection.execute(statement.order_by(*_DEFAULT_FIRST).limit(1)).first()
-    return (None, 0) if row is None else (DefaultVersion(row.version, row.default_owner), row.default_rank)
+    if row is None:
+        return None, 0
+    return DefaultVersion(row.version, row.default_owner), row.default_rank
 
 
 def list_definitions(
@@ -396,17 +406,18 @@ def _list_definitions(
     if time_check:
         keys = keys.where(is_valid_time(table.c.created_time, time_check))
     if before is not None:
-        position = tuple_(literal(before[0], InstantType()), literal(before[1]), literal(before[2]))
+        created_time, name, version = before
+        position = tuple_(literal(created_time, InstantType()), literal(name), literal(version))
         keys = keys.where(tuple_(table.c.created_time, table.c.name, table.c.version) < position)
     newest_first = (table.c.created_time.desc(), table.c.name.desc(), table.c.version.desc())
     chosen = connection.execute(keys.order_by(*newest_first).limit(limit + 1)).all()
     shown = [(row.name, row.version) for row in chosen[:limit]]
     whole = select(table).where(tuple_(table.c.name, table.c.version).in_(shown)).order_by(*newest_first)
     rows = connection.execute(whole).mappings() if shown else ()
-    found: tuple[StoredDefinition, ...] = tuple(decode.definition(row) for row in rows)
-    last = found[-1] if len(chosen) > limit else None
-    following = None if last is None else (last.created_time, last.name, last.version)
-    return DefinitionPage(definitions=found, next=following)
+    definitions: tuple[StoredDefinition, ...] = tuple(decode.definition(row) for row in rows)
+    last = definitions[-1] if len(chosen) > limit else None
+    next_position = None if last is None else (last.created_time, last.name, last.version)
+    return DefinitionPage(definitions=definitions, next=next_position)
 
 
 def participants(connection: Connection) -> tuple[Sequence[ParticipantRow], Sequence[InstanceRow]]:
@@ -420,10 +431,10 @@ def registry_changes(connection: Connection, seen: Mapping[str, Instant]) -> Reg
     table = schema.participant
     # Compare in SQL, because a corrupt timestamp cannot be fetched.
     is_seen = tuple_(table.c.name, table.c.updated_time).in_(list(seen.items())) if seen else false()
-    found = connection.execute(select(table.c.name, is_seen)).all()
-    changed = [name for name, unchanged in found if not unchanged]
+    rows = connection.execute(select(table.c.name, is_seen)).all()
+    changed = [name for name, unchanged in rows if not unchanged]
     return RegistryChanges(
-        frozenset(name for name, _ in found),
+        frozenset(name for name, _ in rows),
         _readable(connection, table, decode.participant, table.c.name.in_(changed)) if changed else (),
         _readable(connection, schema.participant_instance, decode.instance),
     )
@@ -432,12 +443,12 @@ def registry_changes(connection: Connection, seen: Mapping[str, Instant]) -> Reg
 def deployments(connection: Connection, known: Mapping[str, Deployment]) -> dict[str, Deployment]:
     table = schema.deployment
     ids = set(connection.execute(select(table.c.id)).scalars())
-    found = {saga_id: known[saga_id] for saga_id in ids & known.keys()}
-    new = sorted(ids - known.keys())
-    for start in range(0, len(new), CHUNK):
-        rows = _readable(connection, table, decode.deployment, table.c.id.in_(new[start : start + CHUNK]))
-        found |= {row.id: row for row in rows}
-    return found
+    by_id = {deployment_id: known[deployment_id] for deployment_id in ids & known.keys()}
+    new_ids = sorted(ids - known.keys())
+    for start in range(0, len(new_ids), CHUNK):
+        rows = _readable(connection, table, decode.deployment, table.c.id.in_(new_ids[start : start + CHUNK]))
+        by_id |= {row.id: row for row in rows}
+    return by_id
 
 
 def _readable(
@@ -451,15 +462,15 @@ def _readable(
     except Exception as error:
         if describe_corruption(error) is None:
             raise
-    found: list[T] = []
+    values: list[T] = []
     for row in connection.execute(select(*key).where(*where).order_by(*key)).all():
         try:
-            found += _values_of(connection, select(table).where(tuple_(*key) == tuple_(*row)), table, value_of)
+            values += _values_of(connection, select(table).where(tuple_(*key) == tuple_(*row)), table, value_of)
         except Exception as error:
             if (problem := describe_corruption(error)) is None:
                 raise
             _log.error("skipped a corrupt row: repair it with SQL", table=table.name, key=list(row), error=problem)
-    return found
+    return values
 
 
 def _values_of(
@@ -576,29 +587,29 @@ def _oldest_stalled_time(connection: Connection, moving_lines: frozenset[str]) -
         .limit(1)
         .scalar_subquery()
     )
-    return connection.execute(
+    earliest = (
         select(func.min(saga.c.progress_time))
         .where(text(schema.ACTIVE), ~saga.c.waits_for.startswith(ON_HOLD))
-        .where(retried.is_not(None), schema.PAUSED_TIME.is_(None), ~queues.is_in_moving_line(saga.c)),
-        {"of_moving_lines": sorted(moving_lines)},
-    ).scalar()
+        .where(retried.is_not(None), schema.PAUSED_TIME.is_(None), ~queues.is_in_moving_line(saga.c))
+    )
+    return connection.execute(earliest, {"of_moving_lines": sorted(moving_lines)}).scalar()
 
 
 def _oldest_due_time(connection: Connection, now: Instant) -> Instant | None:
     """Query each priority separately, so that the index of due sagas applies."""
     saga = schema.saga
-    oldest = (
-        connection.execute(
+    due_times: list[Instant | None] = []
+    for goes_first in (true(), false()):
+        oldest = (
             select(saga.c.due_time)
-            .where(text(schema.ACTIVE), saga.c.goes_first == first, saga.c.due_time <= now, IS_UNOWNED)
+            .where(text(schema.ACTIVE), saga.c.goes_first == goes_first, saga.c.due_time <= now, IS_UNOWNED)
             .where(~saga.c.waits_for.startswith(ON_HOLD), ~saga.c.waits_for.startswith(IN_LINE))
             .where(schema.PAUSED_TIME.is_(None))
             .order_by(saga.c.due_time)
             .limit(1)
-        ).scalar()
-        for first in (true(), false())
-    )
-    return _oldest(oldest)
+        )
+        due_times.append(connection.execute(oldest).scalar())
+    return _oldest(due_times)
 
 
 def _oldest(times: Iterable[Instant | None]) -> Instant | None:
