@@ -102,15 +102,16 @@ def _merge_signal(connection: Connection, dialect: SqlDialect, write: Write) -> 
     table = schema.intent
     now = write.saga.updated_time
     (new,) = _named_rows(dialect, write)[encode.INTENTS]
-    own = and_(*(table.c[name] == new[name] for name in encode.INTENT_KEY))
-    found = connection.execute(select(table.c.state, table.c.response.is_(None)).where(own)).first()
-    if found is None:
+    is_same_intent = and_(*(table.c[name] == new[name] for name in encode.INTENT_KEY))
+    stored = connection.execute(select(table.c.state, table.c.response.is_(None)).where(is_same_intent)).first()
+    if stored is None:
         position = connection.execute(select(func.count()).where(table.c.saga_id == write.saga.id)).scalar_one()
         connection.execute(insert(table), new | {"position": position})
-    elif found[0] in ACCEPTS_SIGNAL and found[1]:
-        connection.execute(update(table).where(own).values(response=new["response"], updated_time=now))
     else:
-        return False
+        state, lacks_response = stored
+        if not (state in ACCEPTS_SIGNAL and lacks_response):
+            return False
+        connection.execute(update(table).where(is_same_intent).values(response=new["response"], updated_time=now))
     _change_saga(connection, write.saga.id, {"due_time": now, "waits_for": ""})
     return True
 
@@ -157,7 +158,8 @@ def put_dead_letter(
     # Fetch no timestamps, because they may be the corrupt values.
     is_open = and_(letter.c.step.is_(None), letter.c.closed_time.is_(None))
     known = connection.execute(select(letter.c.reason, is_open).where(letter.c.saga_id == saga_id)).all()
-    if (reason.value, True) in {(cause, bool(is_open)) for cause, is_open in known}:
+    open_reasons = {known_reason for known_reason, is_open in known if is_open}
+    if reason.value in open_reasons:
         return None
     letter_id = DeadLetterId(f"{saga_id}/-/-/{len(known) + 1}")
     row = {
@@ -220,10 +222,10 @@ def record_audit(connection: Connection, audit: AuditEntry | None) -> None:
 
 def _lock_for_reference(connection: Connection, saga_id: SagaId) -> bool:
     """Return whether a saga exists. Raises `SagaLockedError` if the foreign key's check would wait for its row."""
-    found = select(schema.saga.c.id).where(schema.saga.c.id == saga_id)
-    if connection.execute(found.with_for_update(read=True, key_share=True, skip_locked=True)).first():
+    query = select(schema.saga.c.id).where(schema.saga.c.id == saga_id)
+    if connection.execute(query.with_for_update(read=True, key_share=True, skip_locked=True)).first():
         return True
-    if connection.execute(found).first():
+    if connection.execute(query).first():
         raise SagaLockedError(f"saga {saga_id}: another session keeps its row locked")
     return False
 

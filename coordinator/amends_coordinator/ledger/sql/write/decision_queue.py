@@ -64,7 +64,8 @@ class DecisionQueue:
         decision.alone = True
         self._isolated[decision.saga_id] = None
         if len(self._isolated) > ISOLATED_LIMIT:
-            self._isolated.pop(next(iter(self._isolated)))
+            oldest_id = next(iter(self._isolated))
+            del self._isolated[oldest_id]
 
     def answered(self, decisions: Sequence[QueuedWrite]) -> None:
         if self._isolated:
@@ -78,7 +79,8 @@ class DecisionQueue:
         if decision.alone:
             first_s = FIRST_PAUSE_ALONE_S
             longest_s = LONGEST_PAUSE_ALONE_S
-        decision.not_before_s = now_s + min(longest_s, first_s * 2 ** min(decision.deferrals, LARGEST_DOUBLING))
+        doublings = min(decision.deferrals, LARGEST_DOUBLING)
+        decision.not_before_s = now_s + min(longest_s, first_s * 2**doublings)
         decision.deferrals += 1
         self._waiting.appendleft(decision)
 
@@ -90,6 +92,7 @@ class DecisionQueue:
         later: deque[QueuedWrite] = deque()
         room = BATCH_LIMIT - len(beside)
         large_bytes = 0
+        # The keys are the sagas with an earlier decision. True means that it is a start, which other starts may join.
         open_to_starts: dict[SagaId, bool] = {}
         for decision in beside:
             open_to_starts[decision.saga_id] = decision.is_start
@@ -125,14 +128,20 @@ class DecisionQueue:
 
     def pause_s(self, now_s: float) -> float | None:
         """Return the time until a decision is ready, or None if the queue is empty."""
-        return max(0.0, min(map(_not_before_s, self._waiting)) - now_s) if self._waiting else None
+        if not self._waiting:
+            return None
+        ready_s: float = min(map(_not_before_s, self._waiting))
+        return max(0.0, ready_s - now_s)
 
     def remove(self, chosen: Callable[[QueuedWrite], bool]) -> list[QueuedWrite]:
         """Remove and return the chosen decisions. `chosen` is called once for each, because it may read the clock."""
         removed: list[QueuedWrite] = []
         kept: deque[QueuedWrite] = deque()
         for decision in self._waiting:
-            (removed if chosen(decision) else kept).append(decision)
+            if chosen(decision):
+                removed.append(decision)
+            else:
+                kept.append(decision)
         self._waiting = kept
         return removed
 

@@ -125,7 +125,8 @@ def find_blocked(connection: Connection, dialect: SqlDialect, starts: Sequence[N
     else:
         for first in range(0, len(wanted), SLICE):
             part = wanted[first : first + SLICE]
-            query = _NOT_EMPTY.format(wanted=f"(VALUES {', '.join(['(?)'] * len(part))}) AS wanted")
+            placeholders = ", ".join(["(?)"] * len(part))
+            query = _NOT_EMPTY.format(wanted=f"(VALUES {placeholders}) AS wanted")
             taken.update(connection.exec_driver_sql(query, tuple(part)).scalars())
     blocked: list[bool] = []
     for start in starts:
@@ -195,17 +196,17 @@ def _join_queues(connection: Connection, candidates: Sequence[SagaId]) -> dict[S
     locks_of = defaultdict[SagaId, list[LockId]](list)
     first_of: dict[LockId, SagaId | None] = {}
     last_position_of: dict[LockId, int] = {}
-    new: set[SagaId] = set()
+    unnumbered: set[SagaId] = set()
     for saga_id, lock_id, position, first, last_position in connection.execute(_QUEUE_ENDS, {"ids": candidates}):
         locks_of[saga_id].append(lock_id)
         first_of[lock_id] = first
         last_position_of[lock_id] = last_position or FIRST_POSITION
         if position is None:
-            new.add(saga_id)
+            unnumbered.add(saga_id)
     positions: dict[SagaId, int] = {}
     first_in_queues = defaultdict[SagaId, list[SagaId]](list)
     for saga_id in candidates:
-        if saga_id in new:
+        if saga_id in unnumbered:
             positions[saga_id] = 1 + max(last_position_of[lock_id] for lock_id in locks_of[saga_id])
             last_position_of.update(dict.fromkeys(locks_of[saga_id], positions[saga_id]))
         for lock_id in locks_of[saga_id]:

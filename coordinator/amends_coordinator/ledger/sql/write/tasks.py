@@ -44,7 +44,7 @@ from amends_coordinator.ports.ledger.waiting import CRASH_LOOP, from_column
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from sqlalchemy import Connection
+    from sqlalchemy import ColumnElement, Connection
 
     from amends_coordinator.core.model.plan import StoredDefinition
     from amends_coordinator.ledger.sql.dialect import SqlDialect
@@ -74,28 +74,31 @@ def claim(
     unowned: set[str] = set()
     marked_count = 0
     for goes_first in (True, False):
-        more = True
-        while more and selector.wanted > 0:
+        has_more = True
+        while has_more and selector.wanted > 0:
             # Fetch extra rows, so that sagas already held or picked cannot hide others.
-            most = selector.wanted + selector.passed_over
+            row_limit = selector.wanted + selector.passed_over
             due = _due(goes_first=goes_first, any_saturated=bool(selector.saturated), skip_large=selector.skipped_large)
             saturated = sorted(queue.name for queue in selector.saturated)
-            asked = {"me": node_id, "now": now, "most": most, "saturated": saturated}
-            found = connection.execute(due, asked).all()
+            values = {"me": node_id, "now": now, "most": row_limit, "saturated": saturated}
+            rows = connection.execute(due, values).all()
             offers: list[tuple[SagaId, WaitReason | None]] = []
-            for saga_id, owner, waits_for, timed_out in found:
+            for saga_id, owner, waits_for, timed_out in rows:
                 if waits_for != CRASH_LOOP.name:
                     offers.append((SagaId(saga_id), None if timed_out else from_column(waits_for)))
-                    unowned.update([saga_id] if owner != node_id else ())
+                    if owner != node_id:
+                        unowned.add(saga_id)
                 elif letter := _end_crash_loop(connection, saga_id, now):
                     on_crash_loop(letter)
             if skipped := sizes.offer_all(connection, selector, offers):
                 sizes.mark_large(connection, skipped)
                 marked_count += len(skipped)
-            more = len(found) == most  # The next query excludes full queues, and large sagas if they do not fit.
-            if more and marked_count >= MARKED_PER_CLAIM:
+            # The next query excludes full queues, and large sagas if they do not fit.
+            has_more = len(rows) == row_limit
+            if has_more and marked_count >= MARKED_PER_CLAIM:
                 selector.cut_short()
-    if claimed := [saga_id for saga_id in selector.picked if saga_id in unowned]:
+    claimed = [saga_id for saga_id in selector.picked if saga_id in unowned]
+    if claimed:
         connection.execute(update(saga).where(saga.c.id.in_(claimed)).values(owner=node_id, version=saga.c.version + 1))
     selector.locks_pending = locks.is_pending(connection)
     return selector
@@ -121,8 +124,10 @@ def _due(*, goes_first: bool, any_saturated: bool, skip_large: bool) -> Select[A
         saga.c.point_of_no_return_passed == false(),
         ~IS_SUSPECT,
     )
-    fits = or_(saga.c.waits_for.not_in(bindparam("saturated", expanding=True)), timed_out) if any_saturated else true()
-    fits = and_(fits, saga.c.format <= FORMAT)
+    has_room: ColumnElement[bool] = true()
+    if any_saturated:
+        has_room = or_(saga.c.waits_for.not_in(bindparam("saturated", expanding=True)), timed_out)
+    fits = and_(has_room, saga.c.format <= FORMAT)
     if skip_large:  # CASE keeps the subquery from becoming a join, which could change the plan.
         fits = case((sizes.IS_MARKED_LARGE, false()), else_=fits)
     return (
@@ -146,8 +151,8 @@ def of_later_formats(connection: Connection) -> dict[SagaId, int]:
     saga = schema.saga
     node = schema.node
     newest = select(func.max(node.c.format)).where(~node.c.fenced).scalar_subquery()
-    found = select(saga.c.id, saga.c.format).where(text(schema.ACTIVE), saga.c.format > newest)
-    return {SagaId(saga_id): number for saga_id, number in connection.execute(found)}
+    query = select(saga.c.id, saga.c.format).where(text(schema.ACTIVE), saga.c.format > newest)
+    return {SagaId(saga_id): number for saga_id, number in connection.execute(query)}
 
 
 def set_due_time(connection: Connection, ids: Sequence[SagaId], due_time: Instant | None) -> None:
@@ -157,7 +162,8 @@ def set_due_time(connection: Connection, ids: Sequence[SagaId], due_time: Instan
 def reschedule_future(connection: Connection, now: Instant) -> None:
     saga = schema.saga
     future = select(saga.c.id).where(text(schema.ACTIVE), IS_UNOWNED, saga.c.due_time > now, saga.c.updated_time > now)
-    if ids := connection.execute(future.with_for_update(key_share=True, skip_locked=True)).scalars().all():
+    ids = connection.execute(future.with_for_update(key_share=True, skip_locked=True)).scalars().all()
+    if ids:
         update_sagas(connection, ids, {"due_time": now, "waits_for": case((IS_SUSPECT, saga.c.waits_for), else_="")})
 
 
@@ -180,17 +186,18 @@ def put_definition(
         "content": definition.content,
         "created_time": definition.created_time if newest is None else max(definition.created_time, newest + 1),
     }
-    this = (table.c.name == definition.name, table.c.version == definition.version)
-    rank = connection.execute(select(table.c.default_rank).where(*this)).scalar()
+    is_this_version = (table.c.name == definition.name, table.c.version == definition.version)
+    rank = connection.execute(select(table.c.default_rank).where(*is_this_version)).scalar()
     current, top_rank = reads.default_version(connection, definition.name)
-    change = registrant.change(
-        definition, current, is_new=rank is None, wants_default=make_default or rank in (None, NEVER_DEFAULT)
-    )
+    wants_default = make_default or rank in (None, NEVER_DEFAULT)
+    change = registrant.change(definition, current, is_new=rank is None, wants_default=wants_default)
     connection.execute(dialect.insert_new(table), row | {"default_rank": NEVER_DEFAULT})
     if change.becomes_default:
         # The larger step lets an operator win against an initiator that registers at another node at the same time.
         rank = top_rank + (2 if registrant.owner == OPERATOR else 1)
-        connection.execute(update(table).where(*this).values(default_rank=rank, default_owner=registrant.owner))
+        connection.execute(
+            update(table).where(*is_this_version).values(default_rank=rank, default_owner=registrant.owner)
+        )
     record_audit(connection, change.audit)
     stored = reads.get_definition(connection, definition.name, definition.version)
     if stored is None:
@@ -222,7 +229,7 @@ def put_participant(
     if instance is None:
         _remove_instances(connection, participant.name)
         return
-    process = {
+    instance_row = {
         "participant": instance.participant,
         "instance_id": instance.instance_id,
         "address": clean(instance.address),
@@ -233,15 +240,17 @@ def put_participant(
         "code_version": instance.code_version,
     }
     key = ("participant", "instance_id")
-    moved = ("address", "capacity", "lease_end_time", "services", "barrier_methods", "code_version")
-    connection.execute(dialect.insert_or_update(schema.participant_instance, key=key, changed=moved), process)
+    renewed = ("address", "capacity", "lease_end_time", "services", "barrier_methods", "code_version")
+    connection.execute(dialect.insert_or_update(schema.participant_instance, key=key, changed=renewed), instance_row)
 
 
 def put_deployment(connection: Connection, dialect: SqlDialect, deployment: Deployment) -> None:
     table = schema.deployment
     connection.execute(dialect.insert_new(table), {"id": deployment.id, **deployment._asdict()})
-    own = select(table.c.id).where(table.c.participant == deployment.participant).order_by(table.c.created_time.desc())
-    connection.execute(delete(table).where(table.c.id.in_(own.offset(KEPT_DEPLOYMENTS))))
+    newest_first = (
+        select(table.c.id).where(table.c.participant == deployment.participant).order_by(table.c.created_time.desc())
+    )
+    connection.execute(delete(table).where(table.c.id.in_(newest_first.offset(KEPT_DEPLOYMENTS))))
 
 
 def remove_instance(connection: Connection, participant: str, instance_id: str) -> None:
@@ -261,14 +270,14 @@ def _remove_instances(connection: Connection, participant: str) -> None:
 
 def purge(connection: Connection, *, ended_before: Instant, limit: int) -> int:
     saga = schema.saga
-    over = (
+    purgeable = (
         select(saga.c.id)
         .where(text(schema.UNPURGED), saga.c.ended_time < ended_before)
         .order_by(saga.c.ended_time)
         .limit(limit)
         .with_for_update(key_share=True, skip_locked=True)
     )
-    ids = sizes.one_batch(connection, connection.execute(over).scalars().all())
+    ids = sizes.one_batch(connection, connection.execute(purgeable).scalars().all())
     if not ids:
         return 0
     for table in (schema.intent, schema.saga_step, schema.saga_label, schema.saga_participant, schema.large_saga):
