@@ -37,7 +37,11 @@ def lock_for_migration(connection: Connection, *, schema: str, place: str) -> No
     while not connection.execute(_SINGLE_NODE, key).scalar_one():
         if time.monotonic() > end_s:
             row = connection.execute(_HOLDER, key).first()
-            holder = "another session" if row is None else f"session {row[0]} ({row[1] or 'unnamed'}) from {row[2]}"
+            if row is None:
+                holder = "another session"
+            else:
+                pid, application_name, address = row
+                holder = f"session {pid} ({application_name or 'unnamed'}) from {address}"
             raise LedgerLockedError(
                 f"the ledger is in use: {holder} holds the lock of {place}. "
                 "Stop that single-node coordinator before you migrate"

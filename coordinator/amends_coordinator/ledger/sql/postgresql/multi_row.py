@@ -41,7 +41,7 @@ class MultiRow:
         first_key = kind.key[0]
         # Text is not cast, because a cast would silently truncate long values.
         types = [kind.table.c[name].type.compile(self._compiler) for name in kind.columns]
-        row = ["%s" if name.startswith("VARCHAR") else f"%s::{name}" for name in types]
+        row = ["%s" if sql_type.startswith("VARCHAR") else f"%s::{sql_type}" for sql_type in types]
         changes = ", ".join(f"{name} = given.{name}" for name in kind.changed)
         same_key = " AND ".join(f"{table}.{name} = given.{name}" for name in kind.key)
         # The redundant condition keeps a poor join plan from scanning the whole table.
@@ -69,7 +69,8 @@ class Values(NamedTuple):
         count = 0
         for start in range(0, len(values), MAX_ROWS):
             part = values[start : start + MAX_ROWS]
-            rows = ", ".join([f"({', '.join(self.row)})"] * len(part))
+            row = f"({', '.join(self.row)})"
+            rows = ", ".join([row] * len(part))
             count += connection.exec_driver_sql(f"{self.before} {rows} {self.after}", tuple(chain(*part))).rowcount
         return count
 
@@ -87,9 +88,10 @@ class Guard(NamedTuple):
     versions: ByIds
 
     def fetch(self, connection: Connection, seen: Sequence[ExpectedVersion]) -> dict[str, ActualVersion | None]:
-        found = {row[0]: row[1:] for row in self.versions.fetch(connection, [saga_id for saga_id, _, _ in seen])}
+        rows = self.versions.fetch(connection, [saga_id for saga_id, _, _ in seen])
+        actual = {saga_id: (version, owner, written_by) for saga_id, version, owner, written_by in rows}
         return {
-            saga_id: found.get(saga_id)
+            saga_id: actual.get(saga_id)
             for saga_id, version, owner in seen
-            if saga_id not in found or found[saga_id][:2] != (version, owner)
+            if saga_id not in actual or actual[saga_id][:2] != (version, owner)
         }

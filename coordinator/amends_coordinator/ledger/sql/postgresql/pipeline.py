@@ -54,7 +54,8 @@ def execute(connection: PGconn, statements: Sequence[Statement], prepared: dict[
             connection.send_query_params(statement.encode(), parameters, param_formats=formats)
             continue
         if (name := prepared.get(statement)) is None:
-            name = prepared[statement] = b"amends_%d" % len(prepared)
+            name = b"amends_%d" % len(prepared)
+            prepared[statement] = name
             connection.send_prepare(name, statement.encode())
         connection.send_query_prepared(name, parameters, param_formats=formats)
     connection.pipeline_sync()
@@ -105,7 +106,9 @@ def _error_of(result: PGresult) -> errors.Error:
     """Use only the primary message, because the detail may quote row data."""
     message = (result.error_field(DiagnosticField.MESSAGE_PRIMARY) or result.error_message).decode(errors="replace")
     try:
-        return errors.lookup((result.error_field(DiagnosticField.SQLSTATE) or b"").decode())(message)
+        sqlstate = (result.error_field(DiagnosticField.SQLSTATE) or b"").decode()
+        error_class = errors.lookup(sqlstate)
+        return error_class(message)
     except KeyError:
         return OperationalError(message)
 
@@ -114,5 +117,6 @@ def _wait(connection: PGconn, events: int, end_s: float | None = None) -> None:
     """Block until the monotonic time `end_s`, if any. The writer's watchdog shuts an unresponsive socket down."""
     poll = select.poll()
     poll.register(connection.socket, events)
-    poll.poll(None if end_s is None else max(0.0, end_s - time.monotonic()) * 1_000)
+    timeout_ms = None if end_s is None else max(0.0, end_s - time.monotonic()) * 1_000
+    poll.poll(timeout_ms)
     connection.consume_input()

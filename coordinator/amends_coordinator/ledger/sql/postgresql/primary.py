@@ -10,7 +10,6 @@ import queue
 import threading
 import time
 from contextlib import closing
-from itertools import cycle
 from typing import TYPE_CHECKING, Any
 
 import psycopg
@@ -66,8 +65,10 @@ def connect(options: Mapping[str, Any], *, timeout_s: float, grace_s: float) -> 
             if answer:
                 end_s = min(end_s, time.monotonic() + grace_s)
     if not timelines:
-        raise psycopg.OperationalError("; ".join(str(errors[index]) for index in sorted(errors)) or "no host answered")
-    return psycopg.connect(**hosts[max(sorted(timelines), key=timelines.__getitem__)])
+        reasons = "; ".join(str(errors[index]) for index in sorted(errors))
+        raise psycopg.OperationalError(reasons or "no host answered")
+    newest_index = max(sorted(timelines), key=lambda index: timelines[index])
+    return psycopg.connect(**hosts[newest_index])
 
 
 def _ask(options: Mapping[str, Any], index: int, answers: queue.SimpleQueue[tuple[int, str | Exception]]) -> None:
@@ -94,5 +95,8 @@ def _split_hosts(options: Mapping[str, Any]) -> list[dict[str, Any]]:
     """Return the options of each host. As in libpq, a single port applies to all hosts."""
     lists = {name: str(options[name]).split(",") for name in _PER_HOST if name in options}
     count = max((len(values) for values in lists.values()), default=1)
-    rows = zip(range(count), *map(cycle, lists.values()), strict=False)
-    return [{**options, **dict(zip(lists, values, strict=True))} for _, *values in rows]
+    hosts: list[dict[str, Any]] = []
+    for index in range(count):
+        host = {name: values[index % len(values)] for name, values in lists.items()}
+        hosts.append({**options, **host})
+    return hosts

@@ -86,7 +86,9 @@ class _History(NamedTuple):
 
     def is_related(self, application: Application | None) -> bool:
         """Return False for a new name with all new services, which may be a new version or another application."""
-        return not (application and self.applications) or any(
+        if not (application and self.applications):
+            return True
+        return any(
             other.name == application.name or other.services & application.services for other in self.applications
         )
 
@@ -106,7 +108,8 @@ class _View:
         first = _first_on_path(self.session, ledgers)
         is_ours = first in self.related and self.may_have_used(first)
         # A ledger on the path must not replace the one that this login and application have used.
-        self.on_path = first if is_ours or not (used & self.related or self.maybe_used) else ""
+        has_used_any = bool(used & self.related or self.maybe_used)
+        self.on_path = first if is_ours or not has_used_any else ""
         self.matches = {self.on_path} if self.on_path else used
 
     def may_have_used(self, schema: str) -> bool:
@@ -124,17 +127,21 @@ def find_schema(connection: Connection, client: ConnectionInfo, application: App
     Raises:
         LedgerSchemaError: It is unclear which ledger is meant.
     """
-    url_path = "".join(_URL_PATH.findall(client.options)[-1:]).replace("\\ ", " ")
+    url_paths = _URL_PATH.findall(client.options)
+    url_path: str = url_paths[-1].replace("\\ ", " ") if url_paths else ""
     connection.exec_driver_sql("BEGIN READ ONLY; SAVEPOINT login")  # A pooler keeps a transaction on one session.
     try:
         session = Session.of(connection)
         ledgers = connection.execute(_LEDGERS).all()
-        undo_set(connection, client, keeps_path=bool(url_path) and _names(url_path) == _names(session.path))
+        uses_url_path = bool(url_path) and _names(url_path) == _names(session.path)
+        undo_set(connection, client, keeps_path=uses_url_path)
         login = Session.of(connection)
         ignores_url = bool(url_path) and not login.sets_path
         is_clear = len(ledgers) == 1 or (session.sets_path and session.chooses_schema)
-        if login == session and is_clear and not ignores_url and (schema := _first_on_path(session, ledgers)):
-            return schema, login.login  # Reading the `node` tables would wait for another node's migration.
+        if login == session and is_clear and not ignores_url:
+            schema = _first_on_path(session, ledgers)
+            if schema:
+                return schema, login.login  # Reading the `node` tables would wait for another node's migration.
         view = _View(connection, application)
         if login == session:
             schema = _choose(view)
@@ -147,12 +154,15 @@ def find_schema(connection: Connection, client: ConnectionInfo, application: App
             connection.exec_driver_sql("ROLLBACK")
     if not ignores_url:
         return schema, logins
-    if (meant := next((name for name in _names(url_path) if name in view.histories), schema)) != schema:
+    ledgers_on_url_path = (name for name in _names(url_path) if name in view.histories)
+    meant = next(ledgers_on_url_path, schema)
+    if meant != schema:
         raise LedgerSchemaError(
             f"the pooler ignores the URL's search_path, which selects the ledger in {meant}: "
             "set AMENDS_LEDGER_SCHEMA to the schema of this application's ledger"
         )
-    return schema, f"{logins}\n{_MAYBE}{login._replace(path=url_path, sets_path=True).login}"
+    direct_session = login._replace(path=url_path, sets_path=True)
+    return schema, f"{logins}\n{_MAYBE}{direct_session.login}"
 
 
 def _names(path: str) -> list[str]:
@@ -163,9 +173,9 @@ def _first_on_path(session: Session, ledgers: Sequence[Row[Any]]) -> str:
     """Return the schema of the first ledger on the path, or "". The default path also includes `OWN_SCHEMA`."""
     if ledgers and ledgers[0].is_on_path:
         return str(ledgers[0].schema)
-    return (
-        OWN_SCHEMA if session.path == _DEFAULT_PATH and any(ledger.schema == OWN_SCHEMA for ledger in ledgers) else ""
-    )
+    if session.path == _DEFAULT_PATH and any(ledger.schema == OWN_SCHEMA for ledger in ledgers):
+        return OWN_SCHEMA
+    return ""
 
 
 def undo_set(connection: Connection, client: ConnectionInfo, *, keeps_path: bool) -> None:
@@ -182,13 +192,15 @@ def _choose(view: _View) -> str:
     if view.on_path or (len(view.matches) == 1 and view.matches <= view.related):
         return min(view.matches)
     chosen = _default_schema(view.session, view.histories.get(OWN_SCHEMA), view.application)
-    if unclear := view.maybe_used - {chosen} or view.matches:
+    unclear = (view.maybe_used - {chosen}) or view.matches
+    if unclear:
         raise LedgerSchemaError(
             "the search_path holds no ledger of this application, and it is unclear whether the one in "
             f"{' or '.join(sorted(unclear))} is meant: set AMENDS_LEDGER_SCHEMA to that schema, or to a new one for "
             "another application"
         )
-    if chosen not in view.histories and (others := list(view.histories)[:10]):
+    if view.histories and chosen not in view.histories:
+        others = list(view.histories)[:10]
         _log.warning("the database has other ledgers; set AMENDS_LEDGER_SCHEMA to use one", schemas=others)
     return chosen
 
@@ -196,25 +208,27 @@ def _choose(view: _View) -> str:
 def _choose_after_set(login: _View, current: _View) -> tuple[str, str]:
     """Choose a schema that is right whether or not the `SET` was meant for this application."""
     selects_schema = current.session.current_schema not in {None, login.session.current_schema}
-    found = {name: view for view in (current, login) for name in view.matches & view.related}
-    if len(found) > 1:
-        found = {name: view for name, view in found.items() if view.may_have_used(name)}
+    candidates = {name: view for view in (current, login) for name in view.matches & view.related}
+    if len(candidates) > 1:
+        candidates = {name: view for name, view in candidates.items() if view.may_have_used(name)}
     both_logins = f"{current.session.login}\n{_MAYBE}{login.session.login}"
-    for name, view in found.items():
-        if len(found) == 1 and (name in current.matches or not selects_schema):
-            return name, login.session.login if view is login else both_logins
+    for name, view in candidates.items():
+        if len(candidates) == 1 and (name in current.matches or not selects_schema):
+            logins = login.session.login if view is login else both_logins
+            return name, logins
     related = (current.readable & current.related) | (login.readable & login.related)
     if selects_schema:
-        new = _default_schema(current.session, login.histories.get(OWN_SCHEMA), login.application)
-        if not (found or related or new in login.histories):
-            return new, both_logins
+        new_schema = _default_schema(current.session, login.histories.get(OWN_SCHEMA), login.application)
+        if not (candidates or related or new_schema in login.histories):
+            return new_schema, both_logins
     else:
-        new = _choose(login)
-        if not found and related <= {new}:
-            return new, login.session.login
+        new_schema = _choose(login)
+        if not candidates and related <= {new_schema}:
+            return new_schema, login.session.login
+    unclear = {*candidates, *related} or {new_schema}
     raise LedgerSchemaError(
         f"a SET has changed this session to role {current.session.role} and search_path {current.session.path}, so it "
-        f"is unclear whether the ledger in {' or '.join(sorted({*found, *related} or {new}))} is meant: set "
+        f"is unclear whether the ledger in {' or '.join(sorted(unclear))} is meant: set "
         "AMENDS_LEDGER_SCHEMA to that schema or to a new one, or make the pooler's other clients use SET LOCAL"
     )
 
@@ -229,18 +243,19 @@ def _history(connection: Connection, ledger: Row[Any]) -> _History:
     if not logins and ledger.schema == OWN_SCHEMA:
         # Older releases record no login, but created this schema only with the default path.
         logins = {Session(ledger.owner, None, _DEFAULT_PATH, sets_path=False).login}
-    return _History(logins, {each for row in rows if (each := Application.from_json(row.application or "null"))})
+    applications = (Application.from_json(row.application or "null") for row in rows)
+    return _History(logins, {application for application in applications if application})
 
 
-def _default_schema(session: Session, own: _History | None, application: Application | None) -> str:
-    """Return the schema for a login that no ledger knows. `own` describes the ledger in `OWN_SCHEMA`."""
+def _default_schema(session: Session, history: _History | None, application: Application | None) -> str:
+    """Return the schema for a login that no ledger knows. `history` describes the ledger in `OWN_SCHEMA`."""
     # With the default path, the grants and the older nodes of a separate coordinator expect the current schema.
     if session.chooses_schema or (application is None and session.path == _DEFAULT_PATH):
         return session.current_schema or ""
-    if application is None or own is None or not own.applications:
+    if application is None or history is None or not history.applications:
         return OWN_SCHEMA
     is_ours = any(
         other.name == application.name and (other.name != EMBEDDED_NAME or other.services & application.services)
-        for other in own.applications
+        for other in history.applications
     )
     return OWN_SCHEMA if is_ours else f"{OWN_SCHEMA}_{application.name}"[:MAX_NAME_BYTES]
