@@ -66,10 +66,8 @@ class WriteConnection:
                 return self._attempt(work, begin)
             except DBAPIError as error:
                 conflicts += 1
-                if (
-                    self._dialect.classify(error) is not DatabaseErrorKind.CONFLICT
-                    or conflicts == MAX_CONFLICT_ATTEMPTS
-                ):
+                is_conflict = self._dialect.classify(error) is DatabaseErrorKind.CONFLICT
+                if not is_conflict or conflicts == MAX_CONFLICT_ATTEMPTS:
                     raise self._translated(error) from error
 
     def _attempt(self, work: Callable[[Connection], T], begin: Begin) -> T:

@@ -199,22 +199,22 @@ def attempts_from_json(text: str) -> tuple[Attempt, ...]:
     return tuple(map(_attempt, json.loads(text)))
 
 
-def _attempt(found: dict[str, Any]) -> Attempt:  # Any: what JSON holds
-    end = found.get("end")
-    outcome = found.get("outcome")
+def _attempt(fields: dict[str, Any]) -> Attempt:  # Any: what JSON holds
+    end = fields.get("end")
+    outcome = fields.get("outcome")
     return Attempt(
-        number=found["number"],
-        node=NodeId(found["node"]),
-        start_time=text_to_instant(found["start"]),
+        number=fields["number"],
+        node=NodeId(fields["node"]),
+        start_time=text_to_instant(fields["start"]),
         end_time=None if end is None else text_to_instant(end),
-        status_code=found.get("code", ""),
+        status_code=fields.get("code", ""),
         outcome=None if outcome is None else Outcome(outcome),
-        reason=found.get("reason", ""),
-        announcement=found.get("announcement", ""),
-        barrier_missing=found.get("barrier_missing", False),
-        restored=found.get("restored", False),
-        instances=tuple(found.get("instances", ())),
-        child_id=SagaId(found.get("child_id", "")),
+        reason=fields.get("reason", ""),
+        announcement=fields.get("announcement", ""),
+        barrier_missing=fields.get("barrier_missing", False),
+        restored=fields.get("restored", False),
+        instances=tuple(fields.get("instances", ())),
+        child_id=SagaId(fields.get("child_id", "")),
     )
 
 
@@ -334,7 +334,8 @@ def is_valid_time(column: Column[Any] | ColumnElement[Any], database: str) -> Co
         second = func.substr(column, 1, 19)
         as_read = func.strftime("%Y-%m-%d %H:%M:%S", second, "+0 days")  # Normalises dates such as 30 February.
         is_second = and_(as_read == second, second >= literal("0001"))
-        return or_(column.is_(None), and_(is_second, func.substr(column, 20).op("GLOB")("." + 6 * "[0-9]")))
+        has_microseconds = func.substr(column, 20).op("GLOB")("." + 6 * "[0-9]")
+        return or_(column.is_(None), and_(is_second, has_microseconds))
     first = literal(FIRST_INSTANT, InstantType())
     last = literal(LAST_INSTANT, InstantType())
     return or_(column.is_(None), and_(column >= first, column <= last))

@@ -53,30 +53,33 @@ class Keyring:
     def __init__(self, keys: Mapping[str, bytes], active: str) -> None:
         self.active = active
         self.encrypts = active != NO_KEY
-        self.fingerprints = {NO_KEY: ""} | {name: hmac.digest(key, MAGIC, "sha256").hex() for name, key in keys.items()}
+        digests = {name: hmac.digest(key, MAGIC, "sha256").hex() for name, key in keys.items()}
+        self.fingerprints = {NO_KEY: ""} | digests
         self._ciphers = {name: _cipher(key) for name, key in keys.items()}
 
     def encrypt(self, rows: DecisionRows) -> DecisionRows:
         if not self.encrypts:
             return rows
-        return [
-            (kind, tuple(self.encrypt_row(kind.table, dict(zip(kind.columns, row, strict=True))).values()))
-            for kind, row in rows
-        ]
+        encrypted: DecisionRows = []
+        for kind, row in rows:
+            by_column = self.encrypt_row(kind.table, dict(zip(kind.columns, row, strict=True)))
+            encrypted.append((kind, tuple(by_column.values())))
+        return encrypted
 
     def encrypt_row(self, table: Table, row: Mapping[Any, Any]) -> dict[str, Any]:
         encrypted = dict(row)
-        for column in ENCRYPTED_COLUMNS.get(table.name, ()) if self.encrypts else ():
+        if not self.encrypts:
+            return encrypted
+        for column in ENCRYPTED_COLUMNS.get(table.name, ()):
             if value := row.get(column):
                 nonce = os.urandom(NONCE_BYTES)
                 data = value.encode() if isinstance(value, str) else value
                 ciphertext = self._ciphers[self.active].encrypt(nonce, data, _location(table, column, row).encode())
                 head = b"%s:%s" % (self.active.encode(), nonce)
-                encrypted[column] = (
-                    TEXT_MAGIC + base64.b64encode(head + ciphertext).decode()
-                    if isinstance(value, str)
-                    else MAGIC + head + ciphertext
-                )
+                if isinstance(value, str):
+                    encrypted[column] = TEXT_MAGIC + base64.b64encode(head + ciphertext).decode()
+                else:
+                    encrypted[column] = MAGIC + head + ciphertext
         return encrypted
 
     def decrypt_row(self, table: Table, row: RowMapping) -> RowMapping:
@@ -125,18 +128,23 @@ def split_value(value: object) -> tuple[str, bytes | memoryview]:
         start = 0
     else:
         return NO_KEY, b""
-    end = colon if (colon := body.find(b":")) >= 0 else len(body)
+    end = body.find(b":")
+    if end < 0:
+        end = len(body)
     return body[start:end].decode(), memoryview(body)[end + 1 :]
 
 
 def _location(table: Table, column: str, row: Mapping[Any, Any]) -> str:
-    return f"{table.name}.{column} of {'/'.join(row[key.name] for key in table.primary_key)}"
+    row_key = "/".join(row[key.name] for key in table.primary_key)
+    return f"{table.name}.{column} of {row_key}"
 
 
 def _entries(data: bytes) -> Iterator[tuple[int, str]]:
     """Yield each entry with its line number. After a missing final newline, `cat` puts two keys on one line."""
-    for number, line in enumerate(as_utf8(data).decode(errors="replace").splitlines(), start=1):
-        parts = re.split(r"(?<==)(?=\w)", line.partition("#")[0])
+    lines = as_utf8(data).decode(errors="replace").splitlines()
+    for number, line in enumerate(lines, start=1):
+        without_comment = line.partition("#")[0]
+        parts = re.split(r"(?<==)(?=\w)", without_comment)
         yield from ((number, part.strip()) for part in parts if part.strip())
 
 
@@ -158,7 +166,8 @@ def load_keyring(path: str) -> Keyring:
                     f"{path}, line {number}: expected a unique key id and 32 bytes in base64, "
                     "as `amends key create` prints them"
                 )
-            keys[match[1]] = base64.b64decode(match[2])
+            key_id, encoded_key = match.groups()
+            keys[key_id] = base64.b64decode(encoded_key)
         active = active or entry.split()[0]
     if not active:
         raise LedgerError(f"{path} contains no key: add the output of `amends key create`")

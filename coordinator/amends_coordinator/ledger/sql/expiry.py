@@ -33,7 +33,8 @@ def find_expired(connection: Connection, *, written_before: Instant, after: Inst
     written = _SAGA.updated_time
     is_next = and_(text(schema.SETTLED), written > after, is_valid_time(written, connection.dialect.name))
     times = select(written).with_hint(*_BY_LAST_WRITE).where(is_next, written < written_before).order_by(written)
-    if not (window := connection.execute(times.limit(limit)).scalars().all()):
+    window = connection.execute(times.limit(limit)).scalars().all()
+    if not window:
         return None
     below = schema.saga.alias("below").c.id
     prefix = func.substr(_SAGA.id + "~", 1, KEPT_LENGTH, type_=Text())
@@ -41,8 +42,8 @@ def find_expired(connection: Connection, *, written_before: Instant, after: Inst
     statement = select(_SAGA.id, written, any_below).with_hint(*_BY_LAST_WRITE).order_by(written)
     rows = connection.execute(statement.where(is_next, written <= window[-1], _has_expired(written_before), ~_IS_CHILD))
     roots = (
-        (root_id, time, _children_below(connection, root_id, written_before) if found else ())
-        for root_id, time, found in rows.all()
+        (root_id, time, _children_below(connection, root_id, written_before) if id_below else ())
+        for root_id, time, id_below in rows.all()
     )
     return expired_page(roots, last_time=window[-1], limit=limit)
 
@@ -53,14 +54,16 @@ def _children_below(connection: Connection, root_id: SagaId, written_before: Ins
     statement = statement.with_hint(schema.saga, f"INDEXED BY {BY_ID}", "sqlite")
     rows = connection.execute(statement.where(_SAGA.id >= prefix, _SAGA.id < f"{prefix}\x7f", _IS_CHILD))
     for saga_id, links, has_expired in rows:
-        yield Child(saga_id, links.removeprefix(HAS_PARENT).partition('"')[0], has_expired)
+        parent_id, _, _ = links.removeprefix(HAS_PARENT).partition('"')
+        yield Child(saga_id, parent_id, has_expired)
 
 
 def delete_expired(connection: Connection, ids: Sequence[SagaId], *, written_before: Instant) -> bool:
     expired = select(_SAGA.id).where(_SAGA.id.in_(ids), _has_expired(written_before)).with_for_update(skip_locked=True)
     if holds.is_restoring(connection) or len(connection.execute(expired).all()) < len(ids):
         return False
-    if connection.execute(select(schema.saga_lock).where(schema.saga_lock.c.saga_id.in_(ids)).limit(1)).first():
+    any_lock = select(schema.saga_lock).where(schema.saga_lock.c.saga_id.in_(ids)).limit(1)
+    if connection.execute(any_lock).first():
         return False  # only a grant may remove these rows, because it also finds the sagas behind them
     for table in schema.metadata.sorted_tables:
         if "saga_id" in table.c:

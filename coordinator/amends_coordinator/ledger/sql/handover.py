@@ -87,11 +87,17 @@ _RELEASED = {"owner": None, "goes_first": True, "due_time": _LAST_WRITE, "versio
 """A released saga is due as of its last write, so the oldest are claimed first."""
 
 _CRASHES = case((saga.c.progress_time == saga.c.crash_progress_time, saga.c.crash_count + 1), else_=1)
+_CRASH_QUEUE_CASES = [(count <= _CRASHES, queue.name) for count, queue in CRASH_QUEUES.items()]
 _CRASHED = {
     "crash_count": _CRASHES,
     "crash_progress_time": saga.c.progress_time,
-    "waits_for": case(*((count <= _CRASHES, to.name) for count, to in CRASH_QUEUES.items()), else_=saga.c.waits_for),
+    "waits_for": case(*_CRASH_QUEUE_CASES, else_=saga.c.waits_for),
 }
+
+
+class _PageRow(NamedTuple):
+    saga_id: str
+    is_interrupted: bool
 
 
 class Release(NamedTuple):
@@ -117,16 +123,18 @@ def release_orphans(connection: Connection) -> Release | None:
 def release_page(connection: Connection, release: Release) -> Release | None:
     """Release a page of each group, and return what is left. The last page fences the nodes."""
     pages = _read_pages(connection, release)
-    interrupted = [saga_id for page in pages.values() for saga_id, is_interrupted in page if is_interrupted]
+    interrupted = [row.saga_id for page in pages.values() for row in page if row.is_interrupted]
     ids = lock_sagas(connection, saga.c.id.in_(interrupted), _is_owned_by(release.owners)) if interrupted else ()
     if ids:
-        update_sagas(connection, ids, {**_RELEASED, **(_CRASHED if release.crashed else {})})
+        changes = {**_RELEASED, **_CRASHED} if release.crashed else _RELEASED
+        update_sagas(connection, ids, changes)
     skipped = release.skipped or len(ids) < len(interrupted)
-    if last_ids := {state: page[-1][0] for state, page in pages.items() if len(page) == SLICE}:
+    last_ids = {state: page[-1].saga_id for state, page in pages.items() if len(page) == SLICE}
+    if last_ids:
         return release._replace(last_ids=last_ids, skipped=skipped)
-    rows = select(node.c.node_id).where(node.c.node_id.in_(release.owners), ~node.c.released)
-    done = update(node).where(node.c.node_id.in_(rows.with_for_update(skip_locked=True)))
-    connection.execute(done.values(fenced=True, released=not skipped, slots="{}", lines="[]"))
+    unreleased = select(node.c.node_id).where(node.c.node_id.in_(release.owners), ~node.c.released)
+    update_nodes = update(node).where(node.c.node_id.in_(unreleased.with_for_update(skip_locked=True)))
+    connection.execute(update_nodes.values(fenced=True, released=not skipped, slots="{}", lines="[]"))
     return None
 
 
@@ -148,14 +156,15 @@ def _is_owned_by(owners: Sequence[str]) -> ColumnElement[bool]:
     return or_(saga.c.owner.in_(owners), _HAS_UNKNOWN_OWNER)
 
 
-def _read_pages(connection: Connection, release: Release) -> dict[SagaState | None, list[tuple[str, bool]]]:
+def _read_pages(connection: Connection, release: Release) -> dict[SagaState | None, list[_PageRow]]:
     """Return each saga's id and whether it was interrupted. No time is fetched, because it may be corrupt."""
     parts = (_page(release.owners, state, last_id).subquery().select() for state, last_id in release.last_ids.items())
     rows = union_all(*parts).subquery().c
     query = select(rows.page, rows.id, rows.is_interrupted).order_by(rows.created_time.desc(), rows.id.desc())
-    pages: dict[SagaState | None, list[tuple[str, bool]]] = {}
+    pages: dict[SagaState | None, list[_PageRow]] = {}
     for state, saga_id, is_interrupted in connection.execute(query):
-        pages.setdefault(SagaState(state) if state else None, []).append((saga_id, is_interrupted))
+        group = SagaState(state) if state else None
+        pages.setdefault(group, []).append(_PageRow(saga_id, is_interrupted))
     return pages
 
 

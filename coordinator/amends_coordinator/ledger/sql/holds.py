@@ -72,10 +72,10 @@ def _pause_sagas(connection: Connection, dialect: SqlDialect, now: Instant) -> i
     last_heartbeat = select(func.max(_NODE.c.heartbeat_time)).where(_NODE.c.heartbeat_time <= now).scalar_subquery()
     paused_time = case((last_heartbeat > _SAGA.c.updated_time, last_heartbeat), else_=_SAGA.c.updated_time)
     count = 0
-    for wanted in _MUST_PAUSE:
-        older = update(_SAGA).where(text(wanted), _SAGA.c.format < RECOVERY_FORMAT)
+    for must_pause in _MUST_PAUSE:
+        older = update(_SAGA).where(text(must_pause), _SAGA.c.format < RECOVERY_FORMAT)
         connection.execute(older.values(format=RECOVERY_FORMAT))
-        rows = select(_SAGA.c.id, paused_time).where(text(wanted))
+        rows = select(_SAGA.c.id, paused_time).where(text(must_pause))
         insert = dialect.insert_new(_PAUSED).from_select(["saga_id", "paused_time"], rows)
         count += connection.execute(insert.execution_options(preserve_rowcount=True)).rowcount
     return count
@@ -89,8 +89,8 @@ def resumable(connection: Connection, limit: int) -> list[SagaId]:
     """Return paused sagas that may be resumed. Every claim asks, so the usual answer must be cheap."""
     if connection.execute(_ANY_PAUSED).first() is None:
         return []
-    found = connection.execute(select(_PAUSED.c.saga_id).where(~_OWNER_MAY_BE_DEAD).limit(limit))
-    return [SagaId(saga_id) for saga_id in found.scalars()]
+    rows = connection.execute(select(_PAUSED.c.saga_id).where(~_OWNER_MAY_BE_DEAD).limit(limit))
+    return [SagaId(saga_id) for saga_id in rows.scalars()]
 
 
 def resume(connection: Connection, dialect: SqlDialect, writes: Sequence[Write], unreadable: Sequence[SagaId]) -> None:

@@ -35,7 +35,9 @@ def optional_text(instant: Instant | None) -> str | None:
     Raises:
         OverflowError: The instant is outside the years 1 to 9999.
     """
-    return None if instant is None else f"{_second_to_text(instant // 1_000_000)}.{instant % 1_000_000:06d}"
+    if instant is None:
+        return None
+    return f"{_second_to_text(instant // 1_000_000)}.{instant % 1_000_000:06d}"
 
 
 def instant_to_text(instant: Instant) -> str:

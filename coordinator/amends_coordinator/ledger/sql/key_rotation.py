@@ -92,15 +92,23 @@ def _rewrite(
 ) -> tuple[int, tuple[Any, ...] | None]:
     """Re-encrypt one batch. Return the number of changed rows and the last primary key, or None at the end."""
     keyring = dialect.keyring
-    keys = list(table.primary_key)
+    key_columns = list(table.primary_key)
     names = ENCRYPTED_COLUMNS[table.name]
-    query = select(*keys, *(table.c[name] for name in names)).order_by(*keys).limit(BATCH_ROWS)
+    query = select(*key_columns, *(table.c[name] for name in names)).order_by(*key_columns).limit(BATCH_ROWS)
     if after:
-        query = query.where(tuple_(*keys) > tuple_(*after))
+        query = query.where(tuple_(*key_columns) > tuple_(*after))
     rows = connection.execute(query.with_for_update(key_share=True)).mappings().all()
-    stale = [row for row in rows if any(row[name] and split_value(row[name])[0] != keyring.active for name in names)]
+
+    def needs_rewrite(value: object) -> bool:
+        if not value:
+            return False
+        key_id, _ = split_value(value)
+        return key_id != keyring.active
+
+    stale = [row for row in rows if any(needs_rewrite(row[name]) for name in names)]
     for row in stale:
         values = keyring.encrypt_row(table, keyring.decrypt_row(table, row))
-        same_row = (key == row[key.name] for key in keys)
+        same_row = (key == row[key.name] for key in key_columns)
         connection.execute(update(table).where(*same_row).values({name: values[name] for name in names}))
-    return len(stale), tuple(rows[-1][key.name] for key in keys) if rows else None
+    last_key = tuple(rows[-1][key.name] for key in key_columns) if rows else None
+    return len(stale), last_key

@@ -238,16 +238,17 @@ class SqlLedger:
 
         heartbeats: dict[str, Instant | None] = {}
         while (foreign := await access.writer.run_unfenced(register, wait_briefly=False)) is not None:
-            if heartbeats.setdefault(foreign.node_id, foreign.heartbeat_time) != foreign.heartbeat_time:
+            first_heartbeat = heartbeats.setdefault(foreign.node_id, foreign.heartbeat_time)
+            if first_heartbeat != foreign.heartbeat_time:
                 raise membership.foreign_node_error(foreign, self._application, self._dialect.place)
             await asyncio.sleep(FOREIGN_NODE_PAUSE_S)
 
     async def _report_newer_formats(self, access: _Access) -> None:
         """Open dead letters for sagas that a newer release wrote, because this node never claims them."""
-        found = await access.pool.run(tasks.of_later_formats)
-        if found:
-            _log.error("sagas have a later format", count=len(found), example=next(iter(found)))
-            errors = {saga_id: reads.of_later_format(saga_id, number) for saga_id, number in found.items()}
+        formats = await access.pool.run(tasks.of_later_formats)
+        if formats:
+            _log.error("sagas have a later format", count=len(formats), example=next(iter(formats)))
+            errors = {saga_id: reads.of_later_format(saga_id, number) for saga_id, number in formats.items()}
             await self.report_unreadable(errors, Instant(time.time_ns() // 1_000))
 
     async def close(self) -> None:
@@ -347,18 +348,23 @@ class SqlLedger:
         return stored
 
     async def _load_recent(self, saga_id: SagaId) -> StoredSaga | None:
-        head = await self.load_steps(saga_id, ()) if saga_id in self._recent else None
+        if saga_id not in self._recent:
+            return None
+        head = await self.load_steps(saga_id, ())
         return None if head is None else self._recent.complete(head)
 
     async def load_outline(self, saga_id: SagaId) -> StoredSaga | None:
-        return await self._load_recent(saga_id) or _readable(await self._load([saga_id], outline=True), saga_id)
+        if stored := await self._load_recent(saga_id):
+            return stored
+        return _readable(await self._load([saga_id], outline=True), saga_id)
 
     async def load_steps(
         self, saga_id: SagaId, steps: Sequence[StepName], *, limit_bytes: int = sys.maxsize
     ) -> StoredSaga | None:
         access = self._opened()
         load = partial(reads.load_steps, plans=access.plans, live=self._live, limit_bytes=limit_bytes)
-        return _readable(await access.pool.run(lambda connection: load(connection, saga_id, steps)), saga_id)
+        results = await access.pool.run(lambda connection: load(connection, saga_id, steps))
+        return _readable(results, saga_id)
 
     async def _take_over_stranded(self, access: _Access) -> None:
         application = self._application
@@ -382,9 +388,11 @@ class SqlLedger:
         def take_unless_paused(connection: Connection) -> ClaimSelector | Sequence[SagaId]:
             return holds.resumable(connection, limit) or take(connection)
 
-        selector = await access.writer.run(take_unless_paused)
-        if not isinstance(selector, ClaimSelector):
-            resumed_all = await self._resume(selector, now)
+        selector_or_paused = await access.writer.run(take_unless_paused)
+        if isinstance(selector_or_paused, ClaimSelector):
+            selector = selector_or_paused
+        else:
+            resumed_all = await self._resume(selector_or_paused, now)
             selector = await access.writer.run(take)
             if not resumed_all:
                 selector.cut_short()
@@ -406,17 +414,18 @@ class SqlLedger:
     async def _load_picked(self, selector: ClaimSelector, now: Instant) -> Claimed:
         """Load the sagas that a claim has taken. An unreadable one gets a dead letter, and is postponed."""
         access = self._opened()
-        if not (ids := list(selector.picked)):
+        ids = list(selector.picked)
+        if not ids:
             return selector.result(())
-        found = await self._load_claimed(ids)
-        unreadable = {saga_id: error for saga_id, error in found.items() if isinstance(error, UnreadableSagaError)}
+        results = await self._load_claimed(ids)
+        unreadable = {saga_id: error for saga_id, error in results.items() if isinstance(error, UnreadableSagaError)}
         for saga_id, error in unreadable.items():
             _log.error("saga unreadable", saga_id=saga_id, error=str(error))
         if unreadable:
             later = Instant(now + UNREADABLE_PAUSE_US)
             await access.writer.run(lambda connection: tasks.set_due_time(connection, list(unreadable), later))
             await self.report_unreadable(unreadable, now)
-        loaded = (found.get(saga_id) for saga_id in ids)
+        loaded = (results.get(saga_id) for saga_id in ids)
         return selector.result(
             stored for stored in loaded if isinstance(stored, StoredSaga) and stored.owner == access.node
         )
@@ -430,14 +439,15 @@ class SqlLedger:
                     if (stored := await self._load_recent(saga_id)) is not None:
                         known[saga_id] = stored
         others = [saga_id for saga_id in ids if saga_id not in known]
-        return {**known, **(await self._load(others) if others else {})}
+        loaded = await self._load(others) if others else {}
+        return {**known, **loaded}
 
     async def _resume(self, paused: Sequence[SagaId], now: Instant) -> bool:
         """Resume one batch of paused sagas, and return whether it had room for all of them."""
         access = self._opened()
         ids = await access.pool.run(lambda connection: sizes.one_batch(connection, paused))
-        found = await self._load(ids)
-        readable = {saga_id: stored for saga_id, stored in found.items() if isinstance(stored, StoredSaga)}
+        results = await self._load(ids)
+        readable = {saga_id: stored for saga_id, stored in results.items() if isinstance(stored, StoredSaga)}
         writes = [write for stored in readable.values() if (write := resuming_write(stored, access.node, now))]
         unreadable = [saga_id for saga_id in ids if saga_id not in readable]
         await access.writer.run(lambda connection: holds.resume(connection, self._dialect, writes, unreadable))
@@ -486,7 +496,8 @@ class SqlLedger:
         )
 
     async def default_version(self, name: str) -> DefaultVersion | None:
-        return (await self._opened().pool.run(lambda connection: reads.default_version(connection, name)))[0]
+        default, _rank = await self._opened().pool.run(lambda connection: reads.default_version(connection, name))
+        return default
 
     async def get_definition(self, name: str, version: DefinitionVersion | None) -> StoredDefinition | None:
         return await self._opened().pool.run(lambda connection: reads.get_definition(connection, name, version))
@@ -553,8 +564,10 @@ class SqlLedger:
         accepted = await self._retry_while_locked(
             saga_id, lambda connection: commands.request_abort(connection, saga_id, failure, audit, driver)
         )
-        stored = None if accepted is None else await self.load_outline(saga_id)
-        return None if accepted is None or stored is None else AbortResult(accepted=accepted, stored=stored)
+        if accepted is None:
+            return None
+        stored = await self.load_outline(saga_id)
+        return None if stored is None else AbortResult(accepted=accepted, stored=stored)
 
     async def put_dead_letter(
         self, saga_id: SagaId, *, reason: DeadLetterReason, last_error: str, now: Instant
@@ -665,7 +678,8 @@ class ReadOnlyLedger(SqlLedger):
     async def open(self, node: NodeId, *, plans: Callable[[StoredDefinition], Plan], lease_s: float = 10.0) -> None:
         del lease_s
         self._dialect.make_read_only()
-        if (revision := await to_thread(migrate.stored_revision, self._dialect)) is None:
+        revision = await to_thread(migrate.stored_revision, self._dialect)
+        if revision is None:
             raise LedgerSchemaError(f"the database at {self._dialect.place} has no ledger in it")
         pool = ReadPool(self._dialect, connections=1, writer=None)
         self._access = _Access(node=node, lock=None, writer=None, pool=pool, plans=PlanCache(plans))
@@ -689,10 +703,10 @@ class ReadOnlyLedger(SqlLedger):
 
 
 def _readable(results: Mapping[SagaId, StoredSaga | UnreadableSagaError], saga_id: SagaId) -> StoredSaga | None:
-    found = results.get(saga_id)
-    if isinstance(found, UnreadableSagaError):
-        raise found
-    return found
+    result = results.get(saga_id)
+    if isinstance(result, UnreadableSagaError):
+        raise result
+    return result
 
 
 class _DeadLetterTask:

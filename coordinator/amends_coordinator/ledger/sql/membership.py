@@ -113,7 +113,7 @@ def register(
 
 
 def unfenced_nodes(connection: Connection) -> list[NodeId]:
-    return [NodeId(scalar) for scalar in connection.scalars(select(node.c.node_id).where(~node.c.fenced))]
+    return [NodeId(node_id) for node_id in connection.scalars(select(node.c.node_id).where(~node.c.fenced))]
 
 
 def name_new_ledger(connection: Connection, name: str) -> None:
@@ -139,10 +139,16 @@ def _foreign_node(connection: Connection, application: Application | None) -> Ro
         other = Application.from_json(row.application)
         if other == application or (other and application and other.is_version_of(application)):
             continue
-        if (row.heartbeat_time or row.started_time) + row.lease_us > now:
+        if _lease_end_time(row) > now:
             return row
         connection.execute(update(node).where(node.c.node_id == row.node_id).values(fenced=True))
     return None
+
+
+def _lease_end_time(row: Row[Any]) -> int:
+    last_seen_time: int = row.heartbeat_time or row.started_time
+    lease_us: int = row.lease_us
+    return last_seen_time + lease_us
 
 
 def foreign_node_error(row: Row[Any], application: Application | None, place: str) -> ForeignNodeError:
@@ -150,11 +156,11 @@ def foreign_node_error(row: Row[Any], application: Application | None, place: st
     if other is None:
         advice = "Connect to it with SagaClient and ParticipantServer, stop it first, or embed another ledger"
         return ForeignNodeError(f"a separate coordinator (node {row.node_id}) uses the ledger at {place}. {advice}")
-    found = f"node {row.node_id} uses the ledger at {place}, embedded in {_describe(other)}"
+    problem = f"node {row.node_id} uses the ledger at {place}, embedded in {_describe(other)}"
     if application is None:
-        return ForeignNodeError(f"{found}. Stop all processes of that application before you start a coordinator")
+        return ForeignNodeError(f"{problem}. Stop all processes of that application before you start a coordinator")
     return ForeignNodeError(
-        f"{found}, but this process is {_describe(application)}. Give each application its own database or "
+        f"{problem}, but this process is {_describe(application)}. Give each application its own database or "
         "AMENDS_LEDGER_SCHEMA. If this is a new version, keep its name, and add and remove services in separate "
         "deployments"
     )
@@ -210,7 +216,8 @@ def view(connection: Connection, dialect: SqlDialect) -> ClusterView:
 def fence(connection: Connection, node_id: NodeId, suspect: Member) -> bool:
     """Both rows are locked in id order, so two nodes that fence each other neither deadlock nor both succeed."""
     both = select(node.c.node_id).where(node.c.node_id.in_([node_id, suspect.node_id]), ~node.c.fenced)
-    if node_id not in connection.execute(both.order_by(node.c.node_id).with_for_update()).scalars().all():
+    unfenced_ids = connection.execute(both.order_by(node.c.node_id).with_for_update()).scalars().all()
+    if node_id not in unfenced_ids:
         raise NodeFencedError(f"node {node_id} was fenced: it must drop its sagas and restart")
     silent = (node.c.node_id == suspect.node_id, node.c.heartbeat_time == suspect.heartbeat_time, ~node.c.fenced)
     return connection.execute(update(node).where(*silent).values(fenced=True)).rowcount > 0
@@ -222,7 +229,7 @@ def fence_incompatible(connection: Connection, dialect: SqlDialect) -> None:
     if dialect.shared:
         now = connection.execute(select(_DATABASE_TIME)).scalar_one()
         for row in connection.execute(select(node).where(*too_old, node.c.lease_us > 0)).all():
-            if (row.heartbeat_time or row.started_time) + row.lease_us > now:
+            if _lease_end_time(row) > now:
                 raise LedgerSchemaError(
                     f"node {row.node_id} runs revision {row.revision}, which this migration no longer supports: "
                     "upgrade or stop it first"
@@ -250,7 +257,10 @@ def take_over_stranded(connection: Connection, node_id: NodeId, application: App
     """Take sagas with a call that their owner's version of the application cannot serve, and this version may."""
     for peer in connection.execute(select(node).where(~node.c.fenced)).all():
         other = Application.from_json(peer.application)
-        if other is None or not (causes := _reasons_to_take_over(application, other)):
+        if other is None:
+            continue
+        causes = _reasons_to_take_over(application, other)
+        if not causes:
             continue
         waits = exists().where(intent.c.saga_id == saga.c.id, intent.c.state == IntentState.PENDING.value, or_(*causes))
         stranded = select(saga.c.id).where(text(ACTIVE), saga.c.owner == peer.node_id, waits).limit(STRANDED_PER_CLAIM)
@@ -258,16 +268,19 @@ def take_over_stranded(connection: Connection, node_id: NodeId, application: App
             take_over(connection, node_id, saga_id)
 
 
-def _reasons_to_take_over(own: Application, other: Application) -> list[ColumnElement[bool]]:
+def _reasons_to_take_over(local: Application, other: Application) -> list[ColumnElement[bool]]:
     """A call that neither version can serve stays where it is, because its attempts name both."""
-    causes = [intent.c.method.startswith(f"{name}/", autoescape=True) for name in sorted(own.services - other.services)]
-    if other.code_version not in ("", own.code_version):
-        ours, theirs = (
-            intent.c.attempts.contains(CODE_MISMATCH + application.code_version) for application in (own, other)
-        )
-        services = (intent.c.method.startswith(f"{name}/", autoescape=True) for name in sorted(own.services))
-        causes.append(and_(theirs, ~ours, or_(false(), *services)))
+    causes = [_calls_service(name) for name in sorted(local.services - other.services)]
+    if other.code_version not in ("", local.code_version):
+        mismatches_local = intent.c.attempts.contains(CODE_MISMATCH + local.code_version)
+        mismatches_other = intent.c.attempts.contains(CODE_MISMATCH + other.code_version)
+        local_services = (_calls_service(name) for name in sorted(local.services))
+        causes.append(and_(mismatches_other, ~mismatches_local, or_(false(), *local_services)))
     return causes
+
+
+def _calls_service(name: str) -> ColumnElement[bool]:
+    return intent.c.method.startswith(f"{name}/", autoescape=True)
 
 
 def due_versions(connection: Connection, node_id: NodeId, now: Instant) -> dict[SagaId, int]:

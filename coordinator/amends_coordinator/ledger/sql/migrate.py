@@ -63,13 +63,13 @@ def require_schema(dialect: SqlDialect) -> None:
         LedgerSchemaError: The ledger is missing, corrupt or at an unsupported revision.
         LedgerUnavailableError: The database cannot be read.
     """
-    found = stored_revision(dialect)
-    if found is None:
+    revision = stored_revision(dialect)
+    if revision is None:
         raise LedgerSchemaError(f"the database at {dialect.place} has no ledger in it: run `amends migrate`")
-    if found < REVISION:
+    if revision < REVISION:
         if not dialect.upgrades_on_open:
             raise LedgerSchemaError(
-                f"the ledger at {dialect.place} has revision {found}, but this release needs {REVISION}: "
+                f"the ledger at {dialect.place} has revision {revision}, but this release needs {REVISION}: "
                 "run `amends migrate`"
             )
         _upgrade(dialect)
@@ -111,19 +111,20 @@ def _upgrade(dialect: SqlDialect) -> None:
 
 def _migrate(connection: Connection, dialect: SqlDialect) -> None:
     dialect.prepare_database(connection, create=True)
-    found = _revision(connection, dialect)
-    if found is not None and found >= REVISION:
+    revision = _revision(connection, dialect)
+    if revision is not None and revision >= REVISION:
         return
     tables = set(inspect(connection).get_table_names())
-    legacy = None if found else _legacy_revision(connection)
-    found = found or legacy
-    if found is None and (taken := tables & set(metadata.tables)):
+    legacy = None if revision else _legacy_revision(connection)
+    revision = revision or legacy
+    if revision is None and (taken := tables & set(metadata.tables)):
         raise LedgerSchemaError(
             f"the database at {dialect.place} already has tables named {', '.join(sorted(taken))}: "
             "use another database, or set AMENDS_LEDGER_SCHEMA on PostgreSQL"
         )
     if not tables and dialect.schema_script is not None:
-        for statement in filter(None, dialect.schema_script.read_text("utf-8").split(";\n")):
+        statements = dialect.schema_script.read_text("utf-8").split(";\n")
+        for statement in filter(None, statements):
             connection.exec_driver_sql(statement)
     else:
         _run_migrations(connection, legacy)
@@ -131,9 +132,9 @@ def _migrate(connection: Connection, dialect: SqlDialect) -> None:
     is_dedicated = tables - set(metadata.tables) == {_SHARED_VERSION_TABLE}
     if legacy and is_dedicated and _versions(connection, _SHARED_VERSION_TABLE) == (legacy,):
         connection.exec_driver_sql(f"DROP TABLE {_SHARED_VERSION_TABLE}")
-    if found is None:
+    if revision is None:
         connection.execute(update(compatibility).values(ledger_name=None))
-    elif found <= _FIRST_RELEASE_REVISION:
+    elif revision <= _FIRST_RELEASE_REVISION:
         connection.execute(update(compatibility).values(whole_responses=True))
     fence_incompatible(connection, dialect)
 
@@ -157,16 +158,17 @@ def _versions(connection: Connection, name: str) -> tuple[str, ...]:
 
 
 def _revision(connection: Connection, dialect: SqlDialect) -> str | None:
-    found = ", ".join(_versions(connection, VERSION_TABLE))
-    if found not in ("", REVISION) and not (dialect.shared and _is_expansion(connection, found)):
+    revision = ", ".join(_versions(connection, VERSION_TABLE))
+    if revision not in ("", REVISION) and not (dialect.shared and _is_expansion(connection, revision)):
         from alembic.script import ScriptDirectory
 
         scripts = ScriptDirectory.from_config(configuration()).walk_revisions()
-        if all(script.revision != found for script in scripts):
+        if all(script.revision != revision for script in scripts):
             raise LedgerSchemaError(
-                f"the ledger at {dialect.place} has revision {found}, which is unknown to this release: upgrade amends"
+                f"the ledger at {dialect.place} has revision {revision}, which is unknown to this release: "
+                "upgrade amends"
             )
-    return found or None
+    return revision or None
 
 
 def _is_expansion(connection: Connection, revision: str) -> bool:

@@ -46,7 +46,10 @@ class RecentSagas:
 
     def update(self, saga: Saga, version: int) -> None:
         """Add a version of a remembered saga. This does not extend its stay."""
-        if len(saga.intents) >= MIN_INTENTS and (versions := self._versions.get(saga.id)) is not None:
+        if len(saga.intents) < MIN_INTENTS:
+            return
+        versions = self._versions.get(saga.id)
+        if versions is not None:
             versions[version] = saga
             self._trim(versions)
 
@@ -63,8 +66,10 @@ class RecentSagas:
     @staticmethod
     def _trim(versions: dict[int, Saga]) -> None:
         if len(versions) > VERSIONS_KEPT:
-            del versions[next(iter(versions))]
+            first_added = next(iter(versions))
+            del versions[first_added]
 
 
 def _size_bytes(versions: dict[int, Saga]) -> int:
-    return state_bytes(next(reversed(versions.values())))
+    last_added = next(reversed(versions.values()))
+    return state_bytes(last_added)

@@ -35,9 +35,11 @@ def offer_all(
     """
     skipped: list[SagaId] = []
     for start in range(0, len(sagas), CHUNK):
-        chunk = [saga for saga in sagas[start : start + CHUNK] if selector.considers(*saga)]
+        chunk = [offer for offer in sagas[start : start + CHUNK] if selector.considers(*offer)]
         sizes = _measure(connection, [saga_id for saga_id, _ in chunk], exact=False) if chunk else {}
-        for saga_id, queue in (offer for offer in chunk if selector.considers(*offer)):
+        for saga_id, queue in chunk:
+            if not selector.considers(saga_id, queue):  # An earlier offer may have filled the batch or the queue.
+                continue
             size = sizes.get(saga_id, 0)
             if size > LARGE_BYTES and selector.takes_large:
                 size = _measure(connection, [saga_id], exact=True)[saga_id]
@@ -70,6 +72,7 @@ def _sizes(*, exact: bool) -> Select[str, int]:
     size = size_of(saga)
     for table in (schema.intent, schema.saga_step, schema.dead_letter):
         rows = select((size_of(table) + ROW_BYTES).label("size")).where(table.c.saga_id == saga.c.id)
-        counted = rows.limit(None if exact else LARGE_BYTES // ROW_BYTES + 1).correlate(saga).subquery()
+        row_limit = None if exact else LARGE_BYTES // ROW_BYTES + 1
+        counted = rows.limit(row_limit).correlate(saga).subquery()
         size += select(func.coalesce(func.sum(counted.c.size), 0)).scalar_subquery()
     return select(saga.c.id, size).where(saga.c.id.in_(bindparam("ids", expanding=True)))

@@ -13,7 +13,7 @@ from amends._shared.inputs import clean, expand_home
 from amends_coordinator.ports.ledger import LedgerError
 
 _SCHEME = re.compile(r"(\w+)(?:\+\w+)?://(.*)", re.DOTALL)
-_HOST = re.compile(r"(?:\[([^\]]+)\]|([^:\[\]\s]*))(?::([0-9]{0,5}))?")
+_HOST = re.compile(r"(?:\[(?P<ipv6>[^\]]+)\]|(?P<name>[^:\[\]\s]*))(?::(?P<port>[0-9]{0,5}))?")
 
 
 def parse(url: str) -> URL:
@@ -41,12 +41,13 @@ def parse(url: str) -> URL:
 
 def without_credentials(url: URL) -> str:
     """Format the hosts and database of a PostgreSQL URL, in a form that `parse` accepts."""
-    options = url.get_dialect()().create_connect_args(url)[1]
-    hosts, ports = (str(options.get(name) or "").split(",") for name in ("host", "port"))
-    addresses = (
-        (f"[{host}]" if ":" in host else quote(host, safe="")) + (f":{port}" if port else "")
-        for host, port in zip_longest(hosts, ports, fillvalue="")
-    )
+    _, options = url.get_dialect()().create_connect_args(url)
+    hosts = str(options.get("host") or "").split(",")
+    ports = str(options.get("port") or "").split(",")
+    addresses: list[str] = []
+    for host, port in zip_longest(hosts, ports, fillvalue=""):
+        address = f"[{host}]" if ":" in host else quote(host, safe="")
+        addresses.append(f"{address}:{port}" if port else address)
     return f"postgresql://{','.join(addresses)}/{quote(options.get('dbname', ''))}"
 
 
@@ -62,11 +63,13 @@ def _postgresql(rest: str) -> URL:
 
     options = "|".join(option.keyword.decode() for option in Conninfo.get_defaults())
     # People paste passwords unescaped, so the credentials end at the last "@" before the connection options.
-    credentials, at, _ = re.split(f"[?&](ssl|{options})=", rest)[0].rpartition("@")
+    before_options = re.split(f"[?&](ssl|{options})=", rest)[0]
+    credentials, at, _ = before_options.rpartition("@")
     user, _, password = credentials.partition(":")
     if "/" in user:  # The "@" belongs to the database name.
         credentials = at = user = password = ""
-    if "/" in password.partition("@")[2]:
+    _, _, after_at = password.partition("@")
+    if "/" in after_at:
         raise _invalid('the end of the password is ambiguous (write "@" in a password or database name as %40)')
     location, mark, query = rest.removeprefix(credentials + at).partition("?")
     authority, _, database = location.partition("/")
@@ -77,10 +80,12 @@ def _postgresql(rest: str) -> URL:
         url = url.set(host=hosts[0] or None, port=int(ports[0]) if ports[0] else None)
     else:
         url = url.set(query={"host": ",".join(hosts), "port": ",".join(ports), **url.query})
-    if "," in ",".join(url.normalized_query.get("host", ())):
+    host_list = ",".join(url.normalized_query.get("host", ()))
+    if "," in host_list:
         # By default libpq takes the first host that responds, even a standby.
         url = url.set(query={"target_session_attrs": "primary", **url.query})
-    if isinstance(ssl := url.query.get("ssl"), str):  # asyncpg's name for sslmode
+    ssl = url.query.get("ssl")  # asyncpg's name for sslmode
+    if isinstance(ssl, str):
         mode = {"true": "require", "false": "disable"}.get(ssl.lower(), ssl)
         url = url.set(query={"sslmode": mode, **url.query}).difference_update_query(["ssl"])
     return url
@@ -88,12 +93,12 @@ def _postgresql(rest: str) -> URL:
 
 def _address(text: str) -> tuple[str, str]:
     match = _HOST.fullmatch(text)
-    if match is None or not 0 < int(match[3] or 1) < 65_536:
+    if match is None or not 0 < int(match["port"] or 1) < 65_536:
         raise _invalid("each server must be HOST or HOST:PORT, with a port from 1 to 65535")
-    host = unquote(match[1] or match[2])
+    host = unquote(match["ipv6"] or match["name"])
     if not host.startswith("/"):
         host.encode("idna")  # Raises ValueError here instead of inside the resolver.
-    return host, match[3] or ""
+    return host, match["port"] or ""
 
 
 def _invalid(reason: str) -> LedgerError:
