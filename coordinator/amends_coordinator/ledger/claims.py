@@ -26,7 +26,8 @@ if TYPE_CHECKING:
 
 CRASH_LOOP_ERROR = "several nodes in a row crashed while running this saga; fix the cause, then retry the dead letter"
 
-SMALL_BATCH_BYTES, LARGE_BATCH_BYTES = 1 << 20, 4 << 20
+SMALL_BATCH_BYTES = 1 << 20
+LARGE_BATCH_BYTES = 4 << 20
 """A batch takes small and large sagas until it has this much of each. A first decision can multiply a size."""
 
 
@@ -38,8 +39,11 @@ class ClaimSelector:
         self._held = held
         self._room = room
         self._waiting: dict[WaitReason, int] = {}
-        self._small_bytes = self._large_bytes = 0
-        self._is_cut_short = self._lacks_room = self._skipped_oversized = False
+        self._small_bytes = 0
+        self._large_bytes = 0
+        self._is_cut_short = False
+        self._lacks_room = False
+        self._skipped_oversized = False
         self.skipped_large = False
         self.locks_pending = False
         self.picked: dict[SagaId, None] = {}
@@ -92,9 +96,10 @@ class ClaimSelector:
             return False
         self.picked[saga_id] = None
         if waits_for is not None:
-            count = self._waiting[waits_for] = self._waiting.get(waits_for, 0) + 1
-            each = self._room.each_line if waits_for.kind is WaitKind.LINE else self._room.each
-            if count >= self._room.left.get(waits_for, each):
+            count = self._waiting.get(waits_for, 0) + 1
+            self._waiting[waits_for] = count
+            default_limit = self._room.each_line if waits_for.kind is WaitKind.LINE else self._room.each
+            if count >= self._room.left.get(waits_for, default_limit):
                 self.saturated.add(waits_for)
         return True
 

@@ -119,8 +119,10 @@ def dialect_of(
 
 def sqlite_file(url: str) -> Path | None:
     """Return the file of a SQLite ledger, or None for any other ledger."""
-    dialect = None if url == MEMORY_URL else dialect_of(url)
-    return Path(dialect.place) if dialect is not None and dialect.noun == "file" else None
+    if url == MEMORY_URL:
+        return None
+    dialect = dialect_of(url)
+    return Path(dialect.place) if dialect.noun == "file" else None
 
 
 def place_of(url: str) -> str:

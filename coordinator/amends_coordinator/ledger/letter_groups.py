@@ -27,4 +27,5 @@ def merge_groups(parts: Iterable[LetterGroup], *, detailed: bool) -> list[Letter
             newest = max(seen.newest_time, group.newest_time)
             group = replace(group, count=seen.count + group.count, oldest_time=oldest, newest_time=newest)
         groups[key] = group
-    return [groups[key] for key in sorted(groups, key=lambda key: (-groups[key].count, key))]
+    largest_first = sorted(groups, key=lambda key: (-groups[key].count, key))
+    return [groups[key] for key in largest_first]

@@ -35,13 +35,18 @@ class MemoryClusterStore(MemoryAccess):
         return None
 
     async def heartbeat(self, now: Instant) -> None:
-        self.store.nodes[await self._writing()].heartbeat = now
+        node = await self._writing()
+        self.store.nodes[node].heartbeat = now
 
     async def put_slots(self, slots: Mapping[str, SlotClaim]) -> None:
-        self.store.nodes[await self._writing()].slots = dict(slots)
+        snapshot = dict(slots)
+        node = await self._writing()
+        self.store.nodes[node].slots = snapshot
 
     async def put_lines(self, lines: Sequence[LineSummary]) -> None:
-        self.store.nodes[await self._writing()].lines = tuple(lines)
+        snapshot = tuple(lines)
+        node = await self._writing()
+        self.store.nodes[node].lines = snapshot
 
     async def cluster(self) -> ClusterView:
         await self._reading()
@@ -82,7 +87,10 @@ class MemoryClusterStore(MemoryAccess):
 
     async def clear_crashes(self, ids: Sequence[SagaId]) -> None:
         await self._writing()
-        for record in filter(None, map(self.store.records.get, ids)):
+        for saga_id in ids:
+            record = self.store.records.get(saga_id)
+            if record is None:
+                continue
             record.stored = replace(record.stored, crash_count=0)
             if record.is_suspect:
                 record.waits_for = None
@@ -100,10 +108,10 @@ class MemoryClusterStore(MemoryAccess):
 
     async def due_versions(self, now: Instant) -> dict[SagaId, int]:
         await self._reading()
-        found = (record.stored for record in self.store.records.values() if record.waits_for is None)
+        unqueued = (record.stored for record in self.store.records.values() if record.waits_for is None)
         return {
             stored.saga.id: stored.version
-            for stored in found
+            for stored in unqueued
             if stored.owner == self._node and stored.saga.due_time is not None and stored.saga.due_time <= now
         }
 
@@ -133,10 +141,12 @@ class MemoryClusterStore(MemoryAccess):
             record.stored = replace(stored, saga=saga, version=stored.version + 1, owner=None)
             record.goes_first = True
             if crashed:
-                crashes = stored.crash_count + 1 if record.crash_progress_time == saga.progress_time else 1
+                made_no_progress = record.crash_progress_time == saga.progress_time
+                crashes = stored.crash_count + 1 if made_no_progress else 1
                 record.crash_progress_time = saga.progress_time
                 record.stored = replace(record.stored, crash_count=crashes)
                 queues = (queue for count, queue in CRASH_QUEUES.items() if crashes >= count)
                 record.waits_for = next(queues, record.waits_for)
         for owner in owners:
-            self.store.nodes[owner].fenced = self.store.nodes[owner].released = True
+            self.store.nodes[owner].fenced = True
+            self.store.nodes[owner].released = True

@@ -75,7 +75,8 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
         if not store.shared:
             store.holder = node
             self.crashed_nodes = [other for other, row in store.nodes.items() if not row.fenced]
-            self._release([other for other, row in store.nodes.items() if not row.released], crashed=True)
+            unreleased = [other for other, row in store.nodes.items() if not row.released]
+            self._release(unreleased, crashed=True)
         started = Instant(time.time_ns() // 1_000) if store.clock is None else store.clock()
         store.nodes[node] = Node(started=started, lease_s=lease_s)
 
@@ -156,7 +157,8 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
     ) -> Claimed:
         node = await self._writing()
         if not self.store.is_restoring:
-            for record in [record for record in self.store.records.values() if self._may_resume(record.stored)][:limit]:
+            resumable = [record for record in self.store.records.values() if self._may_resume(record.stored)]
+            for record in resumable[:limit]:
                 self._resume(record, node, now)
         due = sorted(
             (not record.goes_first, record.stored.saga.due_time, saga_id)
@@ -174,7 +176,8 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
                 record.stored = replace(record.stored, saga=replace(record.stored.saga, due_time=None))
                 continue
             is_exempt = _has_timed_out(record.stored.saga, now) and not record.is_suspect
-            if selector.considers(saga_id, queue := None if is_exempt else record.waits_for):
+            queue = None if is_exempt else record.waits_for
+            if selector.considers(saga_id, queue):
                 selector.offer(saga_id, queue, saga_bytes(record.stored.saga))
         selector.locks_pending = bool(self._grantable())
         return self._take(selector, node, now)
@@ -203,8 +206,8 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
         waiters = (record for record in self.store.records.values() if record.awaits_locks)
         grantable: list[Record] = []
         for record in waiters:
-            firsts = (queues[lock_id][0].stored.saga.id for lock_id in record.lock_ids)
-            if guards.may_grant_locks(record.stored.saga.id, firsts):
+            first_ids = (queues[lock_id][0].stored.saga.id for lock_id in record.lock_ids)
+            if guards.may_grant_locks(record.stored.saga.id, first_ids):
                 grantable.append(record)
         return grantable
 
@@ -247,39 +250,41 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
             saga = record.stored.saga
             if self._is_unowned(record.stored) and saga.due_time and min(saga.due_time, saga.updated_time) > now:
                 record.stored = replace(record.stored, saga=replace(saga, due_time=now))
-                record.waits_for = record.waits_for if record.is_suspect else None
+                if not record.is_suspect:
+                    record.waits_for = None
 
     async def purge(self, *, ended_before: Instant, limit: int) -> int:
         await self._writing()
         if self.store.is_restoring:
             return 0
-        over = sorted(
+        purgeable = sorted(
             (record.stored.saga.ended_time, saga_id)
             for saga_id, record in self.store.records.items()
             if _is_purgeable(record.stored)
             and record.stored.saga.ended_time is not None
             and record.stored.saga.ended_time < ended_before
         )
-        for _, saga_id in over[:limit]:
+        for _, saga_id in purgeable[:limit]:
             record = self.store.records[saga_id]
             record.stored = purged(record)
             record.write_number = None
             record.participants = frozenset()
-        return len(over[:limit])
+        return len(purgeable[:limit])
 
     async def find_expired(self, *, written_before: Instant, after: Instant, limit: int) -> ExpiredPage | None:
         await self._reading()
         times: list[Instant] = []
         roots: list[tuple[SagaId, Instant, list[Child]]] = []
         children: list[Child] = []
-        for record in sorted(self.store.records.values(), key=lambda each: each.stored.saga.updated_time):
+        by_last_write = sorted(self.store.records.values(), key=lambda record: record.stored.saga.updated_time)
+        for record in by_last_write:
             saga = record.stored.saga
             has_expired = _has_expired(record, written_before)
             if saga.state.ended and after < saga.updated_time < written_before and len(times) < limit:
                 times.append(saga.updated_time)
             if saga.links is not None and saga.links.parent is not None:
                 children.append(Child(saga.id, saga.links.parent.saga_id, has_expired))
-            elif has_expired and saga.updated_time in times[-1:]:
+            elif has_expired and times and saga.updated_time == times[-1]:
                 roots.append((saga.id, saga.updated_time, children))
         return expired_page(roots, last_time=times[-1], limit=limit) if times else None
 
@@ -298,14 +303,14 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
             return False
         if any(call.in_flight or call.next_attempt_time is not None for call in saga.intents):
             return False
-        below = (record for saga_id, record in self.store.records.items() if saga_id.startswith(f"{saga.id}~"))
-        return any(_is_busy(record, wanted.stalled_since, wanted.lines) for record in below)
+        descendants = (record for saga_id, record in self.store.records.items() if saga_id.startswith(f"{saga.id}~"))
+        return any(_is_busy(record, wanted.stalled_since, wanted.lines) for record in descendants)
 
     async def list_sagas(self, wanted: SagaFilter, *, limit: int, before: tuple[Instant, SagaId] | None) -> Page:
         await self._reading()
         if wanted.lock_id is not None:
             return self._list_queue(wanted, wanted.lock_id, limit=limit, after=before)
-        found = sorted(
+        matching = sorted(
             (
                 replace(record.stored, waits_for=record.waits_for)
                 for record in self.store.records.values()
@@ -316,18 +321,18 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
             key=_position,
             reverse=True,
         )
-        shown = found[:limit]
-        further = _position(shown[-1]) if shown and len(found) > limit else None
-        return Page(sagas=tuple(self._summaries(shown)), next=further, steps_done=_steps_done(shown))
+        shown = matching[:limit]
+        next_position = _position(shown[-1]) if shown and len(matching) > limit else None
+        return Page(sagas=tuple(self._summaries(shown)), next=next_position, steps_done=_steps_done(shown))
 
     def _list_queue(self, wanted: SagaFilter, lock_id: LockId, *, limit: int, after: Position | None) -> Page:
-        found = {
+        by_cursor = {
             (Instant(record.lock_position), record.stored.saga.id): replace(record.stored, waits_for=record.waits_for)
             for record in self.store.lock_queues().get(lock_id, ())
             if _matches(wanted, record) and not self._awaits_busy_child(wanted, record.stored.saga)
         }
-        cursors = [cursor for cursor in found if after is None or cursor > after]
-        shown = [found[cursor] for cursor in cursors[:limit]]
+        cursors = [cursor for cursor in by_cursor if after is None or cursor > after]
+        shown = [by_cursor[cursor] for cursor in cursors[:limit]]
         return Page(
             sagas=tuple(self._summaries(shown)),
             next=cursors[limit - 1] if len(cursors) > limit else None,
@@ -365,7 +370,8 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
     ) -> StoredDefinition:
         await self._writing()
         times = [other.created_time for other in self.store.definitions.values() if other.name == definition.name]
-        created_time = max([definition.created_time, *(Instant(time + 1) for time in times)])
+        just_after_others = [Instant(time + 1) for time in times]
+        created_time = max([definition.created_time, *just_after_others])
         newest = dataclasses.replace(definition, created_time=created_time)
         key = definition.name, definition.version
         stored = self.store.definitions.setdefault(key, newest)
@@ -389,7 +395,9 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
 
     async def put_audit(self, audit: AuditEntry) -> None:
         await self._writing()
-        self._record(audit if audit.saga_id in self.store.records else dataclasses.replace(audit, saga_id=None))
+        if audit.saga_id not in self.store.records:
+            audit = dataclasses.replace(audit, saga_id=None)
+        self._record(audit)
 
     def _record(self, audit: AuditEntry | None) -> None:
         if audit is not None:
@@ -410,7 +418,8 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
             definition for definition in newest_first if before is None or _definition_position(definition) < before
         ]
         shown = tuple(rest[:limit])
-        return DefinitionPage(definitions=shown, next=_definition_position(shown[-1]) if len(rest) > limit else None)
+        next_position = _definition_position(shown[-1]) if len(rest) > limit else None
+        return DefinitionPage(definitions=shown, next=next_position)
 
     async def put_participant(
         self, participant: ParticipantRow, instance: InstanceRow | None, audit: AuditEntry | None = None
@@ -429,9 +438,8 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
         await self._writing()
         rows = self.store.deployments
         rows[deployment.id] = deployment
-        for old in sorted(row for row in rows.values() if row.participant == deployment.participant)[
-            :-KEPT_DEPLOYMENTS
-        ]:
+        oldest_first = sorted(row for row in rows.values() if row.participant == deployment.participant)
+        for old in oldest_first[:-KEPT_DEPLOYMENTS]:
             del rows[old.id]
 
     async def deployments(self, known: Mapping[str, Deployment]) -> dict[str, Deployment]:
@@ -458,15 +466,17 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
     async def participants(self) -> tuple[Sequence[ParticipantRow], Sequence[InstanceRow]]:
         await self._reading()
         instances = [self.store.instances[key] for key in sorted(self.store.instances)]
-        return [self.store.participants[name] for name in sorted(self.store.participants)], instances
+        participants = [self.store.participants[name] for name in sorted(self.store.participants)]
+        return participants, instances
 
     def _remove_instances(self, participant: str) -> None:
-        for key in [key for key in self.store.instances if key[0] == participant]:
-            del self.store.instances[key]
+        for name, instance_id in list(self.store.instances):
+            if name == participant:
+                del self.store.instances[name, instance_id]
 
-    def _summaries(self, found: Sequence[StoredSaga]) -> list[StoredSaga]:
+    def _summaries(self, sagas: Sequence[StoredSaga]) -> list[StoredSaga]:
         summaries: list[StoredSaga] = []
-        for stored in found:
+        for stored in sagas:
             try:
                 readable = self._readable(stored)
             except UnreadableSagaError as error:
@@ -510,9 +520,9 @@ def _has_timed_out(saga: Saga, now: Instant) -> bool:
 
 
 def measures_of(records: Sequence[Record], now: Instant, moving_lines: frozenset[str] = frozenset()) -> Measures:
-    stored = [record.stored for record in records]
-    sagas = [row.saga for row in stored]
-    letters = [letter.opened_time for saga in sagas for letter in saga.dead_letters if letter.closed_time is None]
+    sagas = [record.stored.saga for record in records]
+    letters = (letter for saga in sagas for letter in saga.dead_letters)
+    opened_times = [letter.opened_time for letter in letters if letter.closed_time is None]
     unheld = (record for record in records if record.is_running and not record.waits(WaitKind.HOLD))
     may_stall = [record.stored.saga for record in unheld if not record.is_in_moving_line(moving_lines)]
     lines = [record.waits_for for record in records if record.waits_for and record.waits(WaitKind.LINE)]
@@ -521,18 +531,16 @@ def measures_of(records: Sequence[Record], now: Instant, moving_lines: frozenset
         for record in records
         if record.is_running and not (record.waits(WaitKind.HOLD) or record.waits(WaitKind.LINE))
     ]
-    due_times = [
-        time for record in ready if record.stored.owner is None and (time := record.stored.saga.due_time) is not None
-    ]
+    due_times = [record.stored.saga.due_time for record in ready if record.stored.owner is None]
     compensating = (saga for saga in sagas if saga.state is SagaState.COMPENSATING)
+    failure_times = (saga.failure.time for saga in compensating if saga.failure is not None)
+    state_counts = Counter(saga.state for saga in sagas)
     return Measures(
-        unfinished={state: sum(saga.state is state for saga in sagas) for state in SagaState if not state.ended},
-        open_dead_letter_count=len(letters),
-        oldest_open_time=min(letters, default=None),
-        oldest_due_time=min((time for time in due_times if time <= now), default=None),
-        oldest_compensating_time=min(
-            (saga.failure.time for saga in compensating if saga.failure is not None), default=None
-        ),
+        unfinished={state: state_counts[state] for state in SagaState if not state.ended},
+        open_dead_letter_count=len(opened_times),
+        oldest_open_time=min(opened_times, default=None),
+        oldest_due_time=min((time for time in due_times if time is not None and time <= now), default=None),
+        oldest_compensating_time=min(failure_times, default=None),
         oldest_stalled_time=min((saga.progress_time for saga in may_stall if _retries(saga)), default=None),
         queued=Counter(lines),
         oldest_lock_wait_times=_oldest_lock_wait_times(records),
@@ -542,20 +550,23 @@ def measures_of(records: Sequence[Record], now: Instant, moving_lines: frozenset
 def _oldest_lock_wait_times(records: Sequence[Record]) -> dict[str, Instant]:
     oldest: dict[str, Instant] = {}
     for record in records:
+        if not record.awaits_locks:
+            continue
         created_time = record.stored.saga.created_time
-        for name in map(name_of, record.lock_ids if record.awaits_locks else ()):
+        for name in map(name_of, record.lock_ids):
             oldest[name] = min(created_time, oldest.get(name, created_time))
     return oldest
 
 
 def _retries(saga: Saga) -> bool:
-    calls = (
+    """Whether the saga repeats a call of which no attempt has succeeded."""
+    repeated = (
         intent
         for intent in saga.intents
         if (intent.waiting and intent.attempt) or (intent.in_flight and intent.attempt > 1)
     )
     return any(
-        call.method and all(attempt.outcome is not Outcome.SUCCEEDED for attempt in call.attempts) for call in calls
+        call.method and all(attempt.outcome is not Outcome.SUCCEEDED for attempt in call.attempts) for call in repeated
     )
 
 

@@ -47,8 +47,10 @@ class MemoryOperatorStore(MemoryAccess):
             raise WriteRefusedError(f"saga {write.saga.id} was not changed: the ledger has no saga with this id")
         if audit is not None and audit.id in self.store.audit:
             return record.stored.version
-        apply = merged if record.stored.version == write.seen_version else _merged_signal
-        if (saga := apply(record.stored.saga, write)) is None:
+        is_current = record.stored.version == write.seen_version
+        merge = merged if is_current else _merged_signal
+        saga = merge(record.stored.saga, write)
+        if saga is None:
             raise SupersededError(self._readable(record.stored))
         _change(record, saga)
         record.goes_first = goes_first(write.saga)
@@ -86,11 +88,13 @@ class MemoryOperatorStore(MemoryAccess):
     ) -> DeadLetterId | None:
         """Open a saga-level dead letter as part of another write."""
         record = self.store.records.get(saga_id)
-        known = () if record is None else record.stored.saga.dead_letters
+        if record is None:
+            return None
+        known = record.stored.saga.dead_letters
         is_open = any(
             letter.step is None and letter.reason is reason and letter.closed_time is None for letter in known
         )
-        if record is None or is_open:
+        if is_open:
             return None
         letter = DeadLetter(
             id=DeadLetterId(f"{saga_id}/-/-/{len(known) + 1}"),
@@ -114,10 +118,11 @@ class MemoryOperatorStore(MemoryAccess):
         self, wanted: LetterFilter, *, limit: int, after: tuple[Instant, DeadLetterId] | None
     ) -> LetterPage:
         await self._reading()
-        found = sorted(self._letters(wanted), key=_position)
-        following = [letter for letter in found if after is None or _position(letter) > after]
+        oldest_first = sorted(self._letters(wanted), key=_position)
+        following = [letter for letter in oldest_first if after is None or _position(letter) > after]
         shown = following[:limit]
-        return LetterPage(letters=tuple(shown), next=_position(shown[-1]) if len(following) > limit else None)
+        next_position = _position(shown[-1]) if len(following) > limit else None
+        return LetterPage(letters=tuple(shown), next=next_position)
 
     async def group_dead_letters(self, wanted: LetterFilter, *, detailed: bool = False) -> Sequence[LetterGroup]:
         await self._reading()
@@ -129,26 +134,30 @@ class MemoryOperatorStore(MemoryAccess):
         await self._reading()
         chosen = (entry for entry in self.store.audit.values() if saga_id is None or entry.saga_id == saga_id)
         chosen = (entry for entry in chosen if with_routine or not _is_routine(entry))
-        found = sorted(chosen, key=_audit_position, reverse=True)
-        following = [entry for entry in found if before is None or _audit_position(entry) < before]
+        newest_first = sorted(chosen, key=_audit_position, reverse=True)
+        following = [entry for entry in newest_first if before is None or _audit_position(entry) < before]
         shown = following[:limit]
-        return AuditPage(entries=tuple(shown), next=_audit_position(shown[-1]) if len(following) > limit else None)
+        next_position = _audit_position(shown[-1]) if len(following) > limit else None
+        return AuditPage(entries=tuple(shown), next=next_position)
 
     async def count_outcomes(self, edges: Sequence[Instant]) -> Mapping[str, Outcomes]:
         await self._reading()
-        found: dict[str, Outcomes] = {}
+        by_definition: dict[str, Outcomes] = {}
         sagas = (record.stored.saga for record in self.store.records.values())
-        for saga in sorted(sagas, key=lambda each: (each.created_time, each.id), reverse=True):
+        for saga in sorted(sagas, key=lambda saga: (saga.created_time, saga.id), reverse=True):
             if saga.state not in (SagaState.COMMITTED, SagaState.COMPENSATED):
-                found.setdefault(saga.plan.name, Outcomes()).unfinished[saga.state] += 1
-                found[saga.plan.name].sleeping_count += saga.sleep_end_time is not None
+                outcomes = by_definition.setdefault(saga.plan.name, Outcomes())
+                outcomes.unfinished[saga.state] += 1
+                if saga.sleep_end_time is not None:
+                    outcomes.sleeping_count += 1
             elif edges[0] <= saga.created_time < edges[-1]:
-                outcomes = found.setdefault(saga.plan.name, Outcomes())
-                outcomes.final[saga.state, bisect_right(edges, saga.created_time) - 1] += 1
+                outcomes = by_definition.setdefault(saga.plan.name, Outcomes())
+                bucket = bisect_right(edges, saga.created_time) - 1
+                outcomes.final[saga.state, bucket] += 1
                 sampled = saga.state is SagaState.COMPENSATED and len(outcomes.compensation_us) < COMPENSATION_SAMPLE
                 if sampled and saga.failure is not None and saga.ended_time is not None:
                     outcomes.compensation_us.append(saga.ended_time - saga.failure.time)
-        return found
+        return by_definition
 
     async def list_nodes(self) -> Sequence[NodeRow]:
         await self._reading()
@@ -164,21 +173,24 @@ class MemoryOperatorStore(MemoryAccess):
             return
         before = self.store.holds.get(hold.key)
         placed = before or hold
-        self.store.holds[hold.key] = dataclasses.replace(placed, after_restore=True) if hold.after_restore else placed
-        if (hold.after_restore and self._pause_sagas(hold.created_time)) or self.store.holds[hold.key] != before:
+        if hold.after_restore:
+            placed = dataclasses.replace(placed, after_restore=True)
+        self.store.holds[hold.key] = placed
+        paused_any = hold.after_restore and self._pause_sagas(hold.created_time)
+        if paused_any or placed != before:
             self.store.audit[audit.id] = audit
 
     def _pause_sagas(self, now: Instant) -> bool:
-        beats = [node.heartbeat for node in self.store.nodes.values() if node.heartbeat and node.heartbeat <= now]
+        heartbeats = [node.heartbeat for node in self.store.nodes.values() if node.heartbeat and node.heartbeat <= now]
         records = self.store.records.values()
-        running = [
+        to_pause = [
             record for record in records if record.stored.paused_time is None and restore.must_pause(record.stored.saga)
         ]
-        for record in running:
+        for record in to_pause:
             saga = record.stored.saga
             saga = replace(saga, format=max(saga.format, RECOVERY_FORMAT))  # Older nodes do not know the pause.
-            record.stored = replace(record.stored, saga=saga, paused_time=max([*beats, saga.updated_time]))
-        return bool(running)
+            record.stored = replace(record.stored, saga=saga, paused_time=max([*heartbeats, saga.updated_time]))
+        return bool(to_pause)
 
     async def release_hold(self, key: HoldKey, audit: AuditEntry) -> bool:
         await self._writing()
@@ -195,8 +207,8 @@ class MemoryOperatorStore(MemoryAccess):
             saga = record.stored.saga
             if wanted.saga_id in (None, saga.id):
                 waiter_count = self.store.lock_waiter_count(record)
-                found = (FoundLetter.of(saga, letter, waiter_count) for letter in saga.dead_letters)
-                yield from (letter for letter in found if _is_wanted(letter, wanted))
+                letters = (FoundLetter.of(saga, letter, waiter_count) for letter in saga.dead_letters)
+                yield from (letter for letter in letters if _is_wanted(letter, wanted))
 
 
 def _is_wanted(found: FoundLetter, wanted: LetterFilter) -> bool:

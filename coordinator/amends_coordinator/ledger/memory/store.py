@@ -111,9 +111,9 @@ class Record:
         """Whether the next owner must load the saga at once. See `ClusterStore.release_orphans`."""
         saga = self.stored.saga
         timers = (intent for intent in saga.intents if intent.state in (IntentState.PENDING, IntentState.WAITING))
-        return self.written_by != self.stored.owner or any(
-            guards.may_have_been_sent(timer) or timer.updated_time > saga.updated_time for timer in timers
-        )
+        if self.written_by != self.stored.owner:
+            return True
+        return any(guards.may_have_been_sent(timer) or timer.updated_time > saga.updated_time for timer in timers)
 
     def waits(self, kind: WaitKind) -> bool:
         return self.waits_for is not None and self.waits_for.kind is kind
@@ -239,7 +239,8 @@ class MemoryAccess:
             definition = self.store.definitions.get((name, version))
             if definition is None or self._make_plan is None:
                 raise UnknownPlanError(f"the ledger has no definition {name} {version}: register it again")
-            plan = self._plans[name, version] = _planned(self._make_plan, definition)
+            plan = _planned(self._make_plan, definition)
+            self._plans[name, version] = plan
         return plan
 
 
@@ -262,7 +263,8 @@ def outline(stored: StoredSaga) -> StoredSaga:
     if omitted_bytes <= SMALL_SAGA_BYTES:
         return stored
     if isinstance(plan, ClientPlan):
-        plan = dataclasses.replace(plan, added=plan.added.updated({step.name: _emptied(step) for step in steps}))
+        emptied_steps = {step.name: _emptied(step) for step in steps}
+        plan = dataclasses.replace(plan, added=plan.added.updated(emptied_steps))
     omitted_intents = {intent.key: size for intent in saga.intents if (size := _omitted_bytes(intent))}
     intents = tuple(map(_emptied, saga.intents))
     letters = tuple(map(_emptied, saga.dead_letters))
@@ -280,7 +282,10 @@ def _omitted_bytes(row: Struct) -> int:
 
 
 def _emptied(row: Row) -> Row:
-    return replace(row, **dict.fromkeys(_payloads(row), b"")) if _omitted_bytes(row) else row
+    if not _omitted_bytes(row):
+        return row
+    empty_payloads = dict.fromkeys(_payloads(row), b"")
+    return replace(row, **empty_payloads)
 
 
 def purged(record: Record) -> StoredSaga:
@@ -290,7 +295,7 @@ def purged(record: Record) -> StoredSaga:
     plan = saga.plan
     if isinstance(plan, ClientPlan):
         plan = ClientPlan(plan.name, plan.version, (), plan.timeout_us, plan.failure_policy)
-    left = replace(
+    emptied = replace(
         saga,
         plan=plan,
         input=b"",
@@ -302,7 +307,7 @@ def purged(record: Record) -> StoredSaga:
         failure=failure,
         dead_letters=letters,
     )
-    return replace(record.stored, saga=left, version=record.stored.version + 1, purged=record.input_hash)
+    return replace(record.stored, saga=emptied, version=record.stored.version + 1, purged=record.input_hash)
 
 
 def goes_first(saga: Saga) -> bool:

@@ -81,12 +81,12 @@ class WatchedLedger(MemoryLedger):
         return await self._around(write, lambda: super(WatchedLedger, self).start(new))
 
     async def append(self, write: Write) -> int:
-        around = LedgerWrite(saga=write.saga, intents=write.intents)
-        return await self._around(around, lambda: super(WatchedLedger, self).append(write))
+        watched = LedgerWrite(saga=write.saga, intents=write.intents)
+        return await self._around(watched, lambda: super(WatchedLedger, self).append(write))
 
     async def append_command(self, write: Write, audit: AuditEntry | None) -> int:
-        around = LedgerWrite(saga=write.saga, intents=write.intents, verb=audit.verb if audit else "")
-        return await self._around(around, lambda: super(WatchedLedger, self).append_command(write, audit))
+        watched = LedgerWrite(saga=write.saga, intents=write.intents, verb=audit.verb if audit else "")
+        return await self._around(watched, lambda: super(WatchedLedger, self).append_command(write, audit))
 
     async def request_abort(
         self, saga_id: SagaId, *, failure: Failure, audit: AuditEntry, driver: int = 0
@@ -94,9 +94,9 @@ class WatchedLedger(MemoryLedger):
         stored = await self.load(saga_id)
         if stored is None:
             return None
-        around = LedgerWrite(saga=stored.saga, intents=(), verb=audit.verb)
+        watched = LedgerWrite(saga=stored.saga, intents=(), verb=audit.verb)
         return await self._around(
-            around,
+            watched,
             lambda: super(WatchedLedger, self).request_abort(saga_id, failure=failure, audit=audit, driver=driver),
         )
 
@@ -127,9 +127,12 @@ class WatchedLedger(MemoryLedger):
     async def purge(self, *, ended_before: Instant, limit: int) -> int:
         count = await super().purge(ended_before=ended_before, limit=limit)
         if not (count or self.store.is_restoring):  # The end of a restore is no write, so it would wake nothing.
-            kept = (record.stored.saga.ended_time for record in self.store.records.values() if not record.stored.purged)
-            oldest = min((time for time in kept if time is not None and time >= ended_before), default=None)
-            await self._idle(None if oldest is None else oldest + self._clock.now() - ended_before)
+            ended_times = (
+                record.stored.saga.ended_time for record in self.store.records.values() if not record.stored.purged
+            )
+            oldest = min((time for time in ended_times if time is not None and time >= ended_before), default=None)
+            next_purge_time = None if oldest is None else oldest + self._clock.now() - ended_before
+            await self._idle(next_purge_time)
         return count
 
     async def write_counts(self, ids: Sequence[SagaId], *, is_poll: bool = False) -> dict[SagaId, int]:
