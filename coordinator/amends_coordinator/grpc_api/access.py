@@ -164,17 +164,18 @@ class AccessControl:
                 policy.check(principal, request)
                 return  # the handler checks the definition of a saga that exists, so no read is needed
         if hasattr(request, "saga_id") and (request.saga_id or not policy.creates):
-            with suppress(*([SagaNotFoundError] if policy.creates else [])):
+            tolerated = [SagaNotFoundError] if policy.creates else []
+            with suppress(*tolerated):
                 principal.require("definitions", await self._definition_of(request.saga_id))
                 if policy.creates and not request.name:
                     return
         if policy.check is not None:
             policy.check(principal, request)
 
-    async def _definition_of(self, text: str) -> str:
-        if (name := self._definition_names.get(text)) is None:
+    async def _definition_of(self, requested_id: str) -> str:
+        if (name := self._definition_names.get(requested_id)) is None:
             checks = Checks()
-            saga_id = checks.saga_id("saga_id", text)
+            saga_id = checks.saga_id("saga_id", requested_id)
             checks.raise_if_any()
             if (name := self._sagas.loaded_definition_name(saga_id)) is None:
                 if (stored := await self._ledger.load_outline(saga_id)) is None:
@@ -182,7 +183,7 @@ class AccessControl:
                 name = stored.saga.plan.name
                 if stored.saga.state.ended:  # Retention may delete it at any moment.
                     return name
-            self._definition_names[text] = name
+            self._definition_names[requested_id] = name
         return name
 
     async def _stream(self, work: Any, principal: Principal | None, context: Context) -> object:
@@ -190,10 +191,12 @@ class AccessControl:
             _write_all(work, context) if inspect.isasyncgen(work) else work, name="serve stream"
         )
         try:
-            while not (await asyncio.wait([serving], timeout=RECHECK_INTERVAL_S))[0]:
+            while True:
+                done, _ = await asyncio.wait([serving], timeout=RECHECK_INTERVAL_S)
+                if done:
+                    return serving.result()
                 if await self._authenticate(context) != principal:
                     raise UnauthenticatedError("the caller's roles or grants changed; open the stream again")
-            return serving.result()
         finally:
             serving.cancel()
             await asyncio.gather(serving, return_exceptions=True)
@@ -207,6 +210,7 @@ async def _write_all(responses: Any, context: Context) -> object:
 
 
 async def _reveals(principal: Principal, audit: CallAudit, method: str, data: object, context: Context) -> bool:
+    """Return whether the caller asks to see redacted fields. Only an operator may, and the request is audited."""
     if not any(value.lower() in {"true", "1"} for value in _header(context, headers.REVEAL)):
         return False
     if Role.OPERATOR not in principal.roles:
@@ -214,7 +218,8 @@ async def _reveals(principal: Principal, audit: CallAudit, method: str, data: ob
     request = _parse(method, data) if isinstance(data, bytes | bytearray) else None
     saga_id = getattr(request, "saga_id", "")
     if audit.verb not in WITHOUT_PAYLOADS:
-        asked = {name: value[:256] for name in _SUBJECT_FIELDS if (value := getattr(request, name, ""))}
+        subject = {name: getattr(request, name, "") for name in _SUBJECT_FIELDS}
+        asked = {name: value[:256] for name, value in subject.items() if value}
         await audit.reveal(saga_id if SAGA_ID.fullmatch(saga_id) else "", request=asked)
     _log.info("redacted fields revealed", principal=principal.name, method=method, saga=quote(saga_id))
     return True

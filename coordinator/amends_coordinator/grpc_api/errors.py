@@ -125,12 +125,12 @@ class Rule:
 
 
 def _bad_request(faults: Sequence[Violation]) -> list[Message]:
-    bad = error_details_pb2.BadRequest()
+    detail = error_details_pb2.BadRequest()
     for fault in faults:
-        bad.field_violations.add(
+        detail.field_violations.add(
             field=_truncate(fault.path, PATH_LIMIT_BYTES), description=_truncate(fault.description)
         )
-    return [bad]
+    return [detail]
 
 
 def _payload_fault(error: PayloadError) -> list[Message]:
@@ -340,5 +340,6 @@ def _trim_violations(violations: Any, room_bytes: int) -> None:  # Any: a repeat
 def _truncate(text: str, limit_bytes: int = MESSAGE_LIMIT_BYTES) -> str:
     """Shorten text until its percent-encoded form, which gRPC sends, fits the limit."""
     while len(text) > limit_bytes or len(urllib.parse.quote(text, safe=UNESCAPED)) > limit_bytes:
-        text = f"{text[: min(len(text), limit_bytes) * 9 // 10]}…"
+        kept_length = min(len(text), limit_bytes) * 9 // 10
+        text = f"{text[:kept_length]}…"
     return text

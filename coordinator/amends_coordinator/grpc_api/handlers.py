@@ -129,16 +129,14 @@ def _handler(
 ) -> grpc.RpcMethodHandler[bytes, bytes]:
     name = f"{service.full_name}/{method.name}"
     implementation = getattr(servicer, method.name, None)
+    if implementation is None:
+        handler = _unimplemented(name, boundary)
+    elif method.server_streaming:
+        handler = _stream(name, implementation, method, boundary)
+    else:
+        handler = _unary(name, implementation, method, boundary)
     if method.server_streaming:
-        handler = (
-            _unimplemented(name, boundary)
-            if implementation is None
-            else _stream(name, implementation, method, boundary)
-        )
         return grpc.unary_stream_rpc_method_handler(handler)
-    handler = (
-        _unimplemented(name, boundary) if implementation is None else _unary(name, implementation, method, boundary)
-    )
     return grpc.unary_unary_rpc_method_handler(handler)
 
 

@@ -76,7 +76,7 @@ REASONS_BY_NUMBER: Mapping[int, DeadLetterReason] = {number: reason for reason, 
 _RESOLUTIONS: Mapping[Resolution, saga_pb2.Resolution.ValueType] = {
     resolution: saga_pb2.Resolution.Value(f"RESOLUTION_{resolution.value}") for resolution in Resolution
 }
-RESOLUTIONS_BY_NUMBER: Mapping[int, Resolution] = {number: found for found, number in _RESOLUTIONS.items()}
+RESOLUTIONS_BY_NUMBER: Mapping[int, Resolution] = {number: resolution for resolution, number in _RESOLUTIONS.items()}
 _SCOPES = {scope: operator_service_pb2.Hold.Scope.Value(f"SCOPE_{scope.value}") for scope in HoldScope}
 SCOPES_BY_NUMBER: Mapping[int, HoldScope] = {number: scope for scope, number in _SCOPES.items()}
 
@@ -241,7 +241,9 @@ def _done_count(saga: Saga, steps_done: frozenset[StepName] | None) -> int:
     names = saga.steps_done if steps_done is None else steps_done
     if saga.plan.fan_outs:
         names = names.intersection(saga.plan.by_name)  # a fan-out counts once
-    return len(names) - sum(step.name in names for step in saga.plan.on_compensated) if names else 0
+    if not names:
+        return 0
+    return len(names) - sum(1 for step in saga.plan.on_compensated if step.name in names)
 
 
 def saga_with_dead_letters(stored: StoredSaga, definition: CompiledDefinition) -> saga_pb2.Saga:
@@ -269,10 +271,11 @@ def definition_message(stored: StoredDefinition) -> saga_definition_pb2.SagaDefi
     except DecodeError as error:
         raise UnreadableDefinitionError(stored.name, stored.version, str(error)) from error
     if current_caller.get().masked:  # literals are payloads too
-        for each in (message, *descendants(message)):
-            schema = Schema(each.descriptors)
-            steps = (*each.steps, *each.on_compensated, each.on_dead_letter)
-            for template in (*(call.request for step in steps for _, call in calls_of(step)), each.output):
+        for definition in (message, *descendants(message)):
+            schema = Schema(definition.descriptors)
+            steps = (*definition.steps, *definition.on_compensated, definition.on_dead_letter)
+            requests = (call.request for step in steps for _, call in calls_of(step))
+            for template in (*requests, definition.output):
                 redact(template, schema)
     message.name = stored.name
     message.version = stored.version
@@ -331,9 +334,11 @@ def intent_message(
     )
     if isinstance(stored.saga.plan, ClientPlan):
         message.template_version = stored.saga.plan.added[intent.step].template.version
-    elif isinstance(form := stored.saga.plan.by_name[intent.step].form, SleepPlan):
-        elapsed_us = (intent.wait_end_time or intent.updated_time) - intent.created_time
-        message.sleep_duration.FromMicroseconds(form.duration_us or max(0, elapsed_us))
+    else:
+        form = stored.saga.plan.by_name[intent.step].form
+        if isinstance(form, SleepPlan):
+            elapsed_us = (intent.wait_end_time or intent.updated_time) - intent.created_time
+            message.sleep_duration.FromMicroseconds(form.duration_us or max(0, elapsed_us))
     if (intent.attempt or intent.waits_for) and not intent.by_client:  # otherwise the request was not built
         request_type = definition.request_type(intent.step, intent.direction)
         _write_any(message.request, request_type, intent.request, definition.schema_of(intent.step))
@@ -351,7 +356,8 @@ def lean_intent_message(
     if intent.resolution is not None:
         message.resolution = _RESOLUTIONS[intent.resolution]
     if intent.by_client:
-        message.idempotency_key = key = idempotency_key(stored.saga.id, intent.step, intent.direction)
+        key = idempotency_key(stored.saga.id, intent.step, intent.direction)
+        message.idempotency_key = key
         message.idempotency_key_uuid = key_uuid(ledger_name, key)
     _write_response(message, stored, intent, definition)
     return message
@@ -391,7 +397,8 @@ def shown_payload(stored: StoredSaga, definition: CompiledDefinition, name: str)
     else:
         return None
     head = AnyMessage()
-    schema = schema if intent is None else definition.schema_of(step)
+    if intent is not None:
+        schema = definition.schema_of(step)
     value = _shown(head, type_name, value, schema, result_of)
     return head, wrap_unconvertible(head, value, schema) or value
 
@@ -400,9 +407,12 @@ def rejection_message(action: Intent) -> saga_pb2.Failure | None:
     """Describe why a client's step was rejected, or return None if it was not."""
     if action.state is not IntentState.REJECTED:
         return None
+    reason = "BINDING_FAILED"
+    if action.attempts:
+        reason = action.attempts[-1].reason or action.last_code or "REJECTED"
     return saga_pb2.Failure(
         step=action.step,
-        reason=(action.attempts[-1].reason or action.last_code or "REJECTED") if action.attempts else "BINDING_FAILED",
+        reason=reason,
         status_code=action.last_code,
         message=action.last_error,
         metadata=dict(action.error_metadata),
@@ -520,8 +530,10 @@ def _shown(field: AnyMessage, type_name: str, value: bytes, schema: Schema, resu
     if has_sdk_fields(value):
         value, marks = detached(value, schema.message(type_name))
     if caller.masked and not (result_of and caller.receives_results_of(result_of)):
-        value, whole = redacted(type_name, value, schema), value
-        marks = marks if value == whole else None  # With marks, a cleared field would read as omitted.
+        whole = value
+        value = redacted(type_name, whole, schema)
+        if value != whole:
+            marks = None  # With marks, a cleared field would read as omitted.
     if marks is not None:
         add_marks(field, marks)
     field.type_url = f"{TYPE_PREFIX}{type_name}"

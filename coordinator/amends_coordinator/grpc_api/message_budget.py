@@ -107,20 +107,24 @@ class RequestBudget:
     async def read(self, context: grpc.aio.ServicerContext[Any, Any]) -> object:
         """Read a call's request once there is room for a large one."""
         loop = asyncio.get_running_loop()
-        _arrival_s.set(arrival_s := loop.time())
+        arrival_s = loop.time()
+        _arrival_s.set(arrival_s)
         if any(key == headers.SMALL_REQUEST for key, _ in context.invocation_metadata() or ()):
             return await context.read()
-        if (connection := self._connections.get(peer := context.peer())) is None:
+        peer = context.peer()
+        if (connection := self._connections.get(peer)) is None:
             connection = self._connections[peer] = _Connection()
-        if self._unread[host := peer.rsplit(":", 1)[0]] >= UNREAD_COUNT:
+        host = peer.rsplit(":", 1)[0]
+        if self._unread[host] >= UNREAD_COUNT:
             return await context.read()
         self._unread[host] += 1
         try:
             async with connection.unread:
                 await self._wait_to_read(peer, connection, arrival_s)
         finally:
-            self._unread -= Counter([host])
-        connection.reads[token := object()] = loop.time()
+            self._unread -= Counter([host])  # unlike `[host] -= 1`, this drops a count of zero
+        token = object()
+        connection.reads[token] = loop.time()
         try:
             data = await context.read()
             if isinstance(data, bytes) and len(data) > SMALL_BYTES:
@@ -136,10 +140,12 @@ class RequestBudget:
             end_s = None
             if peer not in self._queued:
                 oldest, start_s = next(iter(connection.reads.items()))
-                if (now_s := asyncio.get_running_loop().time()) >= start_s + LONGEST_READ_S:
+                now_s = asyncio.get_running_loop().time()
+                if now_s >= start_s + LONGEST_READ_S:
                     del connection.reads[oldest]
                     continue
-                end_s = min(start_s, max(arrival_s, connection.progress_s)) + LONGEST_READ_S
+                waiting_since_s = max(arrival_s, connection.progress_s)
+                end_s = min(start_s, waiting_since_s) + LONGEST_READ_S
                 if now_s >= end_s:
                     return
             connection.changed.clear()
@@ -157,7 +163,7 @@ class RequestBudget:
 
         def release() -> None:
             nonlocal size_bytes
-            self._held_bytes = self._held_bytes - size_bytes
+            self._held_bytes -= size_bytes
             size_bytes = 0
             reservation.end()
 

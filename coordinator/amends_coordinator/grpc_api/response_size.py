@@ -78,7 +78,8 @@ def serialize_response(
         if field.name in {"saga", "sagas"}:
             _shrink_sagas([value] if field.name == "saga" else value, excess, limit_bytes)
         elif field.name in {"participant", "participants"}:  # `fitting_page` leaves an oversized one alone on its page
-            drop_items((value if field.name == "participant" else value[0]).instances, -1, excess)
+            participant = value if field.name == "participant" else value[0]
+            drop_items(participant.instances, -1, excess)
         elif field.name == "groups":
             drop_items(value, -1, excess)
         elif field.name == "definition":
@@ -122,7 +123,8 @@ def parts_with_value(message: Message, name: str, value: bytes) -> list[bytes]:
 
 def payload_parts(number: int, head: AnyMessage, value: bytes) -> list[bytes]:
     """Return the parts of an `Any` field, whose `head` has everything but the value."""
-    return length_delimited(number, [head.SerializeToString(), *length_delimited(head.VALUE_FIELD_NUMBER, [value])])
+    parts = [head.SerializeToString(), *length_delimited(head.VALUE_FIELD_NUMBER, [value])]
+    return length_delimited(number, parts)
 
 
 def length_delimited(number: int, parts: Sequence[bytes]) -> list[bytes]:
@@ -150,37 +152,39 @@ def payload_response(
 ) -> bytes:
     """Serialize the requested payloads that fit in `limit_bytes` whole, or else one chunk of the first."""
     checks = Checks()
-    kind = saga_service_pb2.GetSagaPayloadResponse
+    response_class = saga_service_pb2.GetSagaPayloadResponse
     head, value = find(request.name) or (AnyMessage(), b"")
     if not head.type_url:
         advice = "use input, output or the name in an OmittedPayload, such as pay/action/request"
         checks.fault("name", f"the saga has no payload {quote(request.name)}; {advice}")
-    elif not len(value) >= request.offset >= 0:
+    elif not 0 <= request.offset <= len(value):
         checks.fault("offset", f"must be from 0 to {len(value)}, got {request.offset}")
     checks.raise_if_any()
     room_bytes = limit_bytes - (DEFAULT_LIMIT_BYTES - CHUNK_BYTES)
     if request.offset or len(value) > room_bytes:
         end = request.offset + CHUNK_BYTES
-        return kind(chunk=value[request.offset : end], next_offset=end if end < len(value) else 0).SerializeToString()
-    parts = payload_parts(kind.PAYLOAD_FIELD_NUMBER, head, value)
+        next_offset = end if end < len(value) else 0
+        return response_class(chunk=value[request.offset : end], next_offset=next_offset).SerializeToString()
+    parts = payload_parts(response_class.PAYLOAD_FIELD_NUMBER, head, value)
     room_bytes = min(room_bytes, BATCH_BYTES) - sum(map(len, parts))
     for name in request.further_names:
-        if (found := find(name)) is None:
+        if (payload := find(name)) is None:
             break
-        further = payload_parts(kind.FURTHER_PAYLOADS_FIELD_NUMBER, *found)
-        if (room_bytes := room_bytes - sum(map(len, further))) < 0:
+        further_parts = payload_parts(response_class.FURTHER_PAYLOADS_FIELD_NUMBER, *payload)
+        room_bytes -= sum(map(len, further_parts))
+        if room_bytes < 0:
             break
-        parts += further
+        parts += further_parts
     return b"".join(parts)
 
 
 def named_payloads(saga: saga_pb2.Saga) -> dict[str, AnyMessage]:
     """Return a saga's payloads by the name that `GetSagaPayload` takes."""
-    found = {"input": saga.input, "output": saga.output}
+    payloads = {"input": saga.input, "output": saga.output}
     for intent in saga.intents:
         call = intent.idempotency_key.partition("/")[2]
-        found |= {f"{call}/request": intent.request, f"{call}/response": intent.response}
-    return {name: payload for name, payload in found.items() if payload.type_url}
+        payloads |= {f"{call}/request": intent.request, f"{call}/response": intent.response}
+    return {name: payload for name, payload in payloads.items() if payload.type_url}
 
 
 def omission_order(name: str, size_bytes: int, limit_bytes: int) -> tuple[bool, bool, bool, int]:
@@ -202,10 +206,15 @@ def omit(payload: AnyMessage, name: str, size_bytes: int | None = None) -> tuple
 
 
 def _shrink_sagas(sagas: Sequence[saga_pb2.Saga], excess: int, limit_bytes: int) -> None:
-    payloads = [item for saga in sagas for item in named_payloads(saga).items()]
-    for name, payload in sorted(payloads, key=lambda each: omission_order(each[0], len(each[1].value), limit_bytes)):
+    def order(named: tuple[str, AnyMessage]) -> tuple[bool, bool, bool, int]:
+        name, payload = named
+        return omission_order(name, len(payload.value), limit_bytes)
+
+    payloads = [named for saga in sagas for named in named_payloads(saga).items()]
+    for name, payload in sorted(payloads, key=order):
         if excess > 0 and (sizes := omit(payload, name)) is not None:
-            excess -= sizes[1]
+            _, saved_bytes = sizes
+            excess -= saved_bytes
     if excess > 0:  # 8 more bytes hold the count
         sagas[0].omitted_dead_letter_count = drop_items(sagas[0].dead_letters, 0, excess + 8)
 

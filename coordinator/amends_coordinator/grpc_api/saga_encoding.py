@@ -64,17 +64,21 @@ class _Part(NamedTuple):
     large_value: bytes = b""
 
     def omit_payloads(self, index: int, *, keep: Container[str]) -> list[_Omitted]:
-        found = (
-            (name, omit(payload, name, len(self.large_value) if name == self.large_name else None))
-            for name, payload in named_payloads(self.message).items()
-            if name not in keep
-        )
-        return [_Omitted(name, *sizes, index) for name, sizes in found if sizes is not None]
+        """Replace the payloads that are not in `keep` with placeholders. `index` is this part's position."""
+        omitted: list[_Omitted] = []
+        for name, payload in named_payloads(self.message).items():
+            if name in keep:
+                continue
+            size_bytes = len(self.large_value) if name == self.large_name else None
+            if (sizes := omit(payload, name, size_bytes)) is not None:
+                omitted.append(_Omitted(name, *sizes, index))
+        return omitted
 
     def serialized(self) -> list[bytes]:
         """Return pieces to concatenate."""
         if self.large_name:
-            holder, name = (self.message.intents[0], "request") if self.message.intents else (self.message, "output")
+            holder = self.message.intents[0] if self.message.intents else self.message
+            name = "request" if self.message.intents else "output"
             if not getattr(holder, name).Is(saga_pb2.OmittedPayload.DESCRIPTOR):
                 pieces = parts_with_value(holder, name, self.large_value)
                 return pieces if name == "output" else length_delimited(self.message.INTENTS_FIELD_NUMBER, pieces)
@@ -127,7 +131,9 @@ class SagaEncoder:
         room_bytes = limit_bytes - _FRAMING_BYTES - len(rest)
         saga = self._stored.saga
         if approximate_bytes(saga) <= min(room_bytes, payload_limit_bytes):
-            data = _framed((piece for row in (None, *saga.intents) for piece in self._part(row).serialized()), rest)
+            rows = (None, *saga.intents)
+            pieces = (piece for row in rows for piece in self._part(row).serialized())
+            data = _framed(pieces, rest)
             if len(data) <= limit_bytes:
                 return data
             del data  # otherwise the oversized bytes would stay in memory beside their shrunk copy
@@ -137,7 +143,9 @@ class SagaEncoder:
 
     def outline(self) -> bytes:
         """Return a response with placeholders for all but the small payloads of intents, which need not be loaded."""
-        return _framed((piece for row in (None, *self._stored.saga.intents) for piece in self._outline_of(row)), b"")
+        rows = (None, *self._stored.saga.intents)
+        pieces = (piece for row in rows for piece in self._outline_of(row))
+        return _framed(pieces, b"")
 
     def _outline_of(self, intent: Intent | None) -> list[bytes]:
         if intent is None:
@@ -147,31 +155,38 @@ class SagaEncoder:
             return self._part(intent).serialized()
         empty = replace(intent, request=b"", response=None if intent.response is None else b"")
         part = self._intent_part(empty)
-        for name, payload in (payloads := named_payloads(part)).items():
-            omit(payload, name, (size // len(payloads) // OUTLINE_STEP_BYTES + 1) * OUTLINE_STEP_BYTES)
+        payloads = named_payloads(part)
+        for name, payload in payloads.items():
+            share_bytes = size // len(payloads)
+            rounded_up_bytes = (share_bytes // OUTLINE_STEP_BYTES + 1) * OUTLINE_STEP_BYTES
+            omit(payload, name, rounded_up_bytes)
         return [part.SerializeToString()]
 
     def _part(self, intent: Intent | None) -> _Part:
         """Map one intent, or with None everything but the intents."""
         stored = self._stored
-        name = ""
+        large_name = ""
         if intent is None:
             if len(stored.saga.output or b"") > CHUNK_BYTES:
                 stored = replace(stored, saga=replace(stored.saga, output=None))
-                name = "output"
+                large_name = "output"
             part = saga_with_dead_letters(stored, self._definition)
             part.trace_id = self._trace_id
             if self._waits is not None:
                 explain_wait(part, stored, self._waits)
         else:
             if len(intent.request) > CHUNK_BYTES:
-                intent, name = replace(intent, request=b""), f"{intent.step}/{intent.direction.lower()}/request"
+                intent = replace(intent, request=b"")
+                large_name = f"{intent.step}/{intent.direction.lower()}/request"
             part = self._intent_part(intent)
         show_as_bytes(part, self._definition)
-        if not name or (large := shown_payload(self._stored, self._definition, name)) is None:
+        large = shown_payload(self._stored, self._definition, large_name) if large_name else None
+        if large is None:
             return _Part(part)
-        (part.output if intent is None else part.intents[0].request).CopyFrom(large[0])
-        return _Part(part, name, large[1])
+        head, value = large
+        field = part.output if intent is None else part.intents[0].request
+        field.CopyFrom(head)
+        return _Part(part, large_name, value)
 
     def _intent_part(self, intent: Intent) -> saga_pb2.Saga:
         message = intent_message(self._stored, intent, self._definition, self._ledger_name)
@@ -189,14 +204,14 @@ class SagaEncoder:
             omitted += part.omit_payloads(index, keep=())
             parts.append(b"".join(part.serialized()))
         limit_bytes = room_bytes
-        room_bytes = room_bytes - sum(map(len, parts))
+        room_bytes -= sum(map(len, parts))
         if room_bytes < 0:
             yield from _without_oldest_rows(parts, -room_bytes)
             return
         kept: dict[int, set[str]] = {}
         needed = {payload.name for payload in omitted if keeps_responses and payload.name.endswith("/response")}
         omitted.sort(
-            key=lambda each: (each.name in needed, omission_order(each.name, each.size_bytes, limit_bytes)),
+            key=lambda payload: (payload.name in needed, omission_order(payload.name, payload.size_bytes, limit_bytes)),
             reverse=True,
         )
         for payload in omitted:
@@ -207,7 +222,8 @@ class SagaEncoder:
                 kept.setdefault(payload.part, set()).add(payload.name)
         for index, row in enumerate(rows):
             if index in kept:
-                (part := self._part(row)).omit_payloads(index, keep=kept[index])
+                part = self._part(row)
+                part.omit_payloads(index, keep=kept[index])
                 yield from part.serialized()
             else:
                 yield parts[index]

@@ -116,10 +116,12 @@ class ApiServer(grpc.GenericRpcHandler):
             return _refusing(LedgerUnavailableError("the ledger is not open"))
         if self._settings.read_only and not handler_call_details.method.rpartition("/")[2].startswith(READ_PREFIXES):
             return _refusing(UnimplementedError(handler_call_details.method))
-        found = next(filter(None, (handler.service(handler_call_details) for handler in self._api.handlers)), None)
-        if found is None:
+        candidates = (generic.service(handler_call_details) for generic in self._api.handlers)
+        handler = next(filter(None, candidates), None)
+        if handler is None:
             return None
-        handler = self._api.access.protect(method := handler_call_details.method[1:], found)
+        method = handler_call_details.method[1:]
+        handler = self._api.access.protect(method, handler)
         if handler.response_streaming:
             return with_async_generator(handler)
         return with_deferred_read(method, handler, self._api.boundary) if method in PAYLOAD_METHODS else handler

@@ -10,7 +10,11 @@ if TYPE_CHECKING:
 
 PROPAGATORS = frozenset({"tracecontext", "baggage"})
 
-_TRACEPARENT = re.compile(r"(?!ff)([0-9a-f]{2})(-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2})(-.*)?")
+_TRACEPARENT = re.compile(
+    r"(?!ff)(?P<version>[0-9a-f]{2})"
+    r"(?P<ids_and_flags>-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2})"
+    r"(?P<further_fields>-.*)?"
+)
 _TRACESTATE = re.compile(r"[a-z0-9][a-z0-9_\-*/@]{0,255}=[\x20-\x7e]*")
 _BAGGAGE = re.compile(r"[A-Za-z0-9!#$%&'*+.^_`|~-]+ *=[\x20-\x7e]*")
 _TRACESTATE_MEMBERS = 32
@@ -38,16 +42,18 @@ def trace_context(metadata: Iterable[tuple[str, str | bytes]] | None) -> TraceCo
     members: dict[str, list[str]] = {}
     for key, value in metadata or ():
         if value and key in TraceContext._fields and isinstance(value, str):
-            members.setdefault(key, []).extend(filter(None, (part.strip(" \t") for part in value.split(","))))
+            parts = (part.strip(" \t") for part in value.split(","))
+            members.setdefault(key, []).extend(filter(None, parts))
     if not members:
         return NO_TRACE
     baggage = _join(filter(_BAGGAGE.fullmatch, members.get("baggage", ())), BAGGAGE_LIMIT_BYTES)
     parent = _TRACEPARENT.fullmatch(",".join(members.get("traceparent", ())))
-    if parent is None or (parent[1] == "00" and parent[3]):  # only later versions may add fields
+    if parent is None or (parent["version"] == "00" and parent["further_fields"]):  # only later versions add fields
         return TraceContext(baggage=baggage)
     states = members.get("tracestate", [])
-    valid = len(states) <= _TRACESTATE_MEMBERS and all(map(_TRACESTATE.fullmatch, states))
-    return TraceContext(f"00{parent[2]}", _join(states, TRACESTATE_LIMIT_BYTES) if valid else "", baggage)
+    is_valid = len(states) <= _TRACESTATE_MEMBERS and all(map(_TRACESTATE.fullmatch, states))
+    tracestate = _join(states, TRACESTATE_LIMIT_BYTES) if is_valid else ""
+    return TraceContext(f"00{parent['ids_and_flags']}", tracestate, baggage)
 
 
 def _join(members: Iterable[str], limit_bytes: int) -> str:

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 NAME = re.compile(r"[a-z][a-z0-9_-]{0,63}")
 VERSION = re.compile(r"[0-9a-f]{16}")
 FULL_NAME = re.compile(r"(?=.{1,255}\Z)[A-Za-z_][A-Za-z0-9_]*(\.[A-Za-z_][A-Za-z0-9_]*)*")
-ADDRESS = re.compile(r"(\[[0-9A-Fa-f:.]{2,45}\]|[A-Za-z0-9]([A-Za-z0-9._-]{0,252}[A-Za-z0-9])?):([0-9]{1,5})")
+ADDRESS = re.compile(r"(\[[0-9A-Fa-f:.]{2,45}\]|[A-Za-z0-9]([A-Za-z0-9._-]{0,252}[A-Za-z0-9])?):(?P<port>[0-9]{1,5})")
 
 SERVICE_COUNT_LIMIT = 64
 CAPACITY_LIMIT = 1_000_000
@@ -133,8 +133,9 @@ class Checks:
         return dict(labels)
 
     def metadata(self, path: str, metadata: Mapping[str, str]) -> None:
-        for problem in metadata_problems(metadata) if metadata else ():
-            self.fault(path, problem)
+        if metadata:
+            for problem in metadata_problems(metadata):
+                self.fault(path, problem)
 
     def payload(self, path: str, payload: AnyMessage, *, limit_bytes: int) -> AnyMessage:
         if not payload.type_url:
@@ -188,8 +189,8 @@ class Checks:
         if not address:
             self.fault(path, "is required, for example '10.0.0.7:7101'")
             return address
-        found = ADDRESS.fullmatch(address)
-        if not found or not 1 <= int(found[3]) <= 65_535:
+        match = ADDRESS.fullmatch(address)
+        if not match or not 1 <= int(match["port"]) <= 65_535:
             self.fault(path, f"{quote(address)} is not HOST:PORT, for example '10.0.0.7:7101'")
         return address
 
@@ -225,10 +226,11 @@ class Checks:
     def saga_page_token(self, path: str, token: str, fingerprint: str) -> tuple[Instant, SagaId] | None:
         if (position := self.text_page_token(path, token, rf"{SAGA_ID.pattern}/\w*")) is None:
             return None
-        saga_id, _, token_fingerprint = position[1].partition("/")
+        instant, text = position
+        saga_id, _, token_fingerprint = text.partition("/")
         if token_fingerprint != fingerprint:
             self.fault(path, "belongs to a list with other filters; send those, or leave it empty for the first page")
-        return position[0], SagaId(saga_id)
+        return instant, SagaId(saga_id)
 
     def text_page_token(self, path: str, token: str, pattern: str = r"[^\0]+") -> tuple[Instant, str] | None:
         """Decode a token into a time and an id that matches `pattern`. None means the first page."""
@@ -243,8 +245,9 @@ class Checks:
     def definition_page_token(self, path: str, token: str) -> tuple[Instant, str, DefinitionVersion] | None:
         if (position := self.text_page_token(path, token, f"{NAME.pattern}/{VERSION.pattern}")) is None:
             return None
-        name, _, version = position[1].partition("/")
-        return position[0], name, DefinitionVersion(version)
+        instant, text = position
+        name, _, version = text.partition("/")
+        return instant, name, DefinitionVersion(version)
 
     def name_page_token(self, path: str, token: str) -> str:
         name = _decoded(token)
@@ -272,7 +275,8 @@ def _is_instant(text: str) -> bool:
 
 def _decoded(token: str) -> str:
     """Decode a token, or return "" if it is malformed."""
+    padding = "=" * (-len(token) % 4)
     try:
-        return base64.b64decode(token + "=" * (-len(token) % 4), altchars=b"-_", validate=True).decode("ascii")
+        return base64.b64decode(token + padding, altchars=b"-_", validate=True).decode("ascii")
     except (binascii.Error, ValueError):
         return ""

@@ -55,7 +55,7 @@ class KnownTypes:
         capacity: int = CAPACITY,
         principal: Principal | None = None,
     ) -> None:
-        self._own = own
+        self._own_files = own
         self._registry = registry
         self._ledger = ledger
         self._capacity = capacity
@@ -64,7 +64,8 @@ class KnownTypes:
         # FIFO order is registration order, which decides both eviction and merge priority.
         self._definitions: FIFOCache[tuple[str, frozenset[str]], TypeSource] = FIFOCache(capacity)
         self._read: set[tuple[str, DefinitionVersion]] = set()
-        self._merged: tuple[list[TypeSource], TypeIndex] | None = None
+        self._merged: TypeIndex | None = None
+        self._merged_sources: list[TypeSource] = []
         self._reading = asyncio.Lock()
         self._merging = asyncio.Lock()
 
@@ -72,32 +73,36 @@ class KnownTypes:
         """Return the types that a caller is served."""
         if principal is None:
             return self
-        key = _sees_all(principal) or tuple(
-            (entry.definitions, entry.calls, entry.serves) for entry in principal.entries
-        )
+        grants = ((entry.definitions, entry.calls, entry.serves) for entry in principal.entries)
+        key = _sees_all(principal) or tuple(grants)  # all who see everything share one view
         if key not in self._views:
             self._views[key] = KnownTypes(
-                self._own, registry=self._registry, ledger=self._ledger, capacity=self._capacity, principal=principal
+                self._own_files,
+                registry=self._registry,
+                ledger=self._ledger,
+                capacity=self._capacity,
+                principal=principal,
             )
         return self._views[key]
 
     def is_own(self, file_name: str | None) -> bool:
         """Return whether a file belongs to the coordinator, so that no definition can change it."""
-        return any(file.name == file_name for file in self._own)
+        return any(file.name == file_name for file in self._own_files)
 
     async def index(self) -> TypeIndex:
         """Return the types known so far, merging them again if a source has changed."""
         async with self._merging:
             participants = (source for source in self._registry.type_sources() if self._sees_services(source.services))
             sources = [*participants, *reversed(list(self._definitions.values()))]
-            if self._merged is None or self._merged[0] != sources:
-                self._merged = sources, await to_thread(self._merge, sources)
-            return self._merged[1]
+            if self._merged is None or self._merged_sources != sources:
+                self._merged = await to_thread(self._merge, sources)
+                self._merged_sources = sources
+            return self._merged
 
     def _merge(self, sources: list[TypeSource]) -> TypeIndex:
         if self._principal is None:
-            return TypeIndex(self._own, *(source.files.file for source in sources))
-        index = TypeIndex(self._own)
+            return TypeIndex(self._own_files, *(source.files.file for source in sources))
+        index = TypeIndex(self._own_files)
         # A definition that calls none of the caller's services may add files, but changes none.
         for is_granted in (True, False):
             chosen = [source for source in sources if self._sees_services(source.services) is is_granted]
@@ -107,14 +112,16 @@ class KnownTypes:
         return index
 
     def _sees_services(self, services: frozenset[str]) -> bool:
-        if (principal := self._principal) is None or _sees_all(principal):
+        principal = self._principal
+        if principal is None or _sees_all(principal):
             return True
         return any(
             principal.is_granted("calls", service) or principal.is_granted("serves", service) for service in services
         )
 
     def _sees(self, stored: StoredDefinition) -> bool:
-        if (principal := self._principal) is None or _sees_all(principal):
+        principal = self._principal
+        if principal is None or _sees_all(principal):
             return True
         if stored.name == TEMPLATE_NAME:
             return any(principal.is_granted("calls", service) for service in _services(_parsed(stored)))
@@ -128,8 +135,9 @@ class KnownTypes:
             unread, hidden = await self._unread()
             for stored in reversed(unread):
                 digest, source = await to_thread(_source, stored)
-                key = digest, frozenset[str]() if self._principal is None else source.services
-                self._definitions[key] = self._definitions.pop(key, source)
+                services = frozenset[str]() if self._principal is None else source.services
+                key = (digest, services)
+                self._definitions[key] = self._definitions.pop(key, source)  # an equal source becomes the newest
                 self._read.add((stored.name, stored.version))
             self._read |= hidden
 

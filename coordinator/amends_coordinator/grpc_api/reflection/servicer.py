@@ -41,10 +41,10 @@ SERVICES = tuple(f"grpc.reflection.{version}.ServerReflection" for version in VE
 def own_files(modules: Iterable[FileDescriptor]) -> list[FileDescriptorProto]:
     """Return the given files, their imports, and both versions of the reflection protocol."""
     alpha = FileDescriptorProto.FromString(_messages.DESCRIPTOR.serialized_pb)
-    found: dict[str, FileDescriptorProto] = {}
+    files_by_name: dict[str, FileDescriptorProto] = {}
     for module in modules:
-        _collect(module, found)
-    return [*found.values(), alpha, _v1_file(alpha)]
+        _collect(module, files_by_name)
+    return [*files_by_name.values(), alpha, _v1_file(alpha)]
 
 
 class Reflection:
@@ -125,11 +125,11 @@ def _with_error(response: Any, code: grpc.StatusCode, text: str) -> Any:
     return response
 
 
-def _collect(file: FileDescriptor, found: dict[str, FileDescriptorProto]) -> None:
-    if file.name not in found:
-        found[file.name] = FileDescriptorProto.FromString(file.serialized_pb)
+def _collect(file: FileDescriptor, files_by_name: dict[str, FileDescriptorProto]) -> None:
+    if file.name not in files_by_name:
+        files_by_name[file.name] = FileDescriptorProto.FromString(file.serialized_pb)
         for dependency in file.dependencies:
-            _collect(dependency, found)
+            _collect(dependency, files_by_name)
 
 
 def _v1_file(alpha: FileDescriptorProto) -> FileDescriptorProto:

@@ -47,10 +47,12 @@ def show_as_bytes(saga: saga_pb2.Saga, definition: CompiledDefinition) -> saga_p
     for intent in saga.intents:
         schema = definition.schema_of(intent.step)
         payloads += ((intent.request, schema), (intent.response, schema))
-    reports = (letter for letter in saga.dead_letters if letter.HasField("compensation_request"))
-    payloads += ((letter.compensation_request, definition.schema_of(letter.step)) for letter in reports)
+    reported_letters = (letter for letter in saga.dead_letters if letter.HasField("compensation_request"))
+    payloads += ((letter.compensation_request, definition.schema_of(letter.step)) for letter in reported_letters)
     for payload, schema in payloads:
-        if payload.type_url and (wrapped := wrap_unconvertible(payload, payload.value, schema)) is not None:
+        if not payload.type_url:
+            continue
+        if (wrapped := wrap_unconvertible(payload, payload.value, schema)) is not None:
             payload.value = wrapped
     return saga
 
@@ -73,15 +75,15 @@ _readers: WeakKeyDictionary[Schema, dict[str, _Reader]] = WeakKeyDictionary()
 
 
 def _reader(type_name: str, schema: Schema) -> _Reader:
-    known = _readers.get(schema)
-    if known is None:
-        known = _readers[schema] = {}
-    found = known.get(type_name)
-    if found is None:
+    readers = _readers.get(schema)
+    if readers is None:
+        readers = _readers[schema] = {}
+    reader = readers.get(type_name)
+    if reader is None:
         descriptor = schema.message(type_name)
         needs_check = any(map(_needs_json_check, reachable_types(descriptor)))
-        found = known[type_name] = _Reader(message_class(descriptor).FromString, needs_check)
-    return found
+        reader = readers[type_name] = _Reader(message_class(descriptor).FromString, needs_check)
+    return reader
 
 
 def _can_be_shown(type_url: str, value: bytes, schema: Schema) -> bool:

@@ -208,7 +208,8 @@ class ClientDrivenService:
             read_only_steps=[step.name for step in stored.saga.plan.steps if step.kind is StepKind.READ_ONLY],
         )
         if stored.saga.intents:  # the stream has no limit, because it repeats a large response as a unary call
-            return await self._reader.with_results(stored, response, None if isinstance(context, Batched) else context)
+            unary_context = None if isinstance(context, Batched) else context
+            return await self._reader.with_results(stored, response, unary_context)
         mapping.write_with_dead_letters(response.saga, stored, await self._definitions.of(stored))
         return response
 
@@ -289,8 +290,12 @@ class ClientDrivenService:
             )
             report = Report(name, Outcome.SUCCEEDED, undo)
         else:
-            failed = Outcome.UNKNOWN if request.outcome_unknown else Outcome.REJECTED
-            outcome = Outcome.NOT_SENT if request.not_started else failed
+            if request.not_started:
+                outcome = Outcome.NOT_SENT
+            elif request.outcome_unknown:
+                outcome = Outcome.UNKNOWN
+            else:
+                outcome = Outcome.REJECTED
             message = clean_text(request.error_message)
             report = Report(name, outcome, message=message, request_id=request.request_id)
         stored = await self._sagas.submit(saga_id, report)
@@ -329,8 +334,10 @@ class ClientDrivenService:
         """Resolve the steps of a request, and note the span that sent it."""
         steps = await self._templates.steps(requested, _descriptors(request, context))
         metadata = context.invocation_metadata()
-        caller = trace_context(metadata).restricted_to(self._propagators).traceparent if metadata else ""
-        return tuple(replace(step, traceparent=caller) for step in steps) if caller else steps
+        traceparent = trace_context(metadata).restricted_to(self._propagators).traceparent if metadata else ""
+        if not traceparent:
+            return steps
+        return tuple(replace(step, traceparent=traceparent) for step in steps)
 
     def _check_commit_steps(self, checks: Checks, request: pb.CommitSagaRequest) -> None:
         require_step_count(len(request.steps))

@@ -112,26 +112,26 @@ async def saga_page(
 ) -> pb.ListSagasResponse:
     """List sagas, newest first, skipping unreadable ones. Only an empty token marks the last page."""
     await waits.refresh()
-    chosen = replace(query.filter, served_by=served_by)
-    if chosen.stalled_since is not None:
-        chosen = replace(chosen, lines=waits.line_states(chosen.stalled_since))
+    saga_filter = replace(query.filter, served_by=served_by)
+    if saga_filter.stalled_since is not None:
+        saga_filter = replace(saga_filter, lines=waits.line_states(saga_filter.stalled_since))
     page = pb.ListSagasResponse()
-    following = query.before
+    next_position = query.before
     page_bytes = 0
-    is_short = False
-    while len(page.sagas) < query.size and not is_short:
+    ends_early = False
+    while len(page.sagas) < query.size and not ends_early:
         limit = min(query.size - len(page.sagas), SAGA_BATCH)
-        batch = await ledger.list_sagas(chosen, limit=limit, before=following)
-        is_short = len(batch.sagas) < limit or batch.next is None
-        following = batch.next
+        batch = await ledger.list_sagas(saga_filter, limit=limit, before=next_position)
+        ends_early = len(batch.sagas) < limit or batch.next is None
+        next_position = batch.next
         for number, stored in enumerate(batch.sagas, start=1):
-            done = batch.steps_done.get(stored.saga.id, frozenset())
-            page_bytes += await _add_summary(page, stored, definitions, done, waits)
+            steps_done = batch.steps_done.get(stored.saga.id, frozenset())
+            page_bytes += await _add_summary(page, stored, definitions, steps_done, waits)
             if page_bytes >= PAGE_LIMIT_BYTES:
-                is_short = True
-                following = batch.next if number == len(batch.sagas) else batch.cursor_after(stored.saga)
+                ends_early = True
+                next_position = batch.next if number == len(batch.sagas) else batch.cursor_after(stored.saga)
                 break
-    page.next_page_token = page_token(following and (*following, query.fingerprint))
+    page.next_page_token = page_token((*next_position, query.fingerprint) if next_position else None)
     return page
 
 
@@ -148,7 +148,8 @@ async def _add_summary(
     except UnreadableDefinitionError as error:
         _log.error("saga left out of a list", saga_id=stored.saga.id, error=str(error))
         return 0
-    write_summary(message := page.sagas.add(), stored, definition, steps_done=steps_done)
+    message = page.sagas.add()
+    write_summary(message, stored, definition, steps_done=steps_done)
     explain_wait(message, stored, waits)
     show_as_bytes(message, definition)
     return PAGE_LIMIT_BYTES if len(stored.saga.output or b"") > PAGE_LIMIT_BYTES else message.ByteSize()
@@ -185,7 +186,7 @@ async def definition_page(
     page = pb.ListSagaDefinitionsResponse()
     read_count = 0
     page_bytes = 0
-    async for stored, following in _newest_first(ledger, before):
+    async for stored, next_position in _newest_first(ledger, before):
         if stored.name.startswith((CLIENT_PREFIX, DEAD_LETTER_PREFIX)):
             continue
         message = _without_descriptors(stored)
@@ -194,7 +195,7 @@ async def definition_page(
             page_bytes += message.ByteSize()
         read_count += 1
         if read_count == size or page_bytes >= PAGE_LIMIT_BYTES:
-            page.next_page_token = page_token(following)
+            page.next_page_token = page_token(next_position)
             break
     return page
 
@@ -207,7 +208,8 @@ async def _newest_first(
         batch = await ledger.list_definitions(limit=DEFINITION_BATCH, before=before)
         for index, stored in enumerate(batch.definitions, start=1):
             is_last = index == len(batch.definitions)
-            yield stored, batch.next if is_last else (stored.created_time, stored.name, stored.version)
+            next_position = batch.next if is_last else (stored.created_time, stored.name, stored.version)
+            yield stored, next_position
         before = batch.next
         if before is None:
             return
@@ -258,7 +260,9 @@ class ParticipantFilter:
             for key, dependencies in self._dependencies.items()
             if participant in dependencies.participants or not services.isdisjoint(dependencies.services)
         }
-        names = {name for name, _ in served} - {name for name, _ in self._dependencies.keys() - served}
+        unserved = self._dependencies.keys() - served
+        # A name stands for a definition if the participant serves all its versions.
+        names = {name for name, _ in served} - {name for name, _ in unserved}
         versions = frozenset((name, version) for name, version in served if name not in names)
         return ServedBy(participant=participant, names=frozenset(names), versions=versions)
 

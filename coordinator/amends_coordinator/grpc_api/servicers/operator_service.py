@@ -41,6 +41,8 @@ from amends_coordinator.ports.ledger import LetterFilter
 from amends_coordinator.ports.ledger.holds import HoldKey, HoldScope
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from google.protobuf.any_pb2 import Any as AnyMessage
 
     from amends.v1 import saga_pb2
@@ -48,7 +50,7 @@ if TYPE_CHECKING:
     from amends_coordinator.grpc_api.dependencies import ApiDependencies
     from amends_coordinator.grpc_api.handlers import Context
     from amends_coordinator.grpc_api.validation import Checks
-    from amends_coordinator.ports.ledger import FoundLetter, StoredSaga
+    from amends_coordinator.ports.ledger import FoundLetter, LetterGroup, StoredSaga
 
 
 HOLD_LIMIT = 1_000
@@ -67,7 +69,7 @@ class OperatorService:
 
     async def ListDeadLetters(self, request: pb.ListDeadLettersRequest, _: Context) -> pb.ListDeadLettersResponse:
         checks = Checks()
-        wanted = LetterFilter(
+        letter_filter = LetterFilter(
             saga_id=checks.saga_id("saga_id", request.saga_id) if request.saga_id else None,
             reasons=checks.enums("reasons", request.reasons, REASONS_BY_NUMBER),
             method=checks.without_nul("method", request.method).removeprefix("/"),
@@ -82,18 +84,21 @@ class OperatorService:
         size = checks.page_size("page_size", request.page_size)
         position = checks.text_page_token("page_token", request.page_token)
         checks.raise_if_any()
-        after = None if position is None else (position[0], DeadLetterId(position[1]))
-        page = await self._ledger.list_dead_letters(wanted, limit=size, after=after)
-        groups = (
-            await self._ledger.group_dead_letters(wanted, detailed=request.detailed_groups) if after is None else ()
-        )
+        after = None
+        if position is not None:
+            opened_time, letter_id = position
+            after = (opened_time, DeadLetterId(letter_id))
+        page = await self._ledger.list_dead_letters(letter_filter, limit=size, after=after)
+        groups: Sequence[LetterGroup] = ()
+        if after is None:  # only the first page has groups
+            groups = await self._ledger.group_dead_letters(letter_filter, detailed=request.detailed_groups)
         letters = fitting_page(map(found_letter_message, page.letters))
-        following = page.next
+        next_position = page.next
         if len(letters) < len(page.letters):
             last = page.letters[len(letters) - 1].letter
-            following = (last.opened_time, last.id)
+            next_position = (last.opened_time, last.id)
         return pb.ListDeadLettersResponse(
-            dead_letters=letters, next_page_token=page_token(following), groups=map(letter_group_message, groups)
+            dead_letters=letters, next_page_token=page_token(next_position), groups=map(letter_group_message, groups)
         )
 
     async def RetryDeadLetter(self, request: pb.RetryDeadLetterRequest, context: Context) -> pb.RetryDeadLetterResponse:
@@ -132,7 +137,7 @@ class OperatorService:
         actor = command_actor(checks, request, context, reason_required=False)
         checks.raise_if_any()
         stored = await self._commands.run_now(saga_id, actor)
-        return pb.RunSagaNowResponse(saga=await self._found(saga_id, stored))
+        return pb.RunSagaNowResponse(saga=await self._required_message(saga_id, stored))
 
     async def TerminateSaga(self, request: pb.TerminateSagaRequest, context: Context) -> pb.TerminateSagaResponse:
         checks = Checks()
@@ -140,7 +145,7 @@ class OperatorService:
         actor = command_actor(checks, request, context)
         checks.raise_if_any()
         stored = await self._commands.terminate(saga_id, actor)
-        return pb.TerminateSagaResponse(saga=await self._found(saga_id, stored))
+        return pb.TerminateSagaResponse(saga=await self._required_message(saga_id, stored))
 
     async def RerunSaga(self, request: pb.RerunSagaRequest, context: Context) -> pb.RerunSagaResponse:
         checks = Checks()
@@ -247,7 +252,7 @@ class OperatorService:
             raise SagaNotFoundError(saga_id)
         return stored
 
-    async def _found(self, saga_id: SagaId, stored: StoredSaga | None) -> saga_pb2.Saga:
+    async def _required_message(self, saga_id: SagaId, stored: StoredSaga | None) -> saga_pb2.Saga:
         if stored is None:
             raise SagaNotFoundError(saga_id)
         return await self._message(stored)
@@ -288,10 +293,13 @@ def command_actor(checks: Checks, request: _Command, context: Context, *, reason
     if reason_required and not request.reason.strip():
         checks.fault("reason", "is required for the audit log")
     checks.free_text("reason", request.reason, limit_bytes=REASON_LIMIT_BYTES)
-    claim = request.claimed_actor or next(
-        (str(value) for key, value in context.invocation_metadata() or () if key == headers.ACTOR), ""
-    )
-    checks.free_text("claimed_actor" if request.claimed_actor else headers.ACTOR, claim, limit_bytes=CLAIM_LIMIT_BYTES)
+    if request.claimed_actor:
+        path = "claimed_actor"
+        claim = request.claimed_actor
+    else:
+        path = headers.ACTOR
+        claim = next((str(value) for key, value in context.invocation_metadata() or () if key == headers.ACTOR), "")
+    checks.free_text(path, claim, limit_bytes=CLAIM_LIMIT_BYTES)
     return Actor(actor=actor_name(context), claimed_actor=claim, reason=request.reason)
 
 

@@ -82,7 +82,7 @@ class SagaReader:
 
     async def GetSaga(self, request: pb.GetSagaRequest, context: Context) -> bytes:
         saga_id = _saga_id(request.saga_id)
-        stored = _found(saga_id, await self._ledger.load_outline(saga_id))
+        stored = _require_saga(saga_id, await self._ledger.load_outline(saga_id))
         queued = self._queue.reserve(stored, _whole_bytes(stored))
         del stored  # the read may wait for memory, and must not hold the saga meanwhile
         reservation, stored = await queued
@@ -98,13 +98,13 @@ class SagaReader:
         if saga.state is not SagaState.COMPENSATED or saga.client is not None:
             return b""
         try:
-            found = await self._ledger.load_steps(reruns.rerun_id(saga), ())
+            rerun = await self._ledger.load_steps(reruns.rerun_id(saga), ())
         except UnreadableSagaError:  # it must not hide the original
             return b""
-        if found is None or not reruns.is_rerun_of(found.saga, saga):
+        if rerun is None or not reruns.is_rerun_of(rerun.saga, saga):
             return b""
         response = pb.GetSagaResponse()
-        response.saga.rerun_saga_id = found.saga.id
+        response.saga.rerun_saga_id = rerun.saga.id
         return response.SerializeToString()
 
     async def GetSagaPayload(self, request: pb.GetSagaPayloadRequest, context: Context) -> bytes:
@@ -116,18 +116,20 @@ class SagaReader:
         names = [request.name, *request.further_names] if "/" in request.name else []
         steps = list(dict.fromkeys(map(_step_of, names)))
         reservation = await self._budget.reserve(BATCH_BYTES)
-        stored = _found(saga_id, await self._ledger.load_steps(saga_id, steps, limit_bytes=BATCH_BYTES))
-        omitted = {step for step, _ in stored.omitted_intents}
-        first_bytes = sum(size for (step, _), size in stored.omitted_intents.items() if step == steps[0])
-        if (size_bytes := first_bytes + len(stored.saga.output or b"")) > (0 if steps else BATCH_BYTES):
+        stored = _require_saga(saga_id, await self._ledger.load_steps(saga_id, steps, limit_bytes=BATCH_BYTES))
+        omitted_steps = {step for step, _ in stored.omitted_intents}
+        first_step_omitted_bytes = sum(size for (step, _), size in stored.omitted_intents.items() if step == steps[0])
+        size_bytes = first_step_omitted_bytes + len(stored.saga.output or b"")
+        covered_bytes = 0 if steps else BATCH_BYTES  # any loaded steps count against the first reservation
+        if size_bytes > covered_bytes:
             reservation.end()
             reservation = await self._budget.reserve(size_bytes)
-        if first_bytes:
-            stored = _found(saga_id, await self._ledger.load_steps(saga_id, steps[:1]))
+        if first_step_omitted_bytes:
+            stored = _require_saga(saga_id, await self._ledger.load_steps(saga_id, steps[:1]))
         definition = await self._definitions.of(stored)
 
         def find(name: str) -> tuple[AnyMessage, bytes] | None:
-            is_loaded = name == request.name or ("/" in name and _step_of(name) not in omitted)
+            is_loaded = name == request.name or ("/" in name and _step_of(name) not in omitted_steps)
             return shown_payload(stored, definition, name) if is_loaded else None
 
         reservation.start_sending()
@@ -142,7 +144,7 @@ class SagaReader:
         checks.raise_if_any()
         if step is not None:
             await self._check_awaited_step(saga_id, step)
-        stored = _found(saga_id, await self._runner.wait(saga_id, timeout_s=timeout_s, step=step))
+        stored = _require_saga(saga_id, await self._runner.wait(saga_id, timeout_s=timeout_s, step=step))
         queued = self._queue.reserve(stored, summary_bytes(stored.saga) + _step_bytes(stored, step))
         del stored  # the read may wait for memory, and must not hold the saga meanwhile
         reservation, stored = await queued
@@ -157,15 +159,16 @@ class SagaReader:
 
     async def _check_awaited_step(self, saga_id: SagaId, step: StepName) -> None:
         """Refuse a wait that could never return a response. A client-driven saga may add any step later."""
-        stored = _found(saga_id, await self._runner.wait(saga_id, timeout_s=0))
+        stored = _require_saga(saga_id, await self._runner.wait(saga_id, timeout_s=0))
         plan = stored.saga.plan
         checks = Checks()
         if stored.saga.client is None and stored.purged is None:
             names = [forward_step.name for forward_step in plan.steps]
             declared = plan.by_name[declared_name(step)] if declared_name(step) in names else None
+            is_item = "." in step
             if declared is None:
                 checks.fault("step", f"the saga has no forward step {quote(step)}; it has {', '.join(names[:20])}")
-            elif isinstance(declared.form, ForEachPlan) != ("." in step):
+            elif isinstance(declared.form, ForEachPlan) != is_item:
                 checks.fault("step", f"only an item of a fan-out has a response, and is named {declared.name}.N")
         checks.raise_if_any()
 
@@ -218,7 +221,7 @@ class SagaReader:
         definition = await self._definitions.of(stored)
         reservation = await self._budget.reserve(_whole_bytes(stored))
         if stored.omitted_bytes:
-            stored = _found(stored.saga.id, await self._ledger.load(stored.saga.id))
+            stored = _require_saga(stored.saga.id, await self._ledger.load(stored.saga.id))
             definition = definition.for_saga(stored.saga)
         reservation.start_sending()
         return SagaEncoder(stored, definition, ledger_name=self._ledger_name).encode(
@@ -245,9 +248,9 @@ class SagaReader:
     ) -> tuple[StoredSaga, bytes]:
         """Return this or a later version of a saga with its response, loading the payloads that the response needs."""
         is_outline = allows_outline and _whole_bytes(stored) > OUTLINE_BYTES
-        needs_reports = any(letter.report == b"" for letter in stored.saga.dead_letters) if is_outline else False
+        needs_reports = is_outline and any(letter.report == b"" for letter in stored.saga.dead_letters)
         if stored.omitted_bytes and (needs_reports or not is_outline):
-            stored = _found(stored.saga.id, await self._ledger.load(stored.saga.id))
+            stored = _require_saga(stored.saga.id, await self._ledger.load(stored.saga.id))
         await self._waits.refresh()
         trace = self._sampling and self._sampling.exported_trace(stored.saga)
         trace_id = trace.trace_id if trace else ""
@@ -255,7 +258,8 @@ class SagaReader:
         encoder = SagaEncoder(stored, definition, ledger_name=self._ledger_name, trace_id=trace_id, waits=self._waits)
         if not is_outline:
             return stored, encoder.encode(limit_bytes, payload_limit_bytes=self._saga_limit_bytes)
-        if len(data := encoder.outline()) <= limit_bytes:
+        data = encoder.outline()
+        if len(data) <= limit_bytes:
             return stored, data
         del data  # the outline is too large, and must not stay in memory while the whole saga loads
         return await self._encode(stored, definition, limit_bytes, False)
@@ -267,7 +271,8 @@ class SagaReader:
 async def _authorize_whole_response(saga: Saga, definition: CompiledDefinition, step: StepName) -> None:
     """Refuse a caller that may not see a whole response. A masked one would reach its program as a wrong value."""
     caller = current_caller.get()
-    if (principal := caller.principal) is None or not caller.masked:
+    principal = caller.principal
+    if principal is None or not caller.masked:
         return
     if principal.is_granted("definitions", saga.plan.name):
         if saga.client is not None:  # it may drive the saga, which returns the same response
@@ -304,7 +309,7 @@ def _step_of(payload_name: str) -> StepName:
     return StepName(payload_name.partition("/")[0])
 
 
-def _found(saga_id: SagaId, stored: StoredSaga | None) -> StoredSaga:
+def _require_saga(saga_id: SagaId, stored: StoredSaga | None) -> StoredSaga:
     if stored is None:
         raise SagaNotFoundError(saga_id)
     return stored

@@ -103,7 +103,7 @@ class RegistryService:
         after = checks.name_page_token("page_token", request.page_token)
         checks.raise_if_any()
         await self._registry.refresh()
-        rest = [participant for participant in self._registry.participants() if participant.participant.name > after]
+        rest = [announced for announced in self._registry.participants() if announced.participant.name > after]
         page = fitting_page(map(participant_message, rest[:size]))
         token = encoded_token(page[-1].name) if len(rest) > len(page) else ""
         return pb.ListParticipantsResponse(participants=page, next_page_token=token)
@@ -132,10 +132,10 @@ class RegistryService:
                 fault = f"no participant is named {request.name}; these services belong to {listing(check.owners)}"
                 raise InvalidRequestError((Violation("name", f"{fault} (--participant)"),))
             try:
-                found = await check.run(self._ledger, self._catalog)
+                incompatibilities = await check.run(self._ledger, self._catalog)
             except DescriptorError as error:
                 raise InvalidRequestError((Violation("output_descriptors", str(error)),)) from error
-        return pb.ListIncompatibilitiesResponse(incompatibilities=found[:MAX_INCOMPATIBILITIES])
+        return pb.ListIncompatibilitiesResponse(incompatibilities=incompatibilities[:MAX_INCOMPATIBILITIES])
 
     def _code(self, request: pb.ListIncompatibilitiesRequest) -> Code:
         checks = Checks()

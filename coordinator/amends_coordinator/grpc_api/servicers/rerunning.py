@@ -54,16 +54,16 @@ class RerunHandler:
         original = stored.saga
         if problem := reruns.saga_problem(original, is_purged=stored.purged is not None):
             raise reruns.refusal(original, problem)
-        own = await self._definitions.get(original.plan.name, original.plan.version)
+        original_definition = await self._definitions.get(original.plan.name, original.plan.version)
         default = await self._definitions.get(original.plan.name, "")
-        own_plans = self._definitions.plans(own)
-        if problem := reruns.family_problem(own_plans + self._definitions.plans(default)):
+        original_plans = self._definitions.plans(original_definition)
+        if problem := reruns.family_problem(original_plans + self._definitions.plans(default)):
             raise reruns.refusal(original, problem)
-        if any(plan.on_compensated for plan in own_plans):
+        if any(plan.on_compensated for plan in original_plans):
             await self._check_descendants(original)
         if node_ids := await older_nodes(self._ledger):
             raise NodeTooOldError("a rerun needs", node_ids)
-        writer = self._definitions.compiled(own)
+        writer = self._definitions.compiled(original_definition)
         reader = self._definitions.compiled(default)
         try:
             request = StartRequest(
@@ -94,7 +94,7 @@ class RerunHandler:
             child_ids += [call.child_id for call in child.intents if call.child_id]
 
 
-def _response(original: Saga, found: Saga, *, started: bool) -> pb.RerunSagaResponse:
-    if not reruns.is_rerun_of(found, original):
-        raise reruns.refusal(original, f"an unrelated saga has the id {found.id}")
-    return pb.RerunSagaResponse(rerun_saga_id=found.id, started=started)
+def _response(original: Saga, rerun: Saga, *, started: bool) -> pb.RerunSagaResponse:
+    if not reruns.is_rerun_of(rerun, original):
+        raise reruns.refusal(original, f"an unrelated saga has the id {rerun.id}")
+    return pb.RerunSagaResponse(rerun_saga_id=rerun.id, started=started)

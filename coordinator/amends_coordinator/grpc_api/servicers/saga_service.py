@@ -189,27 +189,28 @@ class SagaService:
                 unbuilt=unbuilt,
             )
         except UnbuiltPayloadError as error:
-            wanted = definition.response_type(StepName(request.step), ACTION)
+            signal_type = definition.response_type(StepName(request.step), ACTION)
             metadata = stored.saga.metadata
-            sent = BuildRequest(
-                saga_id=saga_id, step=request.step, type_name=wanted, payload=error.payload, metadata=metadata
+            build_request = BuildRequest(
+                saga_id=saga_id, step=request.step, type_name=signal_type, payload=error.payload, metadata=metadata
             )
-            built = await self._runner.build(await self._definitions.get(definition.name, definition.version), sent)
+            stored_definition = await self._definitions.get(definition.name, definition.version)
+            built = await self._runner.build(stored_definition, build_request)
             if built is None:
                 raise
-            payload = definition.canonical_signal(request.step, wanted, built, stored=earlier)
+            payload = definition.canonical_signal(request.step, signal_type, built, stored=earlier)
         return definition, payload
 
     async def _is_declared(self, request: pb.SignalSagaRequest, definition: CompiledDefinition) -> bool:
         """Whether the saga's, the sender's or the default version of a definition gives a step the signal's type."""
-        sent = type_name(request.payload)
-        if definition.signal_type(request.step) == sent or definition.name in request.declaring_definitions:
+        sent_type = type_name(request.payload)
+        if definition.signal_type(request.step) == sent_type or definition.name in request.declaring_definitions:
             return True
         try:
             default = await self._definitions.get(definition.name, "")
         except DefinitionNotFoundError:
             return False
-        return self._definitions.compiled(default).signal_type(request.step) == sent
+        return self._definitions.compiled(default).signal_type(request.step) == sent_type
 
     async def _registrant(self, candidate: StoredDefinition, context: Context, *, make_default: bool) -> Registrant:
         """Decide whether the caller may change the default version.
@@ -235,18 +236,13 @@ class SagaService:
 
     async def _referenced(self, definition: SagaDefinition) -> dict[tuple[str, str], SagaDefinition]:
         """Return the registered definitions that its children name, or raise `DefinitionNotFoundError`."""
-        found: dict[tuple[str, str], SagaDefinition] = {}
-        for name, version in sorted(
-            {
-                (descendant.name, descendant.version)
-                for descendant in descendants(definition)
-                if is_reference(descendant)
-            }
-        ):
+        registered: dict[tuple[str, str], SagaDefinition] = {}
+        references = {(child.name, child.version) for child in descendants(definition) if is_reference(child)}
+        for name, version in sorted(references):
             require_start(current_caller.get().principal, name)
             if NAME.fullmatch(name) and (not version or VERSION.fullmatch(version)):  # `resolve` reports the others
-                found[name, version] = parse_definition(await self._definitions.get(name, version))
-        return found
+                registered[name, version] = parse_definition(await self._definitions.get(name, version))
+        return registered
 
     def _resolved(
         self, definition: SagaDefinition, announced: AnnouncedTypes, registered: dict[tuple[str, str], SagaDefinition]

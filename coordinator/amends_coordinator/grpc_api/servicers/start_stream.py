@@ -164,7 +164,7 @@ class _Stream(ServerStream[_Result]):
             name = "StartSaga"
         elif (call := self._client_driven_call(message, data, headers)) is not None:
             work = call
-            name = CLIENT_DRIVEN_METHODS[message.method][0]
+            name, _ = CLIENT_DRIVEN_METHODS[message.method]
         else:
             return
         deadline_s = self._loop.time() + message.timeout_ms / 1_000
@@ -187,7 +187,8 @@ class _Stream(ServerStream[_Result]):
         is_served = self._shared.client_driven is not None and message.method in CLIENT_DRIVEN_METHODS
         if descriptors is not None and self._received_bytes <= RECEIVED_BYTES:
             # A waiting request keeps its descriptors in memory, even after the cache has evicted them.
-            self._received_bytes += 0 if descriptors.digest in self._used_digests else _entry_bytes(descriptors)
+            if descriptors.digest not in self._used_digests:
+                self._received_bytes += _entry_bytes(descriptors)
             self._used_digests.add(descriptors.digest)
         if not is_served or self._received_bytes > RECEIVED_BYTES:
             self._put(_Result(message.start_id), 0)

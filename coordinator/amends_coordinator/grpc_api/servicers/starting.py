@@ -66,7 +66,8 @@ class StartHandler:
             write_summary(response.saga, stored, definition)
             return response
         # A start keeps several copies of its input while it waits. Without room for them, the client uses `WaitSaga`.
-        held_bytes = size if (size := len(stored.saga.input)) > SMALL_BYTES else 0
+        input_bytes = len(stored.saga.input)
+        held_bytes = input_bytes if input_bytes > SMALL_BYTES else 0
         if held_bytes and self._waiting_bytes >= CAPACITY_BYTES:
             wait_s = 0.0
         self._waiting_bytes += held_bytes
@@ -97,14 +98,14 @@ class StartHandler:
                 # A repeat must succeed even if the builder is down, or its validators would now refuse the input.
                 if request.saga_id and (existing := await self._ledger.load_outline(SagaId(request.saga_id))):
                     return await self._existing(request, existing, compiled)
-                sent = BuildRequest(
+                build_request = BuildRequest(
                     saga_id=request.saga_id,
                     type_name=compiled.input_type,
                     payload=error.payload,
                     metadata=metadata,
                     traceparent=trace.traceparent,
                 )
-                if (built := await self._runner.build(definition, sent)) is None:
+                if (built := await self._runner.build(definition, build_request)) is None:
                     raise
                 canonical = compiled.canonical_input(compiled.input_type, built)
             if chosen := compiled.chosen_participants(canonical):
@@ -156,13 +157,14 @@ class StartHandler:
         compiled = await self._definitions.of(stored)
         sent_type = type_name(request.input)
         value = request.input.value
-        values = [value]
+        candidates = [value]
         if requested.version != compiled.version and sent_type == requested.input_type:
-            kind = requested.schema.message(sent_type)
-            values = [with_default_marks(kind, value)]
+            descriptor = requested.schema.message(sent_type)
+            candidates = [with_default_marks(descriptor, value)]
             with suppress(PayloadError):  # A payload from grpcurl has marks only once it is completed.
-                values.append(with_default_marks(kind, requested.canonical_input(sent_type, value, is_new=False)))
-        if not any(_is_input_of(stored, compiled, sent_type, value) for value in values):
+                completed = requested.canonical_input(sent_type, value, is_new=False)
+                candidates.append(with_default_marks(descriptor, completed))
+        if not any(_is_input_of(stored, compiled, sent_type, candidate) for candidate in candidates):
             raise SagaIdInUseError(stored.saga.id, "input")
         if stored.purged is None and dict(request.metadata) != dict(stored.saga.metadata):
             raise SagaIdInUseError(stored.saga.id, "set of metadata")
@@ -171,15 +173,15 @@ class StartHandler:
 
 def _is_input_of(stored: StoredSaga, definition: CompiledDefinition, sent_type: str, value: bytes) -> bool:
     """Compare inputs, by hash if retention has purged the saga."""
-    kind = definition.schema.message(definition.input_type)
-    value = with_removed_fields(kind, stored.saga.input, value)
+    descriptor = definition.schema.message(definition.input_type)
+    value = with_removed_fields(descriptor, stored.saga.input, value)
     try:
         canonical = definition.canonical_input(sent_type, value, is_new=False)
     except PayloadError:
         return False
     if stored.purged is None:
-        return is_repeat(kind, stored.saga.input, canonical)
+        return is_repeat(descriptor, stored.saga.input, canonical)
     return any(
         is_hash_of(definition.comparable_input(payload), value=stored.purged.value, recipe=stored.purged.recipe)
-        for payload in (canonical, without_added_defaults(kind, canonical))
+        for payload in (canonical, without_added_defaults(descriptor, canonical))
     )

@@ -32,7 +32,8 @@ def parse_static(checks: Checks, request: pb.RegisterParticipantRequest, *, limi
     _check_target(checks, connection.target)
     _check_tls(checks, connection)
     _check_headers(checks, connection.headers)
-    connection.headers.update({key.lower(): connection.headers.pop(key) for key in list(connection.headers)})
+    lower_cased = {key.lower(): connection.headers.pop(key) for key in list(connection.headers)}
+    connection.headers.update(lower_cased)
     if "authorization" in connection.headers and connection.token_file:
         checks.fault("connection.headers['authorization']", "cannot be combined with token_file")
     checks.capacity("connection.capacity", connection.capacity)
@@ -54,8 +55,8 @@ def _check_target(checks: Checks, target: str) -> None:
         checks.fault(path, "is required, for example 'bank.example:443'")
         return
     scheme = next((scheme for scheme in DNS_SCHEMES if target.startswith(scheme)), "")
-    found = ADDRESS.fullmatch(target[len(scheme) :])
-    if not found or not 1 <= int(found[3]) <= 65_535:
+    match = ADDRESS.fullmatch(target[len(scheme) :])
+    if not match or not 1 <= int(match["port"]) <= 65_535:
         checks.fault(path, f"{quote(target)} is not HOST:PORT or dns:///HOST:PORT, for example 'bank.example:443'")
 
 

@@ -26,19 +26,21 @@ async def saga_statistics(ledger: Ledger, request: pb.GetSagaStatisticsRequest) 
     if not 1 <= count <= MAX_BUCKETS:
         checks.fault("bucket_count", f"must be from 1 to {MAX_BUCKETS}, got {count}")
     checks.raise_if_any()
-    found = await ledger.count_outcomes([Instant(start + (end - start) * n // count) for n in range(count + 1)])
+    bucket_edges = [Instant(start + (end - start) * edge // count) for edge in range(count + 1)]
+    outcomes_by_definition = await ledger.count_outcomes(bucket_edges)
     response = pb.GetSagaStatisticsResponse()
-    for name, outcomes in sorted(found.items()):
+    for name, outcomes in sorted(outcomes_by_definition.items()):
         row = response.definitions.add(
             definition_name=name,
-            committed_counts=[outcomes.final[SagaState.COMMITTED, n] for n in range(count)],
-            compensated_counts=[outcomes.final[SagaState.COMPENSATED, n] for n in range(count)],
+            committed_counts=[outcomes.final[SagaState.COMMITTED, bucket] for bucket in range(count)],
+            compensated_counts=[outcomes.final[SagaState.COMPENSATED, bucket] for bucket in range(count)],
             running_count=outcomes.unfinished[SagaState.RUNNING],
             sleeping_count=outcomes.sleeping_count,
             compensating_count=outcomes.unfinished[SagaState.COMPENSATING],
             compensation_failed_count=outcomes.unfinished[SagaState.COMPENSATION_FAILED],
         )
-        if times := sorted(outcomes.compensation_us):
+        if durations_us := sorted(outcomes.compensation_us):
             for field, share in ((row.median_compensation_duration, 0.5), (row.p95_compensation_duration, 0.95)):
-                field.FromMicroseconds(max(0, times[math.ceil(len(times) * share) - 1]))  # nodes' clocks may differ
+                rank = math.ceil(len(durations_us) * share)
+                field.FromMicroseconds(max(0, durations_us[rank - 1]))  # nodes' clocks may differ
     return response
