@@ -89,7 +89,8 @@ def integer(name: str, value: int | str, minimum: float = -math.inf, maximum: fl
     """Convert to an integer within the bounds."""
     expected = "an integer"
     with suppress(TypeError, ValueError, OverflowError):
-        if (number := int(value)) == float(value):
+        number = int(value)
+        if number == float(value):
             if minimum <= number <= maximum:
                 return number
             expected = f"at least {minimum}" if number < minimum else f"at most {maximum}"
@@ -99,7 +100,8 @@ def integer(name: str, value: int | str, minimum: float = -math.inf, maximum: fl
 def seconds(name: str, value: float | str | timedelta) -> float:
     """Convert to a non-negative number of seconds."""
     with suppress(TypeError, ValueError):
-        if (number := value.total_seconds() if isinstance(value, timedelta) else float(value)) >= 0:
+        number = value.total_seconds() if isinstance(value, timedelta) else float(value)
+        if number >= 0:
             return number
     raise InvalidParticipantError(f"{name}={value!r} must be a number of seconds, at least 0")
 

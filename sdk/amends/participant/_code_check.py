@@ -55,9 +55,12 @@ def add_declared_sagas(request: ListIncompatibilitiesRequest) -> None:
     for name, outputs in declared_outputs.copy().items():
         saga = request.sagas[name]
         output, *others = outputs.copy()
-        if output is not None and not others and class_rules(kind := descriptor_of(output)) is not None:
-            saga.output_type = kind.full_name
-            files.append(kind.file)
+        if output is None or others:
+            continue
+        descriptor = descriptor_of(output)
+        if class_rules(descriptor) is not None:
+            saga.output_type = descriptor.full_name
+            files.append(descriptor.file)
     for (step, _), names in declaring_sagas.copy().items():
         for name in names.copy():
             request.sagas[name].signal_steps.append(step)

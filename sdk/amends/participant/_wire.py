@@ -66,11 +66,14 @@ def rejected(refusal: Rejected, *, participant: str) -> Refusal:
 
 def _with_reason(refusal: Rejected, participant: str, code: grpc.StatusCode, text: str, trailers: Trailers) -> Refusal:
     """Build a status with a rejection's reason and metadata in `ErrorInfo`."""
-    info = error_details_pb2.ErrorInfo(domain=participant, reason=cut_utf8(refusal.reason, REASON_LIMIT_BYTES).decode())
+    reason = cut_utf8(refusal.reason, REASON_LIMIT_BYTES).decode()
+    info = error_details_pb2.ErrorInfo(domain=participant, reason=reason)
     info.metadata.update(fit_metadata(refusal.metadata, METADATA_LIMIT_BYTES))
     if len(info.metadata) < len(refusal.metadata):
         log.warning("dropped entries of a rejection's metadata to stay within %d bytes", METADATA_LIMIT_BYTES)
-    return status(code, _cut_message(text, TEXT_LIMIT_BYTES // 2) if info.metadata else text, trailers, info)
+    if info.metadata:
+        text = _cut_message(text, TEXT_LIMIT_BYTES // 2)
+    return status(code, text, trailers, info)
 
 
 def try_later(refusal: TryLater) -> Refusal:
@@ -94,7 +97,9 @@ def full(limit: str, delay_s: float, rate: float | None, *, participant: str) ->
     info = error_details_pb2.RetryInfo()
     info.retry_delay.FromTimedelta(timedelta(seconds=min(delay_s, MAX_RETRY_DELAY.total_seconds())))
     text = f"{participant} has reached its limit for {limit}"
-    trailers = ((headers.EXECUTED, "no"), (headers.FULL, limit), *([(headers.RATE, repr(rate))] if rate else ()))
+    trailers: Trailers = ((headers.EXECUTED, "no"), (headers.FULL, limit))
+    if rate:
+        trailers = (*trailers, (headers.RATE, repr(rate)))
     return status(grpc.StatusCode.RESOURCE_EXHAUSTED, text, trailers, info if delay_s else None)
 
 
@@ -131,13 +136,13 @@ def fit(text: str, trailers: Iterable[Pair]) -> tuple[str, Trailers]:
 
 def error_reason(error: grpc.aio.AioRpcError) -> str:
     """Return the `ErrorInfo.reason` of an error, or "" if it has no readable one."""
-    details = next((value for key, value in error.trailing_metadata() or () if key == headers.STATUS_DETAILS), None)
+    serialized = next((value for key, value in error.trailing_metadata() or () if key == headers.STATUS_DETAILS), None)
     info = error_details_pb2.ErrorInfo()
     with suppress(DecodeError):
-        if isinstance(details, bytes) and any(
-            detail.Unpack(info) for detail in status_pb2.Status.FromString(details).details
-        ):
-            return str(info.reason)
+        if isinstance(serialized, bytes):
+            for detail in status_pb2.Status.FromString(serialized).details:
+                if detail.Unpack(info):
+                    return str(info.reason)
     return ""
 
 
@@ -152,24 +157,29 @@ def _percent_encoded_sizes(text: str) -> Iterable[int]:
 
 def _cut_message(text: str, limit_bytes: int = TEXT_LIMIT_BYTES) -> str:
     totals = accumulate(_percent_encoded_sizes(text[:TEXT_LIMIT_BYTES]))
-    return cut_utf8(text, sum(total <= limit_bytes for total in totals)).decode()
+    fitting_bytes = sum(1 for total in totals if total <= limit_bytes)
+    return cut_utf8(text, fitting_bytes).decode()
 
 
 def _cut_details(value: str | bytes, text: str) -> bytes:
     try:
-        full = status_pb2.Status.FromString(value if isinstance(value, bytes) else value.encode())
+        whole = status_pb2.Status.FromString(value if isinstance(value, bytes) else value.encode())
     except DecodeError:
         return b""
-    kept = [detail for detail in full.details if detail.TypeName() in {"google.rpc.ErrorInfo", "google.rpc.RetryInfo"}]
-    return bytes(status_pb2.Status(code=full.code, message=text, details=kept).SerializeToString())
+    kept = [detail for detail in whole.details if detail.TypeName() in {"google.rpc.ErrorInfo", "google.rpc.RetryInfo"}]
+    return bytes(status_pb2.Status(code=whole.code, message=text, details=kept).SerializeToString())
 
 
 def _size(text: str, trailers: Iterable[Pair]) -> int:
     """Return an upper bound of the size on the wire: binary values are base64, and HPACK adds a few bytes per field."""
-    fields = sum(len(key) + len(value) * (4 if key.endswith("-bin") else 3) // 3 + 8 for key, value in trailers)
-    return fields + sum(_percent_encoded_sizes(text))
+    trailer_bytes = 0
+    for key, value in trailers:
+        value_bytes = len(value) * 4 // 3 if key.endswith("-bin") else len(value)
+        trailer_bytes += len(key) + value_bytes + 8
+    return trailer_bytes + sum(_percent_encoded_sizes(text))
 
 
 def _drop_order(pair: Pair) -> tuple[bool, bool, int]:
     """The handler's own trailers go first, largest first; then the status details."""
-    return not pair[0].startswith("amends-"), pair[0] != headers.STATUS_DETAILS, len(pair[1])
+    key, value = pair
+    return not key.startswith("amends-"), key != headers.STATUS_DETAILS, len(value)

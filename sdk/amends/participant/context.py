@@ -51,7 +51,10 @@ IdempotencyKey = NewType("IdempotencyKey", str)
 
 Member = TypeVar("Member", bound=StrEnum)
 
-POLL_UNTIL, REPLAY = headers.POLL_UNTIL, headers.REPLAY  # Released programs import every header name from here.
+# Released programs import every header name from here.
+POLL_UNTIL = headers.POLL_UNTIL
+REPLAY = headers.REPLAY
+
 REQUIRED_HEADERS = (SAGA_ID, KEY, KEY_UUID, LEDGER, STEP, KIND, DIRECTION, ATTEMPT)
 _required_values: Callable[[Mapping[str, Any]], tuple[str, ...]] = itemgetter(*REQUIRED_HEADERS)
 ABORT_REASON_LIMIT_BYTES = 512
@@ -208,7 +211,8 @@ class StepContext:
 
     def __init__(self, said: Mapping[str, str | bytes], remaining: Callable[[], float | None]) -> None:
         """Validate the metadata before the handler runs. Use `from_metadata` instead of calling this directly."""
-        _, key, _, ledger, _, kind, direction, attempt = required = _required_values(said)
+        required = _required_values(said)
+        _, key, _, ledger, _, kind, direction, attempt = required
         try:
             "".join(required)  # the cheapest check that all are text
         except TypeError:
@@ -323,7 +327,8 @@ class StepContext:
         return hash((self.ledger, self.key, self.attempt))
 
     def __repr__(self) -> str:
-        return f"StepContext({', '.join(f'{name}={value!r}' for name, value in self._fields().items())})"
+        fields = ", ".join(f"{name}={value!r}" for name, value in self._fields().items())
+        return f"StepContext({fields})"
 
     def _fields(self) -> dict[str, object]:
         return {name: getattr(self, name) for name in FIELDS}

@@ -222,7 +222,8 @@ class SyncAnnouncer:
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join()
         self._loop.close()
-        self._loop = self._thread = None
+        self._loop = None
+        self._thread = None
 
     def __enter__(self) -> Self:
         self.start()
@@ -249,7 +250,8 @@ class Registration:
     def __init__(
         self, request: RegisterParticipantRequest, *, coordinator: str, credentials: AnyCredentials = None
     ) -> None:
-        self.instance_id = request.instance.instance_id = new_instance_id()
+        self.instance_id = new_instance_id()
+        request.instance.instance_id = self.instance_id
         self.accepted = asyncio.Event()
         self._failure: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
         self._request = request
@@ -294,7 +296,7 @@ class Registration:
             async with asyncio.timeout(DEREGISTER_TIMEOUT_S):
                 await self._registry.DeregisterParticipant(request, timeout=DEREGISTER_TIMEOUT_S)
         except (grpc.aio.AioRpcError, TimeoutError, CredentialsError) as error:
-            code = error.code().name if isinstance(error, grpc.aio.AioRpcError) else str(error) or "timed out"
+            code = error.code().name if isinstance(error, grpc.aio.AioRpcError) else (str(error) or "timed out")
             log.info("%s could not deregister from %s (%s); its lease will expire", self._name, self._coordinator, code)
         finally:
             await self._channel.close()
@@ -386,7 +388,8 @@ class Registration:
         if task.cancelled() or self._failure.done():
             return
         error = task.exception() or RuntimeError(f"task {task.get_name()} ended unexpectedly")
-        log.error("%s: %s", self._name, error, exc_info=None if isinstance(error, DescriptorConflictError) else error)
+        exc_info = None if isinstance(error, DescriptorConflictError) else error
+        log.error("%s: %s", self._name, error, exc_info=exc_info)
         self._failure.set_result(error)
 
 

@@ -142,7 +142,8 @@ def _step_handler(
         call = Call(method, metadata, request, message, executor)
         verdict = await calls.answer(call)
         text, trailers = call.trailers(verdict)
-        if (offer := metadata.get(headers.CALL_STREAM)) and offer == calls.streaming_instance_id:
+        offer = metadata.get(headers.CALL_STREAM)
+        if offer and offer == calls.streaming_instance_id:
             trailers = (*trailers, (headers.CALL_STREAM, offer))
         context.set_trailing_metadata(trailers)
         if not isinstance(verdict, wire.Refusal):

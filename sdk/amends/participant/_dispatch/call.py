@@ -132,4 +132,6 @@ class Call:
                 trailers = (*trailers, (headers.SEALED, "0"))
             if headers.IF_UNRECORDED in self.metadata and self.metadata.get(headers.ACTION_TARGET) == "other":
                 trailers = (*trailers, (headers.ROW_CHECKED, "1"))
-        return wire.fit(text, trailers) if (text or trailers) and headers.SAGA_ID in self.metadata else (text, trailers)
+        if (text or trailers) and headers.SAGA_ID in self.metadata:
+            return wire.fit(text, trailers)
+        return text, trailers

@@ -85,7 +85,7 @@ class _Stream(ServerStream[_Result]):
         self.context = context
         self._select = select
         headers = pairs_of(context.invocation_metadata())
-        self._inherited = tuple(header_of(pair) for pair in headers if pair[0] not in NOT_INHERITED)
+        self._inherited = tuple(header_of((key, value)) for key, value in headers if key not in NOT_INHERITED)
         self._inherited_keys = frozenset(header.key for header in self._inherited)
         self._opened_s = self._loop.time()
         self._limit_bytes = FRAME_BYTES
@@ -119,12 +119,12 @@ class _Stream(ServerStream[_Result]):
 
     def _metadata(self, text: str) -> Pairs:
         """Merge a call's headers with the stream's. A call cannot override an identity that a proxy set."""
-        parts = text.split("\n")
+        parts = text.split("\n")  # keys and values alternate
         keys = parts[::2]
-        own: Iterable[Header] = map(header_of, zip(keys, parts[1::2], strict=False))
+        call_headers: Iterable[Header] = map(header_of, zip(keys, parts[1::2], strict=False))
         if not self._inherited_keys.isdisjoint(keys):
-            own = [header for header in own if header.key not in self._inherited_keys]
-        return (*own, *self._inherited)
+            call_headers = [header for header in call_headers if header.key not in self._inherited_keys]
+        return (*call_headers, *self._inherited)
 
     def end_call(self, call_id: int) -> None:
         self._finish(call_id)
@@ -148,7 +148,8 @@ class _Stream(ServerStream[_Result]):
         encoded = frame.results
         for result in results:
             if isinstance(result, tuple):
-                encoded.add(call_id=result[0], response=result[1])
+                call_id, response = result
+                encoded.add(call_id=call_id, response=response)
             else:
                 encoded.append(result)
         return frame.SerializeToString()

@@ -125,7 +125,8 @@ class KeyMemory:
         fingerprint = hash((method, request))
         with self._lock:
             is_running = key in self._running
-            if (self._running if is_running else self._ended).get(key, fingerprint) != fingerprint:
+            fingerprints = self._running if is_running else self._ended
+            if fingerprints.get(key, fingerprint) != fingerprint:
                 raise KeyInUseError(
                     f"key {step.key} of ledger {step.ledger!r} was used for another request, so this call did not "
                     "run; if the ledger was recreated, use new saga ids or restart this participant"
@@ -153,10 +154,10 @@ class KeyMemory:
                     self._ended.popitem(last=False)
             else:
                 self._ended.pop(key, None)  # An earlier attempt may have ended before it opened its guard.
-            ended = self._waiting.pop(key, ()) if self._waiting else ()
-        for waiting in ended:
-            if waiting.set_running_or_notify_cancel():
-                waiting.set_result(None)
+            waiters = self._waiting.pop(key, ()) if self._waiting else ()
+        for waiter in waiters:
+            if waiter.set_running_or_notify_cancel():
+                waiter.set_result(None)
 
 
 async def wait_on_loop(other: Future[None], step: StepContext) -> None:
@@ -217,7 +218,8 @@ class HandlerThreads:
             work.close()
             raise
         ended = asyncio.wrap_future(submitted)
-        self._free_count -= pool is self._pool
+        if pool is self._pool:
+            self._free_count -= 1
         try:
             return await asyncio.shield(ended)
         except asyncio.CancelledError:

@@ -66,16 +66,17 @@ class DeclaredBarrier:
         if not self.has_database:
             return ActionReader(None, threaded, lambda: asyncio.sleep(0, False), lambda: "no database", self._service)
         # Each of these packages needs an extra and imports this one, so it is loaded by name.
-        reader: ActionReader = (
-            import_module("amends.django._blocks").declared_reader(self._database, threaded=threaded)
-            if isinstance(self._database, BarrierDatabase)
-            else import_module("amends.barrier.blocks").declared_reader(self._database)
-        )
+        reader: ActionReader
+        if isinstance(self._database, BarrierDatabase):
+            reader = import_module("amends.django._blocks").declared_reader(self._database, threaded=threaded)
+        else:
+            reader = import_module("amends.barrier.blocks").declared_reader(self._database)
         return reader._replace(declared_by=self._service)
 
     def enforced(self, behaviour: Behaviour, *, is_covered: bool) -> Behaviour:
         """Let a handler open its barrier only in the declared database. A covered one does all its work there."""
-        return around(behaviour, partial(self._declare, not inspect.iscoroutinefunction(behaviour), is_covered))
+        threaded = not inspect.iscoroutinefunction(behaviour)
+        return around(behaviour, partial(self._declare, threaded, is_covered))
 
     async def _declare(
         self, threaded: bool, is_covered: bool, behaviour: AsyncBehaviour, request: Any, context: HandlerContext
@@ -113,7 +114,8 @@ class DeclaredBarrier:
         if not (is_django or step.takes_session):
             raise InvalidParticipantError(f"{what}, so it must take the session as its last parameter")
         if self._is_async is not None and is_async(function) != self._is_async:
-            factory, keyword = ("an async_sessionmaker", "async def") if self._is_async else ("a sessionmaker", "def")
+            factory = "an async_sessionmaker" if self._is_async else "a sessionmaker"
+            keyword = "async def" if self._is_async else "def"
             raise InvalidParticipantError(f"{what}, whose barrier is {factory}: write it with `{keyword}`")
 
     def lookup(self, step: FunctionStep[Any, Any]) -> Behaviour:
@@ -135,7 +137,9 @@ class DeclaredBarrier:
     def compensation(self, step: FunctionStep[Any, Any], behaviour: Behaviour) -> Behaviour:
         """Read the stored response before the call. It also holds the request, if validators have built that."""
         codec = codec_of(step.request)
-        if not self.has_database or (step.response is NoneType and not (codec and codec.completes)):
+        if not self.has_database:
+            return behaviour
+        if step.response is NoneType and not (codec and codec.completes):  # the row has nothing to read
             return behaviour
         threaded = not inspect.iscoroutinefunction(behaviour)
         if threaded and self._is_async:
@@ -148,23 +152,30 @@ class DeclaredBarrier:
             "declares: make it `async def`, or pass a sessionmaker as barrier=, which serves both kinds"
         )
 
-    async def _compensate(self, threaded: bool, behaviour: AsyncBehaviour, both: Any, context: HandlerContext) -> Any:
+    async def _compensate(
+        self, threaded: bool, behaviour: AsyncBehaviour, undo_request: Any, context: HandlerContext
+    ) -> Any:
         step = served_step()
-        if step is None or not lacks_response(step, both):
-            return await behaviour(both, context)
+        if step is None or not lacks_response(step, undo_request):
+            return await behaviour(undo_request, context)
         state = step.state
-        reader = step.state.action_reader
+        reader = state.action_reader
         assert reader is not None
         if threaded and not reader.threaded:
             raise self._cannot_read(step.step)
         read: Any = reader.read()
         try:
-            never_ran = await (read if reader.threaded == threaded else asyncio.to_thread(run_sync, read))
+            if reader.threaded == threaded:
+                never_ran = await read
+            else:
+                never_ran = await asyncio.to_thread(run_sync, read)
         except UndecidedError as error:
             return fail(context, grpc.StatusCode.ABORTED, str(error))
         state.restarts_with_action = never_ran  # Two factories with one URL can still differ, as in their schema.
         try:
-            return await behaviour(both if state.stored_action is None else completed(both, step), context)
+            if state.stored_action is not None:
+                undo_request = completed(undo_request, step)
+            return await behaviour(undo_request, context)
         except Decided:
             if state.guard is not None:
                 raise
@@ -174,7 +185,8 @@ class DeclaredBarrier:
 
 def is_async(function: Callable[..., object]) -> bool:
     """Return whether a step's function must be awaited. A sync decorator may hide that."""
-    return any(map(inspect.iscoroutinefunction, (function, inspect.unwrap(function))))
+    unwrapped = inspect.unwrap(function)
+    return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(unwrapped)
 
 
 def fail(context: HandlerContext, code: grpc.StatusCode, text: str) -> None:
@@ -184,9 +196,9 @@ def fail(context: HandlerContext, code: grpc.StatusCode, text: str) -> None:
     context.set_details(text)
 
 
-def lacks_response(step: StepContext, both: Any) -> bool:
+def lacks_response(step: StepContext, undo_request: Any) -> bool:
     """Return whether a compensation came without a response that this participant's barrier may have."""
-    return not both.HasField("action_response") and step.action_target is ActionTarget.SAME
+    return not undo_request.HasField("action_response") and step.action_target is ActionTarget.SAME
 
 
 def around(behaviour: Behaviour, wrapper: Callable[[AsyncBehaviour, Any, Any], Coroutine[Any, Any, Any]]) -> Behaviour:
@@ -218,14 +230,15 @@ def marked(message: Any, step: StepContext | None) -> Any:
     return message
 
 
-def completed(both: Any, step: StepContext) -> Any:
+def completed(undo_request: Any, step: StepContext) -> Any:
     """Build the request that the coordinator would have sent with the response."""
     assert step.state.stored_action is not None
-    response, accepted = split_accepted_request(step.state.stored_action.response, both.action_response.DESCRIPTOR)
-    marked(both, step)
+    stored = step.state.stored_action.response
+    response, accepted = split_accepted_request(stored, undo_request.action_response.DESCRIPTOR)
+    marked(undo_request, step)
     step.state.marks_attached = True
-    both.action_response.SetInParent()
-    both.action_response.MergeFromString(response)
+    undo_request.action_response.SetInParent()
+    undo_request.action_response.MergeFromString(response)
     if accepted is not None:
-        both.action_request.ParseFromString(accepted)
-    return both
+        undo_request.action_request.ParseFromString(accepted)
+    return undo_request

@@ -61,13 +61,13 @@ def around_sync_call() -> Generator[None]:
     _watch_if_needed(before)
     with _lock:
         _idle.difference_update(before)
-    held = [connection for connection in before if connection.in_atomic_block]
-    _for_each([connection for connection in before if connection not in held], _recycle)
+    in_transaction = [connection for connection in before if connection.in_atomic_block]
+    _for_each([connection for connection in before if connection not in in_transaction], _recycle)
     try:
         with django_pools.running_handler(django_pools.own_connections().copy):
             yield
     finally:
-        if after := [connection for connection in _own_connections() if connection not in held]:
+        if after := [connection for connection in _own_connections() if connection not in in_transaction]:
             _for_each(after, _recycle)
             with _lock:
                 _idle.update(after)
@@ -94,8 +94,9 @@ def close_own() -> None:
     """Close the connections of a handler's thread that is about to end."""
     if is_configured():
         with _lock:
-            _idle.difference_update(own := _own_connections())
-        _for_each(own, lambda each: each.close())
+            connections = _own_connections()
+            _idle.difference_update(connections)
+        _for_each(connections, lambda connection: connection.close())
 
 
 def close_idle() -> None:
@@ -171,7 +172,8 @@ def _queue(work: Callable[[], None]) -> bool:
 def _on_task_done(task: asyncio.Task[None]) -> None:
     """Once the main thread has ended, the shared thread takes no more work. Exiting closes its connections."""
     _tasks.discard(task)
-    if not task.cancelled() and (error := task.exception()) is not None and threading.main_thread().is_alive():
+    error = None if task.cancelled() else task.exception()
+    if error is not None and threading.main_thread().is_alive():
         log.warning("cannot recycle Django's database connections: %r", error)
 
 
@@ -189,15 +191,17 @@ def _known_shared() -> list[BaseDatabaseWrapper]:
 def _shared_connections() -> list[BaseDatabaseWrapper]:
     from django.db import connections
 
-    found = list(connections.all())
-    _watch_if_needed(found)
+    in_this_thread = list(connections.all())
+    _watch_if_needed(in_this_thread)
     with _lock:
-        _shared.update(found)
-    return [connection for connection in found if not connection.in_atomic_block]
+        _shared.update(in_this_thread)
+    return [connection for connection in in_this_thread if not connection.in_atomic_block]
 
 
 def _recycle_shared(*, own_calls: int) -> None:
-    _for_each(_shared_connections(), _recycle if len(_async_calls) <= own_calls else _close_if_unusable)
+    connections = _shared_connections()
+    is_alone = len(_async_calls) <= own_calls
+    _for_each(connections, _recycle if is_alone else _close_if_unusable)
 
 
 def _close_if_unusable(connection: BaseDatabaseWrapper) -> None:
@@ -212,7 +216,7 @@ def _close_if_unusable(connection: BaseDatabaseWrapper) -> None:
 
 def _close_shared() -> None:
     if not _async_calls:
-        _for_each(_shared_connections(), lambda each: each.close())
+        _for_each(_shared_connections(), lambda connection: connection.close())
 
 
 def _close_idle() -> None:

@@ -151,8 +151,8 @@ def _refusal(raised: BaseException, method: str, reporter: ExceptionReporter) ->
 
 
 def behaviour_of(handler: Handler) -> Callable[..., Any]:  # Any: the return type depends on the RPC type
-    found = (handler.unary_unary, handler.unary_stream, handler.stream_unary, handler.stream_stream)
-    return next(behaviour for behaviour in found if behaviour is not None)
+    behaviours = (handler.unary_unary, handler.unary_stream, handler.stream_unary, handler.stream_stream)
+    return next(behaviour for behaviour in behaviours if behaviour is not None)
 
 
 def replace_behaviour(handler: Handler, behaviour: Callable[..., Any]) -> Handler:

@@ -72,7 +72,8 @@ class ExceptionReporter:
 def _origin(error: BaseException) -> tuple[object, ...]:
     """Return an exception's type and the places in its printed traceback, without messages, which often hold ids."""
     lines = "".join(traceback.format_exception(error)).splitlines()
-    return type(error), *(line for line in lines if line.lstrip(" |").startswith('File "') and _SDK not in line)
+    places = (line for line in lines if line.lstrip(" |").startswith('File "') and _SDK not in line)
+    return type(error), *places
 
 
 def _summary(error: BaseException) -> bytes:
@@ -80,9 +81,10 @@ def _summary(error: BaseException) -> bytes:
     while isinstance(error, BaseExceptionGroup):
         error = cast("BaseExceptionGroup[BaseException]", error).exceptions[0]
     frames = [frame for frame in traceback.extract_tb(error.__traceback__) if not frame.filename.startswith(_SDK)]
-    own = [frame for frame in frames if "site-packages" not in frame.filename] or frames
+    preferred = [frame for frame in frames if "site-packages" not in frame.filename] or frames
     headline = " ".join(f"{type(error).__name__}: {exception_message(error)}".split()).removesuffix(":")
-    places = (f"at {frame.filename}:{frame.lineno} in {frame.name}" for frame in reversed(own[-FRAME_COUNT:]))
-    return b"\n".join(
-        (wire.cut_utf8(headline, MESSAGE_LIMIT_BYTES), *(wire.cut_utf8(place, FRAME_LIMIT_BYTES) for place in places))
-    )
+    lines = [wire.cut_utf8(headline, MESSAGE_LIMIT_BYTES)]
+    for frame in reversed(preferred[-FRAME_COUNT:]):
+        place = f"at {frame.filename}:{frame.lineno} in {frame.name}"
+        lines.append(wire.cut_utf8(place, FRAME_LIMIT_BYTES))
+    return b"\n".join(lines)

@@ -51,6 +51,7 @@ from amends.participant.errors import InvalidParticipantError, Rejected
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
+    from amends._definition.options import Limit
     from amends.participant._dispatch.declared_barriers import Behaviour
     from amends.participant._dispatch.handler_contexts import HandlerContext
 
@@ -66,10 +67,17 @@ def service_handler(service: Service | object) -> grpc.GenericRpcHandler:
     Raises:
         InvalidParticipantError: The steps are methods and this is not their instance, or the barrier does not fit.
     """
-    services, instance = ([service], None) if isinstance(service, Service) else (services_in(type(service)), service)
+    if isinstance(service, Service):
+        services = [service]
+        instance = None
+    else:
+        services = services_in(type(service))
+        instance = service
     if not services:
         raise InvalidParticipantError(f"expected a Service or an instance whose methods are steps, got {service!r}")
-    handlers = {path: handler for added in services for path, handler in _handlers(added, instance)}
+    handlers: dict[str, grpc.RpcMethodHandler[Any, Any]] = {}
+    for added in services:
+        handlers.update(_handlers(added, instance))
     for added in services:
         added.is_served = True
     return ServiceHandler(services[0].name, handlers)
@@ -86,17 +94,17 @@ def _handlers(service: Service, instance: object) -> Iterator[tuple[str, grpc.Rp
     steps = [_bound(step, instance) for step in service.steps]
     declared = declared_barrier(service, instance)
     ignores_writes = service.ignore_database_writes or (declared is not None and declared.has_database)
-    behaviours = {
-        prefix + rpc: (behaviour, step.limits)
-        for step in steps
-        for prefix, behaviour in _behaviours(step, declared)
-        for rpc in step.rpcs
-    }
+    behaviours: dict[str, tuple[Behaviour, tuple[Limit, ...]]] = {}
+    for step in steps:
+        for prefix, behaviour in _behaviours(step, declared):
+            for rpc in step.rpcs:
+                behaviours[prefix + rpc] = behaviour, step.limits
     behaviours[ANY_BUILDER_RPC] = partial(_build_any, service), ()
     types = {method.name: (method.input_type, method.output_type) for method in served_methods(service)}
     types[ANY_BUILDER_RPC] = any_pb2.Any.DESCRIPTOR, any_pb2.Any.DESCRIPTOR
     for rpc, (behaviour, limits) in behaviours.items():
-        request, response = messages = tuple(map(GetMessageClass, types[rpc]))
+        messages = tuple(map(GetMessageClass, types[rpc]))
+        request, response = messages
         # `served_method` reads these. An interceptor sees only the handler, and a service may have two versions.
         vars(behaviour).update(amends_limits=limits, amends_messages=messages, ignore_database_writes=ignores_writes)
         handler: grpc.RpcMethodHandler[Any, Any] = grpc.unary_unary_rpc_method_handler(
@@ -152,7 +160,8 @@ def _behaviours(step: FunctionStep[Any, Any], declared: DeclaredBarrier | None) 
     """Yield each handler of a step, with the prefix of its method's name."""
     needs_row = cache(partial(relies_on_row, step)) if declared is None else lambda: declared.has_database
     calls = _Calls(step, needs_row)
-    returns_rows = (codec := codec_of(step.response)) is not None and codec.holds_rows
+    codec = codec_of(step.response)
+    returns_rows = codec is not None and codec.holds_rows
     behaviours: dict[str, Behaviour] = {}
     do = step.function
     undo = step.compensation_function
@@ -220,19 +229,17 @@ class _Calls:
 
         return _Invocation((request,), respond)
 
-    def compensation(self, both: Any) -> _Invocation:
-        request, _ = self._request(both.action_request, Reading.UNDO)
-        known = both.HasField("action_response")
-        response = _decode(self._step.response, both.action_response, Reading.UNDO) if known else None
+    def compensation(self, undo_request: Any) -> _Invocation:
+        request, _ = self._request(undo_request.action_request, Reading.UNDO)
+        has_response = undo_request.HasField("action_response")
+        response = _decode(self._step.response, undo_request.action_response, Reading.UNDO) if has_response else None
         return _Invocation((request, response), _no_response)
 
     def _response(self, accepted: bytes | None, result: object) -> Message:
         response = to_message(self._step.response, result, f"the result of {self._step.name}")
-        return (
-            response
-            if accepted is None or len(accepted) > ACCEPTED_LIMIT_BYTES
-            else with_accepted_request(response, accepted)
-        )
+        if accepted is None or len(accepted) > ACCEPTED_LIMIT_BYTES:
+            return response
+        return with_accepted_request(response, accepted)
 
     def _request(self, message: Message, reading: Reading) -> tuple[object, bytes | None]:
         """Return the request, and its bytes if validation has added anything to the message."""
@@ -259,11 +266,14 @@ class _Calls:
             while (
                 len(self._accepted) > REMEMBERED_REQUESTS or sum(map(len, self._accepted.values())) > REMEMBERED_BYTES
             ):
-                del self._accepted[next(iter(self._accepted))]
+                oldest = next(iter(self._accepted))
+                del self._accepted[oldest]
         return request, accepted
 
     def _require_same(self, first: object, second: object) -> None:
-        for name in self._codec.fields if self._codec else ():
+        if not self._codec:
+            return
+        for name in self._codec.fields:
             if getattr(first, name) != getattr(second, name):
                 raise Rejected(
                     f"a validator gives {type(first).__name__}.{name} a new value each time, and the action's is lost",
@@ -282,7 +292,10 @@ def _adapt(
         with UnusedCalls() as unused:
             result = await function(*arguments)
         finish = partial(_finish, function, result, respond, unused, context)
-        return await flushed(finish) if returns_rows and (flushed := _after_flush()) else finish()
+        if returns_rows and (after_flush := _after_flush()):
+            response: Message | None = await after_flush(finish)
+            return response
+        return finish()
 
     @wraps(function)
     def run_sync(message: Message, context: HandlerContext) -> object:
@@ -292,13 +305,16 @@ def _adapt(
         if inspect.isawaitable(result):
             return result  # The dispatcher reports it.
         finish = partial(_finish, function, result, respond, unused, context)
-        return flushed(finish) if returns_rows and (flushed := _after_flush()) else finish()
+        if returns_rows and (after_flush := _after_flush()):
+            return after_flush(finish)
+        return finish()
 
     return run_async if is_async(function) else run_sync
 
 
 def _after_flush() -> Callable[[Callable[[], Message | None]], Any] | None:
-    return None if (step := current_step_or_none()) is None else step.state.after_flush
+    step = current_step_or_none()
+    return None if step is None else step.state.after_flush
 
 
 def _finish(
@@ -310,8 +326,10 @@ def _finish(
 ) -> Message | None:
     """Encode a result. A mistake is an unknown outcome whose message says what to correct."""
     try:
-        if (unused or not _is_plain_value(result)) and (problem := _unfinished_work(result, unused)):
-            raise WrongMessageError(problem)
+        if unused or not _is_plain_value(result):
+            problem = _unfinished_work(result, unused)
+            if problem:
+                raise WrongMessageError(problem)
         return respond(result)
     except WrongMessageError as error:  # Its text names fields and types, but never a value.
         text = f"{function.__name__} did not return a valid result: {error}"
@@ -320,15 +338,12 @@ def _finish(
 
 
 def _unfinished_work(result: object, unused: list[tuple[object, str]]) -> str:
+    """Describe the work that a function only prepared, such as a coroutine that it did not await, or return ""."""
     if type(result) in (list, tuple, set) and not unused:
         problems = [_unfinished_work(element, []) for element in cast("Iterable[object]", result)]
         return next(filter(None, problems), "")
-    for _, name in unused:
-        return (
-            f"calling {name} starts nothing; make it a step of a declared saga, or use client.start()"
-            if name.startswith(CHILD_PREFIX)
-            else f"calling the step {name} only describes a call for a saga; run {name}.function(...)"
-        )
+    for _, name in unused:  # only the first one is reported
+        return _describe_unused_call(name)
     if isinstance(result, Call | FunctionStep):
         return "it returned a step or a step's call, which runs nothing; call the step's `function`"
     if inspect.iscoroutine(result):
@@ -343,6 +358,12 @@ def _unfinished_work(result: object, unused: list[tuple[object, str]]) -> str:
     if isinstance(result, Awaitable | Generator | AsyncGenerator | map | partial) or inspect.isroutine(result):
         return f"it returned an object of type {type(cast('object', result)).__name__}, whose work has not run"
     return ""
+
+
+def _describe_unused_call(name: str) -> str:
+    if name.startswith(CHILD_PREFIX):
+        return f"calling {name} starts nothing; make it a step of a declared saga, or use client.start()"
+    return f"calling the step {name} only describes a call for a saga; run {name}.function(...)"
 
 
 def _is_plain_value(result: object) -> bool:

@@ -70,11 +70,12 @@ class LateResults:
             run = self._pop(step)
         if run.verdict is None or step.attempt <= min(run.attempts):
             return None
-        unknown = set((step.header(headers.UNKNOWN_ATTEMPTS) or "").split())
-        shared = set(map(str, run.attempts))
-        if not run.is_lost and unknown.isdisjoint(shared):
+        unknown_attempts = set((step.header(headers.UNKNOWN_ATTEMPTS) or "").split())
+        run_attempts = set(map(str, run.attempts))
+        if not run.is_lost and unknown_attempts.isdisjoint(run_attempts):
             return None  # The reply arrived, and this is the next poll or an operator's retry.
-        if isinstance(run.verdict, Answer) or step.direction is not Direction.ACTION or not set() < unknown <= shared:
+        covers_unknown = bool(unknown_attempts) and unknown_attempts <= run_attempts
+        if isinstance(run.verdict, Answer) or step.direction is not Direction.ACTION or not covers_unknown:
             return run.verdict
         # The rejection covers every unknown attempt. Without the seal, a slow decline could never be believed.
         return replace(run.verdict, trailers=(*run.verdict.trailers, (headers.SEALED, "1")))
@@ -90,7 +91,8 @@ class LateResults:
         self._runs[_key(step)] = run
         self._size_bytes += run.size_bytes
         while self._size_bytes > LIMIT_BYTES:
-            self._size_bytes -= self._runs.popitem(last=False)[1].size_bytes
+            _, oldest = self._runs.popitem(last=False)
+            self._size_bytes -= oldest.size_bytes
 
 
 def _key(step: StepContext) -> Hashable:

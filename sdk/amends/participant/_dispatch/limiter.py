@@ -29,17 +29,21 @@ if TYPE_CHECKING:
     from amends.participant._dispatch.call import ServedMethod
     from amends.participant.context import StepContext
 
-MAX_WAIT_S, MAX_WAIT_FRACTION = 0.1, 0.02
-"""A step waits for at most this time and this part of its timeout. The wait spares quick handlers a round trip."""
+MAX_WAIT_S = 0.1
+"""A step waits for at most this time. The wait spares quick handlers a round trip."""
+MAX_WAIT_FRACTION = 0.02
+"""A step also waits for at most this part of its timeout."""
 RATE_MARGIN = 1.02
 """Calls start a little further apart than their rate demands, because requests reach an API unevenly."""
 TIMER_LAG_S = 0.005
 """A start that is late by this much does not delay the next one. Otherwise a high rate would never be reached."""
-MANY_SAGA_WAITS, CROWDED_RATE = 32, 4.0
+MANY_SAGA_WAITS = 32
 """While this many handlers of one method wait for sagas, further ones start slowly, so that those sagas catch up. A
 fixed limit would deadlock a step that its own saga calls again."""
+CROWDED_RATE = 4.0
+"""The calls per second that start in that case."""
 MAX_SAGA_WAITS = 1_000
-"""Each of them keeps a thread."""
+"""Each handler that waits for a saga keeps a thread."""
 
 
 class LimitReachedError(Exception):
@@ -99,9 +103,13 @@ class Limiter:
     async def acquire(self, method: ServedMethod, step: StepContext | None) -> Permit:
         """Return a permit to `release`, or raise `LimitReachedError`. Compensations and lookups go first."""
         loop = None if self._pool is None else asyncio.get_running_loop()
-        threads = (self._pool, self._usage(Limit(f"threads of {method.name}"))) if self._pool and method.sync else ()
+        threads: tuple[_Usage, ...] = ()
+        if self._pool and method.sync:
+            threads = (self._pool, self._usage(Limit(f"threads of {method.name}")))
         is_action = step is None or step.direction is Direction.ACTION
-        permit = Permit(tuple(map(self._usage, method.limits)), threads, (is_action, next(self._arrivals)), loop)
+        declared = tuple(map(self._usage, method.limits))
+        rank = (is_action, next(self._arrivals))
+        permit = Permit(declared, threads, rank, loop)
         if loop is not None and (self._queues or self._take(permit) is not None):
             remaining_s = None if step is None else step.time_remaining()
             wait_s = None if remaining_s is None else min(MAX_WAIT_S, remaining_s * MAX_WAIT_FRACTION)
@@ -111,7 +119,8 @@ class Limiter:
             await self._wait(permit, key, wait_s)
         if not permit.is_held and (reached := self._take(permit)) is not None:
             rate = None if reached.is_full or reached.limit.rate == math.inf else reached.limit.rate / RATE_MARGIN
-            raise LimitReachedError(reached.limit.name, max(0.0, reached.next_start_s - _now_s(permit)), rate)
+            delay_s = max(0.0, reached.next_start_s - _now_s(permit))
+            raise LimitReachedError(reached.limit.name, delay_s, rate)
         return permit
 
     def release(self, permit: Permit) -> None:
@@ -119,8 +128,9 @@ class Limiter:
             permit.is_held = False
             for usage in permit.usages:
                 usage.running -= 1
-            for usage in permit.threads if permit.saga_waits else ():  # a task that the handler left behind
-                usage.saga_waits -= 1
+            if permit.saga_waits:  # a task that the handler left behind
+                for usage in permit.threads:
+                    usage.saga_waits -= 1
         self._serve()
 
     @contextmanager
@@ -140,10 +150,12 @@ class Limiter:
     def _count_saga_wait(self, permit: Permit, change: int) -> None:
         """Count a handler once, however many sagas it waits for."""
         with self._lock:
-            before = permit.saga_waits
-            permit.saga_waits = permit.saga_waits + change
-            for usage in permit.threads if permit.is_held else ():
-                usage.saga_waits += bool(permit.saga_waits) - bool(before)
+            was_waiting = bool(permit.saga_waits)
+            permit.saga_waits += change
+            is_waiting = bool(permit.saga_waits)
+            if permit.is_held and is_waiting != was_waiting:
+                for usage in permit.threads:
+                    usage.saga_waits += 1 if is_waiting else -1
 
     def _usage(self, limit: Limit) -> _Usage:
         return self._usages.get(limit) or self._usages.setdefault(limit, _Usage(limit))
@@ -183,13 +195,14 @@ class Limiter:
         queues = [queue for queue in self._queues.values() if queue]
         wake_s = math.inf
         while queues:
-            queues.sort(key=lambda each: next(iter(each)).rank)
-            permit = next(iter(queues[0]))
+            queues.sort(key=lambda queue: next(iter(queue)).rank)  # by the first permit of each
+            first_queue = queues[0]
+            permit = next(iter(first_queue))
             if (reached := self._take(permit)) is None:
-                queues[0].pop(permit).set_result(None)
+                first_queue.pop(permit).set_result(None)
             elif not reached.is_full:
                 wake_s = min(wake_s, reached.next_start_s)
-            if reached is not None or not queues[0]:
+            if reached is not None or not first_queue:
                 del queues[0]
         if self._timer is not None:
             self._timer.cancel()
@@ -204,19 +217,22 @@ def _refuse_late_start(permit: Permit, ahead_count: int, wait_s: float) -> None:
     """Turn a call away at once if a rate cannot start it in time. While it waits here, a crash leaves it in doubt."""
     for usage in permit.declared:
         rate = usage.limit.rate / RATE_MARGIN
-        if (delay_s := usage.next_start_s - _now_s(permit) + ahead_count / rate) > wait_s:
+        delay_s = usage.next_start_s - _now_s(permit) + ahead_count / rate
+        if delay_s > wait_s:
             raise LimitReachedError(usage.limit.name, delay_s, rate)
 
 
 def _refuse_endless_wait(permit: Permit, methods: Iterable[str]) -> None:
     """Refuse a wait that could deadlock. It is refused without load too, so that the first test finds it."""
     held = {usage.limit.name for usage in permit.declared if usage.limit.concurrency < math.inf}
-    for method in methods if held else ():
-        if shared := held & {method, method.partition("/")[0]}:
-            raise UnsupportedRuntimeError(
-                f"this step cannot wait for a saga that calls {method}: both count against the concurrency= of "
-                f"{min(shared)}, so the waiting steps could take every slot. Limit only steps that do not wait"
-            )
+    if held:
+        for method in methods:
+            service = method.partition("/")[0]
+            if shared := held & {method, service}:
+                raise UnsupportedRuntimeError(
+                    f"this step cannot wait for a saga that calls {method}: both count against the concurrency= of "
+                    f"{min(shared)}, so the waiting steps could take every slot. Limit only steps that do not wait"
+                )
     if permit.threads and permit.threads[0].saga_waits >= MAX_SAGA_WAITS:
         raise UnsupportedRuntimeError(
             f"{MAX_SAGA_WAITS} `def` steps already wait for sagas, and each keeps a thread. Start the saga without "

@@ -199,8 +199,9 @@ class UnaryContext(LocalContext, abc.ABC):
         code: object = self.error_code
         if isinstance(code, int):  # gRPC also accepts a number
             code = STATUS_CODES.get(code)
-        # An abort with OK has no response.
-        return code if isinstance(code, grpc.StatusCode) and code is not grpc.StatusCode.OK else grpc.StatusCode.UNKNOWN
+        if isinstance(code, grpc.StatusCode) and code is not grpc.StatusCode.OK:  # An abort with OK has no response.
+            return code
+        return grpc.StatusCode.UNKNOWN
 
     async def abort(self, code: grpc.StatusCode, details: str = "", trailing_metadata: Any = ()) -> NoReturn:
         """Send the status at once. It stands even if the handler catches the exception."""

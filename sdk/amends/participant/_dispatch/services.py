@@ -44,7 +44,8 @@ def read_servicer(servicer: object) -> list[ServedService]:
         return function_services([servicer], servicer)
     if isinstance(servicer, FunctionStep):
         whole = f"its Service, {servicer.service.name}"
-        whole = "an instance of its class" if isinstance(servicer, MethodStep) else whole
+        if isinstance(servicer, MethodStep):
+            whole = "an instance of its class"
         raise InvalidParticipantError(f"{servicer.name} is one step: give add() {whole}")
     if servicer is None:
         raise InvalidParticipantError("add() was given None: give it an instance of your servicer class")
@@ -166,7 +167,9 @@ def _check_annotations(service: ServedService) -> None:
 def _base_for(servicer: object) -> str:
     """Suggest a generated base class whose methods the servicer has."""
     for name, module in sorted(sys.modules.items()):
-        for base in vars(module).values() if name.endswith("_pb2_grpc") else ():
+        if not name.endswith("_pb2_grpc"):
+            continue
+        for base in vars(module).values():
             if isinstance(base, type) and base.__name__.endswith("Servicer") and base.__module__ == name:
                 methods = [method for method in vars(base) if not method.startswith("_")]
                 if methods and all(callable(getattr(servicer, method, None)) for method in methods):

@@ -196,7 +196,8 @@ class StepCalls:
         if step is None:
             return await self._invoke(call, None)
         context = call.executor.context
-        timeout_s = call.timeout_s = step.time_remaining() or 0.0
+        timeout_s = step.time_remaining() or 0.0
+        call.timeout_s = timeout_s
         self._watchdog.begin(call, step)
         try:
             traced = "traceparent" in call.metadata or "baggage" in call.metadata or server_span()
@@ -261,7 +262,8 @@ class StepCalls:
     async def _run_recorded(self, run: _Run, call: Call, step: StepContext) -> Verdict:
         """Run the handler, and record the database writes of an undeclared action for `amends.http`."""
         attempt = call.method.name, step.ledger_key, step.attempt
-        writes = step.state.database_writes = self._earlier_attempts.recorder(*attempt)
+        writes = self._earlier_attempts.recorder(*attempt)
+        step.state.database_writes = writes
         try:
             with writes.recording():
                 return await run(call, step)
@@ -272,12 +274,16 @@ class StepCalls:
 
 def _watch_writes(method: ServedMethod, step: StepContext) -> bool:
     """Set up an action for the checks of `amends.http`. Return whether they need its database writes."""
-    if step.direction is not Direction.ACTION or (kind := step.kind) is StepKind.READ_ONLY:
+    if step.direction is not Direction.ACTION:
+        return False
+    kind = step.kind
+    if kind is StepKind.READ_ONLY:
         return False
     if kind in _KINDS_WITH_ROWS:
         step.state.needs_row = partial(servicer_relies_on_row, method.name, method.behaviour)
-    counts = step.state.counts_database_writes = not method.ignore_database_writes
-    return counts
+    counts_writes = not method.ignore_database_writes
+    step.state.counts_database_writes = counts_writes
+    return counts_writes
 
 
 def _may_have_stopped_early(context: HandlerContext) -> bool:
@@ -358,7 +364,8 @@ async def _run_handler(call: Call, step: StepContext | None) -> object:
         finally:
             if timer is not None:
                 timer.cancel()
-            late_s = (fired_s[0] if fired_s else loop.time()) - deadline_s
+            noticed_s = fired_s[0] if fired_s else loop.time()
+            late_s = noticed_s - deadline_s
             if call.timeout_s and late_s > LATE_S:
                 _report_late_end(call, step, late_s, had_timer=timer is not None)
     finally:
@@ -442,7 +449,8 @@ def _encode_response(call: Call, step: StepContext | None, returned: object) -> 
     if _code(call.executor.context) != 0:
         return _context_status(call.executor.context)
     if not isinstance(returned, method.response):
-        actual, hint = ("None", ": did it forget to return?") if returned is None else (type(returned).__name__, "")
+        actual = "None" if returned is None else type(returned).__name__
+        hint = ": did it forget to return?" if returned is None else ""
         text = f"the handler of {method.name} returned {actual} instead of {method.response.DESCRIPTOR.full_name}{hint}"
         log.error("%s: %s%s", source_location(method.behaviour), text, _log_suffix(step))
         return wire.status(grpc.StatusCode.INTERNAL, text)
@@ -481,7 +489,9 @@ def _context_status(context: HandlerContext) -> wire.Refusal:
 def _code(context: HandlerContext) -> int:
     # Despite the stubs, gRPC's asyncio context returns an int, which is 0 until the handler sets a code.
     code: Any = context.code()
-    return 0 if not code else int(code.value[0] if isinstance(code, grpc.StatusCode) else code)
+    if not code:
+        return 0
+    return int(code.value[0] if isinstance(code, grpc.StatusCode) else code)
 
 
 def _log_suffix(step: StepContext | None) -> str:

@@ -110,34 +110,36 @@ class StoredResponses:
             if (step := served_step()) is not None:
                 with self._lock:
                     if (reader := step.state.action_reader) is not None:
-                        self._varies |= self._latest is not None and self._latest.source != reader.source
+                        if self._latest is not None and self._latest.source != reader.source:
+                            self._varies = True
                         self._latest = reader
                     self._readers[step.ledger_key] = reader or self._readers.get(step.ledger_key)
                     if len(self._readers) > REMEMBERED_ACTIONS:
-                        del self._readers[next(iter(self._readers))]
+                        oldest = next(iter(self._readers))
+                        del self._readers[oldest]
 
-    async def _compensate(self, behaviour: AsyncBehaviour, both: Any, context: HandlerContext) -> Any:
+    async def _compensate(self, behaviour: AsyncBehaviour, undo_request: Any, context: HandlerContext) -> Any:
         if (step := served_step()) is None:
-            return await behaviour(both, context)
+            return await behaviour(undo_request, context)
         try:
-            if self._step.response is not NoneType and lacks_response(step, both):
-                return await self._compensate_unanswered(step, behaviour, both, context)
-            return await behaviour(both, context)
+            if self._step.response is not NoneType and lacks_response(step, undo_request):
+                return await self._compensate_unanswered(step, behaviour, undo_request, context)
+            return await behaviour(undo_request, context)
         finally:
             if step.state.guard is not None and "amends.http" in sys.modules and not self._needs_row():
                 self._warn("opens a barrier that amends did not foresee, so it may skip the undo of an unguarded send")
 
     async def _compensate_unanswered(
-        self, step: StepContext, behaviour: AsyncBehaviour, both: Any, context: HandlerContext
+        self, step: StepContext, behaviour: AsyncBehaviour, undo_request: Any, context: HandlerContext
     ) -> Any:
         if self._may_replay(step):
-            await self._replay_action(step, both, context)
+            await self._replay_action(step, undo_request, context)
         state = step.state
         never_ran = await self._read_action(step)
         if not _has_found(step):
             state.restarts_with_action = self._needs_stored_action()
             try:
-                result = await behaviour(_copy(both), context)
+                result = await behaviour(_copy(undo_request), context)
             except (Decided, NotDone, Exception) as error:
                 if not _has_found(step):
                     nothing_to_undo = isinstance(error, Rejected) and error.code is grpc.StatusCode.NOT_FOUND
@@ -148,8 +150,10 @@ class StoredResponses:
                 if not _has_found(step):
                     skipped = result is not None and self._may_have_skipped(step, never_ran=never_ran)
                     return self._fail(context) if skipped else result
-            state.restarts_with_action, state.writes = False, None  # This is like a new attempt.
-        return await behaviour(completed(both, step), context)
+            # This is like a new attempt.
+            state.restarts_with_action = False
+            state.writes = None
+        return await behaviour(completed(undo_request, step), context)
 
     def _needs_stored_action(self) -> bool:
         """Return whether a restart could give the function other values. A validated request is stored too."""
@@ -167,7 +171,7 @@ class StoredResponses:
         is_same_kind = step.state.served.threaded != inspect.iscoroutinefunction(self._replay)
         return is_same_kind and self._needs_stored_action() and may_use(self._step.function, _BARRIERS)
 
-    async def _replay_action(self, step: StepContext, both: Any, context: HandlerContext) -> None:
+    async def _replay_action(self, step: StepContext, undo_request: Any, context: HandlerContext) -> None:
         """Call the action under its own key. Its barrier exits it before the block, and `send` refuses a write."""
         metadata = by_key(context.invocation_metadata() or ()) | {
             headers.KEY: step.action_key or "",
@@ -182,11 +186,14 @@ class StoredResponses:
         state = replay.state
         state.served = step.state.served
         state.thread_id = step.state.thread_id
-        state.restarts_with_action = state.forbids_remote_writes = state.marks_attached = True
-        request = marked(_copy(both), step).action_request
+        state.restarts_with_action = True
+        state.forbids_remote_writes = True
+        state.marks_attached = True
+        request = marked(_copy(undo_request), step).action_request
         with suppress(Decided, NotDone, Exception), step_context(replay):  # The compensation runs in any case.
             # A result is dropped: an action that sees its own work may return early, with another response.
-            if inspect.iscoroutine(result := self.action(self._replay)(request, context)):
+            result = self.action(self._replay)(request, context)
+            if inspect.iscoroutine(result):
                 await result
 
     async def _read_action(self, step: StepContext) -> bool | None:
@@ -253,9 +260,10 @@ class StoredResponses:
 
 
 def _has_found(step: StepContext) -> bool:
+    """Return whether the action's stored response was read, and no guard is open, so the function can start with it."""
     return step.state.stored_action is not None and step.state.guard is None
 
 
-def _copy(both: Any) -> Any:
+def _copy(undo_request: Any) -> Any:
     """The handler attaches marks to its request, which must happen only once."""
-    return both.FromString(both.SerializeToString())
+    return undo_request.FromString(undo_request.SerializeToString())

@@ -55,7 +55,7 @@ FAILED = "the span of %s failed; the call continues"
 
 log = logging.getLogger("amends.participant")
 
-_UNSAMPLED = re.compile(r"00-(?!0{32})([0-9a-f]{32})-(?!0{16})([0-9a-f]{16})-00")
+_UNSAMPLED = re.compile(r"00-(?!0{32})(?P<trace_id>[0-9a-f]{32})-(?!0{16})(?P<span_id>[0-9a-f]{16})-00")
 _propagator = TraceContextTextMapPropagator()
 _tracer = trace.get_tracer("amends")
 
@@ -63,13 +63,13 @@ _tracer = trace.get_tracer("amends")
 class StepSpan:
     """A context manager that makes a step's span and baggage current."""
 
-    __slots__ = ("_context", "_is_own", "_method", "_span", "_token")
+    __slots__ = ("_context", "_method", "_owns_span", "_span", "_token")
 
     def __init__(self, method: str, step: StepContext) -> None:
         self._method = method
         self._context = telemetry_context.get_current()
         self._span = _span_of_instrumentation(method, step)
-        self._is_own = self._span is None
+        self._owns_span = self._span is None
         if self._span is not None:
             self._span.set_attributes(_step_attributes(step))
             if step.baggage:
@@ -77,7 +77,7 @@ class StepSpan:
             return
         unsampled = _UNSAMPLED.fullmatch(step.traceparent or "")
         if unsampled and not step.tracestate:  # the common case needs no propagator
-            parent = trace.SpanContext(int(unsampled[1], 16), int(unsampled[2], 16), is_remote=True)
+            parent = trace.SpanContext(int(unsampled["trace_id"], 16), int(unsampled["span_id"], 16), is_remote=True)
             self._context = trace.set_span_in_context(trace.NonRecordingSpan(parent), self._context)
         elif step.traceparent:
             self._context = _propagator.extract({"traceparent": step.traceparent, "tracestate": step.tracestate or ""})
@@ -99,7 +99,7 @@ class StepSpan:
             record_exception(self._span, error, details=False)
             self._span.set_attribute(ERROR_TYPE, type(error).__name__)
             self._span.set_status(Status(StatusCode.ERROR))
-        if self._span is not None and self._is_own:
+        if self._span is not None and self._owns_span:
             _end(self._method, self._span)
 
     def ended(self, verdict: Verdict) -> None:
