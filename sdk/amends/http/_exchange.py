@@ -92,8 +92,11 @@ class Exchange:
 
     def inject(self, injected: InjectedError) -> None:
         """Replace the result with a failure of the fault matrix."""
-        request = self._request = self.library.Request(self.method, str(self.url))
-        self.began, self.error, self.response = True, injected.error, injected.response(self.library, request)
+        request = self.library.Request(self.method, str(self.url))
+        self._request = request
+        self.response = injected.response(self.library, request)
+        self.error = injected.error
+        self.began = True
 
     def on_response(self, response: httpx.Response) -> bool:
         """Record a response, and return whether it answers the request."""
@@ -115,12 +118,14 @@ class Exchange:
         elif event.endswith(".send_request_headers.started") and info["request"].method != b"CONNECT":
             if self.written:
                 raise StoppedError
-            self.written = self._is_traced = True
+            self.written = True
+            self._is_traced = True
             self._stop_if_ended()
         elif event.endswith(".send_request_headers.complete"):
             self._has_left = self.written
         elif event.endswith(".send_request_headers.failed"):
-            self.written &= self._has_left or type(info["exception"]).__name__ not in _INVALID_HEADERS
+            may_have_left = self._has_left or type(info["exception"]).__name__ not in _INVALID_HEADERS
+            self.written = self.written and may_have_left
         elif event.endswith(".receive_response_headers.complete") and self.written:
             # A wrapper that retries discards this response. HTTP/1.1 reports four values, and HTTP/2 two.
             head = info["return_value"]
@@ -153,11 +158,9 @@ async def perform(client: httpx.Client | httpx.AsyncClient, exchange: Exchange) 
         else:
             await _perform_sync(cast("httpx.Client", copy.copy(client)), exchange)
         response = exchange.response
-        if (
-            after_effect
-            and response is not None
-            and (response.is_success or response.status_code in exchange.succeeded)
-        ):
+        if not after_effect or response is None:
+            return
+        if response.is_success or response.status_code in exchange.succeeded:
             after_effect()
     except InjectedError as injected:
         exchange.inject(injected)

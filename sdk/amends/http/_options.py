@@ -122,7 +122,8 @@ def _check_keys(options: SendOptions) -> None:
     for header in (key_header, options.get("deadline_header")):
         if header is not None and not _TOKEN.fullmatch(header):
             raise ValueError(f"{header!r} is not a header name")
-    names = {name.lower() for name in dict(cast("Any", options.get("headers") or ()))}  # a value may not be encodable
+    given_headers = dict(cast("Any", options.get("headers") or ()))  # a value may not be encodable
+    names = {name.lower() for name in given_headers}
     if key_header is not None and names & {key_header.lower(), key_header.lower().encode()}:
         raise ValueError(
             f"send() sets {key_header} itself: remove it from headers. Pass use_action_key=True for the action's key, "

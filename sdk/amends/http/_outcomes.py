@@ -76,7 +76,8 @@ Result = httpx.Response | NotDone | HttpOutcomeUnknownError
 
 def describe(method: str, url: httpx.URL, name: str | None) -> str:
     """Name a request in a message."""
-    return f"{method} {url.scheme}://{url.netloc.decode('ascii')}" + (f" ({name})" if name else "")
+    what = f"{method} {url.scheme}://{url.netloc.decode('ascii')}"
+    return f"{what} ({name})" if name else what
 
 
 def invalid_url(method: str) -> WiringFault:
@@ -194,11 +195,13 @@ class Classifier:
 
     def _rejection(self, response: httpx.Response, reason: str) -> HttpRejected:
         is_lookup = self._direction is Direction.LOOKUP
-        stored = self._options.get("sealed") or ()
-        # The refusal of a read says nothing about the writes of an earlier attempt.
-        sealed = (self._is_write or is_lookup) and (
-            bool(self._ask("sealed", stored, response)) if callable(stored) else response.status_code in stored
-        )
+        sealed_option = self._options.get("sealed") or ()
+        if not (self._is_write or is_lookup):
+            sealed = False  # The refusal of a read says nothing about the writes of an earlier attempt.
+        elif callable(sealed_option):
+            sealed = bool(self._ask("sealed", sealed_option, response))
+        else:
+            sealed = response.status_code in sealed_option
         # From a compensation, NOT_FOUND would mean that there is nothing to undo.
         is_absent = is_lookup and response.status_code in _MISSING
         code = grpc.StatusCode.NOT_FOUND if is_absent else grpc.StatusCode.FAILED_PRECONDITION
@@ -234,7 +237,8 @@ def retry_after(headers: httpx.Headers) -> timedelta | None:
         return timedelta(seconds=seconds) if seconds >= 0 else None
     if (time := _date(text)) is None:
         return None
-    return max(timedelta(), time - (_date(headers.get("Date", "")) or datetime.now(UTC)))
+    now = _date(headers.get("Date", "")) or datetime.now(UTC)
+    return max(timedelta(), time - now)
 
 
 def _date(text: str) -> datetime | None:

@@ -35,8 +35,9 @@ from amends.participant.errors import NotDone, NotInStep, Rejected, TryLater, Wi
 if TYPE_CHECKING:
     from amends._client.effect import SagaEffect
 
-REPLY_SHARE, MAX_REPLY_S = 0.1, 0.5
-"""The part of the remaining time that is kept for the reply to the coordinator."""
+REPLY_SHARE = 0.1
+"""The part of the remaining time that is kept for the reply to the coordinator, up to `MAX_REPLY_S`."""
+MAX_REPLY_S = 0.5
 CONNECT_SHARE = 0.9
 """A connection attempt times out before the exchange does, so that the request counts as not sent."""
 
@@ -115,19 +116,22 @@ class _StepScope:
 
     def __init__(self, options: SendOptions) -> None:
         try:
-            step = self._step = current_step()
+            step = current_step()
         except NotInStep:
             raise NotInStep(
                 "amends.http.send works only in a step's handler, or with effect= in the block of saga.effect. Use "
                 "httpx directly elsewhere. A thread of your own needs contextvars.copy_context()"
             ) from None
+        self._step = step
         self._repeats_action = bool(options.get("use_action_key") and step.action_key_uuid)
         self.direction = step.direction
         self.key_uuid = (self._repeats_action and step.action_key_uuid) or step.key_uuid
         with _lock:
-            if not isinstance(writes := step.state.writes, Writes):
-                state = step.state
-                writes = state.writes = Writes(state, lambda: state.in_barrier_transaction)
+            state = step.state
+            writes = state.writes
+            if not isinstance(writes, Writes):
+                writes = Writes(state, lambda: state.in_barrier_transaction)
+                state.writes = writes
         self.writes = writes
 
     def obstacle_to_writes(self) -> str | None:
@@ -145,7 +149,9 @@ class _StepScope:
         if self._step.state.answered:
             raise NotInStep(f"the handler of step {self._step.step!r} has returned, so it cannot send a request")
         remaining_s = self._step.time_remaining()
-        return remaining_s and remaining_s - min(remaining_s * REPLY_SHARE, MAX_REPLY_S)
+        if not remaining_s:  # there is no deadline, or it has passed
+            return remaining_s
+        return remaining_s - min(remaining_s * REPLY_SHARE, MAX_REPLY_S)
 
     def key_age(self) -> timedelta | None:
         """Return how long ago the API may first have seen the key, or None if it has not."""
@@ -220,7 +226,8 @@ class _Call:
                 key = self._scope.key_uuid
                 self._key = key if name is None else str(uuid.uuid5(uuid.UUID(key), name))
             # A repr, because the caller may change the body's objects before the next call.
-            content = repr([method, self._url, *(options.get(option) for option in sorted(HTTPX_OPTIONS - {"auth"}))])
+            payload = (options.get(option) for option in sorted(HTTPX_OPTIONS - {"auth"}))
+            content = repr([method, self._url, *payload])
             self._write = Write(self._what, self._key, hash(content))
             self._scope.writes.add(self._write)
 
@@ -290,17 +297,20 @@ class _Call:
 
     def _key_may_expire(self, timeout_s: float | None) -> bool:
         lifetime = self._options.get("key_lifetime")
-        if lifetime is None or self._write is None or (age := self._scope.key_age()) is None:
+        if lifetime is None or self._write is None:
             return False
-        return age + timedelta(seconds=timeout_s or 0) >= lifetime
+        age = self._scope.key_age()
+        return age is not None and age + timedelta(seconds=timeout_s or 0) >= lifetime
 
     def _arguments(self, timeout_s: float | None) -> dict[str, Any]:
         options = self._options
         headers = self._library.Headers(self._scope.trace_headers())
         headers.update(options.get("headers"))
-        if (key_header := options.get("key_header", KEY_HEADER)) and self._key:
+        key_header = options.get("key_header", KEY_HEADER)
+        if key_header and self._key:
             headers[key_header] = self._key
-        if (deadline_header := options.get("deadline_header", DEADLINE_HEADER)) and timeout_s is not None:
+        deadline_header = options.get("deadline_header", DEADLINE_HEADER)
+        if deadline_header and timeout_s is not None:
             headers[deadline_header] = str(max(1, int(timeout_s * 1000)))
         timeout = _capped(self._library, options.get("timeout", self._client.timeout), timeout_s)
         arguments = {name: value for name, value in cast("dict[str, Any]", options).items() if name in HTTPX_OPTIONS}
@@ -322,8 +332,8 @@ def _capped(library: Any, given: Any, limit_s: float | None) -> object:
     if limit_s is None:
         return timeout
 
-    def cap(own_s: float | None, share: float = 1) -> float:
-        return limit_s * share if own_s is None else min(own_s, limit_s * share)
+    def cap(given_s: float | None, share: float = 1) -> float:
+        return limit_s * share if given_s is None else min(given_s, limit_s * share)
 
     connect_s = cap(timeout.connect, CONNECT_SHARE)
     pool_s = cap(timeout.pool, CONNECT_SHARE)

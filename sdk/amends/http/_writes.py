@@ -22,8 +22,9 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("amends.http")
 
-MAX_SETTLE_S, SETTLE_POLL_S = 10.0, 0.02
-"""A refusal waits for the step's other tasks and threads, for at most half of the time left."""
+MAX_SETTLE_S = 10.0
+"""A refusal waits for the step's other tasks and threads, for at most this long and half of the time left."""
+SETTLE_POLL_S = 0.02
 
 
 class State(Enum):
@@ -67,8 +68,10 @@ class Writes:
     def __init__(self, watch: CallState | Watch, in_barrier: Callable[[], bool] = bool) -> None:
         self.closed = False
         self._in_barrier = in_barrier
-        # There is no record if the block itself imported `amends.http`. A new one reports that it has missed writes.
-        self._database = (watch.database_writes or DatabaseWrites()) if watch.counts_database_writes else None
+        self._database: DatabaseWrites | None = None
+        if watch.counts_database_writes:
+            # There is no record if the block itself imported `amends.http`. A new one reports that it missed writes.
+            self._database = watch.database_writes or DatabaseWrites()
         self.unsent: tuple[BaseException, NotDone] | None = None
         self._lock = threading.Lock()
         self._writes: list[Write] = []
@@ -166,11 +169,13 @@ class Writes:
             running = next((write for write in self._writes if write.state is State.RUNNING), None)
             if running is not None:
                 return HttpOutcomeUnknownError(f"the handler returned without awaiting {running.what}")
-        if self.unsent is not None and error is self.unsent[0]:
-            log.error("%s", self.unsent[1], exc_info=error)
-            error = self.unsent[1]
-        is_promise = isinstance(error, Rejected) and error.sealed and not isinstance(error, HttpRejected)
-        if isinstance(error, NotDone) and not is_promise:
+        if self.unsent is not None:
+            client_error, refusal = self.unsent
+            if error is client_error:
+                log.error("%s", refusal, exc_info=error)
+                error = refusal
+        is_sealed_by_handler = isinstance(error, Rejected) and error.sealed and not isinstance(error, HttpRejected)
+        if isinstance(error, NotDone) and not is_sealed_by_handler:
             error = self.doubt(error) or self._review_database(error)
         if isinstance(error, HttpOutcomeUnknownError) and error.rejection is not None and not self._has_ended():
             error.rejection = None  # A compensation could overtake that work, and a retry may settle it.
