@@ -26,8 +26,8 @@ jobs:
           go-version-file: participants/go/go.mod
           cache: false
       # The matrix takes the newest Python and the oldest PostgreSQL from conda-forge.
+      # The exhaustive stage takes Helm, etcd and kube-apiserver from there.
       - uses: mamba-org/setup-micromamba@v2
-        if: matrix.stage == 'matrix'
         with:
           init-shell: none
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"

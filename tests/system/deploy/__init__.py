@@ -8,6 +8,7 @@ The commands run on a real PostgreSQL, with addresses and paths replaced. A test
 * Compose. After `docker-compose config`, the migration, both nodes and the shop complete two orders. Not run:
   third-party images, container networking and the telemetry services.
 * Helm. After `helm lint` and `helm template`, the job and one node run a saga with mutual TLS, tokens and encryption,
-  and the probes' checks pass. Not run: the API server's validation, hooks, security contexts, and enforcement of the
-  policy and the budget.
+  and the probes' checks pass. Weekly, Helm installs and upgrades the chart on a real API server, which also admits its
+  pods under the `restricted` Pod Security Standard. Not run: any pod, and so the hook's Job, the rolling update, and
+  enforcement of the security contexts, the policy and the budget.
 """

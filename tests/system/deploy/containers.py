@@ -13,14 +13,23 @@ import pytest
 from tests.support.processes import CHECKOUT, spawn_async
 
 DEPLOY = CHECKOUT / "deploy"
+TYPED_VALUES = Path(__file__).with_name("typed_values.yaml")
+ALL_SECRETS = (
+    "--set=tls.requireClientCertificates=true,tls.participants=true,encryption.secretName=k,files.secretName=f"
+)
 
 
-def run_tool(name, *arguments):
-    """Return the output of helm or docker-compose, or skip the test if the program is missing."""
+def find_tool(name):
+    """Return the path of helm or docker-compose, or skip the test if the program is missing."""
     program = shutil.which(name, path=f"{CHECKOUT / '.tools/deploy/bin'}{os.pathsep}{os.environ['PATH']}")
     if program is None:
         pytest.skip(f"{name} is not installed; .ci/run gets it from conda-forge")
-    done = subprocess.run([program, *arguments], capture_output=True, text=True, check=False)
+    return program
+
+
+def run_tool(name, *arguments):
+    """Return the output of helm or docker-compose."""
+    done = subprocess.run([find_tool(name), *arguments], capture_output=True, text=True, check=False)
     if done.returncode:
         raise ValueError(done.stdout + done.stderr)
     return done.stdout

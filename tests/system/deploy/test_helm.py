@@ -17,14 +17,11 @@ from amends_coordinator.settings import Settings
 from tests.support.ledger.servers import ask
 from tests.support.processes import free_port
 from tests.support.security import CARD, INPUT, Site, store
-from tests.system.deploy.containers import DEPLOY, container, listening, run_tool
+from tests.system.deploy.containers import ALL_SECRETS, DEPLOY, TYPED_VALUES, container, listening, run_tool
 
 pytestmark = pytest.mark.deploy
 
 CHART = (DEPLOY / "helm/amends", "--set=image.repository=amends", "--kube-version=1.30.0")
-ALL_SECRETS = (
-    "--set=tls.requireClientCertificates=true,tls.participants=true,encryption.secretName=k,files.secretName=f"
-)
 
 
 def render(*options):
@@ -77,34 +74,9 @@ def test_missing_value_is_named(name):
         render(f"--set={name}=")
 
 
-TYPED_VALUES = """
-image: {tag: 20260101}
-imagePullSecrets: [registry, {name: 1234567}]
-ledger: {secretName: 20260101}
-podAnnotations: {scrape: true, port: 9464, build: 20260101, url: "http://a:1/b?c=d&e: f", inject: true}
-migration: {podAnnotations: {inject: false}}
-podLabels: {cost-center: 1234567, mesh: false}
-podSecurityContext: {runAsUser: 1000660000}
-nodeSelector: {spot: false, generation: 5}
-tolerations: [{key: spot, value: true, tolerationSeconds: 3000000}]
-affinity:
-  nodeAffinity:
-    preferredDuringSchedulingIgnoredDuringExecution:
-      - {weight: 1, preference: {matchExpressions: [{key: cores, operator: Gt, values: [8]}]}}
-env:
-  AMENDS_HOST: "::"
-  AMENDS_STOP_GRACE_S: 0
-  AMENDS_MAX_RUNNING_BYTES: 4294967296
-  UNSET: null
-  POD: {valueFrom: {fieldRef: {fieldPath: metadata.name}}}
-networkPolicy: {from: {grpc: [{podSelector: {matchLabels: {client: true}}}]}}
-"""
-
-
-def test_every_pod_gets_the_values_with_the_types_that_kubernetes_requires(tmp_path):
-    (tmp_path / "values.yaml").write_text(TYPED_VALUES)
+def test_every_pod_gets_the_values_with_the_types_that_kubernetes_requires():
     flags = ("--set=podAnnotations.retries=3,env.FLAG=false", "--set-string=tls.participants=false")
-    chart = render("--values", tmp_path / "values.yaml", *flags)
+    chart = render("--values", TYPED_VALUES, *flags)
     workloads = {kind: spec for kind, spec in chart.items() if "template" in spec}
     assert workloads.keys() == {"Deployment", "Job"}
     for kind, workload in workloads.items():
@@ -122,7 +94,9 @@ def test_every_pod_gets_the_values_with_the_types_that_kubernetes_requires(tmp_p
         assert (pod["securityContext"]["runAsUser"], pod["securityContext"]["runAsNonRoot"]) == (1000660000, True)
         assert pod["imagePullSecrets"] == [{"name": "registry"}, {"name": "1234567"}]
         assert pod["nodeSelector"] == {"spot": "false", "generation": "5"}
-        assert pod["tolerations"] == [{"key": "spot", "value": "true", "tolerationSeconds": 3000000}]
+        assert pod["tolerations"] == [
+            {"key": "spot", "value": "true", "effect": "NoExecute", "tolerationSeconds": 3000000}
+        ]
         assert pod["affinity"]["nodeAffinity"]["preferredDuringSchedulingIgnoredDuringExecution"] == [
             {"weight": 1, "preference": {"matchExpressions": [{"key": "cores", "operator": "Gt", "values": ["8"]}]}}
         ]
