@@ -188,7 +188,7 @@ class Model(_Pydantic):
         if is_row:
             for relationship in instance.__mapper__.relationships:
                 key = relationship.key
-                if vars(instance).get(key):
+                if key in vars(instance) and vars(instance)[key]:
                     warn_once(f"{self.cls.__name__} is sent without its relationship {key}: send those rows apart")
         return {field.name: vars(instance)[field.name] for field in self.fields}
 

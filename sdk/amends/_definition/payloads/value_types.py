@@ -225,9 +225,17 @@ class _AttributeType(NamedTuple):
     parse: Callable[[str], object]
 
 
+def _parse_none(_: str) -> None:
+    return None
+
+
+def _parse_bool(text: str) -> bool:
+    return text == "True"
+
+
 _ATTRIBUTE_TYPES = {
-    "NoneType": _AttributeType(NoneType, lambda _: None),
-    "bool": _AttributeType(bool, lambda text: text == "True"),
+    "NoneType": _AttributeType(NoneType, _parse_none),
+    "bool": _AttributeType(bool, _parse_bool),
     **{kind.__name__: _AttributeType(kind, kind) for kind in (str, int, float, Decimal, UUID)},
     **{kind.__name__: _AttributeType(kind, kind.fromisoformat) for kind in (date, datetime)},
 }

@@ -94,8 +94,9 @@ def key_pair_problem(cert_file: str | Path, key_file: str | Path, chain: bytes, 
     if problem := leaf.date_problem():
         return f"the certificate {problem}"
     # Peers have their own copy of a root, and can bypass an expired cross-signature further up the chain.
-    has_intermediate = len(certificates) > 1 and not certificates[1].self_issued
-    problem = certificates[1].date_problem() if has_intermediate else ""
+    if len(certificates) < 2 or certificates[1].self_issued:
+        return ""
+    problem = certificates[1].date_problem()
     return f"the intermediate certificate {problem}" if problem else ""
 
 

@@ -299,8 +299,8 @@ def prepared(content: Any, hint: Any, path: str) -> Any:
     Raises:
         ValueError: The message begins with the field's path.
     """
-    is_object = isinstance(content, dict)
-    is_array = isinstance(content, list)
+    is_object = issubclass(content.__class__, dict)  # `isinstance` would make its keys and values unknown to pyright.
+    is_array = issubclass(content.__class__, list)
     if is_object and content.keys() == {INT}:
         return _converted(int, content[INT], path, "a whole number")
     hint = _choose(content, _options(hint))

@@ -21,12 +21,14 @@ if TYPE_CHECKING:
     from google.adk.agents.invocation_context import InvocationContext
     from google.adk.events import Event
 
+_MEANS_TO_ACT = ("tools", "sub_agents", "code_executor")
+
 
 def cannot_repeat(agents: list[BaseAgent]) -> str:
     """Return why a second run of the agents after an outcome could send something twice. Stages never do."""
     for agent in descendants(agents):
         callbacks = (name for name in type(agent).model_fields if name.endswith("_callback") and getattr(agent, name))
-        can_act = isinstance(agent, LlmAgent) and (agent.tools or agent.sub_agents or agent.code_executor)
+        can_act = isinstance(agent, LlmAgent) and any(getattr(agent, name) for name in _MEANS_TO_ACT)
         if can_act or any(callbacks) or is_custom(agent):
             return f"{agent.name} has tools, callbacks or code of its own, which could send something twice"
     return ""

@@ -173,8 +173,7 @@ class Invocation:
                 "a goto would not replace the waiting nodes, and could pass a breakpoint or drop a Send; "
                 "to skip a node, call update_state with it as as_node, or abort the saga"
             )
-        is_command = not self._starts and given is not None
-        if is_command and given.resume is None and not given.update:
+        if not self._starts and given is not None and given.resume is None and not given.update:
             raise GraphRunError("the Command is empty: resume=None is no answer; pass None to continue without one")
         if checkpoint_of(self._graph.config or {}) or address.get("checkpoint_ns"):
             raise GraphRunError(TIME_TRAVEL)

@@ -66,7 +66,7 @@ class PointErrors:
 def _listed(argument: str, errors: object) -> tuple[Error, ...]:
     is_set = isinstance(errors, (set, frozenset))
     is_collection = is_set or isinstance(errors, (list, tuple))
-    listed = list(cast("Sequence[object]", errors)) if is_collection else [errors]
+    listed = list(cast("Sequence[object]", errors if is_collection else [errors]))
     for error in listed:
         is_exception_class = isinstance(error, type) and issubclass(error, Exception)
         if not (isinstance(error, Exception) or is_exception_class):

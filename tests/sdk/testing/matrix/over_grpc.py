@@ -35,7 +35,7 @@ BOUND_S = 20.0
 
 @dataclass(slots=True)
 class GrpcEnvironment:
-    """A `case_runner.Environment` with real servers."""
+    """A `environment.Environment` with real servers."""
 
     client: SagaClient
     channel: grpc.aio.Channel

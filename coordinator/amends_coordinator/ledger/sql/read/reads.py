@@ -289,8 +289,8 @@ def _fitting_count(connection: Connection, ids: Sequence[SagaId]) -> int:
     """Return how many of the sagas it takes to fill a page. An input, an output and dead letters can be large."""
     sizes: dict[str, int] = {}
     for start in range(0, len(ids), CHUNK):
-        rows = connection.execute(_SUMMARY_BYTES, {"ids": ids[start : start + CHUNK]})
-        sizes.update((saga_id, size) for saga_id, size in rows)
+        rows = connection.execute(_SUMMARY_BYTES, {"ids": ids[start : start + CHUNK]}).all()
+        sizes.update(cast("Iterable[tuple[str, int]]", rows))
     totals = accumulate(sizes.get(saga_id, 0) for saga_id in ids)
     return next((count for count, total in enumerate(totals, start=1) if total >= PAGE_BYTES), len(ids))
 
