@@ -99,7 +99,8 @@ class Waits:
         context = self._context
         measures = await context.ledger.measure(context.clock.now(), self.line_states(Instant(0)).moving)
         queued_lines = set(map(line_of, measures.queued))
-        times = [line.moved_time for line in self._lines.values() if line.name in queued_lines]
+        moved_times = (line.moved_time for line in self._lines.values() if line.name in queued_lines)
+        times: list[Instant | None] = [time for time in moved_times if time and self._is_long_ago(time)]
         times.append(measures.oldest_stalled_time)
         oldest_time = min((time for time in times if time), default=None)
         return replace(measures, oldest_stalled_time=oldest_time)

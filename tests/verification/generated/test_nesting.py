@@ -8,6 +8,7 @@ from amends_coordinator.core import children, guards, lost_outcomes
 from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.states import Outcome
 from amends_coordinator.engine.relatives import Relatives
+from amends_coordinator.ledger.memory.ledger import MemoryLedger
 from tests.support.generated.scenario import HANDLER, Saga, Scenario, Step
 from tests.verification.generated.nesting import compare
 from tests.verification.generated.pairs import LONG_S, ROUND_S, TIMEOUT_LAG_S, TIMER_LAG_S, Pair, wrap
@@ -63,6 +64,11 @@ PLANTED = {
     "hold delays a child's sleep": (
         pair_of((sleep("a", 1), sleep("b", 2), PAY), ("hold everything", "", "release"), first=1),
         hold_attempts(aborts=False),
+        "effects",
+    ),
+    "parent of a sleeping child is stalled": (
+        pair_of((sleep("a", 6), PAY)),
+        (MemoryLedger, "_awaits_busy_child", lambda *_: False),
         "listed",
     ),
     "hold on the parent misses its child": (

@@ -10,7 +10,7 @@ from amends_coordinator.ports.engine import StartRequest
 from tests.support.waiting import eventually
 from tests.verification.model.simulation.node import Node
 from tests.verification.model.simulation.scheduler import ProcessLoop
-from tests.verification.model.simulation.simulation import Simulation
+from tests.verification.model.simulation.simulation import Simulation, shut_down
 from tests.verification.model.simulation.workload import Workload
 from tests.verification.model.simulation.world import World
 
@@ -41,7 +41,7 @@ def test_first_decision_is_dropped_after_a_grant_by_a_slower_clock(monkeypatch):
             assert node.telemetry.failures == []
             assert found.saga.state is SagaState.COMMITTED
         finally:
-            await simulation._shut_down()
+            await shut_down(simulation.nodes)
 
     monkeypatch.setattr(MemoryLedger, "start", start)
     with asyncio.Runner(loop_factory=ProcessLoop) as runner:

@@ -98,6 +98,7 @@ def on_exit():
 
 concurrent.futures.ThreadPoolExecutor  # noqa: B018 - the package adds this name on first use
 ORIGINALS = members()
+del ORIGINALS["threading.excepthook"]  # a documented hook, which pytest sets
 if os.environ.get("NO_INFERENCE"):
     sys.meta_path.insert(0, InferenceFinder)
 sys.addaudithook(on_audit_event)
