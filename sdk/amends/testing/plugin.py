@@ -69,6 +69,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
         raise pytest.UsageError(f"{test} is marked {MARK}, so it must take {FIXTURE} and run it")
     selections: dict[AnyMatrix, Selection] = {}
     for mark in marks:  # The closest comes first.
+        _warn_of_ignored(mark, metafunc)
         for matrix in _matrices_of(mark, test):
             selections.setdefault(matrix, _selection_of(mark, test))
     options = metafunc.config.option
@@ -89,11 +90,21 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     metafunc.parametrize(FIXTURE, cases, ids=[case.case.name for case in cases])
 
 
+def _warn_of_ignored(mark: pytest.Mark, metafunc: pytest.Metafunc) -> None:
+    """Name the arguments that have no effect. They leave out no case, and released versions accepted them."""
+    ignored = [repr(argument) for argument in mark.args if isinstance(argument, int)]
+    ignored += [f"{keyword}=" for keyword in mark.kwargs if keyword not in ("sample", "every")]
+    if ignored:
+        message = f"{MARK} ignores {', '.join(ignored)}: it takes matrices, and either sample= or every="
+        metafunc.definition.warn(pytest.PytestWarning(message))
+
+
 def _matrices_of(mark: pytest.Mark, test: str) -> list[AnyMatrix]:
     from amends.testing._matrix.matrix import is_matrix
 
     matrices = [argument for argument in mark.args if is_matrix(argument)]
-    if not matrices or len(matrices) < len(mark.args):
+    others = [argument for argument in mark.args if not (is_matrix(argument) or isinstance(argument, int))]
+    if not matrices or others:
         raise pytest.UsageError(
             f"{test}: write @pytest.mark.{MARK}(MATRIX), with a FaultMatrix in each position, got {mark.args!r}"
         )
@@ -103,7 +114,7 @@ def _matrices_of(mark: pytest.Mark, test: str) -> list[AnyMatrix]:
 def _selection_of(mark: pytest.Mark, test: str) -> Selection:
     from amends.testing._matrix.selection import Selection
 
-    if list(mark.kwargs) not in ([], ["sample"], ["every"]):
+    if "sample" in mark.kwargs and "every" in mark.kwargs:
         raise pytest.UsageError(f"{test}: {MARK} takes either sample= or every=, got {', '.join(mark.kwargs)}")
     every: object = mark.kwargs.get("every", 1)
     if not isinstance(every, int) or every < 1:

@@ -91,8 +91,7 @@ class TestCase(unittest.TestCase):
 
 BAD_ARGUMENTS = {
     "A, every=0": "every must be a positive integer, got 0",
-    "A, 9": "write @pytest.mark.fault_matrix(MATRIX), with a FaultMatrix in each position",
-    "A, seed=7": "fault_matrix takes either sample= or every=, got seed",
+    "A, [A]": "write @pytest.mark.fault_matrix(MATRIX), with a FaultMatrix in each position",
     "A, sample=True, every=9": "fault_matrix takes either sample= or every=, got sample, every",
     "A, sample=9": "sample must be True or False, got 9",
 }
@@ -323,3 +322,11 @@ def test_case_of_several_runs_is_skipped_if_only_a_fixture_resets_the_world(tmp_
     for name in ("test_one", "test_two"):
         assert f"{name}: races and discovered cases were skipped" in output
     assert "never triggered" not in output
+
+
+def test_arguments_that_released_versions_ignored_get_a_warning(tmp_path):
+    tests = SKIPS_A_STEP.replace("sales())", "sales(), 9, seed=7)")
+    output = run_pytest(tmp_path, "--collect-only", "-q", tests=tests)
+    assert "fault_matrix ignores 9, seed=" in output
+    assert "test_money.py::test_sale[" in output
+    assert "error" not in output.splitlines()[-1]
