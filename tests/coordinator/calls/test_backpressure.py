@@ -245,3 +245,20 @@ async def calls_per_ping(ramp, pings):
         counts.append(call_count)
         await ramp.pinging
     return counts
+
+
+def test_call_that_a_full_limit_turns_away_has_not_used_its_rate():
+    """A line that waits for a rate counts as moving, so that wait would hide a hung handler."""
+
+    async def main():
+        pressure = Backpressure()
+        pressure.add("m")
+        pressure.turned_away("m", replace(FULL, full_limit="mail", full_rate=0.1), 0.0, ONE)
+        await asyncio.sleep(11)
+        pressure.in_flight["m"] = 0
+        pressure.add("m")
+        assert pressure.full("m", ONE).is_rate
+        pressure.turned_away("m", FULL, 0.0, ONE)
+        assert not pressure.full("m", ONE).is_rate
+
+    run(main)
