@@ -65,7 +65,7 @@ DEFERRED_STEP_COUNT = 10_000
 LOADING_FRACTION = 0.25
 """The large sagas that requests are loading total at most this fraction of `max_running_bytes`."""
 
-_BUSY = "busy on another node, its driver is restarting, or it waits for memory"
+_BUSY = "busy on another node, is restarting after an internal error, or waits for memory"
 _PAUSED = "paused after a restore until an operator releases the hold on everything"
 
 
