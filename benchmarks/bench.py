@@ -55,12 +55,14 @@ async def measure(*, in_flight: int, seconds: float, rounds: int, starts: int, p
         async with running() as testbed:
             loads, quiet_loads = await variants(testbed, postgres=postgres)
             await busy.run(loads, in_flight, seconds, rounds)
-            await alone.run({name: loads[name] for name in LATENCY_VARIANTS if name in loads}, 1, seconds / 3, rounds)
+            await alone.run({name: loads[name] for name in LATENCY_VARIANTS if name in loads}, 1, seconds, rounds)
             await quiet.run(quiet_loads, 1, 0, rounds * QUIET_ORDERS_PER_ROUND)
     figures = {"method": f"{starts * rounds} rounds of {seconds:g} s"} | report(busy, alone, quiet, in_flight)
     if postgres:
         async with running() as testbed:
-            figures |= await lock_queues.measure(testbed, waiters=5_000, backlog=10_000, rounds=rounds, postgres=True)
+            figures |= await lock_queues.measure(
+                testbed, waiters=5_000, backlog=10_000, rounds=starts * rounds, postgres=True
+            )
     return figures
 
 
@@ -92,8 +94,8 @@ def report(busy: Rounds, alone: Rounds, quiet: Rounds, in_flight: int) -> Figure
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--in-flight", type=int, default=64)
-    parser.add_argument("--seconds", type=float, default=2.0, help="length of each turn")
-    parser.add_argument("--rounds", type=int, default=7, help="rounds with each start of the processes")
+    parser.add_argument("--seconds", type=float, default=5.0, help="length of each turn")
+    parser.add_argument("--rounds", type=int, default=3, help="rounds with each start of the processes")
     parser.add_argument("--starts", type=int, default=3, help="number of process starts")
     publish("bench", asyncio.run(measure(**vars(parser.parse_args()), postgres=has_postgres())))
 

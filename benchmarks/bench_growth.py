@@ -148,7 +148,7 @@ def arguments() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--database", choices=("sqlite", "postgresql"), default="sqlite")
     parser.add_argument("--parts", nargs="+", choices=PARTS, default=list(PARTS))
-    parser.add_argument("--seconds", type=float, default=1.5, help="length of each turn")
+    parser.add_argument("--seconds", type=float, default=5.0, help="length of each turn")
     parser.add_argument("--ended", type=int, default=1_001_000, help="sagas in the full ledger; 0.1%% are unfinished")
     parser.add_argument("--waiting", type=int, default=100_000, help="sagas that wait for a retry")
     parser.add_argument("--recovered", type=int, default=10_000, help="sagas running at the crash")

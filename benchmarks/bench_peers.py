@@ -115,7 +115,7 @@ async def measure(*, in_flight: int, seconds: float, rounds: int) -> Figures:
             except MissingPeerError as error:
                 progress(f"{name} is missing: {error}")
         busy = await Rounds().run(loads, in_flight, seconds, rounds)
-        alone = await Rounds().run(loads, 1, seconds / 3, rounds)
+        alone = await Rounds().run(loads, 1, seconds, rounds)
     return figures | report(busy, alone, in_flight)
 
 
@@ -140,7 +140,7 @@ def report(busy: Rounds, alone: Rounds, in_flight: int) -> Figures:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--in-flight", type=int, default=64)
-    parser.add_argument("--seconds", type=float, default=2.0, help="length of each turn")
+    parser.add_argument("--seconds", type=float, default=5.0, help="length of each turn")
     parser.add_argument("--rounds", type=int, default=5)
     options = parser.parse_args()
     may_isolate = "BENCH_ISOLATED" not in os.environ and shutil.which("unshare")
