@@ -253,7 +253,7 @@ __all__ = [
     "not_none",
 ]
 
-__version__ = "0.4.0"
+__version__ = "0.5.0"
 
 HOMES = (
     "errors",
