@@ -22,5 +22,9 @@ jobs:
         with:
           go-version-file: participants/go/go.mod
           cache: false
+      # .ci/run takes a faster Python, grpcurl, Helm and Compose from conda-forge.
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: .ci/run
