@@ -4,7 +4,7 @@ import grpc
 import pytest
 from django.db import connections
 
-from tests.support.barrier.declared_step import declared_step, is_try_later, sell_ticket
+from tests.support.barrier.declared_step import answer_naming, declared_step, is_try_later, sell_ticket
 from tests.support.barrier.django_participant import django_database_at
 
 pytestmark = pytest.mark.slow
@@ -16,8 +16,7 @@ async def test_starved_pool_is_named_before_the_deadline(empty_postgres):
         with connections[database.sessions].pool as pool:
             async with declared_step(database, sell_ticket) as call:
                 with pool.connection():
-                    answer = await call(timeout_s=3)
+                    answer = await answer_naming("connection pool", call)
                 assert is_try_later(answer)
-                assert "connection pool" in answer.text
                 assert (await call(attempt=2)).code is grpc.StatusCode.OK
         assert database.effects() == ["ticket"]

@@ -16,7 +16,7 @@ from amends.participant._dispatch import watchdog
 from shop.inventory.v1.inventory_pb2 import ReserveRequest, ReserveResponse
 from shop.inventory.v1.inventory_pb2_grpc import InventoryServiceStub, add_InventoryServiceServicer_to_server
 from tests.support.participant.calls import NO_COORDINATOR, RESERVE, Inventory, SyncInventory, as_step
-from tests.support.waiting import eventually, eventually_blocking, pause
+from tests.support.waiting import GROWING_TIMEOUTS_S, eventually, eventually_blocking, pause
 
 pytestmark = pytest.mark.slow
 
@@ -51,6 +51,16 @@ async def serving(reserve):
         yield channel
 
 
+async def time_out(channel, began):
+    """Call with growing timeouts, until one is long enough for the handler to set `began`. Return the status code."""
+    send = InventoryServiceStub(channel).Reserve
+    for timeout_s in GROWING_TIMEOUTS_S:
+        code = await send(ReserveRequest(), metadata=as_step("limited"), timeout=timeout_s).code()
+        if began.is_set():
+            return code
+    pytest.fail("no call reached the handler")
+
+
 async def test_embedded_def_step_is_named_with_what_it_holds(caplog, tmp_path):
     service = Service("watched.Desk", timeout=timedelta(seconds=TIMEOUT_S), concurrency=1)
 
@@ -70,9 +80,11 @@ async def test_embedded_def_step_is_named_with_what_it_holds(caplog, tmp_path):
 
 @pytest.mark.parametrize("blocks_loop", [False, True])
 async def test_async_handler_that_is_not_cancelled_is_named(caplog, blocks_loop):
+    began = asyncio.Event()
     ended = asyncio.Event()
 
     async def reserve(request, context):
+        began.set()
         if blocks_loop:
             hang_until_named(caplog)
         while not warnings(caplog):
@@ -82,8 +94,7 @@ async def test_async_handler_that_is_not_cancelled_is_named(caplog, blocks_loop)
         return ReserveResponse()
 
     async with serving(reserve) as channel:
-        with suppress(grpc.aio.AioRpcError):
-            await InventoryServiceStub(channel).Reserve(ReserveRequest(), metadata=as_step(), timeout=TIMEOUT_S)
+        await time_out(channel, began)
         await eventually(ended.is_set, what="the handler has ended")
     [warning] = warnings(caplog)
     assert RESERVE in warning
@@ -91,17 +102,38 @@ async def test_async_handler_that_is_not_cancelled_is_named(caplog, blocks_loop)
 
 
 async def test_cancelled_handler_and_call_without_deadline_are_not_named(caplog, monkeypatch):
-    monkeypatch.setattr(watchdog, "GRACE_S", 1)
+    began = asyncio.Event()
+    may_return = asyncio.Event()
+    running = []
+    checks = []
+    check = watchdog.Watchdog._check
+    monkeypatch.setattr(watchdog.Watchdog, "_check", lambda self: checks.append(check(self)))
+    monkeypatch.setattr(watchdog, "GRACE_S", BOUND_S)
 
     async def reserve(request, context):
-        await pause(TIMEOUT_S + watchdog.GRACE_S + 0.2)
+        running.append(request.sku)
+        if request.sku != "unlimited":
+            began.set()
+        try:
+            await may_return.wait()
+        finally:
+            running.remove(request.sku)
         return ReserveResponse()
+
+    async def whole_check():
+        earlier_count = len(checks)
+        await eventually(lambda: len(checks) >= earlier_count + 2, what="a check has begun and ended")
 
     async with serving(reserve) as channel:
         send = InventoryServiceStub(channel).Reserve
-        limited = send(ReserveRequest(), metadata=as_step("limited"), timeout=TIMEOUT_S)
-        await send(ReserveRequest(), metadata=as_step("unlimited"))
-        assert await limited.code() is grpc.StatusCode.DEADLINE_EXCEEDED
+        unlimited = send(ReserveRequest(sku="unlimited"), metadata=as_step("unlimited"))
+        assert await time_out(channel, began) is grpc.StatusCode.DEADLINE_EXCEEDED
+        await eventually(lambda: running == ["unlimited"], what="the handler with a deadline is cancelled")
+        await whole_check()
+        monkeypatch.setattr(watchdog, "GRACE_S", -2 * BOUND_S)  # Every call that is still watched is overdue.
+        await whole_check()
+        may_return.set()
+        await unlimited
     assert not warnings(caplog)
 
 

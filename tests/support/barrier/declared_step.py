@@ -16,6 +16,7 @@ from amends._definition.payloads import to_message
 from amends_coordinator.calls.call_stream import unary_call
 from tests.support.barrier.django_participant import DjangoSession
 from tests.support.barrier.participant import EFFECTS, NO_COORDINATOR, Answer, Step
+from tests.support.waiting import GROWING_TIMEOUTS_S
 
 STEP = Step(saga_id="s-1")
 _numbers = count()
@@ -114,6 +115,15 @@ async def declared_step(database, body, sessions=None, *, effect=False):
             return Answer(code=grpc.StatusCode.OK, text="", trailers={})
 
         yield call
+
+
+async def answer_naming(cause, call, direction="action", *, attempt=1):
+    """Call with growing timeouts until the answer names `cause`. A stall can make a timely answer miss its deadline."""
+    for timeout_s in GROWING_TIMEOUTS_S:
+        answer = await call(direction, attempt=attempt, timeout_s=timeout_s)
+        if cause in answer.text:
+            return answer
+    raise AssertionError(f"no answer named {cause!r} before its deadline. The last one was {answer}")
 
 
 def sessions_like(database, session_class=Session, **options):

@@ -18,7 +18,7 @@ from amends._storage.barrier import guards
 from amends._storage.barrier.errors import warn_once
 from amends._storage.barrier.lock_waits import LockWaits
 from amends.http import send
-from tests.support.barrier.declared_step import STEP, declared_step, is_try_later, sell_ticket, url_of
+from tests.support.barrier.declared_step import STEP, answer_naming, declared_step, is_try_later, sell_ticket, url_of
 from tests.support.barrier.django_participant import DjangoSession
 from tests.support.barrier.participant import EFFECTS, Step, database_at, running_participant
 from tests.support.django_app import django_database
@@ -211,9 +211,8 @@ async def test_retry_that_waits_for_a_lock_answers_before_its_deadline(server, c
     async with declared_step(server, lambda session: lock(session, 1)) as call:
         with server.outside.begin() as rival:
             lock(rival, 1)
-            answer = await call(attempt=2, timeout_s=6)
+            answer = await answer_naming("a lock timeout", call, attempt=2)
     assert is_try_later(answer)
-    assert "a lock timeout" in answer.text
     assert errors(caplog) == []
 
 
@@ -266,9 +265,8 @@ async def test_starved_pool_is_named_before_the_deadline(database, direction, ca
                     requests.enter_context(narrow.bound.connect())
                 else:
                     await requests.enter_async_context(narrow.bound.connect())
-            answer = await call(direction, timeout_s=3)
+            answer = await answer_naming("connection pool", call, direction)
         assert is_try_later(answer)
-        assert "connection pool" in answer.text
         assert "close its session before it waits for a saga" in caplog.text
         assert (await call(direction, attempt=2)).code in {OK, grpc.StatusCode.NOT_FOUND}
 

@@ -1,17 +1,17 @@
 """A failure names its cause, and the log gives no advice that does not fit."""
 
 import threading
-from contextlib import suppress
 from datetime import timedelta
 
+import grpc
 import pytest
-from sqlalchemy import text
+from sqlalchemy import event, text
 
 import amends
-from amends import Compensated, Retry, Saga
+from amends import Compensated, Retry, Saga, current_step
 from tests.support.barrier.declared_step import Sale, declared_service, declared_step, sell_ticket, url_of
 from tests.support.barrier.participant import database_at
-from tests.support.waiting import eventually, eventually_blocking
+from tests.support.waiting import GROWING_TIMEOUTS_S, eventually, eventually_blocking
 
 pytestmark = [pytest.mark.conformance, pytest.mark.slow]
 
@@ -32,48 +32,80 @@ async def test_failure_names_the_exception_of_an_action_that_never_committed(dat
     assert "did not run and never will" in end.failure.message
 
 
-async def time_out(database, body, caplog):
-    async with declared_step(database, body) as call:
-        with suppress(TimeoutError):
-            await call(timeout_s=1)
-        await eventually(lambda: "used up its timeout" in caplog.text, what="the handler has ended")
+async def time_out(call, began, direction="action"):
+    """Call the step with growing timeouts, until one is long enough for its body to set `began`."""
+    for timeout_s in GROWING_TIMEOUTS_S:
+        await call(direction, timeout_s=timeout_s)
+        if began.is_set():
+            return
+    pytest.fail("no call reached the step's body")
+
+
+async def handler_ends(caplog):
+    await eventually(lambda: "used up its timeout" in caplog.text, what="the handler has ended")
+
+
+async def times_out_at_a_lock(database, timeout_s, caplog):
+    """Return False if the call ended before it could wait for the lock."""
+    options = {} if database.on_postgres else {"connect_args": {"timeout": timeout_s + 2}}
+    lock = "LOCK TABLE effect" if database.on_postgres else "BEGIN IMMEDIATE"
+    connected = threading.Event()
+    async with database_at(url_of(database), plain=False, **options) as waiting:
+        event.listen(waiting.engine, "checkout", lambda *_: connected.set())
+        with database.outside.begin() as rival:
+            rival.execute(text(lock))
+            async with declared_step(waiting, sell_ticket) as call:
+                answer = await call(timeout_s=timeout_s)
+                has_waited = connected.is_set() and answer.code is grpc.StatusCode.DEADLINE_EXCEEDED
+                if has_waited:
+                    await handler_ends(caplog)
+    return has_waited
 
 
 async def test_async_step_that_awaits_a_lock_is_not_blamed_for_blocking(database, caplog):
     if database.plain:
         pytest.skip("a sync step has a thread")
-    options = {} if database.on_postgres else {"connect_args": {"timeout": 3}}
-    lock = "LOCK TABLE effect" if database.on_postgres else "BEGIN IMMEDIATE"
-    async with database_at(url_of(database), plain=False, **options) as waiting:
-        with database.outside.begin() as rival:
-            rival.execute(text(lock))
-            await time_out(waiting, sell_ticket, caplog)
+    for timeout_s in GROWING_TIMEOUTS_S:
+        caplog.clear()
+        if await times_out_at_a_lock(database, timeout_s, caplog):
+            break
+    else:
+        pytest.fail("no call timed out at the lock")
     assert ADVICE not in caplog.text
 
 
 async def test_async_step_that_blocks_the_loop_is_blamed(sqlite_url, caplog):
-    def block(_session):
-        threading.Event().wait(1.5)
+    began = threading.Event()
 
-    async with database_at(sqlite_url, plain=False) as database:
-        await time_out(database, block, caplog)
+    def block(_session):
+        began.set()
+        threading.Event().wait(current_step().time_remaining() + 0.5)
+
+    async with database_at(sqlite_url, plain=False) as database, declared_step(database, block) as call:
+        await time_out(call, began)
+        await handler_ends(caplog)
     assert ADVICE in caplog.text
 
 
 @pytest.mark.parametrize("direction", ["action", "compensation"])
 async def test_hung_transaction_is_named(database, direction, caplog):
     should_hang = threading.Event()
+    began = threading.Event()
+
+    def is_named():
+        return "outlived its deadline" in caplog.text
 
     def body(session):
         if should_hang.is_set():
-            eventually_blocking(lambda: "outlived its deadline" in caplog.text, what="the handler is named")
+            began.set()
+            eventually_blocking(is_named, what="the handler is named")
 
     async with declared_step(database, body) as call:
         if direction == "compensation":
             await call()
         should_hang.set()
-        with suppress(TimeoutError):
-            await call(direction, timeout_s=1)
-        await eventually(lambda: "used up its timeout" in caplog.text, what="the handler has ended")
+        await time_out(call, began, direction)
+        await eventually(is_named, what="the handler is named")
+        await handler_ends(caplog)
     assert f"has outlived its deadline: the {direction} of step" in caplog.text
     assert "a barrier transaction" in caplog.text

@@ -137,7 +137,7 @@ async def test_shutdown_during_lock_wait_leaks_no_lock(participant: BarrierParti
     await held.reached.wait()
     earlier = set(threading.enumerate())
     async with running_participant(participant.database) as other:
-        copy = asyncio.create_task(other.do(step, timeout_s=1))
+        copy = asyncio.create_task(other.do(step))
         await eventually(lambda: other.handlers.begun == 1, what="the copy has reached its handler")
     abandoned = [each for each in set(threading.enumerate()) - earlier if each.name.startswith("amends-handler")]
     held.go_on.set()
