@@ -106,10 +106,13 @@ async def test_total_outage_opens_few_connections():
     async with Node() as a, Node() as b:
         await a.fail("STOPPING")
         await b.fail("STOPPING")
-        async with SagaClient(f"{a.address},{b.address}", unavailable_timeout=timedelta(seconds=0.3)) as client:
-            errors = await asyncio.gather(*(client.get("trip") for _ in range(30)), return_exceptions=True)
+        errors = []
+        client = SagaClient(f"{a.address},{b.address}", unavailable_timeout=timedelta(seconds=0.3))
+        async with client, asyncio.timeout(30):
+            while len(a.relays + b.relays) < 2:  # A stall can end the calls before they have tried another node.
+                errors += await asyncio.gather(*(client.get("trip") for _ in range(30)), return_exceptions=True)
         assert {type(error) for error in errors} == {CoordinatorUnavailableError}
-        assert 2 <= len(a.relays + b.relays) < 10
+        assert len(a.relays + b.relays) < 10
 
 
 async def test_cli_tries_every_address(in_order):

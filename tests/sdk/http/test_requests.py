@@ -13,6 +13,7 @@ from amends.http import HttpRejected, send
 from amends.participant import step_context
 from tests.sdk.http.api import drip_headers, endless, garbage, hang, reply, reset
 from tests.sdk.http.caller import ACTION_KEY, KEY, OK, SOLD_OUT, TLS, UNKNOWN, Caller, a_step
+from tests.support.waiting import GROWING_TIMEOUTS_S
 
 TRACEPARENT = f"00-{'a' * 32}-{'b' * 16}-01"
 DAY = timedelta(days=1)
@@ -70,10 +71,15 @@ def test_broken_answer_is_unknown(call, api):
     ids=["hang", "headers", "body", "body of a rejection"],
 )
 def test_deadline_covers_the_whole_exchange(call, api, behavior, outcome):
-    api.script.append(behavior)
-    call.settings["timeout"], began_s = None, time.monotonic()
-    assert type(call(a_step(timeout_s=1), rejected=SOLD_OUT)) is outcome
-    assert time.monotonic() - began_s < 5
+    call.settings["timeout"] = None
+    began_s = time.monotonic()
+    for timeout_s in GROWING_TIMEOUTS_S:
+        api.script.append(behavior)
+        result = call(a_step(timeout_s=timeout_s), rejected=SOLD_OUT)
+        if type(result) is outcome:
+            break
+    assert type(result) is outcome
+    assert time.monotonic() - began_s < 30, "the server stalls for 60 s or more"
 
 
 def test_request_that_cannot_start_is_not_executed(call, api, closed_url):

@@ -100,7 +100,8 @@ async def test_node_that_times_out_in_a_step_gets_its_result_when_retried(shop):
         attempts.append(len(attempts) and released.set())
         await buy("tea")
 
-    run = await shop.start(shop.chain(slow, node_options={**RETRY, "timeout": 0.3}))
+    retry = RETRY["retry_policy"]._replace(max_attempts=100)  # A later attempt may time out too.
+    run = await shop.start(shop.chain(slow, node_options={"retry_policy": retry, "timeout": 0.3}))
     assert (run.status, shop.log, len(attempts) > 1) == ("committed", ["tea"], True)
 
 

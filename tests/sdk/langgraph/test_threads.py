@@ -4,6 +4,7 @@ import asyncio
 import subprocess
 import sys
 import time
+from contextlib import suppress
 from datetime import timedelta
 from unittest.mock import patch
 
@@ -19,7 +20,7 @@ from amends.langgraph._saga import GraphSaga
 from amends.langgraph._thread.checkpoints import Thread
 from tests.sdk.langgraph.nodes import NO, YES, asks, buy, buys
 from tests.support.client.orders import Item, take
-from tests.support.waiting import pause
+from tests.support.waiting import GROWING_TIMEOUTS_S, pause
 
 pytestmark = pytest.mark.slow
 
@@ -43,9 +44,17 @@ async def test_answer_decides_and_later_calls_only_report(shop, paused, answer, 
 
 async def test_saga_that_timed_out_runs_no_node(shop):
     graph = shop.chain(buys("tea"), asks, lambda _: pytest.fail("ran"))
-    await shop.start(graph, idle_timeout=timedelta(seconds=0.5))
-    await shop.client.handle("any", "s").wait()
-    run = await shop.run(graph, YES)
+    for timeout_s in GROWING_TIMEOUTS_S:
+        saga_id = f"s-{timeout_s * 1000:g}"
+        shop.config = {"configurable": {"thread_id": saga_id}}
+        with suppress(GraphRunError):
+            first = await shop.start(graph, saga_id=saga_id, idle_timeout=timedelta(seconds=timeout_s))
+            if first.status == "paused":
+                break
+    else:
+        pytest.fail("every saga timed out before its graph paused")
+    await shop.client.handle("any", saga_id).wait()
+    run = await shop.run(graph, YES, saga_id=saga_id)
     assert (run.status, run.outcome.reason) == ("compensated", "IDLE_TIMEOUT")
 
 

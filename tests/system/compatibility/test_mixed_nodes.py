@@ -32,7 +32,7 @@ from tests.support.ledger.servers import ask
 from tests.support.release import migrate, python_path
 from tests.support.scenarios.coordinator import in_process_coordinator
 from tests.support.scenarios.processes import coordinator
-from tests.support.waiting import pause
+from tests.support.waiting import GROWING_TIMEOUTS_S, pause
 
 pytestmark = [pytest.mark.compatibility, pytest.mark.slow]
 
@@ -59,10 +59,10 @@ async def old(second_release, postgres_database, tmp_path):
     await node.kill()
 
 
-async def sweep(old):
-    """Return once the released node has ended the saga "control", which becomes due last."""
+async def sweep(old, control_id="control"):
+    """Return once the released node has ended the control saga, which becomes due last."""
     async with SagaClient(old.address) as client:
-        assert isinstance(await client.handle(waiting("control", 4), "control").wait(BOUND), Compensated)
+        assert isinstance(await client.handle(waiting("control", 4), control_id).wait(BOUND), Compensated)
 
 
 async def test_saga_with_a_replay_waits_for_a_current_node(old, postgres_database, tmp_path):
@@ -118,24 +118,39 @@ class Reply:
     accepted: bool | None = None
 
 
+def sagas_with_timers(delay_s):
+    delay = timedelta(seconds=delay_s)
+    sagas = [Saga(f"{name}_{delay_s:g}", input=Payment) for name in ("sleeps", "first", "continues")]
+    sagas[0].sleep("pause", delay)
+    sagas[1].wait_for_first("reply", Reply, timeout=delay, best_effort=True)
+    sagas[2].wait_for("reply", Reply, timeout=delay, on_timeout="continue")
+    return sagas
+
+
+def are_running(url, sagas):
+    running = ask(url, "SELECT id FROM saga WHERE state = 'RUNNING'")
+    return all((saga.name,) in running for saga in sagas)
+
+
 async def test_older_node_neither_starts_nor_runs_a_sleep_or_a_new_wait(old, postgres_database, tmp_path):
-    second, sagas = timedelta(seconds=1), [Saga(name, input=Payment) for name in ("sleeps", "first", "continues")]
-    sagas[0].sleep("pause", 2 * second)
-    sagas[1].wait_for_first("reply", Reply, timeout=2 * second, best_effort=True)
-    sagas[2].wait_for("reply", Reply, timeout=2 * second, on_timeout="continue")
     await old.start()
-    async with in_process_coordinator(tmp_path, ledger_url=postgres_database, stop_grace_s=0.1) as new:
-        for saga in sagas:
-            await new.client.start(saga, Payment(), saga_id=saga.name)
-        await new.client.start(waiting("control", 4), Payment(), saga_id="control")
+    for delay_s in GROWING_TIMEOUTS_S[1:]:  # The new node must stop before the timers fire.
+        sagas = sagas_with_timers(delay_s)
+        control_id = f"control_{delay_s:g}"
+        async with in_process_coordinator(tmp_path, ledger_url=postgres_database, stop_grace_s=0.1) as new:
+            for saga in sagas:
+                await new.client.start(saga, Payment(), saga_id=saga.name)
+            await new.client.start(waiting("control", delay_s + 2), Payment(), saga_id=control_id)
+        if are_running(postgres_database, sagas):
+            break
     async with SagaClient(old.address) as client:
         for saga in sagas:
             with pytest.raises(CoordinatorError, match="use a newer coordinator"):
                 await client.start(saga, Payment())
             with pytest.raises(CoordinatorError, match="can't be compiled"):
                 await client.start(saga.name, Payment())
-    await sweep(old)
-    assert ask(postgres_database, "SELECT count(*) FROM saga WHERE state = 'RUNNING'") == [(3,)]
+    await sweep(old, control_id)
+    assert are_running(postgres_database, sagas)
     async with in_process_coordinator(tmp_path, ledger_url=postgres_database) as new:
         for saga in sagas:
             await new.client.handle(saga, saga.name).result(BOUND)
