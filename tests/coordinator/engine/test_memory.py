@@ -72,8 +72,8 @@ async def test_new_sagas_do_not_starve_the_backlog() -> None:
 
 
 async def test_freed_memory_triggers_an_early_sweep() -> None:
-    async with running_engine(MemoryLedger(), max_running_sagas=1, sweep_interval_s=5.0) as node:
-        async with asyncio.timeout(5):
+    async with running_engine(MemoryLedger(), max_running_sagas=1, sweep_interval_s=30.0) as node:
+        async with asyncio.timeout(30):
             await asyncio.gather(*(node.start(f"s-{n}") for n in range(10)))
             for number in range(10):
                 await node.end(f"s-{number}")

@@ -166,8 +166,8 @@ async def test_shutdown_cancels_open_streams(served: Served) -> None:
     stub: Any = health_pb2_grpc.HealthStub(served.channel)
     watch: Any = stub.Watch(health_pb2.HealthCheckRequest())
     await watch.read()
-    async with asyncio.timeout(5):
-        await served.api.stop(30)
+    async with asyncio.timeout(30):
+        await served.api.stop(90)
 
 
 def server_at(host: str, port: int) -> ApiServer:

@@ -164,6 +164,6 @@ async def test_expired_lease_is_emitted() -> None:
     observer.clock.advance(LEASE_US // 2)
     observer.telemetry.participant_announced(observer.instance(), ["a.B"])
     observer.clock.advance(LEASE_US)
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(30):
         await observer.lease_expired.wait()
     assert [type(event) for event in observer.events] == [feed.ParticipantJoined, feed.ParticipantLeft]

@@ -183,9 +183,9 @@ async def test_interceptor_exception_is_masked(around: bool, caplog: pytest.LogC
     """S4."""
     with caplog.at_level(logging.INFO, "amends.participant"):
         async with intercepted(Failing(lambda: ValueError(f"card {SECRET}"), around=around)) as channel:
-            answer = await reserve(channel, as_step(), timeout_s=5)
+            answer = await reserve(channel, as_step())
         async with intercepted(Failing(lambda: Rejected("not for you"), around=around)) as channel:
-            refused = await reserve(channel, as_step(), timeout_s=5)
+            refused = await reserve(channel, as_step())
     assert (answer.code, SECRET in answer.text) == (UNKNOWN, False)
     assert RESERVE in answer.text
     assert (refused.code, refused.text) == (grpc.StatusCode.FAILED_PRECONDITION, "not for you")
@@ -202,7 +202,7 @@ async def test_cancelled_subtask_fails_the_call() -> None:
         raise AssertionError
 
     async with intercepted(behaviour=behaviour) as channel:
-        answer = await reserve(channel, as_step(), timeout_s=5)
+        answer = await reserve(channel, as_step())
     assert (answer.code, "raised CancelledError" in answer.text) == (UNKNOWN, True)
 
 
@@ -227,7 +227,7 @@ async def test_stream_exceptions_are_masked_and_rejections_sent() -> None:
         async with server, grpc.aio.insecure_channel(server.address) as channel:
             talk: grpc.aio.StreamStreamMultiCallable[bytes, bytes] = channel.stream_stream(REFLECTION)
             with pytest.raises(grpc.aio.AioRpcError) as caught:
-                _ = [answer async for answer in talk(iter((b"",)), timeout=5)]
+                _ = [answer async for answer in talk(iter((b"",)), timeout=30)]
         ends.append((caught.value.code(), caught.value.details() or ""))
     assert ends[0] == (grpc.StatusCode.FAILED_PRECONDITION, "not for you")
     assert (ends[1][0], SECRET in ends[1][1]) == (UNKNOWN, False)

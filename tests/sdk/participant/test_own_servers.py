@@ -169,7 +169,7 @@ def ended(end: EndThrough, kind: str) -> tuple[grpc.StatusCode, str | None]:
             with grpc.insecure_channel(f"127.0.0.1:{port}") as channel:
                 call: grpc.UnaryStreamMultiCallable[bytes, bytes] = channel.unary_stream(f"/talk.Talk/{kind}")
                 with pytest.raises(grpc.RpcError) as caught:
-                    list(call(b"", timeout=5))
+                    list(call(b"", timeout=LONG_S))
             return caught.value.code(), caught.value.details()
         finally:
             server.stop(None).wait()

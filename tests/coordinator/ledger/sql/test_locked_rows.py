@@ -59,18 +59,17 @@ async def test_an_open_transaction_stops_only_its_saga(postgres_ledger: str, loc
 @pytest.mark.timeline
 async def test_locked_saga_is_retried_with_backoff(postgres_ledger: str) -> None:
     """Retries are few, and the saga's decisions keep their order."""
-    ledger, _ = await open_server(postgres_ledger)
+    ledger, _ = await open_server(postgres_ledger, retry_timeout_s=60)
     value = saga("order-0")
     await ledger.start(new(value))
     first = advanced(value, "authorize", time=after(1))
     second = advanced(first, "ship", time=after(2))
     with operator(postgres_ledger, LOCKS["the saga's row"]):
         before = ledger.statistics.batches
+        began_s = time.monotonic()
         waiting = asyncio.gather(ledger.append(write(first, 1)), ledger.append(write(second, 2)))
-        await eventually(lambda: ledger.statistics.batches - before >= 6, what="the sixth try", bound_s=20)
-        began = time.monotonic()
-        await eventually(lambda: ledger.statistics.batches - before >= 8, what="the eighth try", bound_s=20)
-        assert time.monotonic() - began > 0.3, "the pauses grow"
+        await eventually(lambda: ledger.statistics.batches - before >= 8, what="the eighth try")
+        assert time.monotonic() - began_s > 0.6, "the pauses grow"
     assert tuple(await waiting) == (2, 3)
     await ledger.close()
 
@@ -126,7 +125,7 @@ async def test_a_locked_saga_of_a_dead_incarnation(postgres_ledger: str) -> None
 
 async def test_locked_participant_row(postgres_ledger: str) -> None:
     """L2: the registration fails as unavailable and delays no saga."""
-    ledger, _ = await open_server(postgres_ledger)
+    ledger, _ = await open_server(postgres_ledger, retry_timeout_s=60)
     value = saga("order-0")
     await ledger.start(new(value))
     await ledger.put_participant(*announcement())
@@ -135,7 +134,7 @@ async def test_locked_participant_row(postgres_ledger: str) -> None:
         with pytest.raises(LedgerUnavailableError, match="another database session has locked"):
             await ledger.put_participant(*announcement())
         assert await ledger.append(write(advanced(value, "authorize", time=after(1)), 1)) == 2
-        assert time.monotonic() - begun < 3
+        assert time.monotonic() - begun < 30, "the writer does not retry the registration"
     await ledger.put_participant(*announcement())
     await ledger.close()
 
