@@ -146,7 +146,7 @@ class Settings(BaseSettings):
     """Place a hold on everything and pause all unfinished sagas. Set it for the first start after a restore."""
 
     lease_ttl_s: Seconds = 10.0
-    """Seconds for which a node may drive sagas after its last heartbeat. A shorter lease speeds up a takeover, but
+    """Seconds for which a node may run sagas after its last heartbeat. A shorter lease speeds up a takeover, but
     database calls time out sooner, and a shorter pause gets a node fenced. Nodes may use different leases."""
 
     heartbeat_interval_s: Seconds = 2.0

@@ -65,7 +65,7 @@ participant refuses it."""
 
 # Trailers. The coordinator's core imports nothing, so it repeats the first three.
 EXECUTED = "amends-executed"
-"""`no`, with any error: the call did not start. During a rollback, it uses the retry budget."""
+"""`no`, with any error: the call did not start. During a rollback, it uses the retry budget unless it queues."""
 SEALED = "amends-sealed"
 """`1`, with a rejection: this key will never run. Commit that fact first. `0`, with `OK`: a barrier method returned
 this response without consulting its barrier."""
