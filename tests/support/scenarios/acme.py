@@ -32,18 +32,19 @@ QUICK = Retry(
     maximum_delay=timedelta(milliseconds=100),
     total_timeout=timedelta(milliseconds=500),
 )
-ATTEMPT = timedelta(milliseconds=400)
 REPEATED = Codes(already_done=[grpc.StatusCode.ALREADY_EXISTS])
 
 
-def charging(name: str, *accounts: str, participant: str = "acme", retry: Retry = QUICK) -> Saga[ScenarioInput, None]:
+def charging(
+    name: str, *accounts: str, participant: str = "acme", timeout: timedelta = BOUND, retry: Retry = QUICK
+) -> Saga[ScenarioInput, None]:
     """A saga that charges accounts one after the other."""
     saga = Saga(name, input=ScenarioInput, timeout=timedelta(minutes=1))
     for number, account in enumerate(accounts, start=1):
         # The service deduplicates on its own request field, so the key goes there.
         charge = CreateCharge(request_id=saga.key_uuid, account=account, price=Price(currency="EUR", amount=5))
         step = saga.step(
-            f"charge{number}", charge, codes=REPEATED, timeout=ATTEMPT, retry=retry, participant=participant
+            f"charge{number}", charge, codes=REPEATED, timeout=timeout, retry=retry, participant=participant
         )
         step.looked_up_by(GetCharge(request_id=saga.action_key_uuid), retry=QUICK)
         step.compensated_by(RefundCharge(request_id=saga.action_key_uuid), retry=QUICK)

@@ -71,7 +71,7 @@ async def test_lost_response_is_looked_up(tmp_path: Path) -> None:
     """S3: the retry gets ALREADY_EXISTS, and the account is charged once."""
     async with acme(tmp_path) as company, in_process_coordinator(tmp_path) as coordinator:
         await register_acme(coordinator, company.process.address)
-        lost = charging("lost", "lost-answer", retry=PATIENT)
+        lost = charging("lost", "lost-answer", timeout=timedelta(milliseconds=400), retry=PATIENT)
         handle = await coordinator.client.start(lost, ScenarioInput(), saga_id="s")
         assert isinstance(await handle.wait(BOUND), Committed)
         saga = await handle.get()

@@ -15,7 +15,7 @@ from amends.v1 import registry_service_pb2 as pb
 from amends.v1 import saga_pb2
 from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.support.api.samples import files_of
-from tests.support.scenarios.acme import ATTEMPT, BOUND, CreateCharge, RefundCharge, acme
+from tests.support.scenarios.acme import BOUND, CreateCharge, RefundCharge, acme
 from tests.support.scenarios.certificates import HOST, Authority
 from tests.support.scenarios.coordinator import in_process_coordinator
 from tests.support.waiting import pause
@@ -41,7 +41,7 @@ def charging() -> Saga[ScenarioInput, None]:
     """A saga with one charge."""
     saga = Saga("secured", input=ScenarioInput)
     charge = CreateCharge(request_id=saga.key_uuid, account="good")
-    step = saga.step("charge", charge, participant="acme", timeout=ATTEMPT, retry=PATIENT)
+    step = saga.step("charge", charge, participant="acme", timeout=BOUND, retry=PATIENT)
     step.compensated_by(RefundCharge(request_id=saga.action_key_uuid))
     return saga
 
