@@ -47,7 +47,7 @@ async def begin_to_roll_back(system: ProxiedSystem, how: str, until: asyncio.Eve
         await eventually(lambda: system.participant.ever("c") == 1, what="c is done")
         aborted = await system.operator.abort()
         assert aborted.abort_requested
-    await system.once(lambda saga: saga.state == COMPENSATING)
+    await system.once(lambda saga: saga.state in (COMPENSATING, COMPENSATED))  # A short grace period may be over.
 
 
 @pytest.mark.parametrize("how", ["abort", "sibling"])

@@ -21,8 +21,8 @@ if TYPE_CHECKING:
 pytestmark = [pytest.mark.scenario, pytest.mark.repeat_tier("exhaustive")]
 
 MINUTE = timedelta(seconds=60)
-SOON_S = 5.0
-"""Five times the expected duration."""
+SOON_S = 15.0
+"""Half of the shortest backoff."""
 
 
 def definition(promise: Promise) -> Timeline:

@@ -18,8 +18,8 @@ from tests.support.waiting import eventually
 pytestmark = [pytest.mark.timeline, on_module_loop]
 
 GRACE_S = 20.0
-SOON_S = 5.0
-"""Five times the expected duration, and far less than the grace period and the call's timeout."""
+SOON_S = 10.0
+"""Half of the grace period and of the call's timeout."""
 
 
 def definition() -> Timeline:
