@@ -7,6 +7,7 @@ import time
 from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from typing import TypeAlias
 
@@ -66,6 +67,10 @@ def steps(
     return saga
 
 
+patient_steps = partial(steps, attempt_timeout=timedelta(seconds=30))
+"""`steps` for a test that counts calls or expects a rejection. A timed-out attempt would change either."""
+
+
 class SagaProcesses:
     """A coordinator and a scripted participant as processes that share a data folder."""
 
@@ -82,6 +87,10 @@ class SagaProcesses:
             for name, list_ in behaviours.items()
         }
         (self.data / "script.json").write_text(json.dumps(keyed))
+
+    def open_gate(self) -> None:
+        """Let every "gated" call respond, now and from now on."""
+        (self.data / "gate-open").touch()
 
     async def start(self) -> None:
         await self.coordinator.start()

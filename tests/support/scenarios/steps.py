@@ -9,6 +9,7 @@ The last behaviour repeats, and the default is "ok".
     try-later      report that the call did not start
     raise          raise an unexpected exception without an effect
     hold           apply the effect and never respond
+    gated          apply the effect and respond once the file "gate-open" exists beside the script
     die            apply the effect and kill this process
     delay:MS       apply the effect and respond MS milliseconds later
     abort          apply the effect and request a rollback
@@ -40,6 +41,7 @@ from scenario.v1.scenario_pb2 import (
 )
 from scenario.v1.scenario_pb2_grpc import StepServiceServicer
 from tests.support.scenarios.journal import Entry, Journal, now_s
+from tests.support.waiting import pause
 
 Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 
@@ -119,6 +121,9 @@ class ScriptedSteps(StepServiceServicer):
         match word:
             case "hold":
                 await asyncio.Event().wait()
+            case "gated":
+                while not self._script.with_name("gate-open").exists():
+                    await pause()
             case "die":
                 os.kill(os.getpid(), signal.SIGKILL)
             case "delay":

@@ -40,7 +40,7 @@ def one_step(
     With `counted`, the attempts are limited by their number, and their timeout outlasts a stall.
     """
     timeout, retry = (BOUND, COUNTED) if counted else (ATTEMPT, SHORT)
-    saga = Saga(f"saga-{name}".replace("_", "-"), input=ScenarioInput, timeout=timedelta(seconds=20))
+    saga = Saga(f"saga-{name}".replace("_", "-"), input=ScenarioInput, timeout=timedelta(minutes=5))
     step = saga.step(name, Do(name=name), timeout=timeout, retry=retry, participant=participant)
     step.compensated_by(Undo(name=name), by_key=True, timeout=timeout, retry=retry)
     if refused_after:

@@ -13,13 +13,14 @@ from amends.v1 import saga_pb2
 from scenario.v1.scenario_pb2 import DoRequest, DoResponse, ScenarioInput, ScenarioOutput
 from tests.support.scenarios.journal import Journal
 from tests.support.scenarios.sagas import QUICK, Do, ScenarioSaga, Undo, saga_processes
+from tests.support.waiting import eventually
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
 pytestmark = [pytest.mark.scenario, pytest.mark.slow]
 
-TIMEOUT = timedelta(seconds=5)
+TIMEOUT = timedelta(seconds=30)
 
 
 def diamond() -> ScenarioSaga:
@@ -54,8 +55,10 @@ def follow_ups_done(saga: saga_pb2.Saga) -> bool:
 
 async def test_independent_steps_overlap(tmp_path: Path) -> None:
     async with saga_processes(tmp_path) as system, SagaClient(system.coordinator.address) as client:
-        system.script(left=["delay:600"], right=["delay:600"])
+        system.script(left=["gated"], right=["gated"])
         handle = await client.start(diamond(), ScenarioInput(), saga_id="diamond")
+        await eventually(lambda: all(map(system.journal.begun, ("left", "right"))), what="both steps are in flight")
+        system.open_gate()
         assert isinstance(await handle.wait(), Committed)
         left, right = span(system.journal, "left"), span(system.journal, "right")
         assert max(left[0], right[0]) < min(left[1], right[1])

@@ -10,7 +10,7 @@ import pytest
 from amends import Compensated, SagaClient
 from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.support.scenarios.oracle import verify
-from tests.support.scenarios.sagas import saga_processes, steps
+from tests.support.scenarios.sagas import patient_steps, saga_processes
 
 pytestmark = [pytest.mark.scenario, pytest.mark.slow]
 
@@ -22,7 +22,7 @@ async def test_compensations_run_sequentially_in_reverse(tmp_path: Path, seed: i
     async with saga_processes(tmp_path) as system, SagaClient(system.coordinator.address) as client:
         slow = {f"undo_s{number}": [f"delay:{dice.randint(0, 500)}"] for number in range(1, 5)}
         system.script(s5=["reject"], **slow)
-        handle = await client.start(steps("s1", "s2", "s3", "s4", "s5"), ScenarioInput(), saga_id="f07")
+        handle = await client.start(patient_steps("s1", "s2", "s3", "s4", "s5"), ScenarioInput(), saga_id="f07")
         outcome = await handle.wait()
         assert isinstance(outcome, Compensated)
         assert outcome.reason == "SCRIPTED"

@@ -16,7 +16,7 @@ from amends.v1.saga_service_pb2 import ListSagasRequest
 from amends.v1.saga_service_pb2_grpc import SagaServiceStub
 from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.support.scenarios.oracle import verify
-from tests.support.scenarios.sagas import SagaProcesses, saga_processes, steps
+from tests.support.scenarios.sagas import SagaProcesses, patient_steps, saga_processes
 from tests.support.waiting import pause
 
 pytestmark = [pytest.mark.scenario, pytest.mark.slow, pytest.mark.version_matrix]
@@ -43,7 +43,7 @@ async def test_retry_uses_same_key_and_commits(tmp_path: Path) -> None:
     """S2, S3."""
     async with saga_processes(tmp_path) as system, SagaClient(system.coordinator.address) as client:
         system.script(b=["die", "ok"])
-        handle = await client.start(steps("a", "b", "c"), ScenarioInput(), saga_id="f01")
+        handle = await client.start(patient_steps("a", "b", "c"), ScenarioInput(), saga_id="f01")
         await _died(system)
         await system.start_participant()
         assert isinstance(await handle.wait(timedelta(seconds=60)), Committed)
@@ -56,7 +56,7 @@ async def test_unknown_action_is_compensated_by_key(tmp_path: Path) -> None:
     """S4."""
     async with saga_processes(tmp_path) as system, SagaClient(system.coordinator.address) as client:
         system.script(b=["die", "unavailable"])
-        saga = steps("a", "b", retry=SHORT, by_key=True)
+        saga = patient_steps("a", "b", retry=SHORT, by_key=True)
         handle = await client.start(saga, ScenarioInput(), saga_id="f01")
         await _died(system)
         await system.start_participant()
@@ -76,9 +76,10 @@ async def test_compensation_waits_out_an_outage(tmp_path: Path) -> None:
     ):
         sagas = SagaServiceStub(channel)
         system.script(b=["die", "ok"])
-        saga = steps("a", "b", retry=SHORT, by_key=True, timeout=timedelta(seconds=3))
+        saga = patient_steps("a", "b", retry=SHORT, by_key=True)
         handle = await client.start(saga, ScenarioInput(), saga_id="f01")
         await _died(system)
+        await handle.abort("the participant is down")
         owed = await system.saga_once(client, "f01", lambda saga: saga.compensations_owed == 2)
         assert owed.state == saga_pb2.Saga.STATE_COMPENSATING
         assert not owed.attention_required

@@ -72,9 +72,10 @@ async def all_end_well(system: SagaProcesses, count: int = MANY) -> None:
 async def test_sagas_resume_after_ledger_lock(tmp_path: Path) -> None:
     """S11, S12, L1: starts get UNAVAILABLE with RetryInfo, and no driver error reaches a client."""
     async with saga_processes(tmp_path) as system, SagaClient(system.coordinator.address) as client:
-        system.script(b=["delay:1500"], refused=["reject"])
+        system.script(b=["gated"], refused=["reject"])
         handles = await start_many(client, 10)
         with writes_blocked(tmp_path / "ledger.db"):
+            system.open_gate()
             async with grpc.aio.insecure_channel(system.coordinator.address) as channel:
                 stub = saga_service_pb2_grpc.SagaServiceStub(channel)
                 known = (await stub.GetSaga(pb.GetSagaRequest(saga_id="s-0"))).saga

@@ -119,7 +119,7 @@ async def test_node_frozen_inside_a_batch_is_fenced(first, postgres_ledger):
         dialect.response_timeout_s = 60  # the watchdog of a frozen process does not run either
         batch = asyncio.create_task(frozen.start(new(saga("s"), owner="frozen")))
         fenced = "SELECT node_id FROM node WHERE fenced"
-        await eventually(lambda: ask(postgres_ledger, fenced) == [("frozen",)], what="fencing", bound_s=LEASE_S + 2)
+        await eventually(lambda: ask(postgres_ledger, fenced) == [("frozen",)], what="fencing")
         thawed.set()
         with pytest.raises(NodeFencedError):
             await batch

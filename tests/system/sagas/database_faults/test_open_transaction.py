@@ -36,8 +36,9 @@ LOCKS: dict[str, LiteralString] = {
 @pytest.mark.parametrize("row", LOCKS)
 async def test_row_lock_blocks_only_its_saga(tmp_path: Path, postgres_ledger: str, row: str) -> None:
     """L1, L2: the locked saga stays readable, its abort is retryable, and it commits afterwards."""
+    row_locked = asyncio.Event()
     async with (
-        raw_steps({"a": [Reply(delay_s=0.3)]}) as participant,
+        raw_steps({"a": [Reply(until=row_locked)]}) as participant,
         in_process_coordinator(tmp_path, ledger_url=postgres_ledger) as coordinator,
     ):
         await coordinator.announce("raw", participant.address)
@@ -46,6 +47,7 @@ async def test_row_lock_blocks_only_its_saga(tmp_path: Path, postgres_ledger: st
         await eventually(lambda: participant.has_seen(1), what="its first call is under way")
         with psycopg.connect(postgres_ledger) as operator:
             operator.execute(LOCKS[row])
+            row_locked.set()
             starts = (coordinator.client.start(saga, ScenarioInput(), saga_id=f"s-{n}") for n in range(COUNT))
             handles = await asyncio.gather(*starts)
             ends = await asyncio.gather(*(handle.wait(BOUND) for handle in handles))

@@ -20,7 +20,7 @@ from tests.support.scenarios.frames import never_respond, tcp_server
 from tests.support.scenarios.journal import Journal
 from tests.support.scenarios.oracle import verify
 from tests.support.scenarios.raw import Reply, raw_steps
-from tests.support.scenarios.sagas import QUICK, Do, Undo, steps
+from tests.support.scenarios.sagas import QUICK, Do, Undo, patient_steps
 from tests.support.scenarios.steps import ScriptedSteps
 from tests.support.waiting import GROWING_TIMEOUTS_S, eventually, pause
 
@@ -46,7 +46,7 @@ async def once(coordinator: InProcessCoordinator, condition: Callable[[saga_pb2.
 async def test_saga_commits_when_participant_starts_late(tmp_path: Path, *, announced: bool) -> None:
     """L1: unsent calls use no retry budget."""
     port = free_port()
-    saga = steps("a", "b", timeout=timedelta(minutes=5))
+    saga = patient_steps("a", "b", timeout=timedelta(minutes=5))
     async with in_process_coordinator(tmp_path) as coordinator:
         if announced:
             await coordinator.announce("raw", f"127.0.0.1:{port}")
@@ -90,7 +90,7 @@ async def test_saga_times_out_when_participant_never_starts(tmp_path: Path) -> N
 
 async def test_a_moved_participant_is_found_at_its_new_address(tmp_path: Path) -> None:
     """Compensations of older sagas also use it, even while the old address has a lease."""
-    saga = steps("a", "b")
+    saga = patient_steps("a", "b")
     async with in_process_coordinator(tmp_path) as coordinator:
         async with raw_steps({"b": [LOST]}) as before:
             await coordinator.announce("raw", before.address, instance_id="before")
@@ -109,12 +109,12 @@ async def test_one_of_three_instances_works(tmp_path: Path) -> None:
     async with (
         raw_steps() as participant,
         tcp_server(never_respond) as silent,
-        in_process_coordinator(tmp_path) as coordinator,
+        in_process_coordinator(tmp_path, connect_gate_s=20) as coordinator,
     ):
         await coordinator.announce("raw", f"127.0.0.1:{free_port()}", instance_id="down")
         await coordinator.announce("raw", silent, instance_id="silent")
         await coordinator.announce("raw", participant.address, instance_id="works")
-        start, saga = coordinator.client.start, steps("a", "b", attempt_timeout=BOUND)
+        start, saga = coordinator.client.start, patient_steps("a", "b")
         handles = await asyncio.gather(*(start(saga, ScenarioInput()) for _ in range(10)))
         ends = await asyncio.gather(*(handle.wait(BOUND) for handle in handles))
         assert all(isinstance(end, Committed) for end in ends)
@@ -127,7 +127,7 @@ async def full(data: Path, *, too_much: bool) -> list[saga_pb2.Saga]:
     journal = Journal(data / "journal.jsonl")
     (data / "script.json").write_text(json.dumps({"a/action": ["delay:30"]}))
     async with AsyncExitStack() as stack:
-        coordinator = await stack.enter_async_context(in_process_coordinator(data))
+        coordinator = await stack.enter_async_context(in_process_coordinator(data, connect_gate_s=20))
         server = ParticipantServer("full", coordinator=coordinator.address, capacity=1)
         server.add(ScriptedSteps(journal, data / "script.json"))
         await stack.enter_async_context(server)
@@ -135,7 +135,9 @@ async def full(data: Path, *, too_much: bool) -> list[saga_pb2.Saga]:
         if too_much:
             await coordinator.announce("full", f"127.0.0.1:{server.port}", instance_id="takes-any-number")
         start = coordinator.client.start
-        handles = await asyncio.gather(*(start(steps("a"), ScenarioInput(), saga_id=f"s-{n}") for n in range(8)))
+        handles = await asyncio.gather(
+            *(start(patient_steps("a"), ScenarioInput(), saga_id=f"s-{n}") for n in range(8))
+        )
         ends = await asyncio.gather(*(handle.wait(BOUND) for handle in handles))
         sagas = [await handle.get() for handle in handles]
     assert all(isinstance(end, Committed) for end in ends)

@@ -17,7 +17,7 @@ from scenario.v1.scenario_pb2_grpc import StepServiceServicer
 from tests.support.api.samples import SERVICE
 from tests.support.scenarios.coordinator import in_process_coordinator
 from tests.support.scenarios.raw import Reply, raw_steps
-from tests.support.scenarios.sagas import QUICK, Do, Undo, steps
+from tests.support.scenarios.sagas import QUICK, Do, Undo, patient_steps
 from tests.support.waiting import eventually, pause
 
 if TYPE_CHECKING:
@@ -113,7 +113,7 @@ async def test_saga_waits_for_unknown_participant(tmp_path: Path) -> None:
 
 async def test_ambiguous_participant_blocks_the_call(tmp_path: Path) -> None:
     """S2: one key could reach both. Sagas that name one continue (L2)."""
-    saga = steps("a", "b", timeout=timedelta(minutes=5))
+    saga = patient_steps("a", "b", timeout=timedelta(minutes=5))
     async with raw_steps() as one, raw_steps() as two, in_process_coordinator(tmp_path) as coordinator:
         await coordinator.announce("one", one.address)
         await coordinator.announce("two", two.address)
@@ -137,7 +137,7 @@ async def test_ambiguous_participant_blocks_the_call(tmp_path: Path) -> None:
 
 async def test_retry_and_compensation_stay_with_original_participant(tmp_path: Path) -> None:
     """S2, S4: also after a restart and a change of address."""
-    saga = steps("a", "b", by_key=True)
+    saga = patient_steps("a", "b", by_key=True)
     async with raw_steps() as other:
         async with in_process_coordinator(tmp_path) as coordinator:
             async with raw_steps({"b": [LOST]}) as before:
@@ -157,7 +157,7 @@ async def test_retry_and_compensation_stay_with_original_participant(tmp_path: P
 
 
 async def test_compensation_reaches_moved_participant(tmp_path: Path) -> None:
-    saga = steps("a", "b")
+    saga = patient_steps("a", "b")
     async with in_process_coordinator(tmp_path) as coordinator:
         async with raw_steps({"b": [NO], "undo_a": [LOST]}) as before:
             await coordinator.announce("raw", before.address, instance_id="before")
@@ -173,7 +173,7 @@ async def test_compensation_reaches_moved_participant(tmp_path: Path) -> None:
 
 async def test_compensation_waits_until_participant_serves_method_again(tmp_path: Path) -> None:
     """L1."""
-    saga = steps("a", "b")
+    saga = patient_steps("a", "b")
     plan = {"b": [NO], "undo_a": [LOST]}
     async with in_process_coordinator(tmp_path) as coordinator, raw_steps(plan) as raw, raw_steps() as other:
         await coordinator.announce("raw", raw.address)

@@ -176,7 +176,7 @@ async def test_slow_calls_to_a_users_server_all_run_at_once(tmp_path, server):
     count, answer = 250, asyncio.Event()
     steps, saga = RawSteps(plan={"a/action": [Reply(until=answer)]}), Saga("slow", input=ScenarioInput)
     saga.pivot("a", Do(name="a"), timeout=LONG)
-    async with served(steps, **server), in_process_coordinator(tmp_path) as node:
+    async with served(steps, **server), in_process_coordinator(tmp_path, connect_gate_s=20) as node:
         await node.announce("own", steps.address)
         handles = await asyncio.gather(*(node.client.start(saga, ScenarioInput()) for _ in range(count)))
         with suppress(AssertionError):  # The assertion below also shows how many arrived.

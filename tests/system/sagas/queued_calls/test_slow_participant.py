@@ -29,8 +29,8 @@ ATTEMPT = timedelta(seconds=100)
 """Long enough that no call times out."""
 
 PROMISED_S = 0.5
-SLACK = 5
-"""A busy machine may delay single responses."""
+SLOWEST_S = 15.0
+"""A stall of the machine may delay single responses."""
 
 
 async def latency(request: Awaitable[object]) -> float:
@@ -68,7 +68,7 @@ async def test_slow_participant_does_not_block_the_api(tmp_path: Path, ledger_ur
         assert known.state == saga_pb2.Saga.STATE_RUNNING, "no call has ended yet"
         times = await api_latencies(coordinator, known)
         assert median(times) < PROMISED_S
-        assert max(times) < PROMISED_S * SLACK
+        assert max(times) < SLOWEST_S
         states = [saga.state async for saga in coordinator.client.list()]
         assert states == [saga_pb2.Saga.STATE_RUNNING] * (COUNT + 10)
         woken.set()

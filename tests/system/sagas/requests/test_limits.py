@@ -184,7 +184,7 @@ async def test_participant_text_is_escaped_and_truncated(tmp_path: Path, capsys:
     no = Reply(code=grpc.StatusCode.FAILED_PRECONDITION, text=NASTY, trailers=(("grpc-status-details-bin", details),))
     async with raw_steps({"no": [no], "undo_a": [no]}) as participant, in_process_coordinator(tmp_path) as coordinator:
         await coordinator.announce("raw", participant.address)
-        saga = steps("a", "no", undo_retry=SHORT)
+        saga = steps("a", "no", attempt_timeout=BOUND, undo_retry=SHORT)
         end = await coordinator.client.run(saga, ScenarioInput(), saga_id="s", timeout=BOUND)
         whole = await coordinator.client.get("s")
         desk = operator_service_pb2_grpc.OperatorServiceStub(coordinator.channel)

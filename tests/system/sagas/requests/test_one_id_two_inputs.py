@@ -13,7 +13,7 @@ from amends import Committed, SagaClient, SagaIdInUseError
 from scenario.v1.scenario_pb2 import DoRequest, DoResponse, ScenarioInput
 from scenario.v1.scenario_pb2_grpc import StepServiceStub
 from tests.support.scenarios.oracle import verify
-from tests.support.scenarios.sagas import saga_processes, steps
+from tests.support.scenarios.sagas import patient_steps, saga_processes
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.scenario, pytest.mark.slow]
@@ -22,13 +22,13 @@ pytestmark = [pytest.mark.scenario, pytest.mark.slow]
 async def test_conflicting_start_is_refused(tmp_path: Path) -> None:
     """S9."""
     async with saga_processes(tmp_path) as system, SagaClient(system.coordinator.address) as client:
-        saga = steps("a", "b")
+        saga = patient_steps("a", "b")
         first = await (await client.start(saga, ScenarioInput(amount=10), saga_id="f06")).wait()
         before = (await client.get("f06"), system.journal.read())
         with pytest.raises(SagaIdInUseError):
             await client.start(saga, ScenarioInput(amount=99), saga_id="f06")
         with pytest.raises(SagaIdInUseError):
-            await client.start(steps("a"), ScenarioInput(amount=10), saga_id="f06")
+            await client.start(patient_steps("a"), ScenarioInput(amount=10), saga_id="f06")
         assert isinstance(first, Committed)
         assert (await client.get("f06"), system.journal.read()) == before
 
@@ -39,7 +39,7 @@ async def test_concurrent_conflicting_starts_create_one_saga(ledger_url: str, tm
         saga_processes(tmp_path, AMENDS_LEDGER_URL=ledger_url) as system,
         SagaClient(system.coordinator.address) as client,
     ):
-        saga = steps("a", "b")
+        saga = patient_steps("a", "b")
         amounts = [10 if number % 2 else 99 for number in range(50)]
         starts = (client.start(saga, ScenarioInput(amount=amount), saga_id="f06") for amount in amounts)
         answers = await asyncio.gather(*starts, return_exceptions=True)
@@ -56,7 +56,7 @@ async def test_participant_refuses_key_with_other_request(tmp_path: Path) -> Non
     """S2: a duplicate of a running call waits and has no effect."""
     async with saga_processes(tmp_path) as system, SagaClient(system.coordinator.address) as client:
         system.script(b=["delay:400"])
-        handle = await client.start(steps("a", "b"), ScenarioInput(amount=10), saga_id="f06")
+        handle = await client.start(patient_steps("a", "b"), ScenarioInput(amount=10), saga_id="f06")
         await eventually(lambda: any(entry.step == "b" for entry in system.journal.read()), what="b is running")
         participant = system.participant
         assert participant is not None

@@ -25,7 +25,7 @@ from tests.support.api.samples import errand
 from tests.support.scenarios.coordinator import InProcessCoordinator, in_process_coordinator
 from tests.support.scenarios.operator_client import OperatorClient
 from tests.support.scenarios.raw import Reply, raw_steps
-from tests.support.scenarios.sagas import ScenarioSaga, saga_processes, steps
+from tests.support.scenarios.sagas import ScenarioSaga, patient_steps, saga_processes
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -33,13 +33,13 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.scenario
 
 INPUT, OTHER = ScenarioInput(amount=1), ScenarioInput(amount=2)
-GOOD, BAD = steps("a", "b"), steps("a", "no")
+GOOD, BAD = patient_steps("a", "b"), patient_steps("a", "no")
 REFUSED = {"no": [Reply(code=grpc.StatusCode.FAILED_PRECONDITION, text="card 4111 declined")]}
 
 
 def changed(*names: str) -> ScenarioSaga:
     """Build another version of the same definition."""
-    return steps(*names, attempt_timeout=timedelta(seconds=3))
+    return patient_steps(*names, attempt_timeout=timedelta(seconds=3))
 
 
 @pytest.mark.slow
@@ -104,7 +104,7 @@ async def test_purged_saga_keeps_its_result(ledger_url: str, tmp_path: Path) -> 
         async with in_process_coordinator(tmp_path, retention_s=0.2, **keeping) as coordinator:
             await coordinator.announce("raw", participant.address)
             for saga, saga_id in ((GOOD, "good"), (BAD, "bad")):
-                await (await coordinator.client.start(saga, INPUT, saga_id=saga_id, labels={"try": "1"})).wait()
+                await coordinator.client.start(saga, INPUT, saga_id=saga_id, labels={"try": "1"})
             for saga_id in ("good", "bad"):
                 await OperatorClient(coordinator).once(lambda saga: saga.purged, saga_id)
             calls = len(participant.seen)

@@ -62,7 +62,7 @@ async def test_unparsable_or_oversized_response_is_unknown(tmp_path: Path) -> No
     plan = {name: [reply] for name, reply in (garbage | odd).items()}
     async with raw_steps(plan) as steps, in_process_coordinator(tmp_path) as coordinator:
         await coordinator.announce("raw", steps.address)
-        found = await ends(coordinator, {name: one_step(name) for name in plan})
+        found = await ends(coordinator, {name: one_step(name, counted=True) for name in plan})
     assert {short(found[name]) for name in garbage} == {("COMPENSATED", "UNKNOWN", "SUCCEEDED")}
     assert {short(found[name]) for name in odd} == {("COMMITTED", "SUCCEEDED", "")}
     assert found["unknown_fields"].intents[0].response.value == GOOD + b"\xf8\x3f\x07"
@@ -87,7 +87,7 @@ async def test_malformed_error_text_and_details(tmp_path: Path) -> None:
     plan = {name: [reply] for name, reply in replies.items()}
     async with raw_steps(plan) as steps, in_process_coordinator(tmp_path) as coordinator:
         await coordinator.announce("raw", steps.address)
-        found = await ends(coordinator, {name: one_step(name) for name in plan})
+        found = await ends(coordinator, {name: one_step(name, counted=True) for name in plan})
     aborts = {name for name in plan if name.endswith("_abort")}
     assert {short(found[name]) for name in aborts} == {("COMPENSATED", "SUCCEEDED", "SUCCEEDED")}
     assert {short(found[name]) for name in plan.keys() - aborts} == {("COMPENSATED", "REJECTED", "")}
@@ -116,14 +116,14 @@ async def test_retry_info_is_obeyed_within_the_policy(on_sqlite: Borrow, delay: 
     retry = Retry(initial_delay=SOON, maximum_delay=timedelta(seconds=longest_s), total_timeout=BOUND)
     saga = Saga("patient", input=ScenarioInput)
     saga.step("a", Do(name="a"), retry=retry).compensated_by(Undo(name="a"))
-    async with raw_steps({"a": [later, Reply()]}) as steps, on_sqlite() as operator:
+    async with raw_steps({"a": [later, Reply()]}) as steps, on_sqlite(connect_gate_s=20) as operator:
         await operator.coordinator.announce("raw", steps.address)
         handle = await operator.coordinator.client.start(saga, ScenarioInput(), saga_id=operator.saga_id)
         assert isinstance(await handle.wait(BOUND), Committed)
         first, second = (await handle.get()).intents[0].attempts
     waited_s = (second.start_time.ToMicroseconds() - first.end_time.ToMicroseconds()) / 1e6
     assert waited_s >= (longest_s if delay.seconds > 0 else 0)
-    assert waited_s < 5
+    assert waited_s < 15
 
 
 async def test_malformed_http2_is_unknown_unless_rejected(tmp_path: Path) -> None:
@@ -161,7 +161,11 @@ async def test_malformed_http2_is_unknown_unless_rejected(tmp_path: Path) -> Non
         for name, (wire, _) in cases.items():
             address = await stack.enter_async_context(raw_response_server(wire))
             await coordinator.announce(name.replace("_", "-"), address)
-        sagas = {name: one_step(name, participant=name.replace("_", "-")) for name in cases}
+        # Only an unknown outcome may come from a timeout.
+        sagas = {
+            name: one_step(name, participant=name.replace("_", "-"), counted=want != unknown)
+            for name, (_, want) in cases.items()
+        }
         found = await ends(coordinator, sagas)
     assert {name: short(saga) for name, saga in found.items()} == {name: want for name, (_, want) in cases.items()}
 

@@ -42,7 +42,7 @@ NEXT_IS_REFUSED = {"no": [Reply(code=Code.FAILED_PRECONDITION)]}
 async def test_every_status_code_from_an_action(tmp_path: Path) -> None:
     """S4: only a documented rejection proves no effect. Other codes are compensated."""
     plan = {code.name.lower(): [Reply(code=code, text=NO)] for code in Code if code is not Code.OK}
-    async with raw_steps(plan) as steps, in_process_coordinator(tmp_path) as coordinator:
+    async with raw_steps(plan) as steps, in_process_coordinator(tmp_path, connect_gate_s=20) as coordinator:
         await coordinator.announce("raw", steps.address)
         found = await ends(coordinator, {name: one_step(name, counted=True) for name in plan})
     rejected, unknown = ("COMPENSATED", "REJECTED", ""), ("COMPENSATED", "UNKNOWN", "SUCCEEDED")

@@ -9,7 +9,7 @@ import pytest
 from amends import Committed, Compensated, SagaClient
 from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.support.scenarios.oracle import verify
-from tests.support.scenarios.sagas import saga_processes, steps
+from tests.support.scenarios.sagas import patient_steps, saga_processes
 
 pytestmark = [pytest.mark.scenario, pytest.mark.slow]
 
@@ -19,7 +19,7 @@ async def test_transient_failures_are_retried_with_one_key(tmp_path: Path, behav
     """S2, S12: an exception's text never leaves the participant."""
     async with saga_processes(tmp_path) as system, SagaClient(system.coordinator.address) as client:
         system.script(b=[behaviour, behaviour, "ok"])
-        handle = await client.start(steps("a", "b"), ScenarioInput(), saga_id="f13")
+        handle = await client.start(patient_steps("a", "b"), ScenarioInput(), saga_id="f13")
         assert isinstance(await handle.wait(), Committed)
         saga = await client.get("f13")
         verify(saga, system.journal)
@@ -33,7 +33,7 @@ async def test_rejection_is_final(tmp_path: Path) -> None:
     """S4."""
     async with saga_processes(tmp_path) as system, SagaClient(system.coordinator.address) as client:
         system.script(b=["reject"])
-        handle = await client.start(steps("a", "b"), ScenarioInput(), saga_id="f13")
+        handle = await client.start(patient_steps("a", "b"), ScenarioInput(), saga_id="f13")
         assert isinstance(await handle.wait(), Compensated)
         verify(await client.get("f13"), system.journal)
         assert len(system.journal.begun("b")) == 1

@@ -118,7 +118,7 @@ async def test_unreliable_participant(tmp_path: Path) -> None:
 async def test_unreliable_participant_and_killed_coordinator(tmp_path: Path) -> None:
     """S1 to S6, S8, L1."""
     steps = unreliable()
-    process = coordinator(tmp_path)
+    process = coordinator(tmp_path, AMENDS_PARTICIPANT_LEASE_S="600")  # The participant registers only once.
     async with served(steps), stopped_at_the_end(process):
         await process.start()
         async with grpc.aio.insecure_channel(process.address) as channel:
@@ -127,7 +127,7 @@ async def test_unreliable_participant_and_killed_coordinator(tmp_path: Path) -> 
             async with SagaClient(process.address, unavailable_timeout=timedelta(seconds=BOUND_S)) as client:
                 if number == 0:
                     await start_all(client)
-                await eventually(partial(steps.has_seen, len(steps.seen) + 5), what="some calls", bound_s=20)
+                await eventually(partial(steps.has_seen, len(steps.seen) + 5), what="some calls")
             await process.kill()
             await process.start()
         async with SagaClient(process.address) as client:

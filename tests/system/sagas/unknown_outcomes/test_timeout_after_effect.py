@@ -22,9 +22,9 @@ pytestmark = [pytest.mark.scenario, pytest.mark.slow]
 SEVERAL = Retry(
     initial_delay=timedelta(milliseconds=10),
     maximum_delay=timedelta(milliseconds=50),
-    total_timeout=8 * SILENT,
+    maximum_attempts=5,
 )
-"""Long enough for a few timed-out attempts."""
+"""Five timed-out attempts, however long they take."""
 
 
 def definition(promise: Promise) -> Timeline:
