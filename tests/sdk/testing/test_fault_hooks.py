@@ -15,6 +15,7 @@ from amends.participant._guards import Answer as Stored
 from amends.testing import (
     Answer,
     CallSite,
+    CoordinatorFailed,
     CoordinatorFailedError,
     CoordinatorKilled,
     CoordinatorStarted,
@@ -300,6 +301,21 @@ def test_failed_coordinator_restart_is_reported() -> None:
             await rehearsal.settled(handle.saga_id)
 
     with pytest.raises(CoordinatorFailedError, match=r"the coordinator failed: LedgerLockedError"):
+        run(main)
+
+
+def test_failure_on_one_saga_does_not_hide_a_failed_restart() -> None:
+    """Otherwise `settled` would wait for a coordinator that never comes back."""
+
+    async def main() -> None:
+        async with Rehearsal({"steps": [Steps()]}) as rehearsal:
+            handle = await rehearsal.client.start(steps("a"), INPUT)
+            rehearsal.note(CoordinatorFailed("another-saga", "LookupError()"))
+            rehearsal.kill()
+            rehearsal._store.holder = NodeId("other")  # pyright: ignore[reportPrivateUsage] - the planted fault
+            await rehearsal.settled(handle.saga_id)
+
+    with pytest.raises(CoordinatorFailedError, match=r"^FAULT +the coordinator failed: LedgerLockedError"):
         run(main)
 
 

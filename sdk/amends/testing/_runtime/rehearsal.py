@@ -387,9 +387,9 @@ class Rehearsal:
 
     def _check_coordinator(self) -> None:
         """Raise if the coordinator stopped and will not be replaced."""
-        failure = next((entry.what for entry in self.journal if isinstance(entry.what, CoordinatorFailed)), None)
-        if failure is not None and not failure.saga_id:
-            raise CoordinatorFailedError(f"{failure}\n{self.timeline()}")
+        for entry in self.journal:
+            if isinstance(entry.what, CoordinatorFailed) and not entry.what.saga_id:
+                raise CoordinatorFailedError(f"{entry.what}\n{self.timeline()}")
 
     def _serve(self, details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler[Any, Any] | None:
         if self._incarnation is None:
