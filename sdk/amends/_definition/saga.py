@@ -42,7 +42,7 @@ from amends._definition.validation import (
     fan_out_form,
     handler_step,
 )
-from amends._definition.waits import OnTimeout, check_timers, declaring_sagas, sleep_form, wait_form
+from amends._definition.waits import OnTimeout, Wait, check_timers, declaring_sagas, sleep_form, wait_form
 from amends._shared.child_sagas import default_timeout_us
 from amends.errors import DefinitionError
 from amends.v1 import saga_definition_pb2
@@ -611,20 +611,8 @@ class Saga(Generic[In, Out]):
             when: As in `step`.
             best_effort: After a timeout or rejection, mark the step failed and continue without the signal.
         """
-        where = f"step {name!r}"
-        descriptor = descriptor_of(_message_class(f"{where}: message", message))
-        form = wait_form(
-            descriptor,
-            where,
-            timeout=timeout,
-            on_timeout=on_timeout,
-            until=until,
-            rejected_if=rejected_if,
-            single_answer=False,
-        )
-        declaring_sagas.setdefault((str(name), message), set()).add(self.name)
-        options = StepOptions(when=when, best_effort=best_effort, form=form, signal_class=message)
-        return self._add(NewStep(self.name, name, StepKind.READ_ONLY), None, after, options)
+        wait = Wait(timeout, on_timeout, until, rejected_if, single_answer=False)
+        return self._add_wait(name, message, wait, after=after, when=when, best_effort=best_effort)
 
     def wait_for_first(  # noqa: PLR0913 - each option has a default and is given by name
         self,
@@ -651,20 +639,8 @@ class Saga(Generic[In, Out]):
         A signal that does not set exactly one answer is refused, unless `until` ignores it. The step keeps waiting.
         See `wait_for` for the arguments.
         """
-        where = f"step {name!r}"
-        descriptor = descriptor_of(_message_class(f"{where}: message", message))
-        form = wait_form(
-            descriptor,
-            where,
-            timeout=timeout,
-            on_timeout=on_timeout,
-            until=until,
-            rejected_if=rejected_if,
-            single_answer=True,
-        )
-        declaring_sagas.setdefault((str(name), message), set()).add(self.name)
-        options = StepOptions(when=when, best_effort=best_effort, form=form, signal_class=message)
-        return self._add(NewStep(self.name, name, StepKind.READ_ONLY), None, after, options)
+        wait = Wait(timeout, on_timeout, until, rejected_if, single_answer=True)
+        return self._add_wait(name, message, wait, after=after, when=when, best_effort=best_effort)
 
     def poll(  # noqa: PLR0913 - each option has a default and is given by name
         self,
@@ -795,6 +771,23 @@ class Saga(Generic[In, Out]):
             self._locks,
             self.lock_timeout,
         )
+
+    def _add_wait(
+        self,
+        name: str,
+        message: type[Res],
+        wait: Wait,
+        *,
+        after: Sequence[Step[Any, Any]] | None,
+        when: bool | Condition | None,
+        best_effort: bool,
+    ) -> Step[None, Res]:
+        where = f"step {name!r}"
+        descriptor = descriptor_of(_message_class(f"{where}: message", message))
+        form = wait_form(descriptor, where, wait)
+        declaring_sagas.setdefault((str(name), message), set()).add(self.name)
+        options = StepOptions(when=when, best_effort=best_effort, form=form, signal_class=message)
+        return self._add(NewStep(self.name, name, StepKind.READ_ONLY), None, after, options)
 
     def _add(
         self,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Literal, TypeAlias
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeAlias
 
 from amends._definition.conditions import condition_of, data_source, response_condition
 from amends._definition.definition import duration_message
@@ -62,37 +62,38 @@ def _time_source(source: Source, python_type: str, message: str, where: str) -> 
     return pb.TimeSource(step_response=pb.StepField(step=source.step, path=path))
 
 
-def wait_form(
-    message: Descriptor,
-    where: str,
-    *,
-    timeout: timedelta | None,
-    on_timeout: str,
-    until: object,
-    rejected_if: object,
-    single_answer: bool,
-) -> pb.Step:
+class Wait(NamedTuple):
+    """The arguments of `Saga.wait_for` that say when the wait ends, not yet checked."""
+
+    timeout: timedelta | None
+    on_timeout: str
+    until: object
+    rejected_if: object
+    single_answer: bool
+
+
+def wait_form(message: Descriptor, where: str, wait: Wait) -> pb.Step:
     """Return the fields that make a step a wait for a signal."""
-    check_duration(f"{where}: timeout", timeout)
-    if on_timeout not in ("fail", "continue"):
-        raise DefinitionError(f'{where}: on_timeout must be "fail" or "continue", got {on_timeout!r}')
-    if on_timeout == "continue" and timeout is None:
+    check_duration(f"{where}: timeout", wait.timeout)
+    if wait.on_timeout not in ("fail", "continue"):
+        raise DefinitionError(f'{where}: on_timeout must be "fail" or "continue", got {wait.on_timeout!r}')
+    if wait.on_timeout == "continue" and wait.timeout is None:
         raise DefinitionError(f'{where}: on_timeout="continue" needs a timeout that is shorter than the saga\'s')
-    if single_answer:
+    if wait.single_answer:
         try:
             answer_fields(message)
         except ValueError as error:
             raise DefinitionError(f"{where}: {error}") from None
     signal = pb.Signal(
         message_type=message.full_name,
-        timeout=duration_message(timeout),
-        single_answer=single_answer,
-        continue_on_timeout=on_timeout == "continue",
+        timeout=duration_message(wait.timeout),
+        single_answer=wait.single_answer,
+        continue_on_timeout=wait.on_timeout == "continue",
     )
-    if until is not None:
-        signal.until.CopyFrom(response_condition(until, message, f"{where}: until", rejects=False))
-    if rejected_if is not None:
-        signal.rejected_if.CopyFrom(response_condition(rejected_if, message, f"{where}: rejected_if"))
+    if wait.until is not None:
+        signal.until.CopyFrom(response_condition(wait.until, message, f"{where}: until", rejects=False))
+    if wait.rejected_if is not None:
+        signal.rejected_if.CopyFrom(response_condition(wait.rejected_if, message, f"{where}: rejected_if"))
     return pb.Step(signal=signal)
 
 
