@@ -43,6 +43,7 @@ from amends_coordinator.definitions.errors import BindingError, InvalidDefinitio
 from amends_coordinator.definitions.payloads.completion import Need, Sender, complete
 from amends_coordinator.definitions.plans import as_stored
 from amends_coordinator.definitions.protobuf.descriptors import message_class, reachable_types
+from amends_coordinator.definitions.protobuf.fields import top_field_name
 from amends_coordinator.definitions.protobuf.schema import Schema
 from amends_coordinator.definitions.validation.durations import readable
 from amends_coordinator.engine.memory.size_limits import SizeLimits
@@ -69,7 +70,8 @@ def refusals(sent: pb.SagaDefinition, resolved: pb.SagaDefinition) -> list[Viola
     if problem := definition_size_problem(resolved):
         raise InvalidDefinitionError((Violation("definition", problem),))
     payload_bytes = parse_size(variable("AMENDS_PAYLOAD_LIMIT_BYTES")) or 1 << 20
-    saga_bytes = parse_size(variable("AMENDS_SAGA_LIMIT_BYTES")) or 64 * max(payload_bytes, 1 << 20)
+    default_saga_bytes = 64 * max(payload_bytes, 1 << 20)
+    saga_bytes = parse_size(variable("AMENDS_SAGA_LIMIT_BYTES")) or default_saga_bytes
     run = _DryRun(SizeLimits(payload_bytes=payload_bytes, saga_bytes=saga_bytes))
     limit_bytes = max(REGISTRATION_LIMIT_BYTES, 4 * payload_bytes)
     if sent.ByteSize() > limit_bytes:
@@ -196,9 +198,7 @@ class _DryRun:
         unknown = {field.name for field in request_type.fields if _may_change(field)}
         for binding in call.request.bindings:
             if not (binding.HasField("default_value") or state.knows(binding)):
-                first_segment = binding.target.partition(".")[0]
-                field_name = first_segment.partition("[")[0]
-                unknown.add(field_name)
+                unknown.add(top_field_name(binding.target))
                 template.bindings.remove(binding)
                 template.forwards_message = False
         request = compiled.bind_partially(state.saga, name, direction, template)

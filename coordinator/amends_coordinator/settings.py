@@ -273,7 +273,8 @@ class Settings(BaseSettings):
 
     @property
     def effective_saga_limit_bytes(self) -> int:
-        return self.saga_limit_bytes or 64 * max(self.payload_limit_bytes, 1 << 20)
+        default_bytes = 64 * max(self.payload_limit_bytes, 1 << 20)
+        return self.saga_limit_bytes or default_bytes
 
     def telemetry(self) -> TelemetryConfig:
         """Combine these settings with the `OTEL_*` variables."""

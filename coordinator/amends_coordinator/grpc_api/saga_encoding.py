@@ -150,7 +150,8 @@ class SagaEncoder:
     def _outline_of(self, intent: Intent | None) -> list[bytes]:
         if intent is None:
             return self._part(None).serialized()
-        size = self._stored.omitted_intents.get(intent.key) or len(intent.request) + len(intent.response or b"")
+        loaded_bytes = len(intent.request) + len(intent.response or b"")
+        size = self._stored.omitted_intents.get(intent.key) or loaded_bytes
         if size <= OUTLINE_STEP_BYTES:
             return self._part(intent).serialized()
         empty = replace(intent, request=b"", response=None if intent.response is None else b"")

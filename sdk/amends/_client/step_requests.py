@@ -202,7 +202,8 @@ class StepRequests:
         ignore = given.pop("ignore_database_writes", False)
         if not isinstance(ignore, bool):
             raise DefinitionError(f"step {name!r}: ignore_database_writes must be a bool, got {ignore!r}")
-        sides = _pop_side_calls(given, as_call(compensation, f"the compensation of step {name!r}"), None)
+        undo = as_call(compensation, f"the compensation of step {name!r}")
+        sides = _pop_side_calls(given, undo, lookup=None)
         fragment.effect(name, sides, **given)
         built = self.build(fragment)
         step = built.message[0]

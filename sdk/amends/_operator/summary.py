@@ -118,11 +118,9 @@ def summarize(saga: Saga, expand: Sequence[str] = ()) -> Summary:
         key = (letter.step, letter.direction)
         is_open = not letter.HasField("close_time")
         seen_per_call[key] += 1
-        if (
-            letter.step in expanded
-            or _matches(letter.step, expand)
-            or (key not in folded and (is_open or seen_per_call[key] <= LETTERS_PER_CALL))
-        ):
+        is_expanded = letter.step in expanded or _matches(letter.step, expand)
+        is_open_or_early = is_open or seen_per_call[key] <= LETTERS_PER_CALL
+        if is_expanded or (key not in folded and is_open_or_early):
             letters.append(letter)
         else:
             others[is_open, letter.reason] += 1

@@ -362,7 +362,8 @@ class SagaSequence(NodeAgent):
                         yield event
             except DriverReplacedError:
                 # Of two concurrent runs, the one that opened the saga last may be unable to write to the session.
-                if not (takeovers_left and ctx.is_resumable) or await place.is_superseded():
+                may_take_over = takeovers_left and ctx.is_resumable
+                if not may_take_over or await place.is_superseded():
                     raise
                 await reload_session(ctx, before)
                 place = place.reloaded(ctx)

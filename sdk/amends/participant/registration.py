@@ -96,7 +96,7 @@ class Announcer:
         arguments.check_credentials(credentials)
         self._credentials = credentials
         self._has_capacity = capacity is not None
-        capacity = arguments.integer("capacity", 0 if capacity is None else capacity, 0, arguments.MAX_CAPACITY)
+        capacity = 0 if capacity is None else arguments.integer("capacity", capacity, 0, arguments.MAX_CAPACITY)
         known = {
             served.name: served.descriptor
             for servicer in arguments.items(servicers)

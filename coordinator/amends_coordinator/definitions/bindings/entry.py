@@ -220,8 +220,10 @@ class EntryChecks:
     ) -> tuple[FieldDescriptor, ...] | None:
         """Return the path that a binding reads from this payload, if any. `items` leads to the list of a fan-out."""
         if binding.HasField("item"):
-            item_type = items[-1].message_type if items else None
-            if items is None or item_type is None:
+            if not items:
+                return items
+            item_type = items[-1].message_type
+            if item_type is None:  # a scalar item has no fields
                 return items
             return (*items, *find_path(item_type, binding.item))
         source = source_of(binding)

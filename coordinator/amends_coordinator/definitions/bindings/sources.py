@@ -17,6 +17,7 @@ from amends_coordinator.definitions.protobuf.fields import (
     field_shape,
     find_path,
     message_shape,
+    top_field_name,
 )
 
 if TYPE_CHECKING:
@@ -239,7 +240,7 @@ def mentioned_fields(template: pb.MessageTemplate, target: Descriptor) -> tuple[
     filled: set[str] = set()
     left_empty: set[str] = set()
     for binding in template.bindings:
-        top_field = binding.target.partition(".")[0].partition("[")[0]
+        top_field = top_field_name(binding.target)
         if binding.HasField("default_value"):
             left_empty.add(top_field)
         else:

@@ -131,6 +131,13 @@ def find_path(message: Descriptor, path: str) -> tuple[FieldDescriptor, ...]:
     return tuple(fields)
 
 
+def top_field_name(target: str) -> str:
+    """Return the first field of a binding's target, such as `labels` of `labels[region].text`."""
+    first_segment, _, _ = target.partition(".")
+    name, _, _ = first_segment.partition("[")
+    return name
+
+
 def _fits(source: str, target: str) -> bool:
     return source == target or (source, target) in WIDENINGS
 

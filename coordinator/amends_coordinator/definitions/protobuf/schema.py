@@ -132,12 +132,18 @@ class Schema:
         if bare in self._file_of:
             return f"; write it as {bare!r}"
         scope, _, name = full_name.rpartition(".")
-        # Compare short names, because a shared package prefix makes all names look similar.
-        short = {symbol.rpartition(".")[2]: symbol for symbol in self._file_of if symbol.rpartition(".")[0] == scope}
-        elsewhere = [symbol for symbol in self._file_of if symbol.rpartition(".")[2] == name]
-        candidates = elsewhere[:1] or [short[near] for near in nearest(name, short)]
-        likely = f": did you mean {candidates[0]!r}? Else" if candidates else "; correct the name, or"
-        return f"{likely} send the file that defines it"
+        in_scope: dict[str, str] = {}  # by short name, because a shared package makes all full names look similar
+        candidates: list[str] = []
+        for symbol in self._file_of:
+            symbol_scope, _, short_name = symbol.rpartition(".")
+            if symbol_scope == scope:
+                in_scope[short_name] = symbol
+            if short_name == name:
+                candidates.append(symbol)
+        candidates = candidates or [in_scope[near] for near in nearest(name, in_scope)]
+        if candidates:
+            return f": did you mean {candidates[0]!r}? Else send the file that defines it"
+        return "; correct the name, or send the file that defines it"
 
     def _index(self, file: FileDescriptorProto) -> None:
         if file.name in self._files:

@@ -12,6 +12,7 @@ from amends_coordinator.core.model.states import ACTION, Direction
 from amends_coordinator.definitions.bindings.python_targets import forwarded_binding
 from amends_coordinator.definitions.payloads.constraints import is_stricter
 from amends_coordinator.definitions.protobuf.descriptors import message_class
+from amends_coordinator.definitions.protobuf.fields import top_field_name
 from amends_coordinator.definitions.versions.differences import (
     MISSING_METHOD,
     Kind,
@@ -97,11 +98,7 @@ def _may_affect(
     difference: Difference, request: pb.MessageTemplate, definition: CompiledDefinition, written: Descriptor
 ) -> bool:
     """A field without a binding has the same value in every saga, unless a client supplies the literals."""
-    bound = {
-        binding.target.partition(".")[0].partition("[")[0]
-        for binding in request.bindings
-        if not binding.HasField("default_value")
-    }
+    bound = {top_field_name(binding.target) for binding in request.bindings if not binding.HasField("default_value")}
     if definition.plan.source is not None or difference.path[0].name in bound:
         return True
     literals = message_class(written).FromString(request.literals.value)

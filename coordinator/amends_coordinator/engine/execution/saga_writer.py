@@ -109,7 +109,7 @@ class SagaWriter:
             except SupersededError as superseded:
                 self._replace(superseded.current)  # its writer has reported its own state change
                 continue
-            waited_us = context.clock.now() - at.now if decision.records.announced else 0
+            waited_us = (context.clock.now() - at.now) if decision.records.announced else 0
             if waited_us > SLOW_WRITE_US:
                 decision = postpone_attempts(decision, waited_us)
             self.stored = StoredSaga(saga=decision.saga, version=version, owner=context.node, waits_for=admission.queue)
@@ -117,7 +117,7 @@ class SagaWriter:
                 queued.popleft()
                 self._release_response(answer)
                 self._report_attempt(answer)
-            if admission.unstored:
+            if admission.unstored:  # some response still counts against the memory for responses
                 self._release_response(event)
             self._report(event, before, decision)
             return decision, before

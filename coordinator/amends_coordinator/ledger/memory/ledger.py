@@ -280,12 +280,13 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
         for record in by_last_write:
             saga = record.stored.saga
             has_expired = _has_expired(record, written_before)
-            if saga.state.ended and after < saga.updated_time < written_before and len(times) < limit:
+            is_in_range = saga.state.ended and after < saga.updated_time < written_before
+            if is_in_range and len(times) < limit:
                 times.append(saga.updated_time)
             if saga.links is not None and saga.links.parent is not None:
                 children.append(Child(saga.id, saga.links.parent.saga_id, has_expired))
-            elif has_expired and times and saga.updated_time == times[-1]:
-                roots.append((saga.id, saga.updated_time, children))
+            elif has_expired and times and saga.updated_time == times[-1]:  # in the page, or tied with its last saga
+                roots.append((saga.id, saga.updated_time, children))  # All roots share this list, which still grows.
         return expired_page(roots, last_time=times[-1], limit=limit) if times else None
 
     async def delete_expired(self, ids: Sequence[SagaId], *, written_before: Instant) -> bool:
@@ -523,14 +524,10 @@ def measures_of(records: Sequence[Record], now: Instant, moving_lines: frozenset
     sagas = [record.stored.saga for record in records]
     letters = (letter for saga in sagas for letter in saga.dead_letters)
     opened_times = [letter.opened_time for letter in letters if letter.closed_time is None]
-    unheld = (record for record in records if record.is_running and not record.waits(WaitKind.HOLD))
+    unheld = [record for record in records if record.is_running and not record.waits(WaitKind.HOLD)]
     may_stall = [record.stored.saga for record in unheld if not record.is_in_moving_line(moving_lines)]
     lines = [record.waits_for for record in records if record.waits_for and record.waits(WaitKind.LINE)]
-    ready = [
-        record
-        for record in records
-        if record.is_running and not (record.waits(WaitKind.HOLD) or record.waits(WaitKind.LINE))
-    ]
+    ready = [record for record in unheld if not record.waits(WaitKind.LINE)]
     due_times = [record.stored.saga.due_time for record in ready if record.stored.owner is None]
     compensating = (saga for saga in sagas if saga.state is SagaState.COMPENSATING)
     failure_times = (saga.failure.time for saga in compensating if saga.failure is not None)

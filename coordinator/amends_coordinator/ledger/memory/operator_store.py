@@ -70,7 +70,7 @@ class MemoryOperatorStore(MemoryAccess):
         if driver and (saga.client is None or saga.client.driver != driver):
             return AbortResult(accepted=False, stored=outline(self._readable(record.stored)))
         aborted = accept_abort(saga, failure)
-        if aborted is not None and aborted is not saga:
+        if aborted is not None and aborted is not saga:  # accepted, and it changes the saga
             _change(record, aborted)
             record.goes_first = True
             record.waits_for = None

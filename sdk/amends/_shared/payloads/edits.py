@@ -27,7 +27,9 @@ def is_same_class(message: Any, type_name: str, *, may_be_renamed: bool) -> bool
     kind = message.DESCRIPTOR
     if type_name == kind.full_name:
         return True
-    if class_rules(kind) is None or not (may_be_renamed or type_name.rpartition(".")[2] == kind.name):
+    _, _, short_name = type_name.rpartition(".")
+    name_fits = may_be_renamed or short_name == kind.name
+    if class_rules(kind) is None or not name_fits:
         return False
     if not (sent := sent_fields(message)):
         return marks_of(message) is not None

@@ -41,7 +41,8 @@ def has_stage(agents: list[BaseAgent]) -> bool:
 def earlier_context(ctx: InvocationContext, start: Event) -> InvocationContext:
     """Return the context of an earlier invocation, on a copy of the session that has no later conversation."""
     events = ctx.session.events
-    end = max(number for number, event in enumerate(events) if event.invocation_id == start.invocation_id) + 1
+    last = max(number for number, event in enumerate(events) if event.invocation_id == start.invocation_id)
+    end = last + 1
     copied_events = [*events[:end], *map(state_change, events[end:])]
     session = ctx.session.model_copy(update={"events": copied_events, "state": deepcopy(ctx.session.state)})
     messages = (event for event in events if event.invocation_id == start.invocation_id and event.author == USER)

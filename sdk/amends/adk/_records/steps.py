@@ -377,7 +377,8 @@ class Steps:
         new = leaves(request.build())
         changed = [path for path in old | new if old.get(path) != new.get(path)]
         rebuilt = leaves(again()) if changed else new
-        return [(old.get(path), new.get(path)) for path in changed if new.get(path) == rebuilt.get(path)]
+        not_generated = [path for path in changed if new.get(path) == rebuilt.get(path)]
+        return [(old.get(path), new.get(path)) for path in not_generated]
 
     async def reuse(self, request: Request, name: str) -> Result:
         return Result(name, await self._send(request, name), repeated=True)

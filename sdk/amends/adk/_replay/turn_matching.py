@@ -116,7 +116,9 @@ async def _match_after_outcome(run: Run, agent: BaseAgent, ctx: InvocationContex
     restarts = run.restarts
     turns, finished = restarts.turns_of(name)
     fitting = [number for number, turn in turns.items() if given.fits(turn)]
-    is_known = len(fitting) == 1 and (run.is_strict or (len(turns) == 1 and restarts.is_on_the_way(name)))
+    is_known = len(fitting) == 1
+    if is_known and not run.is_strict:
+        is_known = len(turns) == 1 and restarts.is_on_the_way(name)
     for number in fitting:
         if number >= finished:
             continue
@@ -392,7 +394,9 @@ def _find(run: Run, agent: BaseAgent, given: Input, finished: int, *, is_waiting
     is_planner = is_on_the_way and _only_plans(run, agent)
     fitting_inputs = [turn for turn in turns.values() if given.fits(turn)]
     is_identified = len(fitting_inputs) == 1 and (is_distinct or is_planner)
-    is_certain = number == finished or (is_identified and not (may_check and _was_supplied(run, agent)))
+    if number == finished:
+        return number, True
+    is_certain = is_identified and not (may_check and _was_supplied(run, agent))
     return number, is_certain
 
 
@@ -580,13 +584,15 @@ def _prompt(run: Run, agent: BaseAgent, request: LlmRequest, before: list[str]) 
     old = Counter(before)
     new = Counter(texts_in(request))
     added = list(new - old)
-    for text in sorted(old - new, key=len, reverse=True):  # A callback has extended or removed it.
+    for text in sorted(old - new, key=len, reverse=True):  # A callback has extended or removed it. Keep the extension.
         added = [part.removeprefix(text) if part.startswith(text) else part.removesuffix(text) for part in added]
     # A template counts only for a parent's state. Other keys may hold what the agent's earlier turns have written.
     instruction = getattr(agent, "instruction", "")
     is_built = callable(instruction) or agent.before_agent_callback or has_plugins(run)
-    is_built = is_built or any(f"{{{key}" in str(instruction) for key in run.restarts.inputs.earlier_keys())
-    system_instruction = before[:1] if is_built else []
+    if not is_built:
+        placeholders = ("{" + key for key in run.restarts.inputs.earlier_keys())
+        is_built = any(placeholder in str(instruction) for placeholder in placeholders)
+    system_instruction = before[:1] if is_built else []  # `texts_in` puts it first.
     return [part.strip() for part in (*system_instruction, *added)]
 
 

@@ -161,10 +161,11 @@ def _without_event(
     # ADK itself assigns the credential from a user's answer, and only that run has it.
     foreign |= {key for key, value in session.state.items() if isinstance(value, AuthCredential)}
     current = {key: _input_digest(value) for key, value in session.state.items() if key not in foreign}
+    changed = {key: value for key, value in current.items() if value != initial.get(key)}
     return {
         f"state:{key}": value
-        for key, value in current.items()
-        if value != initial.get(key) and not (key in stored and value == _input_digest(stored[key]))
+        for key, value in changed.items()
+        if key not in stored or value != _input_digest(stored[key])
     }
 
 

@@ -144,7 +144,9 @@ class Records:
 
 def node_of(task: str) -> str:
     """Return the name of the node or function in a task's namespace."""
-    return task.rpartition("|")[2].partition(":")[0]
+    _, _, innermost = task.rpartition("|")
+    node, _, _task_id = innermost.partition(":")
+    return node
 
 
 def id_of(task: str) -> str:

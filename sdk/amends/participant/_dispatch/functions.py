@@ -133,7 +133,9 @@ def _has_newer_fields(message: Message) -> bool:
 def _bound(step: FunctionStep[Any, Any], instance: object) -> FunctionStep[Any, Any]:
     if (bound := bound_step(step, instance)) is not None:
         return bound
-    owner = step.function.__qualname__.rpartition(".")[0].rpartition("<locals>.")[2] or "its class"
+    class_path, _, _ = step.function.__qualname__.rpartition(".")
+    _, _, class_name = class_path.rpartition("<locals>.")
+    owner = class_name or "its class"
     advice = (
         f"serve an instance, such as {owner}(...), in place of the Service"
         if instance is None

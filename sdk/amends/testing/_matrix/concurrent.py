@@ -142,8 +142,8 @@ class ConcurrentSagas:
         return run_scheduled(run_once, Scheduler(Schedule(0)))
 
     def _all_plans(self) -> Iterator[tuple[FaultCase, _Plan]]:
-        everyone = range(len(self._members))
-        distinct = [number for number in everyone if self._members[number] not in self._members[:number]]
+        # Equal members are interchangeable, so only one of them needs to go first.
+        distinct = [number for number, member in enumerate(self._members) if member not in self._members[:number]]
         plans = [("no-fault", "the sagas are interleaved", _Plan({}, Search(firsts=distinct)))]
         last_rollbacks: dict[int, InjectorFactory] = {}
         for number, member in enumerate(self._members):

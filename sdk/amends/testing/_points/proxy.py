@@ -171,9 +171,13 @@ def _proxy_class(kind: type) -> type[_Proxy]:
     members: dict[str, object] = {"__slots__": ()}
     for name in (*_FORWARDED, "__call__"):
         owner = next((base for base in kind.__mro__ if name in vars(base)), None)
-        if owner is not None:
-            method = _call if name == "__call__" else _forwarder(name)
-            members[name] = vars(owner)[name] and method  # None stays: `__hash__ = None` turns a protocol off
+        if owner is None:
+            continue
+        original = vars(owner)[name]
+        if original:
+            members[name] = _call if name == "__call__" else _forwarder(name)
+        else:
+            members[name] = original  # `__hash__ = None` turns a protocol off
     if hasattr(kind, "__dataclass_fields__"):
         members["__dataclass_fields__"] = cast("Any", kind).__dataclass_fields__
     return type(kind.__name__, (_Proxy,), members)
