@@ -309,9 +309,10 @@ class Settings(BaseSettings):
                 f"AMENDS_DELETE_AFTER_S is {self.delete_after_s:.10g}: only purged sagas are deleted, so "
                 f"AMENDS_RETENTION_S ({self.retention_s:.10g}) must be shorter and not 0."
             )
+        is_protected = self.tls_cert_file and self.auth_file
         if self.host.count(":") == 1 or "]:" in self.host:
             faults.append(f"AMENDS_HOST is {self.host!r}: it must not include a port; use --port or AMENDS_PORT.")
-        elif not (self.insecure or is_loopback(self.host) or (self.tls_cert_file and self.auth_file)):
+        elif not (self.insecure or is_loopback(self.host) or is_protected):
             faults.append(
                 f"AMENDS_HOST is {self.host!r}: other machines could reach it; use a loopback address, set both "
                 "AMENDS_TLS_CERT_FILE and AMENDS_AUTH_FILE, or accept the risk with --insecure (AMENDS_INSECURE=true)."

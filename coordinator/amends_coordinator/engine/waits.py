@@ -206,7 +206,8 @@ def _release_of(hold: Hold) -> str:
 
 def _has_moved_since_outage(line: LineReport, call: Intent) -> bool:
     """Whether a call that is under way could last not be sent, and its participant has replied since."""
-    if call.last_code or not line.has_replies or not (call.waits_for or call.in_flight):
+    is_under_way = call.waits_for or call.in_flight
+    if call.last_code or not line.has_replies or not is_under_way:
         return False
     failed_time = max((attempt.end_time or 0 for attempt in call.attempts), default=0)
     return failed_time < (line.moved_time or 0)

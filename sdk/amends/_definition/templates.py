@@ -276,7 +276,8 @@ def _class_template(codec: Codec, where: str, given: Mapping[str, object]) -> Te
                 codec.put(literals, marks, name, [] if is_marked_empty else literal)
         except VALUE_ERRORS as error:
             raise DefinitionError(f"{where}: {name}: {error}") from error
-        if not holds_references(value) and (literal is None or (field.container and not literal)):
+        is_empty = literal is None or (field.container and not literal)
+        if is_empty and not holds_references(value):
             empty.append(name)
     if codec.kind.form != UNION:
         add_marks(literals, marks)
@@ -472,7 +473,8 @@ def _check_oneofs(fields: list[tuple[FieldDescriptor, object]], where: str) -> N
         (field.containing_oneof.name, field.name, source_of(value)) for field, value in fields if field.containing_oneof
     ]
     for (oneof, name, source), (other_oneof, other_name, other_source) in combinations(members, 2):
-        if oneof == other_oneof and not (source and other_source and source.excludes(other_source)):
+        are_exclusive = source and other_source and source.excludes(other_source)
+        if oneof == other_oneof and not are_exclusive:
             raise DefinitionError(
                 f"{where}: {name} and {other_name} exclude each other (oneof {oneof}): give one, or bind each to a"
                 " member of the same source oneof"

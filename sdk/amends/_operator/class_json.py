@@ -49,8 +49,10 @@ def proto_json(value: Json, kind: Descriptor, path: str = "") -> Json:
     shape = value.__class__
     if form == UNION:
         return _union(value, kind, path)
-    if form == BOX and not (shape is dict and list(value) == [BOX_KEY]):
-        is_empty_box = value == {} and is_repeated(kind.fields[0]) and value_field(kind.fields[0]) is kind.fields[0]
+    is_boxed = shape is dict and list(value) == [BOX_KEY]
+    if form == BOX and not is_boxed:
+        content = kind.fields[0]
+        is_empty_box = value == {} and is_repeated(content) and value_field(content) is content
         value = {BOX_KEY: [] if is_empty_box else value}
     elif form == TUPLE and shape is list:
         if len(value) != len(kind.fields):

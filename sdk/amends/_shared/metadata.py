@@ -47,7 +47,7 @@ def metadata_problems(metadata: Mapping[str, str]) -> Iterator[str]:
             yield f"key {key!r} names a credential; configure credentials on the participant's connection"
         elif name.startswith(RESERVED_PREFIXES) or name in RESERVED_HEADERS or _TRANSPORT.fullmatch(name):
             yield f"key {key!r} is reserved for gRPC, proxies or the coordinator"
-        elif not (value.isascii() and value.isprintable()) or value != value.strip():
+        elif not value.isascii() or not value.isprintable() or value != value.strip():
             yield f"key {key!r} needs a printable ASCII value without surrounding spaces"
 
 

@@ -589,7 +589,8 @@ class SagaSequence(NodeAgent):
                     asked |= event.long_running_tool_ids or set()
                     yield event
         except (GeneratorExit, asyncio.CancelledError):  # The caller may stop reading at the event that asks.
-            if not (run.failure or run.cannot_pause or ctx.is_aborted) and run.history.questions():
+            can_pause = not (run.failure or run.cannot_pause or ctx.is_aborted)
+            if can_pause and run.history.questions():
                 run.steps.saga.detach()
             raise
         except Exception as error:  # noqa: BLE001 - the caller reports it

@@ -191,7 +191,9 @@ class Writes:
     def _has_ended(self) -> bool:
         """Whether every request has a known outcome, and no database write can still commit."""
         database = self._database
-        if database is not None and (database.has_running_work or (database.may_commit and not self._in_barrier())):
+        if database is not None and database.has_running_work:
+            return False
+        if database is not None and database.may_commit and not self._in_barrier():
             return False
         return all(write.state in {State.SUCCEEDED, State.NOT_DONE} for write in self._writes)
 

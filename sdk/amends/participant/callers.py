@@ -31,7 +31,8 @@ class _CallerCheck:
         if handler is None or details.method.startswith("/grpc.health."):
             return handler
         has_step_headers = any(key.startswith("amends-") for key, _ in details.invocation_metadata or ())
-        if self._steps_only and not (has_step_headers or details.method.startswith("/amends.internal.")):
+        is_step_call = has_step_headers or details.method.startswith("/amends.internal.")
+        if self._steps_only and not is_step_call:
             return handler
         return replace_behaviour(handler, self._checked(behaviour_of(handler)))
 

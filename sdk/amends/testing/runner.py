@@ -101,7 +101,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     _print(f"ran with seed {options.seed} in {time.monotonic() - begin_s:.0f} s")
     _print(f"fault_matrix: sagas={len(options.matrix)} cases={len(judged)} consistent={passed_count}")
     # Earlier releases exit with 0 for a named case whose fault never fires, and scripts may rely on that.
-    return 0 if passed_count == len(judged) and (options.case or not untested) else 1
+    proves_nothing = untested and not options.case
+    return 1 if passed_count != len(judged) or proves_nothing else 0
 
 
 def _cases_named(matrix: AnyMatrix, names: Sequence[str]) -> list[FaultCase]:

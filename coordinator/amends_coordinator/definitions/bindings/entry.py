@@ -187,7 +187,8 @@ class EntryChecks:
 
     def _step_reads(self, step: pb.Step, definition: pb.SagaDefinition) -> Iterator[_Read]:
         """Yield the fields that the coordinator tests for a step, then those that the step's calls receive."""
-        must_succeed = not (step.HasField("when") or step.best_effort) and step in definition.steps
+        is_optional = step.HasField("when") or step.best_effort
+        must_succeed = not is_optional and step in definition.steps
         items = self._path(as_binding(step.for_each), items=None)
         tested = [self._path(as_binding(source), items=None) for source in (step.when, time_source(step))]
         if step.participant_input and not self._step:

@@ -76,10 +76,10 @@ def check_item_count(count: int, rule: PayloadField) -> None:
 
 def is_stricter(new: PayloadField, old: PayloadField) -> bool:
     """Return whether a field's new constraints may refuse or change a value that the old ones accepted."""
-    has_lower_maximum = new.HasField("max_item_count") and not (
-        old.HasField("max_item_count") and old.max_item_count <= new.max_item_count
-    )
-    if has_lower_maximum or new.min_item_count > old.min_item_count or (new.value.choices and not old.value.choices):
+    old_maximum_fits = old.HasField("max_item_count") and old.max_item_count <= new.max_item_count
+    has_lower_maximum = new.HasField("max_item_count") and not old_maximum_fits
+    gains_choices = new.value.choices and not old.value.choices
+    if has_lower_maximum or gains_choices or new.min_item_count > old.min_item_count:
         return True
     try:
         return not (_implies(old.value, new.value) and _implies(old.key, new.key))

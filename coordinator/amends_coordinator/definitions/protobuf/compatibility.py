@@ -152,8 +152,11 @@ def _renumbered(
     used_on_both = set(here.values()) & set(there.values())
     for name, number in here.items():
         their_number = there.get(name, number)
-        kept = (their_number in only_here or number in only_there) and not {number, their_number} <= used_on_both
-        if number != their_number and not (kept or is_reserved(ours, their_number) or is_reserved(theirs, number)):
+        if number == their_number:
+            continue
+        has_other_name = their_number in only_here or number in only_there
+        kept = has_other_name and not {number, their_number} <= used_on_both
+        if not (kept or is_reserved(ours, their_number) or is_reserved(theirs, number)):
             yield f"{quote(name)} has number {number} here and {their_number} there"
 
 

@@ -86,8 +86,8 @@ class Schema:
 
     def method(self, full_name: str) -> MethodDescriptor:
         """Return the method named "package.Service/Method"."""
-        service_name, slash, name = full_name.partition("/")
-        if not (service_name and slash and name) or "/" in name:
+        service_name, _, name = full_name.partition("/")
+        if not service_name or not name or "/" in name:
             raise DescriptorError(f"invalid method {quote(full_name)}; write it as {self._suggest_method(full_name)}")
         if self._unserved is not None and self._unserved(full_name):
             raise DescriptorError(

@@ -66,7 +66,8 @@ def check_child_options(step: pb.Step, path: str, violations: ViolationList) -> 
     if step.lookup.HasField("saga"):
         violations.add(f"{path}.lookup.saga", "a lookup cannot be a saga; name a method")
     for name, call in (("action", step.action), ("compensation", step.compensation), ("lookup", step.lookup)):
-        if call.detached and not (call.HasField("saga") and name == "action"):
+        can_detach = call.HasField("saga") and name == "action"
+        if call.detached and not can_detach:
             violations.add(f"{path}.{name}.detached", "only allowed on an action that is a saga")
         elif call.detached and step.kind != pb.STEP_KIND_RETRIABLE:
             problem = "nothing undoes a detached child; make the step retriable, or move it to on_compensated"

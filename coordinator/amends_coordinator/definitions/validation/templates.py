@@ -125,7 +125,8 @@ def check_python_fields(template: pb.MessageTemplate, target: Descriptor, path: 
     bound = {binding.target.partition("[")[0] for binding in template.bindings}
     for field in target.fields:
         rule = field_rule(field) or PayloadField()
-        if field.name not in filled and not (rule.nullable or is_repeated(field) or rule.default_kind):
+        is_optional = rule.nullable or is_repeated(field) or rule.default_kind
+        if field.name not in filled and not is_optional:
             violations.add(
                 path, f"{field_name(field)} is required, and nothing fills it; bind it, or give it a literal"
             )

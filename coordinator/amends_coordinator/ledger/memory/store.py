@@ -172,7 +172,7 @@ class MemoryStore:
     def lock_waiter_count(self, record: Record) -> int:
         """Implement `StoredSaga.lock_waiter_count`."""
         saga = record.stored.saga
-        if not (record.lock_ids and saga.attention_required) or guards.has_left_queues(saga):
+        if not record.lock_ids or not saga.attention_required or guards.has_left_queues(saga):
             return 0
         queues = self.lock_queues()
         others = (other for lock_id in record.lock_ids for other in queues[lock_id])

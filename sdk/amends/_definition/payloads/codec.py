@@ -268,7 +268,8 @@ class Codec:
     @cached_property
     def _validated_marks(self) -> PayloadMarks:
         """The marks that say which validators have run on an object of this class."""
-        if not (self.is_class and (self.kind.has_hooks or self.kind.config is not None)):
+        may_validate = self.is_class and (self.kind.has_hooks or self.kind.config is not None)
+        if not may_validate:
             return PayloadMarks()
         marks = PayloadMarks(validated=True, validator_version=self.kind.version)
         for field in self.fields.values():

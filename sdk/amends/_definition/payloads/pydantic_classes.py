@@ -130,7 +130,8 @@ class _Pydantic(PayloadClass):
             location = detail["loc"]
             name = field_names.get(str(location[0])) if location else None
             is_constraint = not _DECLARED_CONTEXT.isdisjoint(detail.get("ctx", ()))
-            if name is not None and (name in unchecked or (is_constraint and name not in changed)):
+            breaks_constraint = is_constraint and name not in changed
+            if name is not None and (name in unchecked or breaks_constraint):
                 return True
         return False
 

@@ -291,7 +291,8 @@ def stored_text(member: object) -> str:
 
 def _literal(members: tuple[object, ...], *, enum_values: bool) -> ValueType | None:
     kind, *other_kinds = {type(member) for member in members}
-    if other_kinds or not (kind in (str, int, bool) or issubclass(kind, Enum)):
+    is_supported = kind in (str, int, bool) or issubclass(kind, Enum)
+    if other_kinds or not is_supported:
         return None
     holds_values = enum_values and issubclass(kind, Enum)
     if holds_values and not issubclass(kind, str | int):

@@ -22,7 +22,10 @@ if TYPE_CHECKING:
 def declined_stage(run: Run) -> str:
     """Return the name of a stage whose request the user has declined, or ""."""
     for name, question in _stage_questions(run):
-        if question.answer and not ToolConfirmation.from_response_dict(question.answer.response or {}).confirmed:
+        if not question.answer:
+            continue
+        confirmation = ToolConfirmation.from_response_dict(question.answer.response or {})
+        if not confirmation.confirmed:
             return name
     return ""
 

@@ -78,7 +78,7 @@ class NextItem:
     def is_due(self) -> bool:
         """Return whether the callers have gone on to a new item."""
         keys = {key for key in self._changed if self._is_from_callers(key)}
-        if not (keys and self._saga.ended and self._sagas[-1].ended) or self._has_unused_answer():
+        if not keys or not self._saga.ended or not self._sagas[-1].ended or self._has_unused_answer():
             return False
         if any(self._is_stable(key) for key in keys):
             return True

@@ -121,13 +121,15 @@ def _used_by_tool(caller: Context, node: object, name: str) -> list[Event]:
         return []
     is_repeat = _count_run(tool, f"{caller.node_path}/{name}") > 1
     events = _events_at(caller, name, 1)
-    if not (_has_saga(events) or (CURRENT.get() and events and isinstance(node, Workflow))):
+    is_workflow_in_saga = CURRENT.get() and events and isinstance(node, Workflow)
+    if not (_has_saga(events) or is_workflow_in_saga):
         return []
     later = dropwhile(lambda event: event.id != events[-1].id, caller.session.events)
     agent_events = (event for event in later if event.author == tool.agent_name)
     answered = {response.id for event in agent_events for response in event.get_function_responses()}
     # A call that has asked for a confirmation has a response too, and ADK replays it.
-    is_new_call = answered and not (tool.tool_confirmation and tool.function_call_id in answered)
+    is_replayed = tool.tool_confirmation and tool.function_call_id in answered
+    is_new_call = answered and not is_replayed
     return events if is_repeat or is_new_call else []
 
 
@@ -147,7 +149,7 @@ async def watch_node(caller: Context, node: Any, run_id: object, run_node: Calla
     """Wrap a call of `Context.run_node`. This changes nothing for a node without a saga."""
     name = str(getattr(node, "name", getattr(node, "__name__", "")))
     used = [] if run_id else _used_by_tool(caller, node, name)
-    if not (run_id or _calling_tool(caller)) and caller.attempt_count == 1:
+    if not run_id and not _calling_tool(caller) and caller.attempt_count == 1:
         run_id = _count_run(caller, name)  # ADK's number. A tool's nodes and those of a retry have others.
     callers_token = CALLERS.set((caller, *CALLERS.get()))
     reported: list[tuple[str, dict[str, Any]]] = []

@@ -152,7 +152,8 @@ def problems_in(error: ValidationError, sensitive: Collection[str] = (), *, is_s
     for detail in error.errors():
         place = detail["loc"]
         field = place[0] if place else ""
-        if is_secret or (sensitive and (not place or field in sensitive)):  # The rest may be a dict's key.
+        may_be_sensitive = field in sensitive if place else bool(sensitive)
+        if is_secret or may_be_sensitive:  # The rest may be a dict's key.
             problems.append(f"{field}: {without_input(detail)}")
         else:
             path = ".".join(map(str, place))

@@ -284,7 +284,8 @@ def _abort_request(run: Run) -> object:
     value = run.ctx.session.state.get(_ABORT)
     events = run.ctx.session.events
     changes = [event for event in events if _ABORT in event.actions.state_delta]
-    if run.abort_request or not (value or any(change.actions.state_delta[_ABORT] for change in changes)):
+    written = (change.actions.state_delta[_ABORT] for change in changes)
+    if run.abort_request or not (value or any(written)):
         return run.abort_request
     in_saga = last_change(run.history.events(), _ABORT)
     last = changes[-1] if changes else None

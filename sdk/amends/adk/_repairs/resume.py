@@ -146,7 +146,8 @@ def expose_call(
     last = next((event for event in visible if event.content and event.author not in callers), None)
     if last is None or last.author != agent:
         return
-    if any(call.event is last and not (call.responded or call.is_question) for call in calls):
+    interrupted = (call for call in calls if not (call.responded or call.is_question))
+    if any(call.event is last for call in interrupted):
         move_to_end(events, last)
 
 

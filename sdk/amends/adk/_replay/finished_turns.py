@@ -39,7 +39,7 @@ def answered_events(run: Run, context: Context) -> list[Event]:
     name = context.agent_name
     turn = run.turn_of(context)
     is_task = turn is not None and getattr(turn.agent, "mode", None) == "task"  # Its texts ask the user.
-    if is_task or not (run.ctx.is_resumable and context.session is run.ctx.session):
+    if is_task or not run.ctx.is_resumable or context.session is not run.ctx.session:
         return []
     events = [
         event for event in run.history.events() if event.author == USER or is_within(event.branch, context.branch)
@@ -70,7 +70,9 @@ def check_repeat(run: Run, request: Request) -> None:
         AmendsError: A step of an earlier run has an equal request.
     """
     delegate = DELEGATE.get()
-    if not (delegate and request.repeatable) or request.action.options.get("read_only") or run.steps.step_of(request):
+    if not delegate or not request.repeatable:
+        return
+    if request.action.options.get("read_only") or run.steps.step_of(request):
         return
     calls = {call_digest(event.id, call.id) for event in delegate.answered for call in event.get_function_calls()}
     staged = {(event.custom_metadata or {}).get(STEP) for event in delegate.answered}
@@ -109,4 +111,5 @@ def _has_ended_every_transfer(run: Run, agent: str) -> bool:
 
 
 def _ends(event: Event, agent: str) -> bool:
-    return event.author == agent and bool(event.actions.end_of_agent or STEP in (event.custom_metadata or {}))
+    is_step = STEP in (event.custom_metadata or {})
+    return event.author == agent and bool(event.actions.end_of_agent or is_step)

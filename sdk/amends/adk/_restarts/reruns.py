@@ -273,7 +273,7 @@ class Reruns:
         """
         for rerun in filter(self.is_judged, self.around(agents)):
             may_be_new = trusts_model or rerun.parent in self._continuing or self._first_change(rerun.agent) == CODE
-            if is_refused or not (may_be_new and self.is_new(rerun)) or rerun.parent in self._reusing:
+            if is_refused or not may_be_new or not self.is_new(rerun) or rerun.parent in self._reusing:
                 return _reason(rerun, f"requests the new step {step}")
         return ""
 

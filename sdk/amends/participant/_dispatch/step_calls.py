@@ -422,7 +422,7 @@ async def _guarded(
     guard: Guard | SyncGuard, call: Call, step: StepContext, returned: object, error: BaseException | None
 ) -> Verdict | None:
     """Return the guard's verdict, or None to reply as if there were no guard."""
-    if guard.verdict is not None and not (error is not None and _must_propagate(error, call)):
+    if guard.verdict is not None and (error is None or not _must_propagate(error, call)):
         return guard.verdict
     if error is None and isinstance(returned, call.method.response) and _code(call.executor.context) == 0:
         try:

@@ -304,7 +304,8 @@ class ProgramRunner(CaseRunner):
         rejected = {step for step, state in history.actions.items() if state == REJECTED}
         given_up = bool(rejected - answered - self.recording.effects)
         timed_out = bool(self._unanswered) or _is_timeout(self._error)
-        return super()._is_excused(saga, history) or ((given_up or timed_out) and handlers_recovered(history))
+        chose_outcome = given_up or timed_out
+        return super()._is_excused(saga, history) or (chose_outcome and handlers_recovered(history))
 
     async def _check_world(self, world: World, end: End) -> None:
         _, program_task = self._runs[-1]

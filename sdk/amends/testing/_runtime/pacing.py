@@ -431,8 +431,9 @@ class Pacer:
             elif sources is not None:
                 activity.demote(sources)
                 activity.running -= sources
+        is_idle = not (activity.pending or activity.running)
         for future, sources in self._held.items():
-            if sources is None and (has_lasted or not (activity.pending or activity.running)):
+            if sources is None and (has_lasted or is_idle):
                 self._held[future] = activity.pending | activity.running
 
     def _find_services(self, activity: Activity, pause: _Pause, *, has_turns: bool) -> None:
@@ -458,7 +459,8 @@ class Pacer:
         """Yield the timeouts of the calls that may be waiting for something in real time."""
         has_sources = bool(self.activity.listeners or self.activity.pending)
         for call in (*self.calls, self.main):
-            if not (has_sources or call.is_polling) or call in self._held_calls.values():
+            may_be_waiting = has_sources or call.is_polling
+            if not may_be_waiting or call in self._held_calls.values():
                 continue
             if call is self.main and self._is_main_idle():
                 continue
