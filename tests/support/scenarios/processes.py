@@ -21,7 +21,7 @@ class Process:
     """A restartable server that prints `listening on 127.0.0.1:PORT` when it is ready.
 
     Args:
-        arguments: The module to run and its arguments. `{port}` is 0 at first, then the previous port.
+        arguments: The module to run and its arguments. `{port}` is a free port, which a restart keeps.
         environment: Extra environment variables. They may contain `{port}` too.
         log: The file to which standard error is appended.
         program: An executable to run instead of `python -m`.
