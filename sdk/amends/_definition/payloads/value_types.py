@@ -291,8 +291,9 @@ def stored_text(member: object) -> str:
 
 def _literal(members: tuple[object, ...], *, enum_values: bool) -> ValueType | None:
     kind, *other_kinds = {type(member) for member in members}
-    is_supported = kind in (str, int, bool) or issubclass(kind, Enum)
-    if other_kinds or not is_supported:
+    if other_kinds:
+        return None
+    if kind not in (str, int, bool) and not issubclass(kind, Enum):
         return None
     holds_values = enum_values and issubclass(kind, Enum)
     if holds_values and not issubclass(kind, str | int):
