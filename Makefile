@@ -203,7 +203,7 @@ redeploy: $(VENV)/.ready ## Deploy everyday edits while sagas run, and check the
 ##@ Benchmarks
 
 .PHONY: bench
-bench: $(VENV)/.ready ## Measure throughput and latency; QUICK=1 takes about six minutes instead of sixteen
+bench: $(VENV)/.ready ## Measure throughput and latency; QUICK=1 starts the processes once instead of three times
 	@$(RUN)/python -m benchmarks.bench $(if $(filter 1,$(QUICK)),--starts 1) $(ARGS)
 
 .PHONY: bench-cost
