@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import suppress
+from dataclasses import replace
 
 import grpc
 
@@ -73,20 +74,28 @@ class Host:
             state = type(end).__name__.upper()
             evidence.outcomes.append(Outcome(state, self.now(), end.unproven, output, run, end.purged))
 
-    async def command(self, rpc, request):
-        """Send an operator's command until it gets a reply. Return the error if it is refused."""
+    async def send(self, rpc, request):
+        """Send an operator's command until it gets a reply. Return the response, or the error if it is refused."""
         try:
-            await until_answered(lambda: getattr(self.operator(), rpc), request)
+            return await until_answered(lambda: getattr(self.operator(), rpc), request)
         except grpc.aio.AioRpcError as error:
             if error.code() in REFUSALS:
                 return error
             raise
-        return None
+
+    async def command(self, rpc, request):
+        """Like `send`, but return None unless the command is refused."""
+        reply = await self.send(rpc, request)
+        return reply if _is_refusal(reply) else None
 
     async def hold(self, scope, target, duration_s):
         await self.command("PlaceHold", pb.PlaceHoldRequest(scope=scope, target=target, **AUDIT))
         await asyncio.sleep(duration_s)
         await self.command("ReleaseHold", pb.ReleaseHoldRequest(scope=scope, target=target, **AUDIT))
+
+
+def _is_refusal(reply):
+    return isinstance(reply, grpc.aio.AioRpcError)
 
 
 async def until_answered(method, request):
@@ -103,8 +112,8 @@ async def until_answered(method, request):
 async def release_restored(host, evidences, stopped_s, hold_s):
     """Follow the guide after a restore: inspect the paused sagas, repeat lost signals, and release the hold."""
     paused, started = [], {evidence.saga_id: evidence for evidence in evidences}
-    has_relatives = any(evidence.saga.has_relatives for evidence in evidences)
-    for saga_id in [each.saga_id async for each in host.client.list()] if has_relatives else started:
+    has_derived_ids = any(evidence.saga.has_relatives or evidence.saga.reruns for evidence in evidences)
+    for saga_id in [each.saga_id async for each in host.client.list()] if has_derived_ids else started:
         with suppress(SagaNotFoundError):
             found = await host.client.get(saga_id)
             paused += [(saga_id, _summary(host, found))] * found.HasField("pause_time")
@@ -124,13 +133,47 @@ async def play(host, evidence):
         async with asyncio.TaskGroup() as group:
             tasks = [group.create_task((run_driven if saga.runs else run_declared)(host, evidence))]
             tasks += [group.create_task(_send(host, evidence, command)) for command in saga.commands]
+            settled = asyncio.Event()
+            if saga.reruns:
+                group.create_task(_rerun(host, evidence, group, settled))
             await Operator(host, evidence, group).attend([*tasks, host.restore] if host.restore else tasks)
+            settled.set()
         if host.purges and evidence.summary is not None:
             await _return_after_purge(host, evidence)
     except* Exception as errors:  # noqa: BLE001 - the oracle reports them
         evidence.errors += [(type(error).__name__, str(error)) for error in _leaves(errors)]
     for each in evidence.family():
         each.finished, each.pause = True, host.pauses.get(each.saga_id)
+
+
+async def _rerun(host, evidence, group, settled):
+    """Ask for a rerun until one starts or the settled saga is refused. Most requests come too early."""
+    delay_s = 0.1
+    is_last = False
+    while evidence.rerun is None and not is_last:
+        await asyncio.sleep(delay_s)
+        delay_s = min(delay_s * 1.5, host.quiet_s)
+        is_last = settled.is_set()
+        await _ask_for_rerun(host, evidence)
+    if evidence.rerun:
+        await Operator(host, evidence.rerun, group).attend([host.restore] if host.restore else [])
+
+
+async def _ask_for_rerun(host, evidence):
+    """Make a dry run. Two operators then ask at the same moment."""
+    dry_run = await host.send("RerunSaga", pb.RerunSagaRequest(saga_id=evidence.saga_id, validate_only=True))
+    request = pb.RerunSagaRequest(saga_id=evidence.saga_id, **AUDIT)
+    sent_s = host.now()
+    replies = await asyncio.gather(host.send("RerunSaga", request), host.send("RerunSaga", request))
+    responses = [reply for reply in replies if not _is_refusal(reply)]
+    if responses or not _is_refusal(dry_run):
+        evidence.accepted.add("rerun")
+    if responses:
+        saga = replace(evidence.saga, start_s=sent_s, reruns=False)
+        # The input is the original's, so a sleep until a date from it still counts from that start.
+        evidence.rerun = Evidence(responses[0].rerun_saga_id, saga, started_s=evidence.started_s)
+        evidence.rerun.acknowledge(host.now())
+        evidence.rerun_starts = sum(response.started for response in responses)
 
 
 async def _return_after_purge(host, evidence):

@@ -66,7 +66,11 @@ def draw_scenario(seed):
     dice = Dice(f"{seed} locks and signals")
     if has_locks(seed):
         scenario = Locks(dice).added_to(scenario)
-    return replace(scenario, sagas=tuple(map(dice.with_pending_signals, scenario.sagas)))
+    scenario = replace(scenario, sagas=tuple(map(dice.with_pending_signals, scenario.sagas)))
+    if any(incident.lost_s for incident in scenario.incidents):  # a restore that loses a rerun would allow a second
+        return scenario
+    families = Families(Dice(f"{seed} reruns"))
+    return replace(scenario, sagas=tuple(map(families.with_rerun, scenario.sagas)))
 
 
 def _draw_without_locks(seed):

@@ -1,4 +1,4 @@
-"""Adds child sagas, dead letter handlers and sleeps from data to drawn sagas."""
+"""Adds child sagas, dead letter handlers, reruns and sleeps from data to drawn sagas."""
 
 from dataclasses import replace
 
@@ -34,6 +34,14 @@ class Families:
             steps += self._sleep_from(source, step, is_child=is_child) if source else [step]
         handler = self._handler(saga) if saga.copies == 1 and dice.chance(0.35) else None
         return replace(saga, steps=tuple(steps), handler=handler)
+
+    def with_rerun(self, saga):
+        """An operator also asks for the rerun of sagas that cannot have one. A crowd would take too long."""
+        if saga.copies > 3 or not self._dice.chance(0.1 if saga.runs else 0.4):
+            return saga
+        if not saga.runs and self._dice.chance(0.7):
+            saga = _rejected_only_in_original(saga)
+        return replace(saga, reruns=True)
 
     def _sleep_from(self, source, step, *, is_child):
         dice = self._dice
@@ -111,6 +119,16 @@ def slowed(saga):
         for s in saga.steps
     ]
     return replace(saga, steps=(Step("pause", "sleep", wait_s=5), *steps), timeout_s=None)
+
+
+def _rejected_only_in_original(saga):
+    """Let a rerun pass the steps that rejected its original."""
+    steps = []
+    for step in saga.steps:
+        is_rejected = step.form in CALL_FORMS and step.behavior in ("reject", "decline") and step.attempts == "all"
+        attempts = "original" if is_rejected else step.attempts
+        steps.append(replace(step, attempts=attempts, child=step.child and _rejected_only_in_original(step.child)))
+    return replace(saga, steps=tuple(steps))
 
 
 def _undone_by(step, child):

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import NamedTuple
 
-from tests.support.generated.scenario import Saga, call_of
+from tests.support.generated.scenario import RERUN_SUFFIX, Saga, call_of
 
 
 class Row(NamedTuple):
@@ -105,13 +105,15 @@ class Evidence:
         committers: The runs that went on to commit.
         registered: The `on_compensated` steps that the coordinator acknowledged.
         errors: (class name, message) for each exception that reached a client, other than a saga's outcome.
-        accepted: The acknowledged commands: "abort", "terminate", "force", "signal:STEP", "resolve:STEP" and
-            "waive:STEP".
+        accepted: The acknowledged commands: "abort", "terminate", "force", "rerun", "signal:STEP", "resolve:STEP"
+            and "waive:STEP". A dry run also counts as "rerun".
         started_s: When the client began. A sleep until a time from the input counts from then.
         started_at: The same moment as a date.
         acknowledged_s: When a reply first showed that the saga had started.
         letters: Each dead letter that any reply showed, by its id.
         relatives: The evidence of each child and each handler's saga that exists, by its label.
+        rerun: The evidence of its rerun, whose `start_s` is the time of the accepted request.
+        rerun_starts: How many replies said that their request had started the rerun.
     """
 
     saga_id: str
@@ -135,6 +137,13 @@ class Evidence:
     acknowledged_s: float = math.inf
     letters: dict[str, Letter] = field(default_factory=dict)
     relatives: dict[str, "Evidence"] = field(default_factory=dict)
+    rerun: "Evidence | None" = None
+    rerun_starts: int = 0
+
+    @property
+    def is_relative(self):
+        """Whether another saga started this one."""
+        return "~" in self.saga_id.removesuffix(RERUN_SUFFIX)
 
     @property
     def committed(self):
@@ -148,14 +157,18 @@ class Evidence:
         return [each for label, each in self.relatives.items() if call_of(label) == (name, role)]
 
     def family(self):
-        """Yield this evidence, and that of every saga below it."""
+        """Yield this evidence, and that of every saga whose id derives from its id."""
         yield self
-        for relative in self.relatives.values():
-            yield from relative.family()
+        for derived in self._derived():
+            yield from derived.family()
+
+    def _derived(self):
+        return filter(None, (*self.relatives.values(), self.rerun))
 
     def __str__(self):
-        shown = [f"{name}={value}" for name, value in vars(self).items() if value and name not in ("saga", "relatives")]
-        return "\n".join((" ".join(shown), *map(str, self.relatives.values())))
+        hidden = ("saga", "relatives", "rerun")
+        shown = [f"{name}={value}" for name, value in vars(self).items() if value and name not in hidden]
+        return "\n".join((" ".join(shown), *map(str, self._derived())))
 
 
 def count_outcomes(evidences):
@@ -166,4 +179,6 @@ def count_outcomes(evidences):
         )
     roles = [call_of(label)[1] for first in evidences for each in first.family() for label in each.relatives]
     counts.update(children=len(roles) - roles.count("notice"), notices=roles.count("notice"))
+    reruns = [evidence.rerun for evidence in evidences if evidence.rerun]
+    counts.update(reruns=len(reruns), committed_reruns=sum(rerun.committed for rerun in reruns))
     return counts

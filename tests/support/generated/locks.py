@@ -180,7 +180,7 @@ def count_waiters(scenario, evidences):
         rivals = [other for other in family if other is not waiter and other.saga.locks & waiter.saga.locks]
         met = _met_by(waiter, rivals, scenario)
         met["detached_child"] = waiter.saga_id in detached_ids
-        met["awaited_child"] = "~" in waiter.saga_id and waiter.saga_id not in detached_ids
+        met["awaited_child"] = waiter.is_relative and waiter.saga_id not in detached_ids
         counts.update(name for name, has_met in met.items() if has_met)
     return counts
 

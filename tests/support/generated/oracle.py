@@ -25,7 +25,8 @@ The rules, by the names that a violation prints:
 * `undo-held-up`: another participant's outage delayed a compensation for much longer than one budget.
 * `unfinished`: the saga or its client had work left at the end of the run.
 
-`relatives` has the rules for children and dead letter handlers, and `locks` those for sagas that share a lock.
+`relatives` has the rules for children and dead letter handlers, `locks` those for sagas that share a lock, and `reruns`
+those between a saga and its rerun.
 """
 
 import math
@@ -36,6 +37,7 @@ from tests.support.generated.causes import Causes
 from tests.support.generated.evidence import BY_HAND, live_tickets
 from tests.support.generated.locks import LOCK_TIMED_OUT, Contender, Work, check_locks
 from tests.support.generated.relatives import Relatives
+from tests.support.generated.reruns import check_rerun
 from tests.support.generated.scenario import LONGEST_DELAY_S, NEVER, UNGUARDED, ancestors, call_of
 
 READ_FORMS = ("read_only", "wait_for", "poll", "sleep")
@@ -66,14 +68,18 @@ def judge(scenario, evidences, rows):
             relative.saga_id: visit(relative, sent_s, may_be_aborted=_may_abort(evidence, label))
             for label, relative in evidence.relatives.items()
         }
-        is_paused, is_relative = evidence.pause is not None, "~" in evidence.saga_id
-        causes = Causes(evidence.saga, scenario, is_paused=is_paused, is_relative=is_relative)
+        is_paused = evidence.pause is not None
+        causes = Causes(evidence.saga, scenario, is_paused=is_paused, is_relative=evidence.is_relative)
         rows = by_saga.pop(evidence.saga_id, [])
         oracle = Oracle(evidence, rows, causes, Relatives(evidence, below, causes), may_be_aborted=may_be_aborted)
-        if evidence.finished or not is_relative:
+        if evidence.finished or not evidence.is_relative:
             found.extend(Violation(rule, evidence.saga_id, message) for rule, message in oracle.check())
         if evidence.saga.locks and evidence.finished and evidence.summary:
             contenders.append(Contender(evidence, oracle.work(), causes, sent_s))
+        rerun = evidence.rerun and visit(evidence.rerun, evidence.rerun.saga.start_s)
+        if evidence.saga.reruns and evidence.finished and evidence.summary and not evidence.errors:
+            problems = check_rerun(evidence, causes, oracle, rerun)
+            found.extend(Violation(rule, evidence.saga_id, message) for rule, message in problems)
         return oracle
 
     for evidence in evidences:
@@ -113,6 +119,12 @@ class Oracle:
         names = [name for step in steps for name in step.names if not self._is_unordered(step, name)]
         return max((row.time_s for name in names for row in self._changes(name)), default=-math.inf)
 
+    def last_effect_s(self):
+        """Return when the saga or a child last made an effect or an undo, also in an `on_compensated` step."""
+        names = [name for step in self._saga.steps for name in step.names if not self._is_unordered(step, name)]
+        own_s = [row.time_s for row in self._all_rows if row.step in names and row.kind in ("do", "undo")]
+        return max([*own_s, *self._relatives.last_effects_s()], default=-math.inf)
+
     def work(self):
         """Return the times of the rows that the saga's locks must cover. See `locks`."""
         steps = [step for step in self._saga.steps if step.form != "on_compensated"]
@@ -150,7 +162,7 @@ class Oracle:
                 found += [*self._check_attempts(step, name), *self._check_deferred_undo(step, name)]
             found += [*self._check_flow(step), *self._check_timer(step)]
         found += [*self._check_restore(), *self._check_retention(), *self._relatives.check(self._rows)]
-        return [*found, *self._check_step_replies(), *self._check_unproven(), *self._check_rerun()]
+        return [*found, *self._check_step_replies(), *self._check_unproven(), *self._check_unclaimed()]
 
     @property
     def _committed(self):
@@ -422,7 +434,7 @@ class Oracle:
             if not self._causes.can_fail(step):
                 yield "failed-without-cause", f"a client was told that step {name} was rejected"
 
-    def _check_rerun(self):
+    def _check_unclaimed(self):
         """Only an unproven commit with `resume=True` includes a step that its run did not request or keep."""
         evidence = self._evidence
         runs = [self._saga.runs[number] for number in evidence.committers] if self._saga.runs else []

@@ -22,7 +22,7 @@ from sqlalchemy.orm import Session, sessionmaker
 from amends import Guarantee, Rejected, Service, TryLater, WiringFault, barrier, current_step
 from amends.http import send
 from tests.support.generated.evidence import Row, live_tickets
-from tests.support.generated.scenario import EXACT_GUARDS, HANDLER_GUARDS, UNGUARDED
+from tests.support.generated.scenario import EXACT_GUARDS, HANDLER_GUARDS, RERUN_SUFFIX, UNGUARDED
 
 TENANT_HEADER = "x-tenant"
 _REFUSING_API = httpx.AsyncClient(transport=httpx.MockTransport(lambda _: httpx.Response(402)))
@@ -45,7 +45,13 @@ class Script:
 
     def behavior_at(self, attempt, saga_id=""):
         is_first_child = not re.search(r"~[^~]*-\d+$", saga_id)
-        applies = {"all": True, "first": attempt == 1, "retries": attempt > 1, "first_child": is_first_child}
+        applies = {
+            "all": True,
+            "first": attempt == 1,
+            "retries": attempt > 1,
+            "first_child": is_first_child,
+            "original": RERUN_SUFFIX not in saga_id,
+        }
         return self.behavior if applies[self.attempts] else ""
 
 

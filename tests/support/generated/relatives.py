@@ -47,6 +47,9 @@ class Relatives:
         """Return the `locks.Work` of each child that a step or its compensation awaits."""
         return [self._oracles[child.saga_id].work() for step, _, child in self._awaited if step == name]
 
+    def last_effects_s(self):
+        return [self._oracles[child.saga_id].last_effect_s() for *_, child in self._children]
+
     def as_rows(self, own_rows):
         """Describe the children as rows of their steps.
 

@@ -38,6 +38,7 @@ NEVER = 1_000
 """A count of attempts or polls that no run reaches."""
 HANDLER = "on_dead_letter"
 """The name of a dead letter handler's step."""
+RERUN_SUFFIX = "~re-run"
 COMMANDS = ("abort", "terminate", "run_now", "start", "hold")
 
 
@@ -76,7 +77,8 @@ class Step:
         behavior: The action does "reject", "decline" in its response, ask to "try_later", "fail" after its work, or
             "abort" the saga. An effect can also "hang". A sleep with "reject" reads a time beyond any timeout.
         attempts: Which attempts show `behavior`: "all", the "first" or the "retries". For an effect these are runs.
-            With "first_child" all do, except in a child that an operator's retry started.
+            With "first_child" all do, except in a child that an operator's retry started. With "original" all do,
+            except in a rerun.
         undo_behavior: Like `behavior`, for the compensation's attempts up to `undo_attempts`.
         conflicts: A key-only participant answers a repeated key with ALREADY_EXISTS.
         wait_s: The timeout of a `wait_for` or `poll`, or the duration of a `sleep`. A time from data may be negative.
@@ -212,6 +214,7 @@ class Saga:
         lock_fields: The accounts that it locks through a string field and, if there is a second, an integer field.
         lock_list: The accounts that it locks through a list, or None.
         locks_name: It has the lock without a value.
+        reruns: An operator asks for its rerun, from its start until it needs nothing more.
     """
 
     name: str
@@ -234,6 +237,7 @@ class Saga:
     lock_list: tuple[str, ...] | None = None
     locks_name: bool = False
     lock_timeout_s: float | None = None
+    reruns: bool = False
 
     @property
     def locks(self):

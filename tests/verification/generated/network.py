@@ -10,7 +10,7 @@ import grpc
 from amends.testing import Answer, NoFault, Outcome
 from amends_coordinator.ledger.memory.store import MemoryAccess
 from amends_coordinator.ports.ledger import LedgerUnavailableError
-from tests.support.generated.scenario import LONGEST_DELAY_S, UNGUARDED
+from tests.support.generated.scenario import LONGEST_DELAY_S, RERUN_SUFFIX, UNGUARDED
 
 RESET = Answer(outcome=Outcome.UNKNOWN, status_code="UNAVAILABLE", message="the connection was reset")
 FULL = Answer(outcome=Outcome.NOT_SENT, status_code="RESOURCE_EXHAUSTED", message="no room", full_limit="threads")
@@ -144,7 +144,7 @@ class Network(NoFault):
         return {each.kind for each in self._scenario.incidents if each.at_count == self._counts[event]}
 
     def _fault_of(self, site):
-        first, *labels = site.saga_id.split("~")
+        first, *labels = site.saga_id.replace(RERUN_SUFFIX, "").split("~")
         saga = self._sagas[first.partition("-")[0]]
         for label in labels:
             saga = saga and saga.relative(label)

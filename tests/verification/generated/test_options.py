@@ -159,7 +159,8 @@ def recording(function, label, used):
 
 @pytest.fixture
 def used(monkeypatch):
-    found, command = set(), actors.Host.command
+    found = set()
+    send = actors.Host.send
     for owner, name, label in list(members()):
         member = vars(owner)[name]
         is_property = isinstance(member, property)
@@ -170,9 +171,9 @@ def used(monkeypatch):
         fields = request.ListFields()
         given = {f.name: f.enum_type.values_by_number[value].name if f.enum_type else value for f, value in fields}
         found.update(labels_of(rpc, given))
-        return command(host, rpc, request)
+        return send(host, rpc, request)
 
-    monkeypatch.setattr(actors.Host, "command", record_command)
+    monkeypatch.setattr(actors.Host, "send", record_command)
     return found
 
 
@@ -180,6 +181,7 @@ def features_of(saga, incidents):
     """Yield the choices that only a run passes to the SDK."""
     yield from ((each.kind, each.participant) for each in incidents if each.kind == "hold")
     yield from (command.kind for command in saga.commands)
+    yield "reruns", saga.reruns
     yield saga.waits_by, bool(saga.runs), bool(saga.wait_timeout_s), bool(saga.tenant)
     yield from ((run.attach, bool(saga.tenant), bool(saga.policy), bool(saga.wait_timeout_s)) for run in saga.runs)
     for part in (*saga.runs, *saga.steps) if saga.runs else ():

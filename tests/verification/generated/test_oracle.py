@@ -213,3 +213,48 @@ def test_one_notice_per_dead_letter(count, history, expected):
     saga = Saga("s", (Step("a", "retriable", behavior="reject", attempts="first"),), handler=Step(HANDLER, "retriable"))
     summaries = {"s": COMMITTED._replace(letters=(LETTER,))} | {f"dead-letter-{n + 1}": COMMITTED for n in range(count)}
     assert family_rules(saga, summaries, f"{history} +a", letters={"first": LETTER}) == expected
+
+
+NOTIFY = Step("c", "on_compensated")
+REJECTED_ONCE = replace(REJECTED, attempts="original")
+
+
+def rerun_rules(summary, history, *, steps=(A, REJECTED_ONCE, NOTIFY), starts=1):
+    """A word in `history` that begins with "2" is a row of the rerun. With such a word, the rerun has committed."""
+    saga = Saga("s", steps, reruns=True)
+    original = Evidence("s", saga, finished=True, summary=summary)
+    rows = []
+    for time_s, word in enumerate(history.split()):
+        saga_id = "s~re-run" if word.startswith("2") else "s"
+        sign, step = word[-2:]
+        rows.append(Row("left", saga_id, step, "undo" if sign == "-" else "do", f"{saga_id}/{step}#1", "", time_s))
+    if "2" in history:
+        original.rerun = Evidence("s~re-run", replace(saga, reruns=False), finished=True, summary=COMMITTED)
+        original.rerun_starts = starts
+        original.accepted.add("rerun")
+    return sorted({violation.rule for violation in judge(Scenario(0, (saga,)), [original], rows)})
+
+
+@pytest.mark.parametrize(
+    ("summary", "history", "expected"),
+    [
+        (COMPENSATED, "+a -a +c 2+a 2+b", []),
+        (COMPENSATED, "+a -a +c 2+a", ["missing-effect"]),
+        (COMPENSATED, "+a -a 2+a +c 2+b", ["rerun-overlaps"]),
+        (COMPENSATED, "+a -a +c", ["rerun-refused"]),
+        (COMMITTED, "+a +b", []),
+        (COMMITTED, "+a +b 2+a 2+b", ["rerun-unsafe"]),
+    ],
+)
+def test_rerun_follows_a_finished_rollback(summary, history, expected):
+    assert rerun_rules(summary, history) == expected
+
+
+@pytest.mark.parametrize(("history", "expected"), [("+a -a", []), ("+a -a 2+a 2+b", ["rerun-unsafe"])])
+def test_unproven_saga_has_no_rerun(history, expected):
+    assert rerun_rules(UNPROVEN, history, steps=(A, Step("b", guard="key", faults=LOSSY))) == expected
+
+
+@pytest.mark.parametrize("starts", [0, 2])
+def test_exactly_one_request_starts_a_rerun(starts):
+    assert rerun_rules(COMPENSATED, "+a -a +c 2+a 2+b", starts=starts) == ["false-reply"]
