@@ -10,7 +10,8 @@ After each round, the two sagas must agree on:
 The comparison allows for the rules of child sagas. Only one saga of a family has the whole saga's timeout. A signal
 goes to the saga that waits for it, and an abort to the outermost one on the same side of its point of no return as the
 running child. A termination also goes to the sagas below that one. Its dead letters are retried at once, and what is
-stuck is not compared afterwards.
+stuck is not compared afterwards. A parent that waits for a signal is listed as stalled even while its child is held,
+whereas a hold on any call keeps the whole saga off that list.
 
 Events:
     hold everything, hold definition, hold participant, release: A hold. The definition is that of the first saga.
@@ -34,6 +35,7 @@ from amends.errors import PastPointOfNoReturnError, SignalNotExpectedError
 from amends.v1 import operator_service_pb2 as pb
 from amends_coordinator.core.model.states import IntentState, SagaState
 from amends_coordinator.ledger.memory.ledger import measures_of
+from amends_coordinator.ports.ledger.waiting import WaitKind
 from tests.support.generated.actors import AUDIT, Operator
 from tests.support.generated.declared import Decision, start
 from tests.support.generated.evidence import BY_HAND, Evidence
@@ -208,6 +210,13 @@ class Family:
         )
         return sorted(found, key=lambda each: each[0])
 
+    def awaits_signal_beside_held_child(self, saga_id):
+        records = self._rehearsal.records
+        below = [record for other_id, record in records.items() if other_id.startswith(f"{saga_id}~")]
+        own_calls = [call for call in self.sagas[saga_id].intents if not call.is_child]
+        awaits_signal = any(call.state is IntentState.WAITING for call in own_calls)
+        return awaits_signal and any(record.waits(WaitKind.HOLD) for record in below)
+
     def waits(self):
         """Return the steps that wait now, with the ids of their sagas. A child takes no signal before it exists."""
         calls = ((call, saga.id) for saga in self.sagas.values() for call in saga.intents)
@@ -339,7 +348,7 @@ class PairSimulation(Simulation):
         if any(saga.attention_required for saga in self._family.sagas.values()):
             return True
         stalled = [each.saga_id async for each in host.client.list(stalled_for=STUCK)] if self._family.has_work else []
-        return bool(stalled)
+        return any(not self._family.awaits_signal_beside_held_child(saga_id) for saga_id in stalled)
 
     def _alerts(self):
         """A parent stays `COMPENSATING` while its child needs an operator, so both alerts on rollbacks count as one."""

@@ -110,6 +110,13 @@ def test_planted_difference_is_found(pair, planted, field, monkeypatch):
     assert field in {each.split(": ")[1] for each in compare(pair).differences}
 
 
+def test_signal_beside_a_held_child_is_no_difference():
+    approval = Step("b", "wait_for", after=(), wait_s=3 * ROUND_S)
+    whole = Saga("whole", (Step("a"), approval), timeout_s=LONG_S)
+    pair = Pair(Scenario(0, (whole,)), wrap(whole, 0, 1, "step"), ("", "release"), first_hold="hold everything")
+    assert compare(pair).differences == []
+
+
 def test_pair_that_differs_fails_the_run_and_can_be_replayed(monkeypatch, capsys):
     monkeypatch.setattr("tests.verification.generated.program.draw_pair", lambda _: pair_of((PAY,)))
     with monkeypatch.context() as planted:
