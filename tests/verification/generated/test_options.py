@@ -196,7 +196,7 @@ def required_options():
     return {label for label in found - exempt if label.partition("(")[0] not in exempt}
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_generator_uses_every_public_option(used):
     required, seen = required_options(), Counter()
