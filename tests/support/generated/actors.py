@@ -74,7 +74,7 @@ class Host:
             state = type(end).__name__.upper()
             evidence.outcomes.append(Outcome(state, self.now(), end.unproven, output, run, end.purged))
 
-    async def send(self, rpc, request):
+    async def command(self, rpc, request):
         """Send an operator's command until it gets a reply. Return the response, or the error if it is refused."""
         try:
             return await until_answered(lambda: getattr(self.operator(), rpc), request)
@@ -82,11 +82,6 @@ class Host:
             if error.code() in REFUSALS:
                 return error
             raise
-
-    async def command(self, rpc, request):
-        """Like `send`, but return None unless the command is refused."""
-        reply = await self.send(rpc, request)
-        return reply if _is_refusal(reply) else None
 
     async def hold(self, scope, target, duration_s):
         await self.command("PlaceHold", pb.PlaceHoldRequest(scope=scope, target=target, **AUDIT))
@@ -161,10 +156,10 @@ async def _rerun(host, evidence, group, settled):
 
 async def _ask_for_rerun(host, evidence):
     """Make a dry run. Two operators then ask at the same moment."""
-    dry_run = await host.send("RerunSaga", pb.RerunSagaRequest(saga_id=evidence.saga_id, validate_only=True))
+    dry_run = await host.command("RerunSaga", pb.RerunSagaRequest(saga_id=evidence.saga_id, validate_only=True))
     request = pb.RerunSagaRequest(saga_id=evidence.saga_id, **AUDIT)
     sent_s = host.now()
-    replies = await asyncio.gather(host.send("RerunSaga", request), host.send("RerunSaga", request))
+    replies = await asyncio.gather(host.command("RerunSaga", request), host.command("RerunSaga", request))
     responses = [reply for reply in replies if not _is_refusal(reply)]
     if responses or not _is_refusal(dry_run):
         evidence.accepted.add("rerun")
@@ -332,8 +327,9 @@ class Operator:
         request = pb.RetryDeadLetterRequest(
             dead_letter_id=letter.dead_letter_id, **AUDIT, forced=forced, omit_saga=True
         )
-        refusal = await self._host.command("RetryDeadLetter", request)
-        if refusal is None or " first" not in refusal.details():  # otherwise another dead letter comes first
+        reply = await self._host.command("RetryDeadLetter", request)
+        other_letter_comes_first = _is_refusal(reply) and " first" in reply.details()
+        if not other_letter_comes_first:
             self._retried.add(call)
 
     def _repair(self, account, letter, step, found):

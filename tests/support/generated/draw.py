@@ -67,7 +67,7 @@ def draw_scenario(seed):
     if has_locks(seed):
         scenario = Locks(dice).added_to(scenario)
     scenario = replace(scenario, sagas=tuple(map(dice.with_pending_signals, scenario.sagas)))
-    if any(incident.lost_s for incident in scenario.incidents):  # a restore that loses a rerun would allow a second
+    if any(incident.lost_s for incident in scenario.incidents):  # such sagas must run as they were drawn
         return scenario
     families = Families(Dice(f"{seed} reruns"))
     return replace(scenario, sagas=tuple(map(families.with_rerun, scenario.sagas)))

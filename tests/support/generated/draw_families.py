@@ -127,7 +127,8 @@ def _rejected_only_in_original(saga):
     for step in saga.steps:
         is_rejected = step.form in CALL_FORMS and step.behavior in ("reject", "decline") and step.attempts == "all"
         attempts = "original" if is_rejected else step.attempts
-        steps.append(replace(step, attempts=attempts, child=step.child and _rejected_only_in_original(step.child)))
+        child = step.child and _rejected_only_in_original(step.child)
+        steps.append(replace(step, attempts=attempts, child=child))
     return replace(saga, steps=tuple(steps))
 
 

@@ -1,7 +1,6 @@
 """The oracle's rules between a saga and its rerun, from docs/reference/operations.md.
 
-A rerun is first judged as a saga of its own, which proves that it has the original's input and metadata. These rules
-are added:
+A rerun is first judged as a saga of its own, with the original's steps and tenant. These rules are added:
 
 * `rerun-unsafe`: a request or a dry run was accepted for a saga that may not run again.
 * `rerun-refused`: a settled saga that may run again was refused.

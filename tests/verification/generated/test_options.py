@@ -160,7 +160,7 @@ def recording(function, label, used):
 @pytest.fixture
 def used(monkeypatch):
     found = set()
-    send = actors.Host.send
+    command = actors.Host.command
     for owner, name, label in list(members()):
         member = vars(owner)[name]
         is_property = isinstance(member, property)
@@ -171,9 +171,9 @@ def used(monkeypatch):
         fields = request.ListFields()
         given = {f.name: f.enum_type.values_by_number[value].name if f.enum_type else value for f, value in fields}
         found.update(labels_of(rpc, given))
-        return send(host, rpc, request)
+        return command(host, rpc, request)
 
-    monkeypatch.setattr(actors.Host, "send", record_command)
+    monkeypatch.setattr(actors.Host, "command", record_command)
     return found
 
 
