@@ -23,15 +23,7 @@ from points.v1.points_pb2_grpc import PointsServiceServicer
 from tests.support.barrier.go_points import SOURCES, built, points_process
 from tests.support.barrier.points_calls import INITIAL_POINTS, PointsDatabase
 from tests.support.ports import CLOSED_ADDRESS
-from tests.support.release import (
-    FIFTH_RELEASE,
-    FIRST_RELEASE,
-    FOURTH_RELEASE,
-    SECOND_RELEASE,
-    THIRD_RELEASE,
-    python_path,
-    release_tree,
-)
+from tests.support.release import FIRST_RELEASE, RELEASES, SECOND_RELEASE, python_path, release_tree
 from tests.support.scenarios.processes import Process, coordinator
 from tests.support.waiting import pause
 
@@ -194,11 +186,7 @@ async def proxied(tmp_path_factory, database):
 @pytest_asyncio.fixture(
     scope="module",
     loop_scope="module",
-    params=[
-        (language, each)
-        for language in ("python", "go")
-        for each in (CURRENT, FIRST_RELEASE, SECOND_RELEASE, THIRD_RELEASE, FOURTH_RELEASE, FIFTH_RELEASE)
-    ],
+    params=[(language, each) for language in ("python", "go") for each in (CURRENT, *RELEASES)],
     ids="-".join,
 )
 async def is_early_release(request, proxied, database, tmp_path_factory):
