@@ -27,6 +27,7 @@ class Condition:
     present: bool = False
     values: tuple[str, ...] = ()
     negated: bool = False
+    missing_ok: bool = False
 
     def __bool__(self) -> NoReturn:
         raise NotAValueError(
@@ -86,10 +87,22 @@ def is_one_of(field: T, *values: T) -> Condition:
     return Condition(source, values=tuple(_value_name(source, value) for value in values))
 
 
-def not_(condition: bool | Condition) -> Condition:
-    """Negate a bool field or a condition."""
+def not_(condition: bool | Condition, *, missing_ok: bool = False) -> Condition:
+    """Negate a bool field or a condition.
+
+    Every test of a step without a response is false, so its negation is true. `amends check` and rehearsals warn of a
+    `when=` that is true for that reason alone. A step may have no response if it has a `when=`, is best-effort,
+    continues on its timeout, or is a fan-out. For an `on_compensated` step, so may every step before the rollback.
+    `not_(wait.timed_out)` is true if the wait did not run. `not_(is_set(step.response))` gets no warning. Nor does a
+    step that lacks a response only if an operator resolves it as `DID_NOT_HAPPEN`.
+
+    Args:
+        condition: What to negate.
+        missing_ok: The step is meant to run without that response too. This only removes the warning. It is not part
+            of the definition, whose version stays the same.
+    """
     original = condition_of(condition, "not_")
-    return replace(original, negated=not original.negated)
+    return replace(original, negated=not original.negated, missing_ok=missing_ok)
 
 
 def condition_of(given: object, where: str) -> Condition:

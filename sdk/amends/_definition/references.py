@@ -34,6 +34,8 @@ class Scope:
     """The builder belongs to one client-driven saga, so its literals serve no other saga."""
     children: tuple[Scope, ...] = ()
     """The sagas that this one calls."""
+    missing_ok: tuple[str, ...] = ()
+    """The steps whose `when=` has `missing_ok`, each as "saga.step"."""
 
     def total_changes(self) -> int:
         """Count the changes to this builder and its descendants, whose definitions are part of its own."""

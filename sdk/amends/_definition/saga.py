@@ -12,7 +12,7 @@ from google.protobuf.message import Message
 
 from amends._definition.builders import warn_of_skipped_code
 from amends._definition.children import NO_INPUT, ChildCalls
-from amends._definition.conditions import data_source, response_condition
+from amends._definition.conditions import Condition, data_source, response_condition
 from amends._definition.definition import SagaSpec, build_definition, duration_message
 from amends._definition.descriptors import descriptor_of
 from amends._definition.functions import Service
@@ -54,7 +54,6 @@ if TYPE_CHECKING:
     from google.protobuf.duration_pb2 import Duration
     from google.protobuf.timestamp_pb2 import Timestamp
 
-    from amends._definition.conditions import Condition
     from amends._definition.methods import Call, Compensation, Method, MethodOrCall
     from amends._definition.options import Codes, Guarantee, OnUnknown
     from amends.results import DeadLetterNotice
@@ -815,6 +814,8 @@ class Saga(Generic[In, Out]):
             self._declare_payload(options.signal_class)
         if child := child_of(step):
             self._scope.children += (child.scope,)
+        if isinstance(options.when, Condition) and options.when.missing_ok:
+            self._scope.missing_ok += (f"{self.name}.{step.name}",)
         self._steps.append(step)
         self._scope.changes += 1
         return step
@@ -842,6 +843,12 @@ def timeout_of(saga: Saga[Any, Any]) -> timedelta:
 def has_locks(saga: Saga[Any, Any]) -> bool:
     """Whether a saga declares a lock. Unlike `definition`, this accepts a saga that is not complete yet."""
     return bool(saga._locks)  # noqa: SLF001 - same module  # pyright: ignore[reportPrivateUsage]
+
+
+def missing_ok_steps(saga: Saga[Any, Any]) -> frozenset[str]:
+    """Return the steps of a saga and its descendants whose `when=` has `missing_ok`, each as "saga.step"."""
+    family = saga._scope.family()  # noqa: SLF001 - same module  # pyright: ignore[reportPrivateUsage]
+    return frozenset(step for member in family for step in member.missing_ok)
 
 
 def _message_class(what: str, given: object) -> type[Message]:

@@ -247,7 +247,8 @@ class Builder:
             case "answer", name, answer:
                 return is_set(getattr(self._steps[name].response, answer))
         express, gold = self.built.input.express, is_one_of(self.built.input.tier, "gold", "platinum")
-        return {"express": express, "standard": not_(express), "gold": gold, "not_gold": not_(gold)}[when]
+        not_gold = not_(gold, missing_ok=True)
+        return {"express": express, "standard": not_(express), "gold": gold, "not_gold": not_gold}[when]
 
     def _route(self, step):
         if step.routing == "input":

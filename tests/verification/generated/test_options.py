@@ -94,6 +94,7 @@ def members():
     yield from (
         (barrier, name, f"barrier.{name}") for name in barrier.__all__ if inspect.isfunction(vars(barrier)[name])
     )
+    yield declared, "not_", "not_"
 
 
 def options_of(function, label):

@@ -16,6 +16,7 @@ from amends._operator.errors import USAGE, CommandError
 from amends._operator.payloads import dump_json
 from amends._shared.child_sagas import CHILDREN_LIMIT_BYTES, REGISTRATION_LIMIT_BYTES, child_calls, is_reference
 from amends._shared.inputs import clean
+from amends._shared.missing_responses import condition_warnings
 from amends.cli.commands.definition_files import Descriptors, Includes, Protos, described_types
 from amends.cli.commands.lock_changes import with_lock_warnings
 from amends.cli.commands.targets import Candidate, candidates
@@ -30,7 +31,7 @@ from amends.v1.registry_service_pb2 import Incompatibility, ListIncompatibilitie
 from amends.v1.saga_service_pb2 import GetSagaDefinitionRequest
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable, Container, Mapping, Sequence
 
     from amends.participant._dispatch.services import ServedService
     from amends.v1.saga_definition_pb2 import SagaDefinition
@@ -57,9 +58,13 @@ Against = Annotated[
 Participant = Annotated[
     str, typer.Option(metavar="NAME", help="With --against: who will run the code. Default: who has its services.")
 ]
+MissingOk = Annotated[
+    list[str] | None,
+    typer.Option(metavar="SAGA.STEP", help="Do not warn that this step's condition is true without a response."),
+]
 
 
-def check(
+def check(  # noqa: PLR0913 - one argument for each option
     targets: Targets,
     descriptors: Descriptors = None,
     proto: Protos = None,
@@ -69,6 +74,7 @@ def check(
     *,
     against: Against = None,
     participant: Participant = "",
+    missing_ok: MissingOk = None,
 ) -> None:
     """Validate saga definitions and explain how each step handles an unknown outcome.
 
@@ -95,6 +101,8 @@ def check(
             replace(checked, faults=checked.unbuilt, explanation=None) if checked.unbuilt else checked
             for checked in results
         ]
+        intended = set(missing_ok or ()).union(*(candidate.missing_ok for candidate in given))
+        results = [_with_condition_warnings(checked, intended) for checked in results]
         if against is not None:
             results = asyncio.run(with_lock_warnings(results, clean(against)))
         report: dict[str, object] = {"definitions": [as_json(checked) for checked in results]}
@@ -115,6 +123,16 @@ def check(
         typer.echo("Types that a definition file doesn't carry come from --descriptors FILE or --proto FILE.", err=True)
     has_errors = any(checked.faults or (strict and checked.warnings) for checked in results)
     raise typer.Exit(1 if findings or has_errors else 0)
+
+
+def _with_condition_warnings(checked: Checked, missing_ok: Container[str]) -> Checked:
+    from amends_coordinator.definitions.errors import Violation
+
+    if checked.definition is None or checked.faults:
+        return checked
+    # Several steps may call one child.
+    paths = {text: path for path, text in condition_warnings(checked.definition, missing_ok)}
+    return checked.with_warnings(Violation(path, text) for text, path in paths.items())
 
 
 def _incompatibilities(services: list[ServedService], address: str, participant: str) -> list[Incompatibility]:

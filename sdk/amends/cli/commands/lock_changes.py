@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from amends._shared.formats import some_of
@@ -33,11 +32,9 @@ async def with_lock_warnings(definitions: Sequence[Checked], address: str) -> li
             async for page in api.pages(api.sagas.ListSagaDefinitions, ListSagaDefinitionsRequest(page_size=100)):
                 stored += page.definitions
         for checked in definitions:
-            explanation = checked.explanation
-            if explanation is not None:
-                added = [warning async for warning in _warnings(api, explanation, stored)]
-                explanation = replace(explanation, warnings=(*explanation.warnings, *added))
-            results.append(replace(checked, explanation=explanation))
+            new = checked.explanation
+            added = [warning async for warning in _warnings(api, new, stored)] if new else []
+            results.append(checked.with_warnings(added))
     return results
 
 

@@ -24,7 +24,7 @@ from google.protobuf.descriptor_pb2 import FileDescriptorSet
 
 from amends._definition.functions import Service
 from amends._definition.proto_files import proto_sources
-from amends._definition.saga import Saga
+from amends._definition.saga import Saga, missing_ok_steps
 from amends._operator.errors import USAGE, CommandError
 from amends._shared.modules import is_existing_file, is_path, module_name, search_in, split_reference
 from amends.cli.commands.definition_files import read_definition
@@ -47,6 +47,7 @@ class Candidate:
     name: str
     definition: SagaDefinition | None
     fault: str = ""
+    missing_ok: frozenset[str] = frozenset()
 
 
 def candidates(
@@ -129,7 +130,7 @@ def derived_protos(target: str) -> dict[str, str]:
 # Any: a saga may have any input and output type.
 def _built(source: str, saga: Saga[Any, Any]) -> Candidate:
     try:
-        return Candidate(source, saga.name, saga.definition())
+        return Candidate(source, saga.name, saga.definition(), missing_ok=missing_ok_steps(saga))
     except DefinitionError as error:
         return Candidate(source, saga.name, None, str(error))
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import asdict, dataclass, replace
 from typing import TYPE_CHECKING
 from typing import Any as Json
 
@@ -51,6 +51,12 @@ class Checked:
     def lacks_types(self) -> bool:
         """Whether the definition is invalid and carries no descriptors."""
         return bool(self.faults) and self.definition is not None and not self.definition.descriptors.file
+
+    def with_warnings(self, added: Iterable[Violation]) -> Checked:
+        """Return a copy with more warnings. An invalid definition gets none."""
+        if self.explanation is None:
+            return self
+        return replace(self, explanation=replace(self.explanation, warnings=(*self.warnings, *added)))
 
     def step_at(self, path: str) -> str:
         """Return the name of the step that a path points into, or an empty string."""

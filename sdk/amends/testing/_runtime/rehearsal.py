@@ -23,6 +23,8 @@ from google.protobuf.message import Message
 from amends._client.client import SagaClient
 from amends._client.notices import blocked_child
 from amends._client.transport import Transport
+from amends._definition.saga import Saga, missing_ok_steps
+from amends._shared.missing_responses import condition_warnings
 from amends.errors import AmendsError
 from amends.testing._runtime.fault import NoFault
 from amends.testing._runtime.fault_hooks import JournalingHooks
@@ -61,7 +63,7 @@ if TYPE_CHECKING:
     import grpc.aio
 
     from amends._client.client import SagaClient
-    from amends._definition.saga import Saga
+    from amends._client.start_requests import StoredStart
     from amends.results import Committed, Compensated, CompensationFailed
     from amends.testing._runtime.fault import Fault
     from amends_coordinator.rehearsal import MemoryStore
@@ -129,7 +131,8 @@ class Rehearsal:
     * no participant serves a step, a `built_by` service or a `participant=`, even in a child or on a path that does not
       run;
     * `ParticipantServer` or embedded mode would refuse a participant, as for an invalid name or too many services;
-    * `settings` has an invalid value, or another thread uses `client`; or
+    * `settings` has an invalid value, or another thread uses `client`;
+    * a negated `when=` is also true if the step that it reads has no response (see `not_`); or
     * a sleep ends at once, because its `until=` is before 2100, where virtual time begins.
 
     Args:
@@ -515,6 +518,15 @@ class RehearsedClient(SagaClient):
         if threading.current_thread() is not self._thread:
             self._warn("embedded mode would refuse its client in another thread: use a SyncSagaClient there")
         return super()._connection()
+
+    async def _register(self, saga: Saga[In, Out] | StoredStart, deadline_s: float) -> str:
+        version = await super()._register(saga, deadline_s)
+
+        # `missing_ok` is not part of a definition, so the coordinator cannot give this warning.
+        if isinstance(saga, Saga):
+            for _, text in condition_warnings(saga.definition(), missing_ok_steps(saga)):
+                self._warn(text)
+        return version
 
     async def __aenter__(self) -> SagaClient:
         self._transport = Transport(TARGET, self._timeouts, channel=self._in_process_channel, batching=True)
