@@ -23,7 +23,15 @@ from amends._client.notices import Notices
 from amends._client.omitted import with_omitted_payloads
 from amends._client.send_window import WINDOW_SIZE, SendWindow
 from amends._client.starts import DrivenAttempt, StartBatcher, allows_batching
-from amends._connection.channel import AnyCredentials, Backoff, ChannelOptions, open_channel, require_response, uses_tls
+from amends._connection.channel import (
+    AnyCredentials,
+    Backoff,
+    ChannelOptions,
+    is_local,
+    open_channel,
+    require_response,
+    uses_tls,
+)
 from amends._connection.credentials import Credentials
 from amends._connection.failover import FailoverChannel
 from amends._connection.patched_runtimes import blaming_fake_clock, refuse_frozen_retry
@@ -149,6 +157,7 @@ class Transport:
         self._closed = False
         self._answered_s = -math.inf
         self._probed_s = -math.inf
+        self._ledger_failed_s = -math.inf
 
     async def close(self) -> None:
         """Close the channel. Calls in flight raise `ClientClosedError`."""
@@ -201,7 +210,7 @@ class Transport:
             if not (self._answers_others() or is_first_expiry):
                 if self._is_node_failure(error, sent_s):
                     await self.failover.fail_over(generation)
-                raise _translate(error, self.target, "") from None
+                raise self._error_for(error, "") from None
 
     def _answers_others(self) -> bool:
         return time.monotonic() - self._answered_s < self.timeouts.call_s / 2
@@ -341,10 +350,23 @@ class Transport:
             # A node that answered other calls in the second half of the wait is only slow. Leaving it would cancel
             # every call, and their retries would slow the next node down in turn.
             return self._answered_s < (sent_s + time.monotonic()) / 2
-        reason = _translate(error, self.target, "").reason
+        reason = self._error_for(error, "").reason
         if reason == "NO_ANSWER":  # behind a single address, an interrupted call is usually a proxy's idle timeout
             return "," in self.target
         return reason in _NODE_FAILURES
+
+    def _error_for(self, error: grpc.aio.AioRpcError, prefix: str) -> CoordinatorError:
+        """Translate an error. A node that refuses connections must not hide what another said about the ledger."""
+        translated = _translate(error, self.target, prefix, secure=self._secure)
+        if translated.reason == "LEDGER_UNAVAILABLE":
+            self._ledger_failed_s = time.monotonic()
+        elif translated.reason == "NO_COORDINATOR" and self._is_ledger_down():
+            return _ledger_error(f"{prefix}the ledger is unavailable, and a node at {self.target} is unreachable")
+        return translated
+
+    def _is_ledger_down(self) -> bool:
+        """Whether one of several nodes has just said so. A success proves nothing, since some calls need no ledger."""
+        return self.spare_count > 0 and time.monotonic() - self._ledger_failed_s < self.timeouts.call_s
 
     async def _queued_attempt(
         self, send: Callable[[], Awaitable[Response]], doing: str, *, is_start: bool = False
@@ -369,13 +391,15 @@ class Transport:
             if self.spare_count and self._is_node_failure(error, sent_s):
                 await self.failover.fail_over(generation)
             # Keep the new error out of local variables: a reference cycle would keep the request in memory.
-            raise _translate(error, self.target, self._error_prefix(doing), secure=self._secure) from error
+            raise self._error_for(error, self._error_prefix(doing)) from error
         except (grpc.aio.UsageError, asyncio.CancelledError) as error:
             error.__traceback__ = None
             if self._closed:
                 raise _closed_error(doing) from error  # gRPC cancels the calls of a closed channel
             if not self.failover.generation:
                 raise
+            if self._is_ledger_down():  # another call found that out, and its failover cancelled this one
+                raise _ledger_error(f"{self._error_prefix(doing)}the ledger is unavailable; try again") from error
             message = f"{self._error_prefix(doing)}the call to {self.target} was interrupted by a reconnect"
             raise CoordinatorUnavailableError(message, reason="NO_ANSWER", status_code=StatusCode.CANCELLED) from error
         finally:
@@ -392,6 +416,10 @@ def _identity(credentials: AnyCredentials) -> object:
     if not isinstance(credentials, Credentials):
         return None
     return credentials.metadata(), credentials.tls_material(local=False)
+
+
+def _ledger_error(message: str) -> CoordinatorUnavailableError:
+    return CoordinatorUnavailableError(message, reason="LEDGER_UNAVAILABLE", status_code=StatusCode.UNAVAILABLE)
 
 
 def _closed_error(doing: str) -> errors.ClientClosedError:
@@ -471,11 +499,8 @@ def _classify(code: StatusCode, text: str, target: str, *, secure: bool) -> tupl
     match = _HTTP_STATUS.search(text)
     http_status = match[1] if match else None
     if code is StatusCode.UNAVAILABLE and _NOT_CONNECTED.search(text):
-        if cause := tls_cause(text, secure=secure):
-            return "NO_COORDINATOR", f"no coordinator answers at {target}; {cause}"
-        if target.startswith("unix:"):
-            return "NO_COORDINATOR", f"no coordinator answers at {target}; the application that embeds it is down"
-        return "NO_COORDINATOR", f"no coordinator answers at {target}; start one with `amends dev` or check the address"
+        advice = tls_cause(text, secure=secure) or _unreachable_advice(target)
+        return "NO_COORDINATOR", f"no coordinator answers at {target}; {advice}"
     if code is StatusCode.DEADLINE_EXCEEDED:
         return "NO_ANSWER", f"the coordinator at {target} did not answer in time"
     if http_status in _PERMANENT_HTTP_STATUSES:
@@ -485,6 +510,14 @@ def _classify(code: StatusCode, text: str, target: str, *, secure: bool) -> tupl
     if code is StatusCode.UNIMPLEMENTED:
         return "NOT_A_COORDINATOR", f"the server at {target} is not an amends coordinator, or is too old ({text})"
     return "UNKNOWN", f"the call to {target} failed with {code.name}: {text}"
+
+
+def _unreachable_advice(target: str) -> str:
+    if target.startswith("unix:"):
+        return "the application that embeds it is down"
+    if "," in target or not is_local(target):  # a deployment, whose nodes cannot start without their ledger
+        return "check the address, the nodes and their ledger"
+    return "start one with `amends dev` or check the address"
 
 
 def _details(error: grpc.aio.AioRpcError, kind: type[Detail]) -> Iterator[Detail]:

@@ -80,6 +80,8 @@ async def _respond(backend: Backend, page: Page, request: Request) -> Response:
     except (HTTPException, CoordinatorError, CommandError) as error:
         status, message = describe_error(error)
         title = "Coordinator unavailable" if status == 503 else HTTPStatus(status).phrase.capitalize()
+        if isinstance(error, CoordinatorError) and error.reason == "LEDGER_UNAVAILABLE":
+            title = "Ledger unavailable"
         response = visit.render("error", status, title=title, message=message, temporary=status == 503)
     if visit.session_id != backend.sessions.id_of(request):
         backend.sessions.set_cookie(response, visit.session_id)

@@ -63,7 +63,7 @@ FIND_EMBEDDED = (
 TRANSPORT_ADVICE = {
     "NO_COORDINATOR": f"{SET_ADDRESS} {USE_LEDGER}",
     "NOT_A_COORDINATOR": SET_ADDRESS,
-    "NO_ANSWER": "The request may have taken effect. Check the coordinator's health, then try again.",
+    "NO_ANSWER": "The request may have taken effect. Check the coordinator and its ledger, then try again.",
     "UNKNOWN": "Check the address, then the logs of the coordinator and of any proxy.",
 }
 ADVICE = {
@@ -81,7 +81,7 @@ ADVICE = {
     "ACTION_HAPPENED": "Check the saga with `amends saga get`.",
     "SAGA_BUSY": "Nothing was changed; try again.",
     "TOO_MANY_WATCHERS": "Use `amends saga get`, or try again later.",
-    "LEDGER_UNAVAILABLE": "Try again when the ledger is available.",
+    "LEDGER_UNAVAILABLE": "Check the coordinator's database. The coordinator's log has the driver's error.",
     "JWKS_UNAVAILABLE": "Try again when the identity provider is available.",
     "STOPPING": "Try again when the coordinator has restarted.",
     "COORDINATOR_FAULT": "See the coordinator's log for details.",

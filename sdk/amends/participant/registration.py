@@ -2,7 +2,7 @@
 
 A registration is a lease. It is renewed after a third of its duration and after a lost connection, and retried with
 backoff while it fails. The participant keeps serving through every failure except a descriptor conflict, after which no
-call could reach it. Only a change in the status code or its cause is logged.
+call could reach it. Each status code and cause is logged once per outage.
 """
 
 from __future__ import annotations
@@ -57,6 +57,8 @@ ADVICE = {
     grpc.StatusCode.UNAVAILABLE: "start a coordinator there (`amends dev`) or correct coordinator=; ",
     grpc.StatusCode.UNIMPLEMENTED: "check that coordinator= is an amends coordinator, or a proxy that routes to one; ",
 }
+DEPLOYED_ADVICE = ADVICE | {grpc.StatusCode.UNAVAILABLE: "check coordinator=, the nodes and their ledger; "}
+"""For several addresses or a remote one, where `amends dev` is no remedy."""
 
 
 class Announcer:
@@ -264,7 +266,7 @@ class Registration:
         self._registry = RegistryServiceStub(self._channel.for_stubs())
         self._disconnected = asyncio.Event()
         self._last_code: grpc.StatusCode | None = None
-        self._last_advice = ""
+        self._warned: set[tuple[grpc.StatusCode, str]] = set()  # since the last success; nodes can fail differently
         self._renewer = self._spawn(self._keep_registered(), "announce")
         self._watcher = self._spawn(self._watch_connection(), "watch")
         with untraced():
@@ -353,24 +355,30 @@ class Registration:
             level = logging.INFO if self._last_code is None else logging.WARNING
             log.log(level, "%s is announced to %s", self._name, self._coordinator)
         self._last_code = grpc.StatusCode.OK
+        self._warned.clear()
         self.accepted.set()
 
     def _on_error(self, error: grpc.aio.AioRpcError) -> None:
         if error_reason(error) == "DESCRIPTOR_CONFLICT":
             raise DescriptorConflictError(f"{self._name} cannot register: {error.details()}")
         advice = self._advice(error)
-        if (self._last_code, self._last_advice) != (error.code(), advice):
+        if (error.code(), advice) not in self._warned:
             cause = f"{error.code().name} {error.details()}; {advice}"
             log.warning("%s is not announced to %s: %sretrying", self._name, self._coordinator, cause)
         self._last_code = error.code()
-        self._last_advice = advice
+        self._warned.add((error.code(), advice))
 
     def _advice(self, error: grpc.aio.AioRpcError) -> str:
-        if error_reason(error) == "JWKS_UNAVAILABLE":
+        reason = error_reason(error)
+        if reason == "LEDGER_UNAVAILABLE":
+            return "check the coordinator's database; "
+        if reason and error.code() is grpc.StatusCode.UNAVAILABLE:  # a coordinator answered, and gave the cause
             return ""
+
         text = error.details() or ""
         cause = tls_cause(text, secure=self._secure) if "failed to connect" in text else ""
-        return f"{cause}; " if cause else ADVICE.get(error.code(), "")
+        advice = DEPLOYED_ADVICE if self._channel.spare_count else ADVICE
+        return f"{cause}; " if cause else advice.get(error.code(), "")
 
     async def _watch_connection(self) -> None:
         """Trigger an early renewal when the connection drops, since the coordinator may have restarted."""

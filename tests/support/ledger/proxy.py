@@ -1,4 +1,4 @@
-"""A TCP proxy in front of PostgreSQL that behaves like a client that froze."""
+"""A TCP proxy in front of PostgreSQL that behaves like a client that froze, or like a server that is down."""
 
 import asyncio
 from contextlib import asynccontextmanager, suppress
@@ -14,12 +14,14 @@ class PostgresProxy:
 
     Attributes:
         url: The database's URL through the proxy.
+        is_down: While it is true, new connections are closed at once.
         frozen: Set once it has stopped forwarding. It then keeps the server's sockets open.
     """
 
     def __init__(self, url):
         self._target = make_url(url)
         self.url, self.frozen = "", asyncio.Event()
+        self.is_down = False
         self._marker, self._withheld_bytes = None, 0
         self._tasks, self._writers = [], []
 
@@ -48,6 +50,9 @@ class PostgresProxy:
             writer.transport.abort()
 
     async def _accept(self, from_client, to_client):
+        if self.is_down:
+            to_client.close()
+            return
         from_server, to_server = await asyncio.open_connection(self._target.host, self._target.port)
         self._writers += [to_client, to_server]
         self._tasks.append(asyncio.create_task(self._forward(from_client, to_server, is_request=True)))

@@ -52,7 +52,11 @@ document.addEventListener("htmx:beforeRequest", (event) => {
 });
 
 for (const type of ["htmx:responseError", "htmx:sendError", "htmx:timeout"]) {
-  document.addEventListener(type, () => (byId("stale").hidden = false));
+  document.addEventListener(type, ({ detail }) => {
+    const errorPage = new DOMParser().parseFromString(detail.xhr.responseText, "text/html");
+    byId("stale-cause").textContent = errorPage.querySelector(".dialog [role=alert]")?.textContent ?? "";
+    byId("stale").hidden = false;
+  });
 }
 
 // An update must not interrupt a click, or reset the selection, focus, scrolling or open sections.
