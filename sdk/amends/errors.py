@@ -143,6 +143,10 @@ class SignalNotExpectedError(CoordinatorError):
     """The step timed out or was skipped, or the saga no longer runs. The signal was not stored; do not retry."""
 
 
+class SignalIgnoredError(AmendsError):
+    """The signal matches neither `until` nor `rejected_if`. Only `raise_if_ignored=True` raises it; do not retry."""
+
+
 class SagaNotRunningError(CoordinatorError):
     """A client-driven saga accepts no more steps. Let this error leave the saga's block, which reports the outcome."""
 

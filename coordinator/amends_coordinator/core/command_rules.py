@@ -26,6 +26,7 @@ from amends_coordinator.core.commands import (
 )
 from amends_coordinator.core.draft import INFORMATIONAL, Draft
 from amends_coordinator.core.flow import record_signal, stop_flow
+from amends_coordinator.core.ignored_signals import count_ignored_signal, is_ignored
 from amends_coordinator.core.lost_outcomes import awaits_operator
 from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.ids import declared_name
@@ -69,14 +70,18 @@ def needs_lookup_first(saga: Saga, letter_id: DeadLetterId) -> bool:
 
 
 def decide_command(saga: Saga, command: Command) -> Decision:
-    """Decide a command. The decision has no instructions and makes the saga due now, unless a delivery is not news.
+    """Decide a command. The decision has no instructions.
 
-    The caller must write it only if `saga` is still the stored version.
+    It makes the saga due now, unless a delivery is ignored or is not news. The caller must write it only if `saga` is
+    still the stored version.
 
     Raises:
         CommandRefusedError: The saga's state does not allow the command.
     """
     draft = Draft(saga, command.at)
+    if isinstance(command, Signal) and is_ignored(saga.plan.by_name[command.step], command.payload):
+        return count_ignored_signal(draft, saga.plan.by_name[command.step])
+
     if awaits_operator(draft):
         draft.restart_timeout()
     match command:

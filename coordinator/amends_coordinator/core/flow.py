@@ -17,6 +17,7 @@ from amends_coordinator.core import guards
 from amends_coordinator.core.children import room_of
 from amends_coordinator.core.commands import CommandRefusedError, Refusal
 from amends_coordinator.core.forward import pass_point_of_no_return
+from amends_coordinator.core.ignored_signals import with_ignored_signals
 from amends_coordinator.core.index.progress import NO_ITEMS
 from amends_coordinator.core.lost_outcomes import awaits_operator
 from amends_coordinator.core.model.ids import Instant, item_name
@@ -101,7 +102,7 @@ def stop_flow(draft: Draft) -> None:
 
 
 def record_signal(draft: Draft, signal: Signal) -> bool:
-    """Store a signal for the executor to act on. Return False if it is already stored, or if the step ignores it.
+    """Store a signal for the executor to act on. Return False if it is already stored.
 
     Raises:
         CommandRefusedError: The step has another signal or can no longer use one.
@@ -110,8 +111,6 @@ def record_signal(draft: Draft, signal: Signal) -> bool:
     step = draft.plan.by_name[signal.step]
     if not isinstance(step.form, SignalPlan):
         raise CommandRefusedError(Refusal.SIGNAL_NOT_EXPECTED, f"step {step.name} takes no signal")
-    if step.form.ignores(signal.payload):
-        return False
     action = draft.intent(step.name, ACTION) or new_intent(draft, step, ACTION, QUEUED)
     if action.signal == signal.payload:
         return False
@@ -243,10 +242,11 @@ def _advance_wait(draft: Draft, step: StepPlan, signal: SignalPlan, action: Inte
         if action.wait_end_time is not None:
             draft.put(action, next_attempt_time=None)
     elif _start_timer(draft, action, signal.timeout_us) <= draft.at.now:
+        wanted = "matching signal" if action.ignored_signal_count else "signal"
+        message = with_ignored_signals(f"no {wanted} arrived within the step's timeout", [action])
         if not signal.continues_on_timeout:
-            message = "no signal arrived within the step's timeout"
             return fail_step(draft, step, action, "SIGNAL_TIMED_OUT", message, DeadLetterReason.BUDGET_SPENT)
-        draft.move(action, IntentMove.TIME_OUT)
+        draft.move(action, IntentMove.TIME_OUT, last_error=message if action.ignored_signal_count else "")
     return None
 
 

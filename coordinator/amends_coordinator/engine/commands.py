@@ -30,6 +30,7 @@ from amends_coordinator.core.commands import (
     Terminate,
 )
 from amends_coordinator.core.guards import is_own_child
+from amends_coordinator.core.ignored_signals import is_ignored
 from amends_coordinator.core.model.saga import Failure
 from amends_coordinator.core.model.states import Direction, IntentState, Resolution, StepKind
 from amends_coordinator.core.restore import with_doubt
@@ -153,7 +154,10 @@ class CommandRunner:
     ) -> StoredSaga | None:
         request = CommandRequest(method=SIGNAL_METHOD, saga_id=saga_id, actor=actor, details={"step": step})
         signal = partial(Signal, step=step, payload=payload, arrival_time=arrival_time or self._context.clock.now())
-        return await self._execute(request, lambda: signal(at=self._context.event_context()))
+        stored = await self._execute(request, lambda: signal(at=self._context.event_context()))
+        if stored is not None and is_ignored(stored.saga.plan.by_name[step], payload):
+            self._context.telemetry.signal_ignored(stored.saga, step)
+        return stored
 
     async def report(self, saga_id: SagaId, reports: tuple[ChildReport, ...]) -> None:
         """Write the reports of children to their parent."""
@@ -240,13 +244,18 @@ class CommandRunner:
             decision = decide_command(with_doubt(stored.saga) if is_paused else stored.saga, command)
             if isinstance(command, Signal | ReportChildren) and not decision.changed:
                 return stored
+            only_counts = isinstance(command, Signal) and decision.records.intents[0].signal is None
+            if only_counts:
+                request = replace(request, details={**request.details, "ignored": True})
+
             audit = None if request.actor is None else self._audit(request, request.actor, command.at.now, audit_id)
             try:
                 version = await self._shielded.run(self._append(stored, decision, audit))
             except SupersededError as superseded:
                 stored = superseded.current
                 continue
-            if isinstance(command, Signal) and version > stored.version + 1:  # it was applied to a newer version
+
+            if only_counts or (isinstance(command, Signal) and version > stored.version + 1):  # the ledger merged it
                 return await self._context.ledger.load(request.saga_id)
             return StoredSaga(saga=decision.saga, version=version, owner=stored.owner)
         raise SagaBusyError(

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from amends_coordinator.core import children, guards
 from amends_coordinator.core.abort import abort_failure
 from amends_coordinator.core.commands import ChildReport, CommandRefusedError
+from amends_coordinator.core.ignored_signals import with_ignored_signals
 from amends_coordinator.core.index.view import SagaView
 from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.links import Links, Parent, derived_id
@@ -118,6 +119,7 @@ class Relatives:
         if not guards.is_own_child(stored.saga, link):
             return AttemptResult(outcome=Outcome.REJECTED, message=f"an unrelated saga has the id {call.child_id}")
         if aborter and guards.abort_applies(stored.saga):
+            aborter = dataclasses.replace(aborter, reason=with_ignored_signals(aborter.reason, stored.saga.intents))
             try:
                 stored = await self._commands.abort(call.child_id, aborter) or stored
             except CommandRefusedError:

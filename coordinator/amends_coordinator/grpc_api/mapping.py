@@ -16,7 +16,7 @@ from amends_coordinator.auth.redaction import redact, redacted
 from amends_coordinator.core import guards
 from amends_coordinator.core.model.client import ClientPlan
 from amends_coordinator.core.model.ids import StepName
-from amends_coordinator.core.model.plan import SleepPlan
+from amends_coordinator.core.model.plan import SignalPlan, SleepPlan
 from amends_coordinator.core.model.saga import idempotency_key
 from amends_coordinator.core.model.states import (
     DeadLetterReason,
@@ -339,6 +339,8 @@ def intent_message(
         if isinstance(form, SleepPlan):
             elapsed_us = (intent.wait_end_time or intent.updated_time) - intent.created_time
             message.sleep_duration.FromMicroseconds(form.duration_us or max(0, elapsed_us))
+        elif isinstance(form, SignalPlan):
+            message.ignored_signal_count = intent.ignored_signal_count
     if (intent.attempt or intent.waits_for) and not intent.by_client:  # otherwise the request was not built
         request_type = definition.request_type(intent.step, intent.direction)
         _write_any(message.request, request_type, intent.request, definition.schema_of(intent.step))

@@ -246,9 +246,10 @@ class SagaCommands(Protocol):
     async def signal(
         self, saga_id: SagaId, actor: Actor, *, step: StepName, payload: bytes, arrival_time: Instant | None = None
     ) -> StoredSaga | None:
-        """Store the validated signal of a step that takes one. A repeated or ignored signal writes nothing.
+        """Store the validated signal of a step that takes one. A repeated signal writes nothing.
 
-        The step's timeout is compared with `arrival_time`, which defaults to now.
+        An ignored signal is only counted: see `core.ignored_signals`. The step's timeout is compared with
+        `arrival_time`, which defaults to now.
         """
         ...
 

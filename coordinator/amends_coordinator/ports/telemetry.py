@@ -53,6 +53,10 @@ class Telemetry(Protocol):
         """An answer to a closed attempt was dropped."""
         ...
 
+    def signal_ignored(self, saga: Saga, step: StepName) -> None:
+        """A wait's `until` ignored a signal, whether or not the wait still counts them."""
+        ...
+
     def driver_failed(self, saga_id: str, error: BaseException) -> None:
         """An executor raised an exception and will be restarted."""
         ...

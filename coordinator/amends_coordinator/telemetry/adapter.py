@@ -66,6 +66,9 @@ class ExportingTelemetry:
         self._inner.late_answer(saga)
         self._safely(self._metrics.late_answer)
 
+    def signal_ignored(self, saga: Saga, step: StepName) -> None:
+        self._inner.signal_ignored(saga, step)
+
     def driver_failed(self, saga_id: str, error: BaseException) -> None:
         self._inner.driver_failed(saga_id, error)
         self._safely(self._metrics.driver_failed)

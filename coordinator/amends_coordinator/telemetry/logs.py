@@ -128,6 +128,9 @@ class LogTelemetry:
         if self._debug:
             self._log.debug(names.LATE_ANSWER, **_saga_fields(saga))
 
+    def signal_ignored(self, saga: Saga, step: StepName) -> None:
+        self._log.info(names.SIGNAL_IGNORED, **_saga_fields(saga), **{names.STEP: step})
+
     def driver_failed(self, saga_id: str, error: BaseException) -> None:
         self._log.error(names.DRIVER_FAILED, exc_info=error, **{names.SAGA_ID: saga_id})
 

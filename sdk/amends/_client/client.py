@@ -442,17 +442,24 @@ class SagaClient:
         return await abort_saga(self._connection(), saga_id_text(saga_id), reason)
 
     async def signal(
-        self, saga_id: str | UUID, step: Step[None, Signal] | str, message: Signal, reason: str = ""
+        self,
+        saga_id: str | UUID,
+        step: Step[None, Signal] | str,
+        message: Signal,
+        reason: str = "",
+        *,
+        raise_if_ignored: bool = False,
     ) -> saga_pb2.Saga:
         """Deliver the signal of a `wait_for` step and return the saga. It may be early and is safe to repeat.
 
-        A signal that the step's `until` ignores changes nothing, and is acknowledged even after the saga has ended.
+        A signal that the step's `until` ignores is only counted, and is acknowledged even after the saga has ended.
 
         Args:
             saga_id: A saga that has been started.
             step: The step, which lets type checkers check the message, or its name.
             message: The signal, at most 1 MiB.
             reason: A note for the audit log. At most 512 bytes.
+            raise_if_ignored: Raise `SignalIgnoredError` for such a signal, instead of returning.
 
         Raises:
             SignalConflictError: The step already has a different signal.
@@ -461,7 +468,9 @@ class SagaClient:
             SagaNotFoundError: No saga has this id.
             CoordinatorUnavailableError: The signal may or may not have been stored. Retry it.
         """
-        return await signal_saga(self._connection(), saga_id_text(saga_id), step, message, reason)
+        return await signal_saga(
+            self._connection(), saga_id_text(saga_id), step, message, reason, raise_if_ignored=raise_if_ignored
+        )
 
     async def list(  # noqa: PLR0913 - keyword-only filters
         self,

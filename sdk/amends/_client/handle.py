@@ -234,9 +234,13 @@ class SagaHandle(Generic[Out]):
         """Request a rollback. See `SagaClient.abort`."""
         return await abort_saga(self._connection(), self.saga_id, reason)
 
-    async def signal(self, step: Step[None, Signal] | str, message: Signal, reason: str = "") -> saga_pb2.Saga:
+    async def signal(
+        self, step: Step[None, Signal] | str, message: Signal, reason: str = "", *, raise_if_ignored: bool = False
+    ) -> saga_pb2.Saga:
         """Deliver the signal of a `wait_for` step. See `SagaClient.signal`."""
-        return await signal_saga(self._connection(), self.saga_id, step, message, reason)
+        return await signal_saga(
+            self._connection(), self.saga_id, step, message, reason, raise_if_ignored=raise_if_ignored
+        )
 
     def end(self, saga: saga_pb2.Saga) -> Committed[Out] | Compensated | CompensationFailed:
         """Convert a finished saga from `get` or `watch` to the typed outcome that `wait` returns.
@@ -390,7 +394,13 @@ async def abort_saga(transport: Transport, saga_id: str, reason: str) -> saga_pb
 
 
 async def signal_saga(
-    transport: Transport, saga_id: str, step: Step[None, Any] | str, message: object, reason: str
+    transport: Transport,
+    saga_id: str,
+    step: Step[None, Any] | str,
+    message: object,
+    reason: str,
+    *,
+    raise_if_ignored: bool,
 ) -> saga_pb2.Saga:
     name = step.name if isinstance(step, Step) else step
     declared = step.options.signal_class if isinstance(step, Step) else None
@@ -399,7 +409,13 @@ async def signal_saga(
     request.declaring_definitions.extend(sorted(definitions))
     payload = to_repeatable(declared or type(message), message, f"the signal of step {name!r}")
     request.payload.CopyFrom(pack(payload, "message"))
-    return (await transport.call(transport.sagas.SignalSaga, request, doing=f"signalling saga {saga_id!r}")).saga
+
+    response = await transport.call(transport.sagas.SignalSaga, request, doing=f"signalling saga {saga_id!r}")
+    if response.ignored and raise_if_ignored:
+        raise errors.SignalIgnoredError(
+            f"step {name!r} of saga {saga_id!r} ignored the signal: it does not match until="
+        )
+    return response.saga
 
 
 def deadline_after(timeout: timedelta | None) -> float:

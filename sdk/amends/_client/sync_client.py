@@ -315,13 +315,14 @@ class SyncSagaClient:
     signal = _blocking(SagaClient.signal)
     """Deliver the signal of a `wait_for` step and return the saga. It may be early and is safe to repeat.
 
-    A signal that the step's `until` ignores changes nothing, and is acknowledged even after the saga has ended.
+    A signal that the step's `until` ignores is only counted, and is acknowledged even after the saga has ended.
 
     Args:
         saga_id: A saga that has been started.
         step: The step, which lets type checkers check the message, or its name.
         message: The signal, at most 1 MiB.
         reason: A note for the audit log. At most 512 bytes.
+        raise_if_ignored: Raise `SignalIgnoredError` for such a signal, instead of returning.
 
     Raises:
         SignalConflictError: The step already has a different signal.

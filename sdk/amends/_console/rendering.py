@@ -10,7 +10,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from jinja2 import Environment, PackageLoader, StrictUndefined
 
 from amends._operator.filters import as_filter
-from amends._operator.labels import awaits_locks, intent_state, unheld_label, waiters_label
+from amends._operator.labels import awaits_locks, ignored_label, intent_state, unheld_label, waiters_label
 from amends._operator.payloads import UNPRINTABLE
 from amends._operator.summary import letter_examples
 from amends._shared.formats import cut_middle, duration, enum_word, escape, instant, micros, some_of, time_since
@@ -56,6 +56,7 @@ def environment() -> Environment:
         "awaits_locks": awaits_locks,
         "cut_middle": cut_middle,
         "duration": duration,
+        "ignored_label": ignored_label,
         "instant": instant,
         "intent_state": intent_state,
         "label": label,

@@ -3,6 +3,9 @@
 from amends._shared.formats import duration, enum_word
 from amends.v1.saga_pb2 import DeadLetter, Intent, Saga
 
+MAX_IGNORED_SIGNALS = 10
+"""The coordinator stops counting here."""
+
 
 def is_sleep(intent: Intent) -> bool:
     return intent.HasField("sleep_duration")
@@ -31,6 +34,16 @@ def due_label(intent: Intent, *, short: bool = False) -> str:
     if intent.state == Intent.STATE_WAITING:
         return "signal by" if short else "waits for a signal until"
     return "next" if short else "next attempt at"
+
+
+def ignored_label(intent: Intent) -> str:
+    """Say how many signals a wait has ignored. Return "" if it has ignored none."""
+    count = intent.ignored_signal_count
+    if not count:
+        return ""
+    number = "ten or more" if count == MAX_IGNORED_SIGNALS else count
+    noun = "signal" if count == 1 else "signals"
+    return f"ignored {number} {noun} that did not match until="
 
 
 def work_label(intent: Intent) -> str:

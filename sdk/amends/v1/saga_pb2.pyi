@@ -639,7 +639,7 @@ class Intent(_message.Message):
         call waits for its child saga.
         """
         STATE_QUEUED: Intent._State.ValueType  # 12
-        """The step has not started: its signal arrived early, or an operator retried it."""
+        """The step has not started: a signal arrived early, or an operator retried it."""
         STATE_TIMED_OUT: Intent._State.ValueType  # 13
         """No signal arrived within the timeout of a step with `continue_on_timeout`. The step did not fail."""
 
@@ -673,7 +673,7 @@ class Intent(_message.Message):
     call waits for its child saga.
     """
     STATE_QUEUED: Intent.State.ValueType  # 12
-    """The step has not started: its signal arrived early, or an operator retried it."""
+    """The step has not started: a signal arrived early, or an operator retried it."""
     STATE_TIMED_OUT: Intent.State.ValueType  # 13
     """No signal arrived within the timeout of a step with `continue_on_timeout`. The step did not fail."""
 
@@ -719,6 +719,7 @@ class Intent(_message.Message):
     SLEEP_DURATION_FIELD_NUMBER: _builtins.int
     CHILD_SAGA_ID_FIELD_NUMBER: _builtins.int
     WAITS_FOR_FIELD_NUMBER: _builtins.int
+    IGNORED_SIGNAL_COUNT_FIELD_NUMBER: _builtins.int
     step: _builtins.str
     """Name of the step."""
     direction: Global___Direction.ValueType
@@ -755,6 +756,10 @@ class Intent(_message.Message):
     """Set while the call waits for a slot: the limit that holds it back, such as "the rate limit for mail.v1.Mail/Send".
     The wait is no attempt, and `next_attempt_time` is then the call's place in its line. The text is for people, and
     may change.
+    """
+    ignored_signal_count: _builtins.int
+    """How many signals a wait has ignored, because they matched neither `Signal.until` nor `rejected_if`. It counts each
+    delivery, also a repeated one, until the wait has its answer or ends. 10 means ten or more.
     """
     @_builtins.property
     def request(self) -> _any_pb2.Any:
@@ -815,10 +820,11 @@ class Intent(_message.Message):
         sleep_duration: _duration_pb2.Duration | None = ...,
         child_saga_id: _builtins.str = ...,
         waits_for: _builtins.str = ...,
+        ignored_signal_count: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "next_attempt_time", b"next_attempt_time", "request", b"request", "response", b"response", "sleep_duration", b"sleep_duration", "update_time", b"update_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt_count", b"attempt_count", "attempts", b"attempts", "attempts_left_out", b"attempts_left_out", "child_saga_id", b"child_saga_id", "create_time", b"create_time", "direction", b"direction", "idempotency_key", b"idempotency_key", "idempotency_key_uuid", b"idempotency_key_uuid", "last_error", b"last_error", "method", b"method", "next_attempt_time", b"next_attempt_time", "participant", b"participant", "request", b"request", "resolution", b"resolution", "resolved_by", b"resolved_by", "response", b"response", "sleep_duration", b"sleep_duration", "state", b"state", "step", b"step", "template_version", b"template_version", "update_time", b"update_time", "waits_for", b"waits_for"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt_count", b"attempt_count", "attempts", b"attempts", "attempts_left_out", b"attempts_left_out", "child_saga_id", b"child_saga_id", "create_time", b"create_time", "direction", b"direction", "idempotency_key", b"idempotency_key", "idempotency_key_uuid", b"idempotency_key_uuid", "ignored_signal_count", b"ignored_signal_count", "last_error", b"last_error", "method", b"method", "next_attempt_time", b"next_attempt_time", "participant", b"participant", "request", b"request", "resolution", b"resolution", "resolved_by", b"resolved_by", "response", b"response", "sleep_duration", b"sleep_duration", "state", b"state", "step", b"step", "template_version", b"template_version", "update_time", b"update_time", "waits_for", b"waits_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

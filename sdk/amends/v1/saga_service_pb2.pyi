@@ -854,7 +854,9 @@ class SignalSagaResponse(_message.Message):
     SAGA_FIELD_NUMBER: _builtins.int
     IGNORED_FIELD_NUMBER: _builtins.int
     ignored: _builtins.bool
-    """The step has `Signal.until`, and the signal matches neither it nor `rejected_if`. Nothing was stored."""
+    """The step has `Signal.until`, and the signal matches neither it nor `rejected_if`. Its payload was not stored. See
+    `Intent.ignored_signal_count`.
+    """
     @_builtins.property
     def saga(self) -> _saga_pb2.Saga:
         """The saga after the signal was recorded, with its dead letters."""

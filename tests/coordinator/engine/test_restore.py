@@ -103,17 +103,20 @@ async def test_signal_timeout_keeps_what_was_left(cluster, signalled):
 
 
 @in_cluster
-async def test_ignored_signal_leaves_a_restored_saga_unchanged(cluster):
+async def test_restored_saga_only_counts_an_ignored_signal(cluster):
     saga = order()
     saga.wait_for("approval", DoResponse, timeout=2 * MINUTE, until=lambda response: is_set(response.name))
     await start(node := await cluster.add(), saga)
     node = await restore(cluster, node)
     before = cluster.store.records["s"].stored
     await node.engine.commands.signal("s", ACTOR, step="approval", payload=b"")
-    assert cluster.store.records["s"].stored == before
+    after = cluster.store.records["s"].stored
+    assert after.paused_time == before.paused_time
+    assert replace(after.saga, intents=before.saga.intents) == before.saga
     await release(node)
     await asyncio.sleep(70)
     assert cluster.saga().failure.reason == "SIGNAL_TIMED_OUT"
+    assert "ignored 1 signal" in cluster.saga().failure.message
 
 
 @pytest.mark.parametrize("kind", ["retry", "poll"])

@@ -2,10 +2,12 @@
 
 import html
 import re
+from dataclasses import dataclass
 
 import pytest
 from opentelemetry.sdk.trace import TracerProvider
 
+import amends
 from amends import Compensated
 from amends._console.app import COMMANDS, VIEWS
 from amends.v1.saga_pb2 import Saga
@@ -16,6 +18,11 @@ from tests.support.waiting import pause
 pytestmark = [pytest.mark.console, pytest.mark.asyncio(loop_scope="module")]
 LETTER = "?letter=s1/keep/compensation/1"
 RETRY = f"/sagas/s1/retry{LETTER}"
+
+
+@dataclass
+class Answer:
+    is_final: bool
 
 
 def paths(routes):
@@ -37,6 +44,22 @@ async def test_every_page_needs_sign_in_and_every_command_an_operator(site):
         await submit(viewer, "/sign-out")
         assert (await viewer.get("/")).status_code == 303
     assert (await site.sagas.get("s1")).attention_required
+
+
+@pytest.mark.slow
+async def test_form_and_saga_page_show_an_ignored_signal(site):
+    saga = amends.Saga("picky", input=Note)
+    saga.wait_for("answer", Answer, until=lambda answer: answer.is_final)
+    handle = await site.sagas.start(saga, Note([]), saga_id="picky")
+    async with site.http("operator") as client:
+        response = await submit(client, "/sagas/picky/signal?step=answer", reason="x", payload='{"is_final": false}')
+        assert (response.status_code, "The step ignored this signal" in response.text) == (400, True)
+        assert "ignored 1 signal that" in (await client.get("/sagas/picky")).text
+        for _ in range(10):
+            await handle.signal("answer", Answer(is_final=False))
+        assert "ignored ten or more signals" in (await client.get("/sagas/picky")).text
+    await handle.signal("answer", Answer(is_final=True))
+    await handle.result()
 
 
 @pytest.mark.slow

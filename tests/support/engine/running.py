@@ -159,6 +159,9 @@ class Telemetry:
     def late_answer(self, saga: Saga) -> None:
         self.plant("late_answer")
 
+    def signal_ignored(self, saga: Saga, step: StepName) -> None:
+        self.plant("signal_ignored")
+
     def driver_failed(self, saga_id: str, error: BaseException) -> None:
         self.failures.append(error)
 

@@ -402,6 +402,10 @@ def _summary(host, saga):
         locked_at_s=_time_s(host, saga.lock_time) if saga.HasField("lock_time") else None,
         ended_at_s=_time_s(host, saga.end_time),
         blocker_id=failure.metadata.get("saga_id", ""),
+        failure_message=failure.message,
+        ignored_counts=tuple(
+            (wait.step, wait.ignored_signal_count) for wait in saga.intents if wait.ignored_signal_count
+        ),
     )
 
 

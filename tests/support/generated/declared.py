@@ -17,6 +17,7 @@ from amends.errors import (
     SagaCompensated,
     SagaCompensationFailed,
     SagaNotFoundError,
+    SignalIgnoredError,
     SignalNotExpectedError,
     WaitTimeoutError,
 )
@@ -355,7 +356,11 @@ async def _signal_pending(client, evidence, step, delay_s):
     await asyncio.sleep(delay_s)
     while True:
         try:
-            await client.signal(evidence.saga_id, step.name, pending)
+            await client.signal(evidence.saga_id, step.name, pending, raise_if_ignored=True)
+            raise AssertionError(f"the sender did not learn that step {step.name} ignored its signal")
+        except SignalIgnoredError:
+            with suppress(SagaNotFoundError):
+                _record_ignored_count(evidence, step, await client.get(evidence.saga_id))
         except SagaNotFoundError:
             await asyncio.sleep(0.5)
             continue
@@ -363,6 +368,15 @@ async def _signal_pending(client, evidence, step, delay_s):
             if not (await client.get(evidence.saga_id)).purged:
                 raise
         return
+
+
+def _record_ignored_count(evidence, step, saga):
+    """A wait that can still get its answer could also get it when the ignored signal came."""
+    unstarted = saga_pb2.Intent(state=saga_pb2.Intent.STATE_QUEUED)
+    wait = next((intent for intent in saga.intents if intent.step == step.name), unstarted)
+    is_open = wait.state in (wait.STATE_QUEUED, wait.STATE_WAITING, wait.STATE_PARKED) and not wait.HasField("response")
+    if is_open and saga.state == saga.STATE_RUNNING and not saga.HasField("failure"):
+        evidence.ignored_counts.append((step.name, wait.ignored_signal_count))
 
 
 async def _signal(client, evidence, step, delay_s):
@@ -387,7 +401,7 @@ async def _signal(client, evidence, step, delay_s):
         evidence.accepted.add(f"signal:{step.name}")
     if f"signal:{step.name}" in evidence.accepted:
         try:
-            await handle.signal(step.name, decision, reason="repeated")
+            await handle.signal(step.name, decision, reason="repeated", raise_if_ignored=True)
         except SignalNotExpectedError:
             if not (await client.get(evidence.saga_id)).purged:
                 raise

@@ -61,7 +61,8 @@ class Summary(NamedTuple):
     """The last reply of `GetSaga`, without its intents. `failure_s` counts from the saga's start.
 
     `failed_at_s` is the same moment on the participants' clock, as are the other times. `locked_at_s` is None unless
-    the saga got locks. `blocker_id` is the saga that its failure names.
+    the saga got locks. `blocker_id` is the saga that its failure names. `ignored_counts` has (step, count) for each
+    wait that has ignored signals.
     """
 
     state: str
@@ -77,6 +78,8 @@ class Summary(NamedTuple):
     locked_at_s: float | None = None
     ended_at_s: float = math.inf
     blocker_id: str = ""
+    failure_message: str = ""
+    ignored_counts: tuple[tuple[str, int], ...] = ()
 
 
 class Pause(NamedTuple):
@@ -99,6 +102,7 @@ class Evidence:
         client_left_s: When the last run of a client-driven saga returned.
         purged_s: When the client saw that retention had purged the saga, and repeated its start.
         responses: (step, ticket) for each response that a client got.
+        ignored_counts: (step, count) for each open wait that a sender read after its signal was ignored.
         rejections: The steps for which a client got `StepRejected`.
         attempted: The steps that any run began to request.
         requested: The steps that each run waited for or kept, by run number.
@@ -125,6 +129,7 @@ class Evidence:
     purged_s: float | None = None
     outcomes: list[Outcome] = field(default_factory=list)
     responses: list[tuple[str, str]] = field(default_factory=list)
+    ignored_counts: list[tuple[str, int]] = field(default_factory=list)
     rejections: set[str] = field(default_factory=set)
     attempted: set[str] = field(default_factory=set)
     requested: dict[int, set[str]] = field(default_factory=dict)

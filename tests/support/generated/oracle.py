@@ -20,6 +20,7 @@ The rules, by the names that a violation prints:
 * `healthy-rolled-back`, `failed-without-cause`, `letter-without-cause`, `unproven-without-cause`: a saga had a setback
   for which `causes` finds no documented cause.
 * `woke-early`: a step ran before the sleep that it follows had ended.
+* `wrong-ignored-count`: a wait, or its timeout's message, does not say how many signals it has ignored.
 * `letter-for-nothing`: work that never began needed an operator.
 * `letter-missing`: a compensation was told to try later beyond its budget, and no operator heard of it.
 * `undo-held-up`: another participant's outage delayed a compensation for much longer than one budget.
@@ -160,7 +161,7 @@ class Oracle:
                 found += self._check_effects(step, name)
                 found += [*self._check_timing(step, name), *self._check_order(step, name)]
                 found += [*self._check_attempts(step, name), *self._check_deferred_undo(step, name)]
-            found += [*self._check_flow(step), *self._check_timer(step)]
+            found += [*self._check_flow(step), *self._check_timer(step), *self._check_ignored_signals(step)]
         found += [*self._check_restore(), *self._check_retention(), *self._relatives.check(self._rows)]
         return [*found, *self._check_step_replies(), *self._check_unproven(), *self._check_unclaimed()]
 
@@ -245,6 +246,22 @@ class Oracle:
         """Whether a timer certainly ran for its whole time. Only a committed saga shows that it was reached."""
         is_cut_short = self._was("signal", step.name) or self._was("waive", step.name)
         return step.is_timer and self._committed and self._condition_holds(step) and not is_cut_short
+
+    def _check_ignored_signals(self, step):
+        """A client's retry after an outage may count twice, and a restore may lose a count."""
+        summary = self._summary
+        if summary.purged:
+            return
+        count = dict(summary.ignored_counts).get(step.name, 0)
+        seen = [seen_count for name, seen_count in self._evidence.ignored_counts if name == step.name]
+        is_short = 0 in seen or count < len(seen)
+        is_retried = self._causes.is_interrupted and step.pending_s
+        if (is_short and self._evidence.pause is None) or (count > len(step.pending_s) and not is_retried):
+            yield "wrong-ignored-count", f"step {step.name} counts {count} signals, and its senders saw {seen}"
+
+        has_timed_out = (summary.failure_step, summary.failure_reason) == (step.name, "SIGNAL_TIMED_OUT")
+        if has_timed_out and (f"step {step.name} ignored {count} signal" in summary.failure_message) != bool(count):
+            yield "wrong-ignored-count", f"step {step.name} counts {count} signals, but says: {summary.failure_message}"
 
     def _check_timer(self, step):
         """S3: a timer holds back all that follows it for its whole time. S11: a timely signal beats the timeout."""

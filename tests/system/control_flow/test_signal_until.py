@@ -1,7 +1,8 @@
-"""A wait with `until` acknowledges the signals that are not its answer, and they change nothing (S11, S12)."""
+"""A wait with `until` acknowledges the signals that are not its answer, and only counts them (S11, S12)."""
 
 import asyncio
 import json
+import logging
 import subprocess
 import sys
 from contextlib import nullcontext
@@ -21,7 +22,9 @@ from amends import (
     Saga,
     Service,
     SignalConflictError,
+    SignalIgnoredError,
     SignalNotExpectedError,
+    embedded_sync,
     is_one_of,
     is_set,
     not_none,
@@ -53,6 +56,12 @@ class Payment:
 PENDING = Payment("pending")
 PAID = Payment("paid", receipt="r1")
 DECLINED = Payment("declined")
+NO_MATCH = "no matching signal arrived within the step's timeout"
+SAGA_TIMEOUT = "the saga did not end within its timeout"
+
+
+def ignored(signals):
+    return f"step payment ignored {signals} that did not match until="
 
 
 def is_paid(payment):
@@ -75,16 +84,36 @@ def waiting(**options):
     return saga
 
 
-async def assert_ignored(rehearsal, signal=PENDING):
-    """Send a signal twice to the saga "s", and check that neither the saga nor its audit log changes."""
-    operator = OperatorServiceStub(rehearsal.channel)
-    audit = ListAuditEntriesRequest(saga_id="s")
+async def audit_details(rehearsal):
+    response = await OperatorServiceStub(rehearsal.channel).ListAuditEntries(ListAuditEntriesRequest(saga_id="s"))
+    return [json.loads(entry.details_json) for entry in response.audit_entries]
+
+
+async def assert_ignored(rehearsal, signal=PENDING, *, is_counted=False):
+    """Send a signal twice to the saga "s". Only the count, the number of writes and the audit log may change."""
+    expected = await rehearsal.client.get("s")
+    entries = await audit_details(rehearsal)
+    if is_counted:
+        expected.write_count += 2
+        entries = [{"step": "payment", "ignored": True}] * 2 + entries
+
+    await rehearsal.client.signal("s", "payment", signal)
+    with pytest.raises(SignalIgnoredError, match="step 'payment' of saga 's' ignored the signal"):
+        await rehearsal.client.signal("s", "payment", signal, raise_if_ignored=True)
+
     saga = await rehearsal.client.get("s")
-    entries = await operator.ListAuditEntries(audit)
-    for _ in range(2):
-        assert (await rehearsal.client.signal("s", "payment", signal)).write_count == saga.write_count
-    assert await rehearsal.client.get("s") == saga
-    assert await operator.ListAuditEntries(audit) == entries
+    if is_counted and "payment" not in states(expected):
+        early = saga.intents.pop()
+        assert (early.state, early.ignored_signal_count) == (early.STATE_QUEUED, 2)
+    elif is_counted:
+        payment_of(expected).ignored_signal_count += 2
+    assert saga == expected
+    assert await audit_details(rehearsal) == entries
+
+
+def payment_of(saga):
+    (wait,) = (intent for intent in saga.intents if intent.step == "payment")
+    return wait
 
 
 async def send_without_sdk(rehearsal, kind, **fields):
@@ -102,11 +131,12 @@ async def test_pending_is_ignored_before_and_after_the_answer(rehearsal, delay_s
     handle = await rehearsal.client.start(checkout, Order(), saga_id="s")
     await asyncio.sleep(delay_s)
     assert states(await handle.get()).get("payment") == state
-    await assert_ignored(rehearsal)
-    await handle.signal(paid, PAID)
+    await assert_ignored(rehearsal, is_counted=True)
+    await handle.signal(paid, PAID, raise_if_ignored=True)
     await handle.signal(paid, PENDING)
     await handle.result()
     assert log.done == ["slow", "r1"]
+    assert payment_of(await handle.get()).ignored_signal_count == 2
     await assert_ignored(rehearsal)
     with pytest.raises(SignalConflictError):
         await handle.signal(paid, DECLINED)
@@ -139,9 +169,11 @@ async def test_pending_does_not_extend_the_timeout(rehearsal):
     handle = await rehearsal.client.start(waiting(), Order(), saga_id="s")
     for _ in range(5):
         await asyncio.sleep(11)
-        await assert_ignored(rehearsal)
+        await assert_ignored(rehearsal, is_counted=True)
+    await assert_ignored(rehearsal)
     async with asyncio.timeout(15):
-        assert (await handle.wait()).reason == "SIGNAL_TIMED_OUT"
+        end = await handle.wait()
+    assert (end.reason, end.failure.message) == ("SIGNAL_TIMED_OUT", f"{NO_MATCH}; {ignored('ten or more signals')}")
     await assert_ignored(rehearsal)
     with pytest.raises(SignalNotExpectedError):
         await handle.signal("payment", PAID)
@@ -169,10 +201,116 @@ async def test_only_the_answer_closes_the_dead_letter_of_a_parked_wait(rehearsal
     saga.wait_for("payment", Payment, timeout=MINUTE, until=is_paid)
     with pytest.raises(StandsStillError, match="payment BUDGET_SPENT"):
         await rehearsal.run(saga, Order(), saga_id="s")
-    await assert_ignored(rehearsal)
+    await assert_ignored(rehearsal, is_counted=True)
     await rehearsal.client.signal("s", "payment", PAID)
     ended = await rehearsal.settled("s")
     assert (ended.state, ended.attention_required) == (ended.STATE_COMMITTED, False)
+
+
+@pytest.mark.parametrize("options", [{}, {"on_timeout": "continue"}, {"best_effort": True}], ids=str)
+@rehearsed
+async def test_timeout_counts_the_signals_before_and_during_the_wait(rehearsal, options):
+    saga = Saga("s", input=Order)
+    saga.sleep("rest", MINUTE)
+    saga.wait_for("payment", Payment, timeout=MINUTE, until=is_paid, **options)
+    handle = await rehearsal.client.start(saga, Order(), saga_id="s")
+    for delay_s in (10, 90):
+        await asyncio.sleep(delay_s)
+        await assert_ignored(rehearsal, Payment("settled"), is_counted=True)
+
+    await handle.wait()
+    ended = await handle.get()
+    assert payment_of(ended).last_error == f"{NO_MATCH}; {ignored('4 signals')}"
+    assert ended.end_time.ToSeconds() - ended.create_time.ToSeconds() == pytest.approx(120, abs=3)
+    assert "settled" not in str(ended)
+
+
+@pytest.mark.parametrize(
+    ("options", "error"), [({}, "no signal arrived within the step's timeout"), ({"on_timeout": "continue"}, "")]
+)
+@rehearsed
+async def test_timeout_without_signals_names_none(rehearsal, options, error):
+    handle = await rehearsal.client.start(waiting(**options), Order())
+    await handle.wait()
+    assert payment_of(await handle.get()).last_error == error
+
+
+@rehearsed
+async def test_timeout_of_the_saga_names_each_wait_that_ignored_a_signal(rehearsal):
+    saga = Saga("s", input=Order, timeout=MINUTE)
+    for name in ("payment", "silent", "refund"):
+        saga.wait_for(name, Payment, until=is_paid, after=[])
+    handle = await rehearsal.client.start(saga, Order())
+    for name in ("payment", "refund", "refund"):
+        await handle.signal(name, PENDING)
+    end = await handle.wait()
+    refund = "step refund ignored 2 signals that did not match until="
+    assert (end.reason, end.failure.message) == ("TIMED_OUT", f"{SAGA_TIMEOUT}; {ignored('1 signal')}; {refund}")
+
+
+@rehearsed
+async def test_dead_letters_of_both_timeouts_have_the_count(rehearsal):
+    saga = Saga("s", input=Order, timeout=MINUTE)
+    saga.pivot("ship", work(Job("slow")))
+    saga.wait_for("payment", Payment, until=is_paid)
+    handle = await rehearsal.client.start(saga, Order())
+    await handle.signal("payment", PENDING)
+    await asyncio.sleep(120)
+    errors = [letter.last_error for letter in (await handle.get()).dead_letters]
+    assert errors == [f"{timeout}; {ignored('1 signal')}" for timeout in (SAGA_TIMEOUT, NO_MATCH)]
+
+
+@rehearsed
+async def test_timeout_of_a_parent_has_the_count_in_the_child_and_in_its_step(rehearsal):
+    child = Saga("child", input=Order)
+    child.wait_for("payment", Payment, until=is_paid)
+    parent = Saga("parent", input=Order, timeout=MINUTE)
+    parent.read_only("pay", child(parent.input))
+    handle = await rehearsal.client.start(parent, Order(), saga_id="p")
+    payment = await handle.child("pay")
+    await payment.signal("payment", PENDING)
+
+    assert (await handle.wait()).reason == "TIMED_OUT"
+    message = f"its parent p is rolling back; {ignored('1 signal')}"
+    assert (await payment.wait()).failure.message == message
+    assert [intent.last_error for intent in (await handle.get()).intents] == [message]
+
+
+@rehearsed
+async def test_abort_keeps_its_reason(rehearsal):
+    handle = await rehearsal.client.start(waiting(), Order())
+    await handle.signal("payment", PENDING)
+    await handle.abort("cancelled")
+    assert (await handle.wait()).failure.message == "cancelled"
+    assert payment_of(await handle.get()).ignored_signal_count == 1
+
+
+@pytest.mark.parametrize("count", [7, 40])
+@rehearsed
+async def test_concurrent_signals_are_each_counted_up_to_ten(rehearsal, count):
+    handle = await rehearsal.client.start(checkout, Order(), saga_id="s")
+    await asyncio.gather(*(handle.signal(paid, PENDING) for _ in range(count)))
+    assert payment_of(await handle.get()).ignored_signal_count == min(count, 10)
+    assert len(await audit_details(rehearsal)) == min(count, 10)
+    await asyncio.gather(handle.signal(paid, PENDING), handle.signal(paid, PAID))
+    await handle.result()
+
+
+def test_blocking_client_learns_of_an_ignored_signal_and_an_embedded_coordinator_logs_it(tmp_path, caplog):
+    caplog.set_level(logging.INFO, "amends.coordinator")
+    with embedded_sync(f"sqlite:///{tmp_path}/ledger.db", services=[]) as client:
+        handle = client.start(waiting(), Order(), saga_id="s")
+        with pytest.raises(SignalIgnoredError):
+            client.signal("s", "payment", PENDING, raise_if_ignored=True)
+        with pytest.raises(SignalIgnoredError):
+            handle.signal("payment", PENDING, raise_if_ignored=True)
+        assert handle.signal("payment", PENDING).saga_id == "s"
+        assert payment_of(handle.get()).ignored_signal_count == 3
+        handle.signal("payment", PAID, raise_if_ignored=True)
+        handle.result()
+    logged = [line for line in caplog.messages if line.startswith("signal ignored saga_id='s'")]
+    assert ["step='payment'" in line for line in logged] == [True] * 3
+    assert "pending" not in caplog.text
 
 
 @dataclass
@@ -189,7 +327,7 @@ async def test_first_of_several_answers_needs_one_answer_only_from_a_signal_that
     handle = await rehearsal.client.start(saga, Order(), saga_id="s")
     await asyncio.sleep(10)
     for signal in (Reply(), Reply(progress="sent")):
-        await assert_ignored(rehearsal, signal)
+        await assert_ignored(rehearsal, signal, is_counted=True)
     with pytest.raises(InvalidRequestError, match="exactly one"):
         await handle.signal("payment", Reply(receipt="r1", refusal="no"))
     await handle.signal("payment", Reply(receipt="r1"))
@@ -202,7 +340,7 @@ async def test_until_tests_an_enum_of_a_protobuf_signal(rehearsal):
     answer = saga.wait_for("payment", Field, until=lambda field: is_one_of(field.kind, Field.TYPE_BOOL))
     handle = await rehearsal.client.start(saga, Order(), saga_id="s")
     await asyncio.sleep(10)
-    await assert_ignored(rehearsal, Field())
+    await assert_ignored(rehearsal, Field(), is_counted=True)
     await handle.signal(answer, Field(kind=Field.TYPE_BOOL))
     assert await handle.step_response(answer) == Field(kind=Field.TYPE_BOOL)
 
@@ -226,6 +364,8 @@ async def test_command_says_whether_the_signal_was_ignored(tmp_path):
             command = sys.executable, "-m", "amends.cli", *arguments, "--coordinator", node.address
             assert result in await asyncio.to_thread(subprocess.check_output, command)
         await handle.result()
+        command = sys.executable, "-m", "amends.cli", "saga", "get", "s", "--coordinator", node.address
+        assert b"ignored 1 signal that did not match" in await asyncio.to_thread(subprocess.check_output, command)
 
 
 @dataclass

@@ -99,6 +99,24 @@ def test_what_clients_were_told(told, expected):
     assert rules((A, B), COMMITTED, "+a +b", **told) == expected
 
 
+@pytest.mark.parametrize(
+    ("count", "seen", "message", "expected"),
+    [
+        (2, (1, 2), "step w ignored 2 signals", []),
+        (0, (), "no signal arrived", []),
+        (2, (1, 2), "no signal arrived", ["wrong-ignored-count"]),
+        (1, (1, 1), "step w ignored 1 signal", ["wrong-ignored-count"]),
+        (3, (1, 2), "step w ignored 3 signals", ["wrong-ignored-count"]),
+    ],
+)
+def test_wait_and_its_timeout_count_ignored_signals(count, seen, message, expected):
+    wait = Step("w", "wait_for", signal_s=None, pending_s=(0, 2))
+    summary = COMPENSATED._replace(
+        failure_step="w", failure_reason="SIGNAL_TIMED_OUT", failure_message=message, ignored_counts=(("w", count),)
+    )
+    assert rules((wait,), summary, "", ignored_counts=[("w", each) for each in seen]) == expected
+
+
 def test_lost_saga():
     assert rules((A,), None, "+a") == ["lost-saga"]
 

@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 from msgspec import structs
 
-from amends_coordinator.core import decide, draft, flow, settle
+from amends_coordinator.core import decide, draft, flow, ignored_signals, settle
 from amends_coordinator.core.draft import Draft
 from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.ids import Instant
@@ -104,6 +104,16 @@ def accept_late_signals(monkeypatch):
     monkeypatch.setattr(flow, "_has_timed_out", lambda *_: False)
 
 
+def count_without_a_limit(monkeypatch):
+    """Write every ignored signal."""
+    monkeypatch.setattr(ignored_signals, "MAX_IGNORED_SIGNALS", 1_000)
+
+
+def hide_ignored_signals(monkeypatch):
+    """Time a wait out as if nothing had arrived."""
+    monkeypatch.setattr(flow, "with_ignored_signals", lambda message, _: message)
+
+
 def restart_timers(monkeypatch):
     """Give a sleep its whole time again in every decision."""
 
@@ -122,6 +132,8 @@ PLANTED = (
     (drop_finish, ONE_STEP, "S11"),
     (drop_due_time, ONE_STEP, "L1"),
     (accept_late_signals, replace(ONE_STEP, shape="W"), "S12"),
+    (count_without_a_limit, replace(ONE_STEP, shape="W"), "S11"),
+    (hide_ignored_signals, replace(ONE_STEP, shape="W"), "S11"),
     (restart_timers, replace(ONE_STEP, shape="S"), "S12"),
 )
 

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from amends_coordinator.core.model.client import ClientPlan
 from amends_coordinator.core.model.ids import DefinitionVersion
-from amends_coordinator.core.model.states import ACTION, Direction, SagaState
+from amends_coordinator.core.model.states import ACTION, Direction, IntentState, SagaState
 
 if TYPE_CHECKING:
     from amends_coordinator.core.model.ids import StepName
@@ -15,6 +15,8 @@ if TYPE_CHECKING:
 
 class StepProgress(NamedTuple):
     """The `IntentState` of a step's action and compensation. It is "" for a call that has not begun.
+
+    An action is `QUEUED` only if it has an early signal. A wait that has only ignored signals has not begun.
 
     Attributes:
         template: The version of a client-driven step's template, or "".
@@ -55,7 +57,10 @@ def progress_of(saga: Saga, period: int) -> SagaProgress:
             for step in added
         ]
     else:
-        begun = (intent.step for intent in saga.intents if intent.direction is ACTION)
+        actions = (intent for intent in saga.intents if intent.direction is ACTION)
+        begun = (
+            action.step for action in actions if action.state is not IntentState.QUEUED or action.signal is not None
+        )
         steps = [StepProgress("", "", _without_item_number(name), *states(name)) for name in begun]
     return SagaProgress(plan.name, plan.version, saga.state, saga.point_of_no_return_passed, period, frozenset(steps))
 

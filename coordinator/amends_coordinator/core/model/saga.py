@@ -136,7 +136,8 @@ class Intent(Struct, frozen=True, kw_only=True):
     """The ledger's record of a call.
 
     A wait, a fan-out, an effect, a queued call and a call to a child saga give some columns another meaning. Read those
-    through `by_client`, `item_count`, `signal`, `effect_report`, `wait_end_time`, `queue_place` and `child_problem`.
+    through `by_client`, `item_count`, `signal`, `ignored_signal_count`, `effect_report`, `wait_end_time`, `queue_place`
+    and `child_problem`.
 
     Attributes:
         participant: The target of the latest attempt, or "" if none or several serve the method.
@@ -216,6 +217,11 @@ class Intent(Struct, frozen=True, kw_only=True):
     def signal(self) -> bytes | None:
         """The payload of the signal that a wait has received, if any. `response` stores it, so bindings can read it."""
         return self.response
+
+    @property
+    def ignored_signal_count(self) -> int:
+        """How many signals a wait has ignored. It has no budget, so `refusals` stores it. See `ignored_signals`."""
+        return self.refusals
 
     @property
     def effect_report(self) -> bytes | None:

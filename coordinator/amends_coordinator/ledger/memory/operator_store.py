@@ -48,13 +48,14 @@ class MemoryOperatorStore(MemoryAccess):
         if audit is not None and audit.id in self.store.audit:
             return record.stored.version
         is_current = record.stored.version == write.seen_version
-        merge = merged if is_current else _merged_signal
+        merge = merged if is_current and not write.is_ignored_signal else _merged_signal
         saga = merge(record.stored.saga, write)
         if saga is None:
             raise SupersededError(self._readable(record.stored))
         _change(record, saga)
-        record.goes_first = goes_first(write.saga)
-        record.waits_for = write.waits_for
+        if not write.is_ignored_signal:
+            record.goes_first = goes_first(write.saga)
+            record.waits_for = write.waits_for
         if audit is not None:
             self.store.audit[audit.id] = audit
         return record.stored.version
@@ -231,12 +232,18 @@ def _change(record: Record, saga: Saga) -> None:
 
 
 def _merged_signal(saga: Saga, write: Write) -> Saga | None:
-    """Apply a signal to a newer version than its decision saw. See `Write.is_signal`."""
+    """Store or count a signal in any version of a saga. See `Write.is_signal` and `Write.is_ignored_signal`."""
     if not write.is_signal or saga.state is not SagaState.RUNNING or saga.abort_requested:
         return None
     (new,) = write.intents
     intents = {intent.key: intent for intent in saga.intents}
     old = intents.get(new.key)
+    if write.is_ignored_signal:
+        if old is not None and (old.state, old.signal, old.refusals + 1) != (new.state, None, new.refusals):
+            return None
+        intents[new.key] = replace(old or new, refusals=new.refusals)
+        return replace(saga, intents=IndexedIntents.of(intents.values()))
+
     if old is not None and (old.state not in ACCEPTS_SIGNAL or old.response is not None):
         return None
     intents[new.key] = replace(old or new, response=new.response, updated_time=new.updated_time)

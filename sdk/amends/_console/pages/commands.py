@@ -10,6 +10,7 @@ from starlette.responses import Response
 from amends._console.forms import ACTOR, confirm
 from amends._console.visit import Visit
 from amends._operator.bulk import RESOLVE_TIMEOUT_S
+from amends._operator.errors import CommandError
 from amends._operator.filters import read_enum
 from amends._operator.json_input import load_json
 from amends._operator.payloads import pack_payload, pack_response, pool_of
@@ -52,7 +53,9 @@ async def signal(visit: Visit) -> Response:
         request = SignalSagaRequest(
             saga_id=saga.saga_id, step=step, payload=payload, reason=reason, claimed_actor=ACTOR
         )
-        await visit.api.call_once(visit.api.sagas.SignalSaga, request)
+        response = await visit.api.call_once(visit.api.sagas.SignalSaga, request)
+        if response.ignored:
+            raise CommandError("The step ignored this signal, because it does not match until=.")
 
     back = f"/sagas/{saga.saga_id}"
     return await confirm(visit, "signal", apply, back=back, saga=saga, kind=kind, answers=answers, example=example)

@@ -16,7 +16,15 @@ from rich.console import Console
 from rich.text import Text
 from rich.tree import Tree
 
-from amends._operator.labels import awaits_child, due_label, intent_state, unheld_label, waiters_label, work_label
+from amends._operator.labels import (
+    awaits_child,
+    due_label,
+    ignored_label,
+    intent_state,
+    unheld_label,
+    waiters_label,
+    work_label,
+)
 from amends._operator.summary import Fold, Summary, summarize
 from amends._operator.timeline import split_attempts
 from amends._shared.formats import (
@@ -304,6 +312,8 @@ def _intent_lines(saga: Saga, intent: Intent, *, expanded: bool) -> Iterator[Tex
         yield Text(f"error: {cut(intent.last_error, 500) if is_pending else cut(intent.last_error)}")
     if intent.HasField("next_attempt_time"):
         yield Text(due_text(intent), BUSY)
+    if (ignored := ignored_label(intent)) not in intent.last_error:  # a timeout's error has the count already
+        yield Text(ignored)
 
 
 def due_text(intent: Intent) -> str:

@@ -13,7 +13,7 @@ from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderR
 from rich.live import Live
 from rich.text import Text
 
-from amends._operator.labels import awaits_child, awaits_locks, intent_state, waiters_label
+from amends._operator.labels import awaits_child, awaits_locks, ignored_label, intent_state, waiters_label
 from amends._operator.summary import WHOLE_INTENTS, Fold, Summary, has_failed, summarize
 from amends._operator.timeline import MAX_LANES, timeline
 from amends._shared.formats import LONGEST_NAME, cut, enum_word, instant, micros
@@ -204,6 +204,7 @@ def _change_lines(before: Saga | None, saga: Saga, summary: Summary, grown: set[
         has_changed = (earlier.state, earlier.attempt_count) != (row.state, row.attempt_count)
         has_changed |= bool(row.waits_for) and not earlier.waits_for
         has_changed |= awaits_child(row) and earlier.last_error != row.last_error
+        has_changed |= earlier.ignored_signal_count != row.ignored_signal_count
         if has_changed and (row.step in summary.expanded or _is_news(saga, earlier, row)):
             yield _call(row)
     was_closed = {letter.dead_letter_id: letter.HasField("close_time") for letter in known.dead_letters}
@@ -248,6 +249,8 @@ def _call(intent: Intent) -> Text:
         line.append(f"  {cut(intent.last_error, 500) if awaits_child(intent) else cut(intent.last_error)}")
     if intent.HasField("next_attempt_time"):
         line.append(f"  {due_text(intent)}", BUSY)
+    if (ignored := ignored_label(intent)) not in intent.last_error:  # a timeout's error has the count already
+        line.append(f"  {ignored}")
     return _line(intent.update_time, line)
 
 

@@ -227,6 +227,39 @@ async def test_signal_applies_to_a_newer_version_that_still_takes_it(ledger, sta
     ]
 
 
+@pytest.mark.parametrize("seen_version", [1, 2])
+@pytest.mark.parametrize(
+    ("changes", "accepted"),
+    [({}, True), ({"refusals": 2}, False), ({"response": b"yes"}, False), ({"state": IntentState.TIMED_OUT}, False)],
+)
+async def test_ignored_signal_changes_only_the_count_of_an_unchanged_wait(ledger, seen_version, changes, accepted):
+    """S11, S12."""
+    seen = replace(saga("order-1"), intents=NO_INTENTS)
+    await ledger.start(new(seen))
+    wait = replace(parked("order-1").intents[0], state=IntentState.WAITING, response=None, refusals=1)
+    rows = (replace(wait, **changes),)
+    newer = replace(seen, intents=IndexedIntents.of(rows), unproven=True, due_time=after(60))
+    await ledger.append(Write(saga=newer, seen_version=1, intents=rows))
+    before = (await ledger.load(SAGA)).saga
+
+    counted = (replace(wait, refusals=2),)
+    decided = replace(seen, intents=IndexedIntents.of(counted))
+    ignored = Write(saga=decided, seen_version=seen_version, intents=counted, is_signal=True)
+    with nullcontext() if accepted else pytest.raises(SupersededError):
+        assert await ledger.append_command(ignored, entry("order-1")) == 3
+    expected = replace(before, intents=decided.intents) if accepted else before
+    assert (await ledger.load(SAGA)).saga == expected
+
+
+@pytest.mark.parametrize(("signal", "states"), [(None, []), (b"", ["QUEUED"])])
+async def test_wait_with_only_ignored_signals_has_not_begun(ledger, signal, states):
+    """The code check takes a `QUEUED` wait for one that has its signal."""
+    wait = replace(parked("order-1").intents[0], state=IntentState.QUEUED, response=signal, refusals=1)
+    await ledger.start(new(replace(saga("order-1"), intents=IndexedIntents.of([wait]))))
+    (progress,) = await ledger.count_progress([])
+    assert [step.action for step in progress.steps] == states
+
+
 async def test_report_of_a_child_is_stored_without_an_audit_entry(ledger: Ledger) -> None:
     link = Parent(saga_id=SagaId("root"), step=StepName("order.3"), is_awaited=True, room=7)
     value = await put(ledger, replace(parked("order-1"), links=Links(parent=link)))

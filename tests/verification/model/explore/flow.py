@@ -2,7 +2,13 @@
 
 from collections.abc import Iterator
 
+from msgspec.structs import replace
+
+from amends_coordinator.core.command_rules import decide_command
 from amends_coordinator.core.commands import Command, Signal
+from amends_coordinator.core.decide import decide
+from amends_coordinator.core.model.decision import Decision
+from amends_coordinator.core.model.events import EventContext, Woken
 from amends_coordinator.core.model.ids import declared_name
 from amends_coordinator.core.model.plan import (
     LONGEST_SLEEP_US,
@@ -13,7 +19,7 @@ from amends_coordinator.core.model.plan import (
     SleepPlan,
     StepPlan,
 )
-from amends_coordinator.core.model.saga import STEP_DONE, Intent
+from amends_coordinator.core.model.saga import STEP_DONE, Intent, Saga
 from amends_coordinator.core.model.states import ACTION, DeadLetterReason, IntentState, SagaState
 from tests.verification.model.explore.rules import Move
 from tests.verification.model.explore.shapes import FAR_US, unreadable
@@ -80,6 +86,43 @@ def _wait(move: Move, step: StepPlan, action: Intent) -> Iterator[str]:
         yield f"S11: {step.name} timed out although its signal was accepted"
     if action.next_attempt_time is not None and move.saga.due_time > max(action.next_attempt_time, move.cause.at.now):
         yield f"L1: the saga sleeps past the timeout of {step.name}"
+
+
+def ignored_signal_violations(saga: Saga, signal: Signal, decision: Decision) -> Iterator[str]:
+    """An open wait counts ten ignored signals, nothing else changes, and its timeout names them."""
+    before = saga.intent(signal.step, ACTION)
+    open_states = (IntentState.QUEUED, IntentState.WAITING, IntentState.PARKED)
+    is_open = before is None or (before.state in open_states and before.response is None)
+    expected = 10 if is_open and saga.state is SagaState.RUNNING and not saga.abort_requested else 0
+    writes = 0
+    while decision.changed and writes <= expected:
+        writes += 1
+        decision = decide_command(decision.saga, signal)
+    if writes != expected:
+        yield f"S11: {signal.step} writes {writes} ignored signals instead of {expected}"
+    if not writes:
+        return
+
+    counted = decision.saga
+    wait = counted.intent(signal.step, ACTION)
+    unchanged = before or replace(wait, state=IntentState.QUEUED, response=None, next_attempt_time=None)
+    if replace(counted, intents=saga.intents) != saga or wait != replace(unchanged, refusals=writes):
+        yield f"S12: an ignored signal changed more than the count of {signal.step}"
+    if wait.wait_end_time is not None:
+        for time in (wait.wait_end_time, saga.deadline_time):
+            yield from _names_ignored_signals(decide(counted, Woken(EventContext(time, signal.at.node))).saga, wait)
+
+
+def _names_ignored_signals(saga: Saga, before: Intent) -> Iterator[str]:
+    wait = saga.intent(*before.key)
+    if wait.state is IntentState.DROPPED and saga.failure.reason == "TIMED_OUT":
+        message = saga.failure.message
+    elif wait.state not in (IntentState.WAITING, IntentState.DROPPED):
+        message = wait.last_error
+    else:
+        return
+    if f"step {wait.step} ignored ten or more signals" not in message:
+        yield f"S11: a timeout does not say that {wait.step} ignored signals"
 
 
 def _sleep(move: Move, step: StepPlan, action: Intent) -> Iterator[str]:

@@ -26,11 +26,12 @@ from amends_coordinator.core.transitions import IllegalTransitionError
 from tests.verification.model.answers import OK
 from tests.verification.model.explore import inputs, locking, queueing
 from tests.verification.model.explore.canonical import CHILD_ID, OPEN_STATES, SagaKey, key_of, saga_from
-from tests.verification.model.explore.flow import flow_violations
+from tests.verification.model.explore.flow import flow_violations, ignored_signal_violations
 from tests.verification.model.explore.inputs import LONG_US, NOW, answer_times, describe, moment
 from tests.verification.model.explore.rules import Move, violations
 from tests.verification.model.explore.shapes import (
     FAR_US,
+    IGNORED,
     UNTIL_US,
     WINDOW_US,
     Scenario,
@@ -266,6 +267,11 @@ class Graph:
             return
         except Exception as error:  # noqa: BLE001 - whatever the core raises here is the finding
             self.broken.append((f"core: it raised {type(error).__name__}: {error}", label))
+            return
+        if isinstance(command, Signal) and command.payload == IGNORED:
+            self.broken.extend((violation, label) for violation in ignored_signal_violations(saga, command, decision))
+            if saga.intent(command.step, Direction.ACTION) is None and decision.changed:  # keys omit the count
+                yield self._edge(saga, decision, command, label)
             return
         if isinstance(command, Signal | ReportChildren) and not decision.changed:
             return

@@ -32,7 +32,7 @@ from amends_coordinator.core.model.plan import SignalPlan, SleepPlan
 from amends_coordinator.core.model.states import ACTION, Resolution, SagaState
 from tests.verification.model.explore import locking, queueing
 from tests.verification.model.explore.canonical import NODE
-from tests.verification.model.explore.shapes import FAR_US, GRACE_US, TICK_US
+from tests.verification.model.explore.shapes import FAR_US, GRACE_US, IGNORED, TICK_US
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -130,7 +130,7 @@ def commands(saga: Saga, scenario: Scenario) -> Iterator[Command]:
 
 def _signals(saga, scenario):
     for step in (each for each in saga.plan.steps if isinstance(each.form, SignalPlan | SleepPlan)):
-        yield from (Signal(at=NOW, step=step.name, payload=payload) for payload in (b"yes", b"no"))
+        yield from (Signal(at=NOW, step=step.name, payload=payload) for payload in (b"yes", b"no", IGNORED))
         wait = saga.intent(step.name, ACTION)
         if scenario.timeouts and wait is not None and wait.next_attempt_time is not None:
             yield Signal(at=moment(max(0, wait.next_attempt_time)), step=step.name, payload=b"yes")

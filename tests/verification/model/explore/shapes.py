@@ -26,6 +26,9 @@ from amends_coordinator.core.model.plan import (
 from amends_coordinator.core.model.states import FailurePolicy, Guarantee, OnUnknown, StepKind
 from tests.support.core.sagas import child_call, count_child_calls
 
+IGNORED = b"pending"
+"""A signal that no wait takes as its answer."""
+
 TICK_US = 1_000_000
 FAR_US = 1_000_000 * TICK_US
 """The saga's deadline, until the explorer moves it to the present."""
@@ -191,7 +194,9 @@ def _with_flow(step: StepPlan, letter: str, marks: str) -> StepPlan:
     if letter == "U":
         step = replace(step, action=NO_CALL, lookup=None, lookup_seals=False, form=UNDO_ONLY)
     elif letter in "WT":
-        wait = SignalPlan(timeout_us=2 * TICK_US, rejects=b"no".__eq__, continues_on_timeout=letter == "T")
+        wait = SignalPlan(
+            timeout_us=2 * TICK_US, rejects=b"no".__eq__, is_done=b"yes".__eq__, continues_on_timeout=letter == "T"
+        )
         step = replace(step, action=NO_CALL, form=wait)
     elif letter == "S":
         step = replace(step, action=NO_CALL, form=SleepPlan(duration_us=2 * TICK_US))

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING, Any
 
-from sqlalchemy import Text, and_, case, func, literal, select, text
+from sqlalchemy import Text, and_, case, func, literal, or_, select, text
 
 from amends_coordinator.core.model.client import CLIENT_PREFIX, TEMPLATE_STEP, StepRole
 from amends_coordinator.core.model.progress import SagaProgress, StepProgress
-from amends_coordinator.core.model.states import Direction, SagaState
+from amends_coordinator.core.model.states import Direction, IntentState, SagaState
 from amends_coordinator.ledger.sql.schema import ACTIVE, intent, saga, saga_step
 
 if TYPE_CHECKING:
@@ -63,6 +63,7 @@ def _steps(dialect: str) -> ColumnElement[Any]:
     without_index = func.rtrim(_action.c.step, "0123456789", type_=Text())
     declared_name = case((_action.c.step.contains("."), without_index), else_=_action.c.step)
     declared = select(listed("//" + declared_name)).select_from(_action.outerjoin(_undo, undoes))
+    declared = declared.where(or_(_action.c.state != IntentState.QUEUED.value, _action.c.response.is_not(None)))
     added = saga_step.c
     template_step = case((added.role == StepRole.COMMIT.value, added.step), else_=TEMPLATE_STEP)
     begun = and_(_action.c.saga_id == added.saga_id, _action.c.step == added.step, is_action)

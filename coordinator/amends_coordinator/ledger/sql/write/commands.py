@@ -67,7 +67,7 @@ def append_command(connection: Connection, dialect: SqlDialect, write: Write, au
     if audit is not None and is_audited(connection, audit):
         return version
     is_running = row["state"] == SagaState.RUNNING and not row["abort_requested"]
-    if version == write.seen_version:
+    if version == write.seen_version and not write.is_ignored_signal:
         _store(connection, dialect, write)
     elif not (write.is_signal and is_running and _merge_signal(connection, dialect, write)):
         return None
@@ -98,21 +98,29 @@ def _store(connection: Connection, dialect: SqlDialect, write: Write) -> None:
 
 
 def _merge_signal(connection: Connection, dialect: SqlDialect, write: Write) -> bool:
-    """Store a signal in a saga that has changed since the decision, unless its step no longer takes one."""
+    """Store or count a signal in any version of a saga, unless its step has changed too much. See `Write`."""
     table = schema.intent
     now = write.saga.updated_time
     (new,) = _named_rows(dialect, write)[encode.INTENTS]
     is_same_intent = and_(*(table.c[name] == new[name] for name in encode.INTENT_KEY))
-    stored = connection.execute(select(table.c.state, table.c.response.is_(None)).where(is_same_intent)).first()
+    query = select(table.c.state, table.c.response.is_(None), table.c.refusals).where(is_same_intent)
+    stored = connection.execute(query).first()
     if stored is None:
         position = connection.execute(select(func.count()).where(table.c.saga_id == write.saga.id)).scalar_one()
         connection.execute(insert(table), new | {"position": position})
     else:
-        state, lacks_response = stored
-        if not (state in ACCEPTS_SIGNAL and lacks_response):
+        state, lacks_response, ignored_count = stored
+        if write.is_ignored_signal:
+            applies = state == new["state"] and ignored_count + 1 == new["refusals"]
+            changes = {"refusals": new["refusals"]}
+        else:
+            applies = state in ACCEPTS_SIGNAL
+            changes = {"response": new["response"], "updated_time": now}
+        if not (applies and lacks_response):
             return False
-        connection.execute(update(table).where(is_same_intent).values(response=new["response"], updated_time=now))
-    _change_saga(connection, write.saga.id, {"due_time": now, "waits_for": ""})
+        connection.execute(update(table).where(is_same_intent).values(changes))
+
+    _change_saga(connection, write.saga.id, {} if write.is_ignored_signal else {"due_time": now, "waits_for": ""})
     return True
 
 
