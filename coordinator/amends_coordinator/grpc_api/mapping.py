@@ -13,7 +13,7 @@ from amends._shared.payloads.marks import add_marks, has_sdk_fields
 from amends.v1 import operator_service_pb2, registry_service_pb2, saga_definition_pb2, saga_pb2
 from amends_coordinator.auth.caller import current_caller
 from amends_coordinator.auth.redaction import redact, redacted
-from amends_coordinator.core import guards
+from amends_coordinator.core import given_up, guards
 from amends_coordinator.core.model.client import ClientPlan
 from amends_coordinator.core.model.ids import StepName
 from amends_coordinator.core.model.plan import SignalPlan, SleepPlan
@@ -132,6 +132,7 @@ def write_summary(
         message.labels.update(saga.labels)
     if saga.failure is not None:
         message.failure.CopyFrom(failure_message(saga.failure))
+        message.given_up = bool(given_up.judge(saga))
     _write_times(message, stored)
     if saga.output is not None and definition.output_type is not None:
         _write_any(message.output, definition.output_type, saga.output, definition.schema, result_of=plan.name)

@@ -482,6 +482,9 @@ class SagaClient:
         attention_required: bool = False,
         unproven: bool = False,
         compensations_owed: bool = False,
+        given_up: bool = False,
+        failure_step: str = "",
+        failure_reason: str = "",
         participant: str = "",
         since: datetime | None = None,
         until: datetime | None = None,
@@ -503,6 +506,10 @@ class SagaClient:
             attention_required: Has an open dead letter.
             unproven: The outcome rests on an assumption that no participant confirmed.
             compensations_owed: Has compensations left to run.
+            given_up: A timeout or a failing call rolled it back, or the child that failed it. A rejection, an abort,
+                a signal's timeout and a zero `lock_timeout` do not count.
+            failure_step: This step rolled it back. A fan-out's name matches its items, and "-" matches no step.
+            failure_reason: It rolled back with this reason, such as "TIMED_OUT".
             participant: Has a step that this participant serves.
             since: Started at or after this time.
             until: Started at or before this time.
@@ -517,7 +524,7 @@ class SagaClient:
         Raises:
             InvalidRequestError: A filter is invalid or contradicts another.
             DefinitionError: A time has no time zone, or `stalled_for` is not a positive timedelta.
-            NotYetError: The coordinator is too old to filter by parent or lock. Every saga that was yielded did match.
+            NotYetError: The coordinator is too old for one of the filters. Every saga that was yielded did match.
         """
         _check_times(stalled_for, since=since, until=until, updated_since=updated_since, updated_until=updated_until)
         request = build_request(
@@ -530,6 +537,9 @@ class SagaClient:
             attention_required=attention_required,
             unproven=unproven,
             compensations_owed=compensations_owed,
+            given_up=given_up,
+            failure_step=failure_step,
+            failure_reason=failure_reason,
             participant=participant,
             earliest_create_time=since,
             latest_create_time=until,

@@ -19,6 +19,7 @@ from google.rpc.status_pb2 import Status  # type: ignore[import-untyped]  # no p
 from grpc import StatusCode
 
 from amends import errors
+from amends._client.filters import require_filtered
 from amends._client.notices import Notices
 from amends._client.omitted import with_omitted_payloads
 from amends._client.send_window import WINDOW_SIZE, SendWindow
@@ -39,13 +40,12 @@ from amends._shared import django_pools, headers
 from amends._shared.batching import SMALL_REQUEST_BYTES
 from amends._shared.tls.errors import tls_cause
 from amends._shared.tracing import untraced
-from amends.errors import CoordinatorError, CoordinatorUnavailableError, NotYetError
+from amends.errors import CoordinatorError, CoordinatorUnavailableError
 from amends.v1.saga_pb2 import Saga
 from amends.v1.saga_service_pb2 import (
     ExecuteStepRequest,
     GetSagaRequest,
     ListSagasRequest,
-    ListSagasResponse,
     OpenSagaRequest,
     StartSagaRequest,
     StartSagaResponse,
@@ -536,19 +536,3 @@ async def matching_sagas(transport: Transport, request: ListSagasRequest) -> Asy
         require_filtered(request, page)
         for saga in page.sagas:
             yield saga
-
-
-def require_filtered(request: ListSagasRequest, page: ListSagasResponse) -> None:
-    """Refuse a page for which a filter was ignored. Check each page, because each may come from another node."""
-    filters_by_parent = request.without_parent or request.parent_saga_id
-    if filters_by_parent and any(saga.parent_saga_id != request.parent_saga_id for saga in page.sagas):
-        ignored = "parent"
-    elif request.lock_name and not all(saga.locks or saga.HasField("lock_time") for saga in page.sagas):
-        ignored = "lock"
-    else:
-        return
-    raise NotYetError(
-        f"the coordinator is too old to filter sagas by {ignored}; upgrade it",
-        reason="NOT_YET",
-        status_code=grpc.StatusCode.UNIMPLEMENTED,
-    )

@@ -12,6 +12,7 @@ from typing import Any
 import grpc
 from google.protobuf.descriptor import EnumDescriptor
 
+from amends._client.filters import SAGA_FILTERS, Kind, option_name
 from amends._operator.connection import Connection
 from amends._operator.errors import USAGE, CommandError
 from amends._shared.formats import cut, parse_enum, some_of
@@ -29,56 +30,37 @@ _WHOLE_SECOND = re.compile(r"\d\d:\d\d:\d\d(?![.,\d])")
 _STATUS_CODES = {key: code.name for code in grpc.StatusCode for key in (code.name.replace("_", ""), str(code.value[0]))}
 
 
-def saga_filters(  # noqa: PLR0913 - one argument per filter
-    *,
-    state: Iterable[str] = (),
-    definition: str = "",
-    definition_version: str = "",
-    label: Iterable[str] = (),
-    attention: bool = False,
-    unproven: bool = False,
-    owed: bool = False,
-    participant: str = "",
-    since: str = "",
-    until: str = "",
-    updated_since: str = "",
-    updated_until: str = "",
-    stalled_for: str = "",
-    parent: str | None = None,
-    without_parent: bool = False,
-    lock: str | None = None,
-) -> ListSagasRequest:
-    """Build a request from the text of the filters, which errors name as CLI options."""
-    if parent is not None and not clean(parent):
-        raise CommandError("Invalid --parent: the id is empty.", exit_code=USAGE)
-    request = ListSagasRequest(
-        states=read_enums("--state", Saga.State.DESCRIPTOR, state),
-        definition_name=clean(definition),
-        definition_version=clean(definition_version).lower(),
-        labels=read_labels(label),
-        attention_required=attention,
-        unproven=unproven,
-        compensations_owed=owed,
-        participant=clean(participant),
-        parent_saga_id=clean(parent or ""),
-        without_parent=without_parent,
-    )
-    if lock is not None:
-        request.lock_name, request.lock_value = _read_lock(lock)
+def saga_filters(**values: Any) -> ListSagasRequest:
+    """Build a request from what was given for `SAGA_FILTERS`, by name. Errors name the filters as CLI options."""
+    request = ListSagasRequest()
     now = datetime.now(UTC)
-    for field, option, text in (
-        (request.earliest_create_time, "--since", since),
-        (request.latest_create_time, "--until", until),
-        (request.earliest_update_time, "--updated-since", updated_since),
-        (request.latest_update_time, "--updated-until", updated_until),
-    ):
-        if text:
-            field.FromDatetime(read_instant(option, text, now))
-            if option.endswith("until") and _WHOLE_SECOND.search(text):
-                field.nanos = 999_999_000  # Times are printed without their fraction.
-    if stalled_for:
-        request.stalled_for.FromTimedelta(read_duration("--stalled-for", stalled_for))
+    for name, value in values.items():
+        if value or (value is not None and SAGA_FILTERS[name].kind is Kind.NON_EMPTY):
+            _set_filter(request, name, value, now)
+    request.definition_version = request.definition_version.lower()
     return request
+
+
+def _set_filter(request: ListSagasRequest, name: str, value: Any, now: datetime) -> None:
+    field, kind, *_ = SAGA_FILTERS[name]
+    option = option_name(name)
+    if name == "state":
+        request.states.extend(read_enums(option, Saga.State.DESCRIPTOR, value))
+    elif name == "label":
+        request.labels.update(read_labels(value))
+    elif name == "lock":
+        request.lock_name, request.lock_value = _read_lock(value)
+    elif name == "parent" and not clean(value):
+        raise CommandError("Invalid --parent: the id is empty.", exit_code=USAGE)
+    elif kind is Kind.TIME:
+        time = getattr(request, field)
+        time.FromDatetime(read_instant(option, value, now))
+        if name.endswith("until") and _WHOLE_SECOND.search(value):
+            time.nanos = 999_999_000  # Times are printed without their fraction.
+    elif kind is Kind.DURATION:
+        getattr(request, field).FromTimedelta(read_duration(option, value))
+    else:
+        setattr(request, field, value if kind is Kind.FLAG else clean(value))
 
 
 def _read_lock(text: str) -> tuple[str, str]:

@@ -10,7 +10,7 @@ from collections import Counter
 from copy import deepcopy
 from typing import NamedTuple
 
-from amends._client.transport import require_filtered
+from amends._client.filters import has_wanted_failure, require_filtered
 from amends._operator.bulk import DEFAULT_RATE_PER_S, PAGE_SIZE, Caller, PacedRun, is_fatal
 from amends._operator.errors import USAGE, CommandError
 from amends.errors import CoordinatorError
@@ -46,20 +46,25 @@ class BulkRerun(PacedRun):
         self.left_out = Counter[str]()
         self.newest_update_ns = 0
 
-    async def select(self, filters: ListSagasRequest, *, step: str = "", reason: str = "") -> None:
-        """List the compensated sagas that match, and set `progress.total`. An empty step or reason matches any."""
+    async def select(self, filters: ListSagasRequest) -> None:
+        """List the compensated sagas that match, and set `progress.total`."""
         if set(filters.states) - {Saga.STATE_COMPENSATED}:
             raise CommandError("Invalid --state: only compensated sagas can be rerun.", exit_code=USAGE)
         request = deepcopy(filters)
         request.states[:] = [Saga.STATE_COMPENSATED]
         request.page_size = PAGE_SIZE
+        # An older node ignores these two filters, so they are applied here too.
+        required = deepcopy(filters)
+        required.failure_step = ""
+        required.failure_reason = ""
+
         list_sagas = SagaServiceStub(self._caller.channel).ListSagas
         while True:
             page = await self._call(list_sagas, request)
-            require_filtered(request, page)
+            require_filtered(required, page)
             for saga in page.sagas:
-                cause = Cause(saga.definition_name, saga.failure.step.partition(".")[0], saga.failure.reason)
-                if step in ("", cause.step, saga.failure.step) and reason in ("", cause.reason):
+                if has_wanted_failure(filters, saga):
+                    cause = Cause(saga.definition_name, saga.failure.step.partition(".")[0], saga.failure.reason)
                     self._add(saga, cause)
             if not page.next_page_token:
                 break

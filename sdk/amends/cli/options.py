@@ -4,22 +4,26 @@ import functools
 import getpass
 import inspect
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Annotated, Any
 
 import typer
 
+from amends._client.filters import SAGA_FILTERS, Filter, Kind, option_name
 from amends._operator.filters import letter_filters, saga_filters
 from amends._shared.formats import cut
 from amends._shared.inputs import clean, expand_home
 from amends.v1.operator_service_pb2 import ListDeadLettersRequest
-from amends.v1.saga_service_pb2 import ListSagasRequest
 
 TRACE_URL = "AMENDS_CONSOLE_TRACE_URL"
 DEFAULT_LIMIT = 50
-STATES = "running, committed, compensating, compensated or compensation_failed"
-DATE_AS_END = "A date means 00:00 UTC, so give the next date to include that day."
+_FILTER_TYPES: dict[Kind, tuple[Any, object]] = {
+    Kind.FLAG: (bool, False),
+    Kind.REPEATED: (list[str] | None, None),
+    Kind.NON_EMPTY: (str | None, None),
+}
+"""The type and the default of a filter's option, unless it is a plain string."""
 
 Reason = Annotated[str, typer.Option(metavar="TEXT", help="The reason, for the audit log.", show_default=False)]
 
@@ -49,48 +53,11 @@ def login_name() -> str:
         return ""
 
 
-def _saga_filters(  # noqa: PLR0913, PLR0917 - one argument per option
-    state: Annotated[
-        list[str] | None, typer.Option(metavar="NAME", help=f"In this state: {STATES}. Repeatable.")
-    ] = None,
-    definition: Annotated[str, typer.Option(metavar="NAME", help="With this definition name.")] = "",
-    definition_version: Annotated[str, typer.Option(metavar="VERSION", help="With this definition version.")] = "",
-    label: Annotated[list[str] | None, typer.Option(metavar="KEY=VALUE", help="With this label. Repeatable.")] = None,
-    attention: Annotated[bool, typer.Option("--attention", help="With an open dead letter.")] = False,
-    unproven: Annotated[bool, typer.Option("--unproven", help="With an outcome that rests on an assumption.")] = False,
-    owed: Annotated[bool, typer.Option("--owed", help="With compensations left to run.")] = False,
-    participant: Annotated[str, typer.Option(metavar="NAME", help="With a step that this participant serves.")] = "",
-    since: Annotated[str, typer.Option(metavar="TIME", help="Started at or after TIME: 2h (ago), 2026-11-30.")] = "",
-    until: Annotated[str, typer.Option(metavar="TIME", help=f"Started at or before TIME. {DATE_AS_END}")] = "",
-    updated_since: Annotated[str, typer.Option(metavar="TIME", help="Last updated at or after TIME.")] = "",
-    updated_until: Annotated[
-        str, typer.Option(metavar="TIME", help=f"Last updated at or before TIME. {DATE_AS_END}")
-    ] = "",
-    stalled_for: Annotated[str, typer.Option(metavar="DURATION", help="No progress for this long: 5m, 1h30m.")] = "",
-    parent: Annotated[str | None, typer.Option(metavar="ID", help="Started by this saga: its children.")] = None,
-    without_parent: Annotated[bool, typer.Option("--without-parent", help="Not started by another saga.")] = False,
-    lock: Annotated[
-        str | None, typer.Option(metavar="NAME[=VALUE]", help="Has or waits for this lock. The holder is first.")
-    ] = None,
-) -> ListSagasRequest:
-    return saga_filters(
-        state=state or [],
-        definition=definition,
-        definition_version=definition_version,
-        label=label or [],
-        attention=attention,
-        unproven=unproven,
-        owed=owed,
-        participant=participant,
-        since=since,
-        until=until,
-        updated_since=updated_since,
-        updated_until=updated_until,
-        stalled_for=stalled_for,
-        parent=parent,
-        without_parent=without_parent,
-        lock=lock,
-    )
+def _filter_option(name: str, saga_filter: Filter) -> inspect.Parameter:
+    value_type, default = _FILTER_TYPES.get(saga_filter.kind, (str, ""))
+    option = typer.Option(option_name(name), metavar=saga_filter.metavar, help=saga_filter.help)
+    annotation: Any = Annotated[value_type, option]
+    return inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=default, annotation=annotation)
 
 
 AllCalls = Annotated[bool, typer.Option("--all", help="Show every call and attempt instead of a summary.")]
@@ -139,16 +106,18 @@ def _letter_filters(
 
 def with_letter_filters(command: Callable[..., None]) -> Callable[..., None]:
     """Like `with_filters`, but for a `ListDeadLettersRequest`."""
-    return _with_options(_letter_filters, command)
+    return _with_options(_letter_filters, inspect.signature(_letter_filters).parameters, command)
 
 
 def with_filters(command: Callable[..., None]) -> Callable[..., None]:
     """Add the saga filter options to a command, which receives a `ListSagasRequest` as its first argument."""
-    return _with_options(_saga_filters, command)
+    options = {name: _filter_option(name, saga_filter) for name, saga_filter in SAGA_FILTERS.items()}
+    return _with_options(saga_filters, options, command)
 
 
-def _with_options(build: Callable[..., object], command: Callable[..., None]) -> Callable[..., None]:
-    filter_options = inspect.signature(build).parameters
+def _with_options(
+    build: Callable[..., object], filter_options: Mapping[str, inspect.Parameter], command: Callable[..., None]
+) -> Callable[..., None]:
     command_options = list(inspect.signature(command).parameters.values())[1:]
 
     @functools.wraps(command)

@@ -259,6 +259,7 @@ class Saga(_message.Message):
     LOCKS_FIELD_NUMBER: _builtins.int
     ORIGINAL_SAGA_ID_FIELD_NUMBER: _builtins.int
     RERUN_SAGA_ID_FIELD_NUMBER: _builtins.int
+    GIVEN_UP_FIELD_NUMBER: _builtins.int
     saga_id: _builtins.str
     """The id chosen by the client, or a generated UUIDv7."""
     definition_name: _builtins.str
@@ -320,6 +321,15 @@ class Saga(_message.Message):
     """The saga that this one runs again, if `RerunSaga` started it. Retention may have deleted that saga."""
     rerun_saga_id: _builtins.str
     """The saga that `RerunSaga` started from this one, if any. Set only by `GetSaga`."""
+    given_up: _builtins.bool
+    """Whether a timeout or a failing call rolled back the saga, or the descendant that failed it. It stays set if an
+    operator resolved that call. False if someone decided the rollback: by a rejection, an abort, a termination, a
+    signal that was rejected or never sent, or a zero `lock_timeout`. So a zero `lock_timeout` turned away this saga or
+    that descendant if this is false, `failure.reason` is "LOCK_TIMED_OUT" and `failure.status_code` is empty.
+
+    Some causes show only in the failed call or in a descendant, such as its `lock_timeout`. Only `GetSaga` and
+    `ListSagas` read descendants, and only until retention purges them.
+    """
     @_builtins.property
     def input(self) -> _any_pb2.Any:
         """The saga's input. Unset once `purged`. In `GetSaga`, `ListSagas`, `WatchSaga` and operator responses, any payload
@@ -454,10 +464,11 @@ class Saga(_message.Message):
         locks: _abc.Iterable[Global___SagaLock] | None = ...,
         original_saga_id: _builtins.str = ...,
         rerun_saga_id: _builtins.str = ...,
+        given_up: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "deadline_time", b"deadline_time", "due_time", b"due_time", "end_time", b"end_time", "failure", b"failure", "idle_timeout", b"idle_timeout", "input", b"input", "lock_time", b"lock_time", "output", b"output", "pause_time", b"pause_time", "progress_time", b"progress_time", "sleep_end_time", b"sleep_end_time", "update_time", b"update_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort_requested", b"abort_requested", "ancestor_definition_names", b"ancestor_definition_names", "attention_required", b"attention_required", "client_driven", b"client_driven", "compensations_owed", b"compensations_owed", "create_time", b"create_time", "dead_letters", b"dead_letters", "deadline_time", b"deadline_time", "definition_name", b"definition_name", "definition_version", b"definition_version", "due_time", b"due_time", "end_time", b"end_time", "failed_steps", b"failed_steps", "failure", b"failure", "idle_timeout", b"idle_timeout", "input", b"input", "intents", b"intents", "labels", b"labels", "lock_time", b"lock_time", "locks", b"locks", "metadata", b"metadata", "node", b"node", "omitted_dead_letter_count", b"omitted_dead_letter_count", "omitted_intent_count", b"omitted_intent_count", "original_saga_id", b"original_saga_id", "output", b"output", "parent_saga_id", b"parent_saga_id", "parent_step", b"parent_step", "pause_time", b"pause_time", "point_of_no_return_passed", b"point_of_no_return_passed", "progress_time", b"progress_time", "purged", b"purged", "rerun_saga_id", b"rerun_saga_id", "saga_id", b"saga_id", "sleep_end_time", b"sleep_end_time", "state", b"state", "step_count", b"step_count", "succeeded_step_count", b"succeeded_step_count", "trace_id", b"trace_id", "traceparent", b"traceparent", "unproven", b"unproven", "update_time", b"update_time", "waits_for", b"waits_for", "write_count", b"write_count"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort_requested", b"abort_requested", "ancestor_definition_names", b"ancestor_definition_names", "attention_required", b"attention_required", "client_driven", b"client_driven", "compensations_owed", b"compensations_owed", "create_time", b"create_time", "dead_letters", b"dead_letters", "deadline_time", b"deadline_time", "definition_name", b"definition_name", "definition_version", b"definition_version", "due_time", b"due_time", "end_time", b"end_time", "failed_steps", b"failed_steps", "failure", b"failure", "given_up", b"given_up", "idle_timeout", b"idle_timeout", "input", b"input", "intents", b"intents", "labels", b"labels", "lock_time", b"lock_time", "locks", b"locks", "metadata", b"metadata", "node", b"node", "omitted_dead_letter_count", b"omitted_dead_letter_count", "omitted_intent_count", b"omitted_intent_count", "original_saga_id", b"original_saga_id", "output", b"output", "parent_saga_id", b"parent_saga_id", "parent_step", b"parent_step", "pause_time", b"pause_time", "point_of_no_return_passed", b"point_of_no_return_passed", "progress_time", b"progress_time", "purged", b"purged", "rerun_saga_id", b"rerun_saga_id", "saga_id", b"saga_id", "sleep_end_time", b"sleep_end_time", "state", b"state", "step_count", b"step_count", "succeeded_step_count", b"succeeded_step_count", "trace_id", b"trace_id", "traceparent", b"traceparent", "unproven", b"unproven", "update_time", b"update_time", "waits_for", b"waits_for", "write_count", b"write_count"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

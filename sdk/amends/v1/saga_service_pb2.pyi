@@ -492,6 +492,9 @@ class ListSagasRequest(_message.Message):
     WITHOUT_PARENT_FIELD_NUMBER: _builtins.int
     LOCK_NAME_FIELD_NUMBER: _builtins.int
     LOCK_VALUE_FIELD_NUMBER: _builtins.int
+    GIVEN_UP_FIELD_NUMBER: _builtins.int
+    FAILURE_STEP_FIELD_NUMBER: _builtins.int
+    FAILURE_REASON_FIELD_NUMBER: _builtins.int
     page_size: _builtins.int
     """The page size. Default 100, at most 1,000."""
     page_token: _builtins.str
@@ -524,6 +527,16 @@ class ListSagasRequest(_message.Message):
     """
     lock_value: _builtins.str
     """The lock's value, an integer in decimal. Requires `lock_name`. Empty: the lock that has no value."""
+    given_up: _builtins.bool
+    """Only sagas with `Saga.given_up`. Default: all. An older coordinator ignores this field and the next two, so check
+    the sagas in the response.
+    """
+    failure_step: _builtins.str
+    """Only sagas that this step rolled back. The name of a fan-out matches its items, and "-" matches a rollback that no
+    step caused. Empty: all.
+    """
+    failure_reason: _builtins.str
+    """Only sagas that rolled back with this `Failure.reason`. Empty: all."""
     @_builtins.property
     def states(self) -> _containers.RepeatedScalarFieldContainer[_saga_pb2.Saga.State.ValueType]:
         """Only sagas in one of these states. Empty: all."""
@@ -577,10 +590,13 @@ class ListSagasRequest(_message.Message):
         without_parent: _builtins.bool = ...,
         lock_name: _builtins.str = ...,
         lock_value: _builtins.str = ...,
+        given_up: _builtins.bool = ...,
+        failure_step: _builtins.str = ...,
+        failure_reason: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["earliest_create_time", b"earliest_create_time", "earliest_update_time", b"earliest_update_time", "latest_create_time", b"latest_create_time", "latest_update_time", b"latest_update_time", "stalled_for", b"stalled_for"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attention_required", b"attention_required", "compensations_owed", b"compensations_owed", "definition_name", b"definition_name", "definition_version", b"definition_version", "earliest_create_time", b"earliest_create_time", "earliest_update_time", b"earliest_update_time", "labels", b"labels", "latest_create_time", b"latest_create_time", "latest_update_time", b"latest_update_time", "lock_name", b"lock_name", "lock_value", b"lock_value", "page_size", b"page_size", "page_token", b"page_token", "parent_saga_id", b"parent_saga_id", "participant", b"participant", "stalled_for", b"stalled_for", "states", b"states", "unproven", b"unproven", "without_parent", b"without_parent"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attention_required", b"attention_required", "compensations_owed", b"compensations_owed", "definition_name", b"definition_name", "definition_version", b"definition_version", "earliest_create_time", b"earliest_create_time", "earliest_update_time", b"earliest_update_time", "failure_reason", b"failure_reason", "failure_step", b"failure_step", "given_up", b"given_up", "labels", b"labels", "latest_create_time", b"latest_create_time", "latest_update_time", b"latest_update_time", "lock_name", b"lock_name", "lock_value", b"lock_value", "page_size", b"page_size", "page_token", b"page_token", "parent_saga_id", b"parent_saga_id", "participant", b"participant", "stalled_for", b"stalled_for", "states", b"states", "unproven", b"unproven", "without_parent", b"without_parent"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

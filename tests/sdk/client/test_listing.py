@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 from datetime import UTC, date, datetime, timedelta, timezone
 from enum import Enum
 from typing import Any, cast
@@ -11,8 +12,10 @@ import pytest
 from google.protobuf.json_format import MessageToDict
 
 from amends import DefinitionError, SagaClient
+from amends._client.filters import SAGA_FILTERS
 from amends.errors import InvalidRequestError, NotYetError
 from amends.v1 import saga_pb2
+from amends.v1.saga_service_pb2 import ListSagasRequest
 from tests.support.client.coordinator import FakeCoordinator
 
 State = saga_pb2.Saga
@@ -39,6 +42,9 @@ async def test_every_filter_is_sent(client: SagaClient, coordinator: FakeCoordin
         attention_required=True,
         unproven=True,
         compensations_owed=True,
+        given_up=True,
+        failure_step="book",
+        failure_reason="TIMED_OUT",
         participant="hotels",
         since=noon,
         until=noon + timedelta(hours=1),
@@ -58,6 +64,9 @@ async def test_every_filter_is_sent(client: SagaClient, coordinator: FakeCoordin
         "attentionRequired": True,
         "unproven": True,
         "compensationsOwed": True,
+        "givenUp": True,
+        "failureStep": "book",
+        "failureReason": "TIMED_OUT",
         "participant": "hotels",
         "earliestCreateTime": "2026-11-30T11:00:00Z",
         "latestCreateTime": "2026-11-30T12:00:00Z",
@@ -72,6 +81,25 @@ async def test_every_filter_is_sent(client: SagaClient, coordinator: FakeCoordin
             await anext(client.list(until=wrong))
     with pytest.raises(DefinitionError, match=r"stalled_for .* timedelta"):
         await anext(client.list(stalled_for=cast("Any", 5)))
+
+
+def test_every_field_of_the_request_is_a_filter_with_an_argument():
+    fields = set(ListSagasRequest.DESCRIPTOR.fields_by_name) - {"page_size", "page_token", "lock_value"}
+    assert {saga_filter.field for saga_filter in SAGA_FILTERS.values()} == fields
+    arguments = inspect.signature(SagaClient.list).parameters
+    assert all(name in arguments or saga_filter.field in arguments for name, saga_filter in SAGA_FILTERS.items())
+
+
+@pytest.mark.parametrize(
+    "filters", [{"given_up": True}, {"failure_step": "ship"}, {"failure_step": "ship.1"}, {"failure_reason": "DOWN"}]
+)
+async def test_a_page_that_ignores_the_failure_is_refused(client, coordinator, filters):
+    coordinator.sagas["a"] = saga_pb2.Saga(saga_id="a", given_up=True, failure={"step": "ship.1", "reason": "DOWN"})
+    coordinator.sagas["b"] = saga_pb2.Saga(saga_id="b", failure={"step": "shipping", "reason": "DECLINED"})
+    listed = client.list(page_size=1, **filters)
+    assert (await anext(listed)).saga_id == "a"
+    with pytest.raises(NotYetError, match="too old to filter sagas"):
+        await anext(listed)
 
 
 @pytest.mark.parametrize("parent", ["", 7, b"\xff"])

@@ -7,6 +7,7 @@ from datetime import timedelta
 import grpc
 import httpx
 import pytest
+from typer.testing import CliRunner
 
 from amends import (
     Compensated,
@@ -21,6 +22,7 @@ from amends import (
     current_step,
 )
 from amends._client.arguments import pack
+from amends.cli.app import app
 from amends.errors import NotYetError
 from amends.http import send
 from amends.v1.operator_service_pb2 import Hold, ReleaseHoldRequest
@@ -43,6 +45,11 @@ OWNED = "SELECT id FROM saga WHERE owner IN (SELECT node_id FROM node WHERE form
 @dataclass
 class Payment:
     declined: bool = False
+
+
+@Service("mixed.Absent", barrier=False).step
+async def unserved(payment: Payment) -> None:
+    pass
 
 
 def waiting(name, seconds):
@@ -296,3 +303,31 @@ async def test_only_a_current_node_lists_the_family_that_a_released_node_stored(
     async with in_process_coordinator(tmp_path, ledger_url=ledger_url) as new:
         assert [saga.saga_id async for saga in new.client.list(parent="p")] == ["p~go"]
         assert [saga.saga_id async for saga in new.client.list(without_parent=True)] == ["p"]
+
+
+async def test_failures_that_a_released_node_stored_can_be_filtered(sixth_release, tmp_path):
+    """The released node ignores the filters. A list refuses its page, but a rerun filters in the client."""
+    ledger_url = f"sqlite:///{tmp_path / 'ledger.db'}"
+    late = Saga("late", input=Payment, timeout=timedelta(milliseconds=200))
+    late.read_only("ask", unserved(late.input))
+    parent = Saga("parent", input=Payment)
+    parent.read_only("go", late(parent.input))
+    await migrate(ledger_url, python_path(sixth_release))
+    old = coordinator(tmp_path, AMENDS_LEDGER_URL=ledger_url, PYTHONPATH=python_path(sixth_release))
+    await old.start()
+    try:
+        async with SagaClient(old.address) as client:
+            for saga in (late, parent):
+                await (await client.start(saga, Payment(), saga_id=saga.name)).wait()
+            for filters in ({"given_up": True}, {"failure_step": "go"}, {"failure_reason": "DECLINED"}):
+                with pytest.raises(NotYetError, match="too old to filter"):
+                    await anext(client.list(**filters))
+        words = ["saga", "rerun", "--failure-step", "go", "--dry-run", "--reason", "r", "--coordinator", old.address]
+        result = await asyncio.to_thread(CliRunner().invoke, app, words)
+        assert "1 of parent, TIMED_OUT at go" in result.output
+        assert "of late" not in result.output
+    finally:
+        await old.stop()
+    await asyncio.to_thread(upgrade, ledger_url)
+    async with in_process_coordinator(tmp_path, ledger_url=ledger_url) as new:
+        assert {saga.saga_id async for saga in new.client.list(given_up=True)} == {"late", "parent", "parent~go"}

@@ -14,6 +14,7 @@ from amends.v1.saga_definition_pb2 import SagaDefinition
 from amends_coordinator.core.model.client import CLIENT_PREFIX
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.locks import Lock, LockId
+from amends_coordinator.grpc_api.given_up import is_given_up
 from amends_coordinator.grpc_api.mapping import STATES_BY_NUMBER, definition_message, explain_wait, write_summary
 from amends_coordinator.grpc_api.reflection.unreadable_payloads import show_as_bytes
 from amends_coordinator.grpc_api.validation import NAME, page_token
@@ -82,6 +83,9 @@ def saga_query(checks: Checks, request: pb.ListSagasRequest, *, now: Instant) ->
             attention_required=request.attention_required,
             unproven=request.unproven,
             compensations_owed=request.compensations_owed,
+            may_be_given_up=request.given_up,
+            failure_step=checks.without_nul("failure_step", request.failure_step),
+            failure_reason=checks.without_nul("failure_reason", request.failure_reason),
             created=_time_range(checks, request, "earliest_create_time", "latest_create_time"),
             updated=_time_range(checks, request, "earliest_update_time", "latest_update_time"),
             stalled_since=None if stalled_us is None else Instant(now - stalled_us),
@@ -126,7 +130,11 @@ async def saga_page(
         next_position = batch.next
         for number, stored in enumerate(batch.sagas, start=1):
             steps_done = batch.steps_done.get(stored.saga.id, frozenset())
-            page_bytes += await _add_summary(page, stored, definitions, steps_done, waits)
+            given_up = await is_given_up(ledger, stored.saga)
+            if given_up or not saga_filter.may_be_given_up:
+                page_bytes += await _add_summary(page, stored, definitions, steps_done, waits, given_up=given_up)
+            else:
+                ends_early = True  # Filling the page could take any number of batches.
             if page_bytes >= PAGE_LIMIT_BYTES:
                 ends_early = True
                 next_position = batch.next if number == len(batch.sagas) else batch.cursor_after(stored.saga)
@@ -141,6 +149,8 @@ async def _add_summary(
     definitions: KnownDefinitions,
     steps_done: frozenset[StepName],
     waits: Waits,
+    *,
+    given_up: bool,
 ) -> int:
     """Return the size that was added. A large output fills the page, so it is not serialized only to be measured."""
     try:
@@ -150,6 +160,7 @@ async def _add_summary(
         return 0
     message = page.sagas.add()
     write_summary(message, stored, definition, steps_done=steps_done)
+    message.given_up = given_up
     explain_wait(message, stored, waits)
     show_as_bytes(message, definition)
     return PAGE_LIMIT_BYTES if len(stored.saga.output or b"") > PAGE_LIMIT_BYTES else message.ByteSize()

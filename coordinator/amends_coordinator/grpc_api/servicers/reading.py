@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from cachetools import LRUCache
 
+from amends.v1 import saga_pb2
 from amends.v1 import saga_service_pb2 as pb
 from amends_coordinator.auth.caller import current_caller
 from amends_coordinator.auth.errors import PermissionDeniedError
@@ -18,6 +19,7 @@ from amends_coordinator.core.model.plan import ForEachPlan
 from amends_coordinator.core.model.states import ACTION, RUNNING, SagaState
 from amends_coordinator.definitions.errors import quote
 from amends_coordinator.grpc_api.errors import SagaNotFoundError
+from amends_coordinator.grpc_api.given_up import is_given_up
 from amends_coordinator.grpc_api.mapping import (
     explain_wait,
     lean_intent_message,
@@ -60,6 +62,7 @@ OUTLINE_BYTES = CAPACITY_BYTES
 """A client that allows it gets only the outline of a larger saga."""
 
 MAX_FURTHER_NAMES = 1_000
+_GIVEN_UP_PART = pb.GetSagaResponse(saga=saga_pb2.Saga(given_up=True)).SerializeToString()
 _STEP = re.compile(r"[a-z][a-z0-9_]{0,63}(\.(0|[1-9][0-9]{0,2}))?")
 
 
@@ -87,11 +90,13 @@ class SagaReader:
         del stored  # the read may wait for memory, and must not hold the saga meanwhile
         reservation, stored = await queued
         definition = await self._definitions.of(stored)
-        rerun_part = await self._rerun_part(stored.saga)
-        limit_bytes = self._limit_bytes(context) - len(rerun_part)
+        related_part = await self._rerun_part(stored.saga)
+        if await is_given_up(self._ledger, stored.saga):
+            related_part += _GIVEN_UP_PART
+        limit_bytes = self._limit_bytes(context) - len(related_part)
         _, data = await self._encode(stored, definition, limit_bytes, request.allow_outline)
         reservation.start_sending()
-        return data + rerun_part
+        return data + related_part
 
     async def _rerun_part(self, saga: Saga) -> bytes:
         """Return a serialized response with only `rerun_saga_id`, or b"". A parser merges it with the one before it."""

@@ -16,7 +16,8 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from amends_coordinator.core import guards, locks
-from amends_coordinator.core.model.ids import Instant
+from amends_coordinator.core.given_up import may_be_given_up
+from amends_coordinator.core.model.ids import Instant, declared_name
 from amends_coordinator.core.model.locks import LockId, name_of
 from amends_coordinator.core.model.progress import SagaProgress, progress_of
 from amends_coordinator.core.model.saga import NO_INTENTS
@@ -43,6 +44,7 @@ from amends_coordinator.ports.ledger import (
 from amends_coordinator.ports.ledger.defaults import ANONYMOUS, DefaultVersion, Registrant
 from amends_coordinator.ports.ledger.deployments import KEPT_DEPLOYMENTS, Deployment
 from amends_coordinator.ports.ledger.expiry import Child, ExpiredPage, expired_page
+from amends_coordinator.ports.ledger.filters import NO_STEP
 from amends_coordinator.ports.ledger.lines import QueueSize
 from amends_coordinator.ports.ledger.waiting import CRASH_LOOP, WaitKind, WaitReason
 from amends_coordinator.sizes import saga_bytes
@@ -52,7 +54,7 @@ if TYPE_CHECKING:
 
     from amends_coordinator.core.model.ids import DefinitionVersion, NodeId, SagaId, StepName
     from amends_coordinator.core.model.plan import Plan, StoredDefinition
-    from amends_coordinator.core.model.saga import Saga
+    from amends_coordinator.core.model.saga import Failure, Saga
     from amends_coordinator.ports.ledger import Claimed, ClaimQuota, InstanceRow, NewSaga, ParticipantRow, Write
     from amends_coordinator.ports.ledger.filters import Position, SagaFilter
     from amends_coordinator.ports.ledger.lines import LineStates
@@ -582,6 +584,16 @@ def _matches(wanted: SagaFilter, record: Record) -> bool:
         and wanted.updated.holds(saga.updated_time)
         and _is_stalled(wanted, record)
         and _has_wanted_parent(wanted, record)
+        and (saga.failure is None or _is_wanted_failure(wanted, saga.failure))
+    )
+
+
+def _is_wanted_failure(wanted: SagaFilter, failure: Failure) -> bool:
+    step = failure.step or NO_STEP
+    return (
+        wanted.failure_step in ("", step, declared_name(step))
+        and wanted.failure_reason in ("", failure.reason)
+        and (may_be_given_up(failure) or not wanted.may_be_given_up)
     )
 
 

@@ -21,6 +21,9 @@ if TYPE_CHECKING:
 ROLLING_BACK = frozenset({SagaState.COMPENSATING, SagaState.COMPENSATION_FAILED})
 """The only states in which compensations are owed."""
 
+NO_STEP = "-"
+"""The `failure_step` of a rollback that no step caused."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Span:
@@ -59,7 +62,8 @@ class SagaFilter:
     unless they wait for locks or a hold, have only waited for a slot since, or only wait for children while a
     descendant is not stalled. `lines` overrides this for the sagas in some lines. `parent_id` relies on each child
     having a `derived_id`. A purged saga keeps its parent. `lock_id` selects the queue of a lock, in its own order, and
-    excludes `parent_id`.
+    excludes `parent_id`. `failure_step` also matches the items of a fan-out. `may_be_given_up` applies the function of
+    that name in `core.given_up`, and the caller judges the sagas that remain.
     """
 
     states: frozenset[SagaState] = frozenset()
@@ -69,6 +73,9 @@ class SagaFilter:
     attention_required: bool = False
     unproven: bool = False
     compensations_owed: bool = False
+    may_be_given_up: bool = False
+    failure_step: str = ""
+    failure_reason: str = ""
     served_by: ServedBy | None = None
     created: Span = Span()
     updated: Span = Span()
@@ -81,6 +88,8 @@ class SagaFilter:
     @property
     def possible_states(self) -> frozenset[SagaState]:
         states = self.states or frozenset(SagaState)
+        if self.may_be_given_up or self.failure_step or self.failure_reason:
+            states &= ROLLING_BACK | {SagaState.COMPENSATED}
         return states & ROLLING_BACK if self.compensations_owed else states
 
     @property

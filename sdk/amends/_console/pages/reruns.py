@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from starlette.responses import Response
 
+from amends._client.filters import SAGA_FILTERS
 from amends._console.forms import ACTOR, confirm
-from amends._console.pages.sagas import FILTERS, list_request
+from amends._console.pages.sagas import list_request
 from amends._console.visit import Visit
 from amends._operator.bulk import Job
 from amends._operator.errors import CommandError
@@ -32,7 +33,7 @@ async def rerun_one(visit: Visit) -> Response:
 async def rerun_matching(visit: Visit) -> Response:
     """The form shows what the filters select. The run leaves out sagas that have rolled back since."""
     for name in visit.query:  # ignoring one would widen the run
-        if name not in (*FILTERS, "failure_step", "failure_reason"):
+        if name not in SAGA_FILTERS:
             raise CommandError(f"Unknown filter {name!r}.")
     filters = list_request(visit)
     if visit.submitted:
@@ -42,11 +43,11 @@ async def rerun_matching(visit: Visit) -> Response:
         filters.latest_update_time.FromNanoseconds(int(shown_ns))
     command = RerunSagaRequest(claimed_actor=ACTOR)
     run = BulkRerun(visit.api, command)
-    await run.select(filters, step=visit.query.get("failure_step", ""), reason=visit.query.get("failure_reason", ""))
+    await run.select(filters)
 
     async def apply(reason: str) -> str:
         command.reason = reason
         return visit.backend.add_job(Job(run, verb="rerun", reason=reason))
 
-    back = visit.url("/sagas", failure_step="", failure_reason="")
+    back = visit.url("/sagas")
     return await confirm(visit, "rerun_matching", apply, back=back, run=run, shown=SHOWN_CAUSES)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from contextlib import suppress
+from functools import partial
 from itertools import pairwise
 from statistics import median_low
 from typing import Any, NamedTuple
@@ -12,7 +13,7 @@ from urllib.parse import quote
 
 from starlette.responses import Response
 
-from amends._client.transport import require_filtered
+from amends._client.filters import SAGA_FILTERS, Kind, filter_names, require_filtered
 from amends._console.forms import describe_error
 from amends._console.graph import layout
 from amends._console.pages.holds import active_holds, covers
@@ -37,9 +38,6 @@ from amends.v1.saga_service_pb2 import GetSagaRequest, ListSagasRequest, ListSag
 
 PAGE_SIZE = 25
 CALLS_PER_PAGE = 50
-TEXT_FILTERS = ("definition", "definition_version", "participant", "since", "until", "stalled_for")
-FLAG_FILTERS = ("attention", "unproven", "without_parent")
-FILTERS = (*TEXT_FILTERS, *FLAG_FILTERS, "parent", "lock", "state", "label")
 OPEN_STATES = (Intent.STATE_PENDING, Intent.STATE_WAITING, Intent.STATE_PARKED)
 MAX_CHILDREN = 10
 MAX_CHILD_BYTES = 256 << 10
@@ -48,6 +46,7 @@ MAX_CHILD_BYTES = 256 << 10
 
 async def saga_list(visit: Visit) -> Response:
     query = visit.query
+    render = partial(visit.render, "sagas", filters=SAGA_FILTERS, flags=filter_names(Kind.FLAG))
     if saga_id := clean(query.get("id", "")):
         return visit.redirect(f"/sagas/{quote(saga_id.partition('/')[0])}")  # keys and dead letter ids work too
     if not all(value for _, value in query.multi_items()):
@@ -59,23 +58,23 @@ async def saga_list(visit: Visit) -> Response:
         page = await visit.api.call(visit.api.sagas.ListSagas, request)
     except (CommandError, InvalidRequestError) as error:
         _, message = describe_error(error)
-        return visit.render("sagas", 400, page=ListSagasResponse(), error=message, pinned={})
+        return render(400, page=ListSagasResponse(), error=message, pinned={})
     require_filtered(request, page)
     # A page token is tied to its filters, so later pages need "2h" as an absolute time.
-    times = {"since": request.earliest_create_time, "until": request.latest_create_time}
-    pinned = {name: moment.ToJsonString() for name, moment in times.items() if query.get(name, "").strip()}
+    times = [name for name in filter_names(Kind.TIME) if query.get(name, "").strip()]
+    pinned = {name: getattr(request, SAGA_FILTERS[name].field).ToJsonString() for name in times}
     steps = await asyncio.gather(*(_current_step(visit, saga) for saga in page.sagas))
-    return visit.render("sagas", page=page, steps=steps, pinned=pinned, error="")
+    return render(page=page, steps=steps, pinned=pinned, error="")
 
 
 def list_request(visit: Visit) -> ListSagasRequest:
-    """Parse the `FILTERS` in the URL."""
+    """Parse the `SAGA_FILTERS` in the URL."""
     query = visit.query
-    filters: dict[str, Any] = {name: query.get(name, "").strip() for name in TEXT_FILTERS}
-    filters |= {name: name in query for name in FLAG_FILTERS}
-    filters["parent"] = query.get("parent")
-    filters["lock"] = query.get("lock")
-    return saga_filters(state=query.getlist("state"), label=query.getlist("label"), **filters)
+    filters: dict[str, Any] = {name: query.get(name, "").strip() for name in SAGA_FILTERS}
+    filters |= {name: name in query for name in filter_names(Kind.FLAG)}
+    filters |= {name: query.getlist(name) for name in filter_names(Kind.REPEATED)}
+    filters |= {name: query.get(name) for name in filter_names(Kind.NON_EMPTY)}
+    return saga_filters(**filters)
 
 
 async def _current_step(visit: Visit, saga: Saga) -> str:

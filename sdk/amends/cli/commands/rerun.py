@@ -5,6 +5,7 @@ from typing import Annotated
 
 import typer
 
+from amends._client.filters import Kind, filter_names, option_name
 from amends._operator.bulk import DEFAULT_RATE_PER_S
 from amends._operator.errors import USAGE, CommandError
 from amends._operator.reruns import BulkRerun
@@ -16,24 +17,15 @@ from amends.cli.options import Reason, login_name, trimmed, with_filters
 from amends.v1.operator_service_pb2 import RerunSagaRequest
 from amends.v1.saga_service_pb2 import ListSagasRequest
 
-_TEXT_FILTERS = (
-    "definition", "definition_version", "participant", "since", "until", "updated_since", "updated_until",
-    "stalled_for", "failure_step", "failure_reason",
-)  # fmt: skip
-
 
 @with_filters
-def rerun(  # noqa: PLR0913 - one argument per option
+def rerun(
     filters: ListSagasRequest,
     *,
     context: typer.Context,
     saga_id: Annotated[
         str | None, typer.Argument(metavar="ID", callback=trimmed, help="The saga's id, in place of filters.")
     ] = None,
-    failure_step: Annotated[str, typer.Option(metavar="NAME", help="Rolled back by this step or fan-out.")] = "",
-    failure_reason: Annotated[
-        str, typer.Option(metavar="REASON", help="Rolled back with this reason, such as TIMED_OUT.")
-    ] = "",
     reason: Reason,
     yes: Annotated[bool, typer.Option("--yes", help="Confirm a rerun by filters. Without it, nothing starts.")] = False,
     rate: Annotated[float, typer.Option(metavar="N", help="Maximum number of sagas per second.")] = DEFAULT_RATE_PER_S,
@@ -49,7 +41,7 @@ def rerun(  # noqa: PLR0913 - one argument per option
     terminated sagas, which need their id. If the coordinator refuses a saga, the command says why and exits with 1.
     """
     _reject_empty_filters(context)
-    has_filters = bool(filters.ByteSize() or failure_step or failure_reason)
+    has_filters = bool(filters.ByteSize())
     if has_filters == (saga_id is not None):
         raise CommandError("Give either a saga's id or filters, such as --definition and --since.", exit_code=USAGE)
     is_dry_run = dry_run or (has_filters and not yes)
@@ -58,7 +50,7 @@ def rerun(  # noqa: PLR0913 - one argument per option
         command.saga_id = saga_id
         _rerun_one(coordinator, command)
         return
-    selection = _rerun_matching(coordinator, command, filters, failure_step, failure_reason, rate=rate)
+    selection = _rerun_matching(coordinator, command, filters, rate=rate)
     has_refusals = asyncio.run(selection)
     if not (yes or dry_run):
         raise CommandError("A rerun repeats each saga's steps. Check the counts, then add --yes.", exit_code=USAGE)
@@ -67,10 +59,10 @@ def rerun(  # noqa: PLR0913 - one argument per option
 
 def _reject_empty_filters(context: typer.Context) -> None:
     """These filters match everything when empty, which an unset shell variable must not cause."""
-    for name in _TEXT_FILTERS:
+    for name in filter_names(Kind.TEXT, Kind.TIME, Kind.DURATION):
         source = context.get_parameter_source(name)
         if source is not None and source.name == "COMMANDLINE" and not clean(context.params[name]):
-            raise CommandError(f"Invalid --{name.replace('_', '-')}: the value is empty.", exit_code=USAGE)
+            raise CommandError(f"Invalid {option_name(name)}: the value is empty.", exit_code=USAGE)
 
 
 def _rerun_one(coordinator: str, command: RerunSagaRequest) -> None:
@@ -86,7 +78,7 @@ def _rerun_one(coordinator: str, command: RerunSagaRequest) -> None:
 
 
 async def _rerun_matching(
-    coordinator: str, command: RerunSagaRequest, filters: ListSagasRequest, step: str, reason: str, *, rate: float
+    coordinator: str, command: RerunSagaRequest, filters: ListSagasRequest, *, rate: float
 ) -> bool:
     """Return whether the coordinator refused a saga."""
     async with connect(coordinator) as api:
@@ -94,7 +86,7 @@ async def _rerun_matching(
             run = BulkRerun(api, command, rate_per_s=rate)
         except ValueError as error:
             raise CommandError(f"Cannot start: {error}.", exit_code=USAGE) from error
-        await run.select(filters, step=clean(step), reason=clean(reason))
+        await run.select(filters)
         for cause, count in run.causes.most_common():
             place = f" at {cut(cause.step)}" if cause.step else ""
             typer.echo(f"{count:>5} of {cut(cause.definition)}, {cut(cause.reason)}{place}")

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from amends_coordinator.core.model.ids import DeadLetterId, DefinitionVersion, Instant, SagaId
 from amends_coordinator.core.model.plan import StoredDefinition
-from amends_coordinator.core.model.saga import DeadLetter, IndexedIntents, Saga
+from amends_coordinator.core.model.saga import DeadLetter, Failure, IndexedIntents, Saga
 from amends_coordinator.core.model.states import DeadLetterReason, IntentState, SagaState
 from amends_coordinator.ledger.sql.read import index_scans, listing
 from amends_coordinator.ports.ledger import Ledger
@@ -33,6 +33,24 @@ BANK_A = "bank-a"
 SERVED = ServedBy(participant=BANK_A, names=frozenset({OTHER.name}), versions=frozenset({(NEWER.name, NEWER.version)}))
 
 Test = Callable[[Saga, frozenset[str]], bool]
+
+FAILURES = [
+    Failure(step=step, reason=reason, status_code=code, message="", time=after(0))
+    for step, reason, code in (
+        (None, "TIMED_OUT", ""),
+        (None, "ABORTED", ""),
+        ("ship.1", "OUTCOME_UNKNOWN", "UNAVAILABLE"),
+        ("ship.10", "NO_STOCK", "OK"),
+        ("shipping", "NOT_FOUND", "NOT_FOUND"),
+        ("pay", "TIMED_OUT", "FAILED_PRECONDITION"),
+        ("pay", "OUTCOME_UNKNOWN", "FAILED_PRECONDITION"),
+    )
+]
+
+
+def failed_with(*numbers: int) -> Test:
+    return lambda each, _: each.failure in [FAILURES[number] for number in numbers]
+
 
 ALONE: dict[str, tuple[SagaFilter, Test]] = {
     "nothing": (SagaFilter(), lambda _, __: True),
@@ -58,6 +76,11 @@ ALONE: dict[str, tuple[SagaFilter, Test]] = {
     "attention": (SagaFilter(attention_required=True), lambda each, _: each.attention_required),
     "unproven": (SagaFilter(unproven=True), lambda each, _: each.unproven),
     "owed": (SagaFilter(compensations_owed=True), lambda each, _: each.compensations_owed > 0),
+    "may be given up": (SagaFilter(may_be_given_up=True), failed_with(0, 2, 4, 6)),
+    "failure step": (SagaFilter(failure_step="ship"), failed_with(2, 3)),
+    "failed item": (SagaFilter(failure_step="ship.1"), failed_with(2)),
+    "no failure step": (SagaFilter(failure_step="-"), failed_with(0, 1)),
+    "failure reason": (SagaFilter(failure_reason="TIMED_OUT"), failed_with(0, 5)),
     "participant": (
         SagaFilter(served_by=SERVED),
         lambda each, chosen: each.plan.version == NEWER.version or each.plan.name == OTHER.name or BANK_A in chosen,
@@ -137,6 +160,7 @@ def made(number: int) -> tuple[Saga, Saga, tuple[str, ...]]:
         due_time=None if state.ended and number % 10 != 3 else written,
         updated_time=written,
         progress_time=Instant(began.created_time + 3 * (number % 50)),
+        failure=FAILURES[number % 7] if rolls_back or state is SagaState.COMPENSATED else None,
         unproven=number % 7 == 1,
         compensations_owed=number % 3 if rolls_back else 0,
         dead_letters=(letter,) if number % 6 == 3 else (),

@@ -23,6 +23,7 @@ from sqlalchemy import (
     tuple_,
 )
 
+from amends_coordinator.core import given_up
 from amends_coordinator.core.model.plan import CHILD_PREFIX
 from amends_coordinator.core.model.saga import ON_HOLD
 from amends_coordinator.core.model.states import IntentState, SagaState
@@ -30,6 +31,7 @@ from amends_coordinator.ledger.sql import schema
 from amends_coordinator.ledger.sql.decode import is_valid_time
 from amends_coordinator.ledger.sql.instants import InstantType
 from amends_coordinator.ledger.sql.read import locks, queues
+from amends_coordinator.ports.ledger.filters import NO_STEP
 from amends_coordinator.ports.ledger.waiting import IN_LINE
 
 if TYPE_CHECKING:
@@ -110,7 +112,8 @@ INDEXES: dict[str, Index] = {
 
 _READ_BY_CONDITIONS = (
     "state", "definition_name", "definition_version", "attention_required", "unproven", "compensations_owed",
-    "updated_time", "progress_time", "due_time", "waits_for", "links", "lock_time",
+    "updated_time", "progress_time", "due_time", "waits_for", "links", "lock_time", "failure_step", "failure_reason",
+    "failure_code",
 )  # fmt: skip
 
 
@@ -210,6 +213,20 @@ def _condition(shape: Shape, row: Columns) -> ColumnElement[bool]:
     return _OF_THE_ROW[kind](row)
 
 
+def _may_be_given_up(row: Columns) -> ColumnElement[bool]:
+    """See `given_up.may_be_given_up`."""
+    is_unanswered = and_(row.failure_code == "", row.failure_reason.in_(sorted(given_up.UNANSWERED_REASONS)))
+    is_error = row.failure_code.not_in(["", *sorted(given_up.DECISION_CODES)])
+    return or_(is_unanswered, is_error, row.failure_reason == given_up.OUTCOME_UNKNOWN)
+
+
+def _has_failure_step(row: Columns) -> ColumnElement[bool]:
+    """Compare both names with a final dot, so that a fan-out's name is a prefix of only its own items."""
+    step = func.coalesce(row.failure_step, NO_STEP, type_=Text()) + "."
+    prefix = bindparam("of_step", type_=Text()) + "."
+    return func.substr(step, 1, func.length(prefix)) == prefix
+
+
 _OF_THE_ROW: dict[str, Callable[[Columns], ColumnElement[bool]]] = {
     "state": lambda row: row.state.in_(_several("of_state", STATES)),
     "definition_name": lambda row: row.definition_name == bindparam("of_definition_name"),
@@ -217,6 +234,9 @@ _OF_THE_ROW: dict[str, Callable[[Columns], ColumnElement[bool]]] = {
     "attention": lambda row: row.attention_required,
     "unproven": lambda row: row.unproven,
     "owed": lambda row: row.compensations_owed > 0,
+    "may_be_given_up": _may_be_given_up,
+    "failure_step": _has_failure_step,
+    "failure_reason": lambda row: row.failure_reason == bindparam("of_reason"),
     "without_parent": lambda row: ~_links_begin(row, "of_any_parent"),
     "updated": lambda row: and_(row.updated_time >= _instant("of_earliest"), row.updated_time <= _instant("of_latest")),
     "stalled": lambda row: and_(_is_unfinished(row), ~_is_busy(row), ~_awaits_busy_child(row)),

@@ -1,0 +1,72 @@
+"""Decides whether a saga was *given up*: a timeout or a failing call rolled it back, or the child that failed it.
+
+The other rollbacks are someone's decision: a rejection, an abort, a withheld signal or a zero `lock_timeout`.
+
+Nothing stores the answer, so it covers the sagas of every release. A parent copies its child's reason and status code,
+and these usually decide. A failure without a code is the coordinator's own, so no participant can imitate its reason.
+The remaining cases need the failed action:
+
+* A step may declare any code a rejection.
+* `NOT_FOUND` may be a rejection, or the answer of a lookup after the action timed out.
+* Only the child that timed out on a lock knows its `lock_timeout`.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from amends_coordinator.core.locks import LOCK_TIMED_OUT
+from amends_coordinator.core.model.plan import REJECTED_CODES
+from amends_coordinator.core.model.states import ACTION, Outcome
+
+if TYPE_CHECKING:
+    from amends_coordinator.core.model.saga import Failure, Intent, Saga
+
+OUTCOME_UNKNOWN = "OUTCOME_UNKNOWN"
+
+UNANSWERED_REASONS = frozenset({
+    "TIMED_OUT", "IDLE_TIMEOUT", "POLL_TIMED_OUT", LOCK_TIMED_OUT, OUTCOME_UNKNOWN, "UNKNOWN", "NOT_SENT",
+    "UNAVAILABLE", "BINDING_FAILED", "RESOLVED_DID_NOT_HAPPEN", "RESOLVED_UNDONE_BY_HAND",
+})  # fmt: skip
+"""The reasons with which a saga may be given up although its failure has no status code."""
+
+DECISION_CODES = (REJECTED_CODES - {"NOT_FOUND"}) | {"OK"}
+"""The status codes that show a participant's decision, unless the reason is `OUTCOME_UNKNOWN`."""
+
+FAULTS = frozenset({Outcome.UNKNOWN, Outcome.NOT_SENT, Outcome.WIRING_FAULT})
+"""The outcomes of a failing call."""
+
+
+def may_be_given_up(failure: Failure) -> bool:
+    """Rule out most other rollbacks by the columns of a saga's row. The SQL ledger repeats this rule."""
+    if not failure.status_code:
+        return failure.reason in UNANSWERED_REASONS
+    return failure.status_code not in DECISION_CODES or failure.reason == OUTCOME_UNKNOWN
+
+
+def judge(saga: Saga) -> bool | None:
+    """Return whether a saga was given up, or None if that depends on a child or on an intent that is not loaded."""
+    failure = saga.failure
+    if failure is None or not may_be_given_up(failure):
+        return False
+    if failure.reason == LOCK_TIMED_OUT and not failure.status_code:
+        return saga.plan.lock_timeout_us > 0 if failure.step is None else None
+    if not failure.status_code or (failure.reason == OUTCOME_UNKNOWN and failure.status_code not in REJECTED_CODES):
+        return True
+
+    action = failed_action(saga)
+    if action is None or action.is_child or not action.attempts:
+        return None
+    attempt = action.attempts[-1]
+    is_late_refusal = attempt.status_code == "UNKNOWN" and bool(attempt.reason)  # see `AttemptResult.is_final`
+    return attempt.outcome in FAULTS and not is_late_refusal
+
+
+def failed_action(saga: Saga) -> Intent | None:
+    step = saga.failure and saga.failure.step
+    return saga.intent(step, ACTION) if step else None
+
+
+def judge_without_records(failure: Failure) -> bool:
+    """Decide after retention has removed what `judge` needs. Only a bare error code then counts."""
+    return failure.reason == failure.status_code and failure.status_code not in REJECTED_CODES

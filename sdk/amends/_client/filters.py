@@ -1,0 +1,103 @@
+"""The one list of saga filters. The CLI's options and the console's query parameters are built from it.
+
+A new filter needs a row here, and an argument of `SagaClient.list`.
+"""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+from typing import NamedTuple
+
+import grpc
+
+from amends.errors import NotYetError
+from amends.v1.saga_pb2 import Saga
+from amends.v1.saga_service_pb2 import ListSagasRequest, ListSagasResponse
+
+NO_STEP = "-"
+"""The `failure_step` of a rollback that no step caused."""
+
+_STATES = "running, committed, compensating, compensated or compensation_failed"
+_DATE_AS_END = "A date means 00:00 UTC, so give the next date to include that day."
+
+
+class Kind(Enum):
+    """What an operator gives for a filter."""
+
+    FLAG = auto()
+    TEXT = auto()
+    TIME = auto()
+    DURATION = auto()
+    REPEATED = auto()
+    NON_EMPTY = auto()
+    """Text for which an empty value is an error. Other empty filters match every saga."""
+
+
+class Filter(NamedTuple):
+    """A filter's field in `ListSagasRequest`, and how the CLI describes it."""
+
+    field: str
+    kind: Kind
+    help: str
+    metavar: str | None = None
+
+
+SAGA_FILTERS = {
+    "state": Filter("states", Kind.REPEATED, f"In this state: {_STATES}. Repeatable.", "NAME"),
+    "definition": Filter("definition_name", Kind.TEXT, "With this definition name.", "NAME"),
+    "definition_version": Filter("definition_version", Kind.TEXT, "With this definition version.", "VERSION"),
+    "label": Filter("labels", Kind.REPEATED, "With this label. Repeatable.", "KEY=VALUE"),
+    "attention": Filter("attention_required", Kind.FLAG, "With an open dead letter."),
+    "unproven": Filter("unproven", Kind.FLAG, "With an outcome that rests on an assumption."),
+    "owed": Filter("compensations_owed", Kind.FLAG, "With compensations left to run."),
+    "given_up": Filter("given_up", Kind.FLAG, "Rolled back by a timeout or a failing call, also in a child."),
+    "failure_step": Filter("failure_step", Kind.TEXT, "Rolled back by this step or fan-out, or - for none.", "NAME"),
+    "failure_reason": Filter("failure_reason", Kind.TEXT, "Rolled back with this reason, such as TIMED_OUT.", "REASON"),
+    "participant": Filter("participant", Kind.TEXT, "With a step that this participant serves.", "NAME"),
+    "since": Filter("earliest_create_time", Kind.TIME, "Started at or after TIME: 2h (ago), 2026-11-30.", "TIME"),
+    "until": Filter("latest_create_time", Kind.TIME, f"Started at or before TIME. {_DATE_AS_END}", "TIME"),
+    "updated_since": Filter("earliest_update_time", Kind.TIME, "Last updated at or after TIME.", "TIME"),
+    "updated_until": Filter("latest_update_time", Kind.TIME, f"Last updated at or before TIME. {_DATE_AS_END}", "TIME"),
+    "stalled_for": Filter("stalled_for", Kind.DURATION, "No progress for this long: 5m, 1h30m.", "DURATION"),
+    "parent": Filter("parent_saga_id", Kind.NON_EMPTY, "Started by this saga: its children.", "ID"),
+    "without_parent": Filter("without_parent", Kind.FLAG, "Not started by another saga."),
+    "lock": Filter("lock_name", Kind.NON_EMPTY, "Has or waits for this lock. The holder is first.", "NAME[=VALUE]"),
+}
+"""By the name of the query parameter. The CLI's option has hyphens in place of underscores."""
+
+
+def filter_names(*kinds: Kind) -> list[str]:
+    return [name for name, saga_filter in SAGA_FILTERS.items() if saga_filter.kind in kinds]
+
+
+def option_name(name: str) -> str:
+    return f"--{name.replace('_', '-')}"
+
+
+def require_filtered(request: ListSagasRequest, page: ListSagasResponse) -> None:
+    """Refuse a page for which a filter was ignored. Check each page, because each may come from another node."""
+    for saga in page.sagas:
+        if ignored := _unmet_filter(request, saga):
+            raise NotYetError(
+                f"the coordinator is too old to filter sagas by {ignored}; upgrade it",
+                reason="NOT_YET",
+                status_code=grpc.StatusCode.UNIMPLEMENTED,
+            )
+
+
+def has_wanted_failure(request: ListSagasRequest, saga: Saga) -> bool:
+    """Whether a saga matches `failure_step` and `failure_reason`."""
+    step = saga.failure.step or (NO_STEP if saga.HasField("failure") else "")
+    has_step = request.failure_step in ("", step, step.partition(".")[0])
+    return has_step and request.failure_reason in ("", saga.failure.reason)
+
+
+def _unmet_filter(request: ListSagasRequest, saga: Saga) -> str:
+    """Check the filters that some released coordinator lacks."""
+    if (request.without_parent or request.parent_saga_id) and saga.parent_saga_id != request.parent_saga_id:
+        return "parent"
+    if request.lock_name and not (saga.locks or saga.HasField("lock_time")):
+        return "lock"
+    if request.given_up and not saga.given_up:
+        return "whether they were given up"
+    return "" if has_wanted_failure(request, saga) else "their failure"
