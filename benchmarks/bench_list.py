@@ -81,7 +81,7 @@ async def queries(address: str) -> dict[str, ListSagasRequest]:
     requests: dict[str, ListSagasRequest] = {}
     for name, alone in list_queries.singles(moment, order.definition.version).items():
         requests |= dict(list_queries.combined(name, alone, moment))
-    return requests | list_queries.hard(moment)
+    return requests | list_queries.hard(moment) | list_queries.overview(moment)
 
 
 @contextmanager
@@ -99,26 +99,26 @@ def server() -> Generator[str | None]:
         running.stop()
 
 
-async def measure(url: str, repeats: int) -> Figures:
-    """Measure one ledger."""
+async def measure(url: str, repeats: int, only: str) -> Figures:
+    """Measure one ledger. The names of the queries must match the pattern `only`."""
     async with served(url) as address:
-        requests = await queries(address)
+        requests = {name: query for name, query in (await queries(address)).items() if re.search(only, name)}
         await time_queries(address, requests, 1)  # warm the page cache, as on a running ledger
         return await time_queries(address, requests, repeats), await time_pages(address, repeats)
 
 
-async def measure_sqlite(count: int, repeats: int) -> Figures:
+async def measure_sqlite(count: int, repeats: int, only: str) -> Figures:
     """Measure the cached SQLite ledger."""
-    return await measure(f"sqlite:///{await cached_sqlite(count)}", repeats)
+    return await measure(f"sqlite:///{await cached_sqlite(count)}", repeats, only)
 
 
-async def measure_postgresql(count: int, repeats: int) -> Figures:
+async def measure_postgresql(count: int, repeats: int, only: str) -> Figures:
     """Measure PostgreSQL, if available."""
     with server() as url:
         if url is None:
             return {}, {}
         await create_ledger(url, count)
-        return await measure(url, repeats)
+        return await measure(url, repeats, only)
 
 
 ON = {"sqlite": measure_sqlite, "postgresql": measure_postgresql}
@@ -130,10 +130,11 @@ def main() -> int:
     parser.add_argument("--sagas", type=int, default=1_001_000, help="how many the ledger has (default 1,001,000)")
     parser.add_argument("--repeats", type=int, default=7, help="requests per query (default 7)")
     parser.add_argument("--databases", nargs="+", choices=ON, default=list(ON), help="which (default both)")
+    parser.add_argument("--only", default="", help="a regular expression for the names of queries (default all)")
     options = parser.parse_args()
     worst, worst_page, filters = 0.0, 0.0, 0
     for database in options.databases:
-        figures, pages = asyncio.run(ON[database](options.sagas, options.repeats))
+        figures, pages = asyncio.run(ON[database](options.sagas, options.repeats, options.only))
         for name, median_ms in figures.items():
             print(f"list_{name}_{database}_ms={median_ms:.1f}")
         for name, median_ms in pages.items():

@@ -88,6 +88,8 @@ def _statements(sql: type[_Sqlite | _Postgresql], count: int, *, intents: bool) 
     end_us = time.time_ns() // 1_000
     never = sql.instant(end_us + 3_650 * DAY_US)  # so that no coordinator resumes the unfinished sagas
     if_failed = "CASE WHEN state LIKE 'COMPENSAT%' THEN {} ELSE '' END".format
+    # A tenth of the rollbacks are given up. A twentieth have NOT_FOUND, for which a list must read the failed action.
+    cause = "CASE WHEN mixed / 13 % 20 < 2 THEN '{}' WHEN mixed / 13 % 20 = 2 THEN '{}' ELSE '{}' END".format
     yield _seed(sql, count, end_us)
     yield """CREATE TEMPORARY TABLE versions AS
         SELECT name, version, row_number() OVER (PARTITION BY name ORDER BY created_time) AS nth FROM saga_definition"""
@@ -98,7 +100,9 @@ def _statements(sql: type[_Sqlite | _Postgresql], count: int, *, intents: bool) 
         unproven="mixed % 2500 = 11", attention_required="attention",
         compensations_owed="CASE WHEN active AND state <> 'RUNNING' THEN 1 ELSE 0 END",
         input=sql.blob("'\x12\x1f' || id"),
-        failure_reason=if_failed("'NO_CARD'"), failure_code=if_failed("'FAILED_PRECONDITION'"), failure_message="''",
+        failure_step="CASE WHEN state LIKE 'COMPENSAT%' AND mixed / 13 % 20 > 1 THEN 'step1' END",
+        failure_reason=if_failed(cause("TIMED_OUT", "NO_USER", "NO_CARD")),
+        failure_code=if_failed(cause("", "NOT_FOUND", "FAILED_PRECONDITION")), failure_message="''",
         failure_time="CASE WHEN state LIKE 'COMPENSAT%' THEN created END",
         created_time="created", updated_time="updated", progress_time="updated",
         ended_time="CASE WHEN NOT active THEN updated END", deadline_time=never, traceparent="''", tracestate="''",

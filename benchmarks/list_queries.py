@@ -8,6 +8,7 @@ from datetime import UTC, datetime, timedelta
 from google.protobuf.duration_pb2 import Duration
 from google.protobuf.timestamp_pb2 import Timestamp
 
+from amends._console.rollbacks import SAMPLE_SIZE
 from amends.v1.saga_pb2 import Saga
 from amends.v1.saga_service_pb2 import ListSagasRequest as Query
 
@@ -46,6 +47,10 @@ def singles(now: datetime, newest_order: str) -> dict[str, Query]:
         "attention": Query(attention_required=True),
         "unproven": Query(unproven=True),
         "owed": Query(compensations_owed=True),
+        "given_up": Query(given_up=True),
+        "failure_step": Query(failure_step="step1"),
+        "failure_reason": Query(failure_reason="TIMED_OUT"),
+        "failure_reason_of_none": Query(failure_reason="NO_STOCK"),
         "participant_named": Query(participant=BY_NAME),
         "participant_serving": Query(participant=BY_SERVICE),
         "participant_chosen": Query(participant="bank-a"),
@@ -94,6 +99,21 @@ def hard(now: datetime) -> dict[str, Query]:
             Query(participant=BY_NAME),
             wide,
         ),
+    }
+
+
+def overview(now: datetime) -> dict[str, Query]:
+    """The lists from which the console's overview samples rollbacks, for a short and a long period."""
+    sample = Query(page_size=SAMPLE_SIZE)
+    filters = {
+        "compensated": Query(states=[Saga.STATE_COMPENSATED]),
+        "given_up": Query(given_up=True),
+        "unproven": Query(unproven=True),
+    }
+    return {
+        f"overview_{name}_{hours}h": _and(alone, sample, Query(earliest_update_time=ago(now, hours=hours)))
+        for name, alone in filters.items()
+        for hours in (1, 720)
     }
 
 

@@ -57,6 +57,8 @@ def questions(now: Instant) -> dict[str, SagaFilter]:
         "attention": SagaFilter(attention_required=True),
         "unproven": SagaFilter(unproven=True),
         "owed": SagaFilter(compensations_owed=True),
+        "given up": SagaFilter(may_be_given_up=True),
+        "failure step": SagaFilter(failure_step="step1"),
         "served": SagaFilter(served_by=ServedBy(participant="p", names=frozenset({"order", "legacy"}))),
         "chosen": SagaFilter(served_by=ServedBy(participant="bank-a")),
         "created within": SagaFilter(created=Span(earliest=ago(16), latest=ago(14))),

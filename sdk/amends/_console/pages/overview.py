@@ -15,6 +15,7 @@ from starlette.responses import Response
 
 from amends._console.pages.holds import active_holds
 from amends._console.pages.registry import offline_participants, queues
+from amends._console.rollbacks import recent_rollbacks
 from amends._console.visit import Visit
 from amends._operator.errors import CommandError
 from amends._operator.letter_groups import by_cause
@@ -37,7 +38,7 @@ async def overview(visit: Visit) -> Response:
     last = int(time.time()) // length_s + 1  # aligned buckets keep their counts between refreshes
     edges = [Timestamp(seconds=bucket * length_s) for bucket in range(last - count, last + 1)]
     request = GetSagaStatisticsRequest(start_time=edges[0], end_time=edges[-1], bucket_count=count)
-    statistics, letters, stalled, offline, holds, all_queues = await asyncio.gather(
+    current = asyncio.gather(
         api.call(api.operator.GetSagaStatistics, request),
         api.call(api.operator.ListDeadLetters, ListDeadLettersRequest(page_size=1, detailed_groups=True)),
         api.call(api.sagas.ListSagas, ListSagasRequest(stalled_for=Duration(seconds=300), page_size=20)),
@@ -45,6 +46,9 @@ async def overview(visit: Visit) -> Response:
         active_holds(visit),
         queues(visit),
     )
+    found, rollbacks = await asyncio.gather(current, recent_rollbacks(api, edges[0]))
+    statistics, letters, stalled, offline, holds, all_queues = found
+
     still_since_s = time.time() - STILL_S
     rows = sorted(statistics.definitions, key=lambda row: -sum(row.committed_counts) - sum(row.compensated_counts))
     return visit.render(
@@ -57,6 +61,7 @@ async def overview(visit: Visit) -> Response:
         compensated=[sum(row.compensated_counts[bucket] for row in rows) for bucket in range(count)],
         groups=by_cause(letters.groups),
         stalled=stalled,
+        rollbacks=rollbacks,
         offline=offline,
         holds=holds,
         still_queues=[queue for queue in all_queues if 0 < queue.progress_time.seconds <= still_since_s],

@@ -1,0 +1,76 @@
+"""The overview's sample of recent rollbacks.
+
+It reads one page of three lists, so its cost does not grow with the ledger. Given-up and unproven sagas have their own
+lists, because a flood of rejections would push them out of the first.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from typing import NamedTuple
+
+from google.protobuf.timestamp_pb2 import Timestamp
+
+from amends._client.filters import NO_STEP
+from amends._operator.connection import Connection
+from amends.v1.saga_pb2 import Saga
+from amends.v1.saga_service_pb2 import ListSagasRequest
+
+SAMPLE_SIZE = 300
+
+
+class Group(NamedTuple):
+    """A cause of rollbacks. The fields are named after the filters that select it."""
+
+    given_up: bool
+    definition: str
+    failure_step: str
+    failure_reason: str
+
+
+class Tally(NamedTuple):
+    """The sagas that one list has found. If it `is_partial`, older ones may match too."""
+
+    found: int
+    is_partial: bool
+
+
+class Rollbacks(NamedTuple):
+    """`groups` has the counts of compensated sagas, given-up causes first. `unproven_counts` has those among them."""
+
+    given_up: Tally
+    unproven: Tally
+    groups: list[tuple[Group, int]]
+    unproven_counts: Counter[Group]
+    is_partial: bool
+
+
+async def recent_rollbacks(api: Connection, since: Timestamp) -> Rollbacks:
+    """Go by the time of the last update, because a saga may time out long after its start."""
+    requests = (
+        ListSagasRequest(states=[Saga.STATE_COMPENSATED], earliest_update_time=since, page_size=SAMPLE_SIZE),
+        ListSagasRequest(given_up=True, earliest_update_time=since, page_size=SAMPLE_SIZE),
+        ListSagasRequest(unproven=True, earliest_update_time=since, page_size=SAMPLE_SIZE),
+    )
+    pages = await asyncio.gather(*(api.call(api.sagas.ListSagas, request) for request in requests))
+    compensated, given_up, unproven = pages
+
+    # An older node ignores the filter and marks no saga, so its page proves nothing.
+    given_up_count = sum(saga.given_up for saga in given_up.sagas)
+    was_ignored = given_up_count < len(given_up.sagas)
+
+    by_id = {saga.saga_id: saga for page in pages for saga in page.sagas if saga.state == Saga.STATE_COMPENSATED}
+    counts = Counter(map(_group_of, by_id.values()))
+    return Rollbacks(
+        given_up=Tally(given_up_count, was_ignored or bool(given_up.next_page_token)),
+        unproven=Tally(len(unproven.sagas), bool(unproven.next_page_token)),
+        groups=sorted(counts.most_common(), key=lambda entry: not entry[0].given_up),
+        unproven_counts=Counter(_group_of(saga) for saga in by_id.values() if saga.unproven),
+        is_partial=bool(compensated.next_page_token),
+    )
+
+
+def _group_of(saga: Saga) -> Group:
+    step = saga.failure.step.partition(".")[0] or NO_STEP
+    return Group(saga.given_up, saga.definition_name, step, saga.failure.reason)
