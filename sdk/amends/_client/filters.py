@@ -18,6 +18,7 @@ NO_STEP = "-"
 """The `failure_step` of a rollback that no step caused."""
 
 _STATES = "running, committed, compensating, compensated or compensation_failed"
+_LOCK_HELP = "Has or waits for this lock. The holder is first. A bare name lists all its values, oldest saga first."
 _DATE_AS_END = "A date means 00:00 UTC, so give the next date to include that day."
 
 
@@ -61,7 +62,7 @@ SAGA_FILTERS = {
     "stalled_for": Filter("stalled_for", Kind.DURATION, "No progress for this long: 5m, 1h30m.", "DURATION"),
     "parent": Filter("parent_saga_id", Kind.NON_EMPTY, "Started by this saga: its children.", "ID"),
     "without_parent": Filter("without_parent", Kind.FLAG, "Not started by another saga."),
-    "lock": Filter("lock_name", Kind.NON_EMPTY, "Has or waits for this lock. The holder is first.", "NAME[=VALUE]"),
+    "lock": Filter("lock_name", Kind.NON_EMPTY, _LOCK_HELP, "NAME[=VALUE]"),
 }
 """By the name of the query parameter. The CLI's option has hyphens in place of underscores."""
 

@@ -11,6 +11,7 @@ from google.protobuf.message import DecodeError
 from amends._shared.child_sagas import DEAD_LETTER_PREFIX, descendants
 from amends.v1 import saga_service_pb2 as pb
 from amends.v1.saga_definition_pb2 import SagaDefinition
+from amends_coordinator.core.given_up import judge
 from amends_coordinator.core.model.client import CLIENT_PREFIX
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.locks import Lock, LockId
@@ -41,6 +42,9 @@ if TYPE_CHECKING:
 # Rows are read in small batches to bound memory: sagas carry inputs and definitions carry descriptors.
 SAGA_BATCH = 100
 DEFINITION_BATCH = 16
+
+MAX_DOUBTFUL = 100
+"""A page ends with the batch in which this many sagas have needed further reads, or turned out not to be given up."""
 
 PAGE_LIMIT_BYTES = 1 << 20
 """A page ends early at this size, which leaves its last item room within a client's default 4 MiB."""
@@ -92,6 +96,7 @@ def saga_query(checks: Checks, request: pb.ListSagasRequest, *, now: Instant) ->
             parent_id=parent_id,
             without_parent=request.without_parent,
             lock_id=_lock_id(checks, request),
+            any_lock_value=not request.lock_value,
         ),
         participant=request.participant,
         size=checks.page_size("page_size", request.page_size),
@@ -122,23 +127,28 @@ async def saga_page(
     page = pb.ListSagasResponse()
     next_position = query.before
     page_bytes = 0
+    doubtful_count = 0
     ends_early = False
     while len(page.sagas) < query.size and not ends_early:
-        limit = min(query.size - len(page.sagas), SAGA_BATCH)
+        # The ledger cannot rule out every saga that was not given up, so that filter reads whole batches.
+        limit = SAGA_BATCH if saga_filter.may_be_given_up else min(query.size - len(page.sagas), SAGA_BATCH)
         batch = await ledger.list_sagas(saga_filter, limit=limit, before=next_position)
         ends_early = len(batch.sagas) < limit or batch.next is None
         next_position = batch.next
+
         for number, stored in enumerate(batch.sagas, start=1):
-            steps_done = batch.steps_done.get(stored.saga.id, frozenset())
             given_up = await is_given_up(ledger, stored.saga)
-            if given_up or not saga_filter.may_be_given_up:
+            is_wanted = given_up or not saga_filter.may_be_given_up
+            if not is_wanted or judge(stored.saga) is None:
+                doubtful_count += 1
+            if is_wanted:
+                steps_done = batch.steps_done.get(stored.saga.id, frozenset())
                 page_bytes += await _add_summary(page, stored, definitions, steps_done, waits, given_up=given_up)
-            else:
-                ends_early = True  # Filling the page could take any number of batches.
-            if page_bytes >= PAGE_LIMIT_BYTES:
+            if page_bytes >= PAGE_LIMIT_BYTES or len(page.sagas) == query.size:
                 ends_early = True
                 next_position = batch.next if number == len(batch.sagas) else batch.cursor_after(stored.saga)
                 break
+        ends_early = ends_early or doubtful_count >= MAX_DOUBTFUL
     page.next_page_token = page_token((*next_position, query.fingerprint) if next_position else None)
     return page
 

@@ -329,12 +329,19 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
         return Page(sagas=tuple(self._summaries(shown)), next=next_position, steps_done=_steps_done(shown))
 
     def _list_queue(self, wanted: SagaFilter, lock_id: LockId, *, limit: int, after: Position | None) -> Page:
+        queues = self.store.lock_queues()
+        named = {other for other in queues if wanted.any_lock_value and name_of(other) == name_of(lock_id)}
+        if named <= {lock_id}:
+            places = [(Instant(record.lock_position), record) for record in queues.get(lock_id, ())]
+        else:
+            places = [(record.stored.saga.created_time, record) for other in named for record in queues[other]]
+
         by_cursor = {
-            (Instant(record.lock_position), record.stored.saga.id): replace(record.stored, waits_for=record.waits_for)
-            for record in self.store.lock_queues().get(lock_id, ())
+            (place, record.stored.saga.id): replace(record.stored, waits_for=record.waits_for)
+            for place, record in places
             if _matches(wanted, record) and not self._awaits_busy_child(wanted, record.stored.saga)
         }
-        cursors = [cursor for cursor in by_cursor if after is None or cursor > after]
+        cursors = [cursor for cursor in sorted(by_cursor) if after is None or cursor > after]
         shown = [by_cursor[cursor] for cursor in cursors[:limit]]
         return Page(
             sagas=tuple(self._summaries(shown)),

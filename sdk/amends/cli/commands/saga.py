@@ -177,8 +177,6 @@ def list_sagas(
         print_lines(saga_rows(table[:limit], console(), shows_progress_time=filters.HasField("stalled_for")))
     if not count:
         typer.echo("no sagas match the filters" if filters.ByteSize() else "no sagas", err=True)
-        if filters.lock_name and not filters.lock_value:
-            typer.echo(f"if the lock has values, name one: --lock {cut(filters.lock_name)}=VALUE", err=True)
     elif count > limit:
         typer.echo(f"these are the {'first' if filters.lock_name else 'newest'} {limit}; --limit shows more", err=True)
 

@@ -273,6 +273,18 @@ async def test_a_list_has_new_waiters_in_the_order_of_their_starts(queues, grant
     assert [stored.saga.id for page in (first, second, third) for stored in page.sagas] == saga_ids
 
 
+@pytest.mark.parametrize("limit", [1, 100])
+async def test_a_name_lists_each_saga_of_its_queues_once_and_oldest_first(queues, limit):
+    for saga_id, accounts in (("z", "ab"), ("y", "c"), ("gone", "a"), ("x", "bc"), ("w", "d")):
+        await queues.start(saga_id, accounts)
+    await queues.change("gone", state=SagaState.COMPENSATED, failure=cause())
+    assert await queues.listed("", any_lock_value=True, limit=limit) == ["z", "y", "x", "w"]
+    assert await queues.listed("", any_lock_value=True, limit=limit, unproven=True) == []
+    for name in ("accoun", "account_2"):
+        other = SagaFilter(lock_id=Lock(name, "").id, any_lock_value=True)
+        assert (await queues.ledger.list_sagas(other, limit=limit, before=None)).sagas == ()
+
+
 async def test_a_dead_letter_counts_the_sagas_behind_it(queues):
     for saga_id, accounts in (("holder", "ab"), ("both", "ab"), ("gone", "a"), ("one", "b"), ("other", "c")):
         await queues.start(saga_id, accounts)

@@ -86,15 +86,18 @@ async def test_a_queue_is_listed_in_order_across_pages(client):
     assert await asyncio.to_thread(list_blocking) == ["x"]
 
 
-async def test_a_name_alone_selects_the_lock_without_a_value(client):
+async def test_a_name_alone_selects_all_values_and_the_lock_without_one(client):
     nightly = amends.Saga("nightly", input=Job)
     nightly.lock("account")
     nightly.wait_for("go", Go)
-    await start_holder(client, "a")
     await client.start(nightly, Job("night", []), saga_id="night")
     assert [saga.saga_id async for saga in client.list(lock="account")] == ["night"]
     assert "lock: account  held by this saga" in await cli(client, "saga", "get", "night")
-    assert "holder" not in await cli(client, "saga", "list", "--lock", "account")
+
+    await start_holder(client, "a")
+    await start_waiter(client, "waiter", "a", "b")
+    assert [saga.saga_id async for saga in client.list(lock="account", page_size=1)] == ["night", "holder", "waiter"]
+    assert "which saga holder has" in await cli(client, "saga", "list", "--lock", "account")
 
 
 async def test_invalid_filters_are_refused(client):
@@ -115,7 +118,6 @@ async def test_invalid_filters_are_refused(client):
             assert raised.value.code() is grpc.StatusCode.INVALID_ARGUMENT
     for text in ("", "=a", "account="):
         assert "expected NAME=VALUE or NAME" in await cli(client, "saga", "list", "--lock", text, exit_code=2)
-    assert "--lock account=VALUE" in await cli(client, "saga", "list", "--lock", "account")
 
 
 async def test_get_and_list_show_each_lock_and_its_holder(client):

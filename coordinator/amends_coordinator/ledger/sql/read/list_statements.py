@@ -18,6 +18,7 @@ from sqlalchemy import (
     bindparam,
     func,
     literal_column,
+    null,
     or_,
     select,
     tuple_,
@@ -144,10 +145,11 @@ def filtered_rows(
 
 
 @lru_cache(CACHED)
-def queue_rows(shapes: tuple[Shape, ...]) -> Select[*tuple[Any, ...]]:
+def queue_rows(shapes: tuple[Shape, ...], *, of_all_values: bool) -> Select[*tuple[Any, ...]]:
     """Select the position, check time and id of `size` matching sagas in the queue of a lock.
 
-    They are behind `after_position`, and were started after `after_time` and `after_id`.
+    They are behind `after_position`, and were started after `after_time` and `after_id`. With `of_all_values`, they are
+    from all queues of the lock's name, and have a creation time in place of both a position and a check time.
     """
     queued = schema.saga_lock.alias("queued").c
     position = locks.listed_position(queued)
@@ -155,6 +157,12 @@ def queue_rows(shapes: tuple[Shape, ...]) -> Select[*tuple[Any, ...]]:
     conditions = (_condition(shape, _saga.c) for shape in shapes)
     is_newer = tuple_(_saga.c.created_time, _saga.c.id) > tuple_(_instant("after_time"), bindparam("after_id"))
     is_wanted = select(and_(was_created, is_newer, *conditions)).select_from(_saga).where(_saga.c.id == queued.saga_id)
+    size = bindparam("size", type_=Integer())
+    if of_all_values:
+        created_time = select(_saga.c.created_time).where(_saga.c.id == queued.saga_id).scalar_subquery().label("time")
+        sagas = select(null(), created_time, queued.saga_id).where(_has_lock_name(queued), is_wanted.scalar_subquery())
+        return sagas.group_by(queued.saga_id).order_by(created_time, queued.saga_id).limit(size)
+
     is_further = position > bindparam("after_position", type_=BigInteger())
     check_time = locks.check_time(queued).label("check_time")
     return (
@@ -163,8 +171,21 @@ def queue_rows(shapes: tuple[Shape, ...]) -> Select[*tuple[Any, ...]]:
             queued.lock_id == bindparam("lock_id"), is_further, locks.is_in_queue(queued), is_wanted.scalar_subquery()
         )
         .order_by(position, check_time, queued.saga_id)
-        .limit(bindparam("size", type_=Integer()))
+        .limit(size)
     )
+
+
+@lru_cache(1)
+def row_of_another_value() -> Select[int]:
+    """Select a row from any queue that has the name of `lock_id`, but another value."""
+    queued = schema.saga_lock.c
+    return _looked_up(_has_lock_name(queued), queued.lock_id != bindparam("lock_id"))
+
+
+def _has_lock_name(row: Columns) -> ColumnElement[bool]:
+    """An id begins with the name and a colon, and the semicolon is the next character."""
+    name = bindparam("lock_name", type_=Text())
+    return and_(row.lock_id > name + ":", row.lock_id < name + ";", locks.is_in_queue(row))
 
 
 @lru_cache(1)

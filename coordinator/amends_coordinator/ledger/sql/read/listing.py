@@ -10,7 +10,7 @@
 
 A saga's parent has no index. The children of one saga are found by the prefix of their ids and sorted, so their cost
 depends on the size of the family. Sagas without a parent are found by skipping the others. The queue of a lock is
-sorted too, so its cost depends on its length.
+sorted too, so its cost depends on its length, and that of a bare name on the length of all its queues.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ import heapq
 from typing import TYPE_CHECKING, NamedTuple
 
 from amends_coordinator.core.model.ids import Instant, SagaId
+from amends_coordinator.core.model.locks import LockId, name_of
 from amends_coordinator.ledger.sql.decode import NO_TIME_CHECK
 from amends_coordinator.ledger.sql.read import index_scans, list_statements
 from amends_coordinator.ledger.sql.read.locks import UNNUMBERED
@@ -83,7 +84,7 @@ def find(
 ) -> Found:
     """Find the sagas of one page. See `skipping_corrupt_times` for `time_check`."""
     if wanted.lock_id is not None:
-        return _find_in_queue(connection, wanted, limit=limit, after=before)
+        return _find_in_queue(connection, wanted, wanted.lock_id, limit=limit, after=before)
     latest = wanted.latest_created_time
     everything = _Bounds(before, wanted.created.earliest)
     bounds = everything if latest is None else everything.skip_to((latest, SagaId("")))
@@ -92,18 +93,24 @@ def find(
     return _PageSearch(connection, wanted, limit, time_check).page(bounds)
 
 
-def _find_in_queue(connection: Connection, wanted: SagaFilter, *, limit: int, after: Position | None) -> Found:
+def _find_in_queue(
+    connection: Connection, wanted: SagaFilter, lock_id: LockId, *, limit: int, after: Position | None
+) -> Found:
     """A cursor has a saga's position or, if it has none yet, `UNNUMBERED` plus its creation time.
 
     A pass may number the remaining sagas before the next page. It does so in the order of those times.
     """
+    lock = {"lock_id": lock_id, "lock_name": name_of(lock_id)}
+    of_all_values = wanted.any_lock_value and bool(connection.scalar(list_statements.row_of_another_value(), lock))
+
     conditions = index_scans.conditions(wanted).values()
-    statement = list_statements.queue_rows(tuple(condition.shape for condition in conditions))
+    shapes = tuple(condition.shape for condition in conditions)
+    statement = list_statements.queue_rows(shapes, of_all_values=of_all_values)
     created = index_scans.creation_range(wanted)
     values = {
         **_values_of(conditions),
         **created,
-        "lock_id": wanted.lock_id,
+        **lock,
         "after_position": -1,
         "after_time": created["created_earliest"],
         "after_id": "",
