@@ -64,7 +64,11 @@ def require_plans(principal: Principal | None, plans: Sequence[Plan], possible_s
         principal.require("definitions", plan.name)
     for plan in plans:
         for lock_name in plan.lock_names:  # all definitions share these names, so one team could block another
-            principal.require("definitions", lock_name)
+            if not principal.is_granted("definitions", lock_name):
+                raise PermissionDeniedError(
+                    f"saga {quote(plan.name)} takes the lock {quote(lock_name)}, but the `definitions` grant of "
+                    f"{principal.name} does not include that name. Add it to the grant, or rename the lock"
+                )
         for service in sorted(_services(plan)):
             principal.require("calls", service)
         require_participants(principal, plan, (step.participant for step in plan.by_name.values()), possible_services)

@@ -21,7 +21,7 @@ async def test_a_team_locks_only_names_in_its_grant(secured):
     parent.pivot("child", locking("other")(parent.input))
     async with secured.client("shop") as shop:
         for saga in (locking("other"), parent):
-            with pytest.raises(PermissionDeniedError, match="other"):
+            with pytest.raises(PermissionDeniedError, match=r"takes the lock .other., but the `definitions` grant"):
                 await shop.start(saga, INPUT)
         await shop.start(locking("store-owner"), INPUT, saga_id="mine")
         assert (await shop.get("mine")).locks[0].holder_saga_id == "mine"
