@@ -100,10 +100,12 @@ class Outage:
         self, error: CoordinatorUnavailableError, *, limit_s: float = math.inf, deadline_s: float = math.inf
     ) -> bool:
         """Sleep before the next attempt. Return False if the outage has lasted `limit_s` or the deadline has passed."""
-        if self._spare_count and error.reason in _NODE_FAILURES and self._loop.time() < deadline_s:
+        left_s = min(self._started_s + limit_s, deadline_s) - self._loop.time()
+        # The channel stays at a node that is only slow. If that node freezes next, the others still need their turns.
+        may_stay = left_s > 0 and error.status_code is StatusCode.DEADLINE_EXCEEDED
+        if self._spare_count and error.reason in _NODE_FAILURES and not may_stay and self._loop.time() < deadline_s:
             self._spare_count -= 1  # each other node gets one attempt, without delay and whatever the limit
             return True
-        left_s = min(self._started_s + limit_s, deadline_s) - self._loop.time()
         if left_s <= 0:
             return False
         refuse_frozen_retry(error, self._loop.time())
@@ -158,11 +160,15 @@ class Transport:
         self._answered_s = -math.inf
         self._probed_s = -math.inf
         self._ledger_failed_s = -math.inf
+        self._open_attempt_count = 0
+        self._health_checker: asyncio.Task[None] | None = None
 
     async def close(self) -> None:
         """Close the channel. Calls in flight raise `ClientClosedError`."""
         self._closed = True
         self.notices.close()
+        if self._health_checker is not None:
+            self._health_checker.cancel()
         for stream in self._streams:
             stream.cancel()  # closing the channel does not end open streams
         await self.batcher.close()
@@ -212,6 +218,20 @@ class Transport:
                     await self.failover.fail_over(generation)
                 raise self._error_for(error, "") from None
 
+    async def _check_health(self) -> None:
+        """Leave a frozen node even if no deadline expires there.
+
+        A wait or a watch has a distant deadline or none, and a caller may cancel a call before its deadline. Keepalive
+        does not do this job: gRPC pings only during a call, and can wait a minute for the reply.
+        """
+        has_attempts = True
+        while has_attempts:
+            await asyncio.sleep(self.timeouts.call_s / 2)
+            if not self._answers_others():
+                with suppress(errors.AmendsError, grpc.aio.UsageError):
+                    await self._probe()
+            has_attempts = self._open_attempt_count > 0
+
     def _answers_others(self) -> bool:
         return time.monotonic() - self._answered_s < self.timeouts.call_s / 2
 
@@ -236,10 +256,14 @@ class Transport:
         deadline_s: float = math.inf,
     ) -> Response:
         """Make an idempotent call. Retry it during an outage, but not after `deadline_s` on the loop's clock."""
+        return await self.retry(partial(self.call_once, rpc, request, doing=doing), deadline_s)
+
+    async def retry(self, attempt: Callable[[], Awaitable[Response]], deadline_s: float) -> Response:
+        """Repeat `attempt` as `call` repeats `call_once`."""
         outage = None
         while True:
             try:
-                return await self.call_once(rpc, request, doing=doing)
+                return await attempt()
             except CoordinatorUnavailableError as error:
                 outage = outage or Outage(self.notices, self.spare_count)
                 if not await outage.back_off(error, limit_s=self._retry_limit_s(error), deadline_s=deadline_s):
@@ -379,11 +403,16 @@ class Transport:
             self._window.release(slot)
 
     async def _attempt(self, send: Callable[[], Awaitable[Response]], doing: str) -> Response:
+        if self.spare_count and (self._health_checker is None or self._health_checker.done()):
+            with untraced():
+                self._health_checker = asyncio.create_task(self._check_health(), name="check the coordinator's health")
+
         task = asyncio.current_task()
         assert task is not None
         cancellations = task.cancelling()
         generation = self.failover.generation
         sent_s = time.monotonic()
+        self._open_attempt_count += 1
         try:
             response = require_response(await send())
         except grpc.aio.AioRpcError as error:
@@ -403,6 +432,7 @@ class Transport:
             message = f"{self._error_prefix(doing)}the call to {self.target} was interrupted by a reconnect"
             raise CoordinatorUnavailableError(message, reason="NO_ANSWER", status_code=StatusCode.CANCELLED) from error
         finally:
+            self._open_attempt_count -= 1
             # gRPC swallows a cancellation that arrives just as the call ends.
             if task.cancelling() > cancellations:
                 raise asyncio.CancelledError

@@ -60,6 +60,8 @@ class OutdatedCoordinatorError(errors.AmendsError):
 class Caller(Protocol):
     """A connection to the coordinator, such as a `Transport`."""
 
+    spare_count: int
+
     @property
     def channel(self) -> grpc.aio.Channel: ...
 
@@ -142,16 +144,21 @@ class PacedRun(ABC):
     async def _call(
         self, rpc: grpc.aio.UnaryUnaryMultiCallable[Request, Response], request: Request, timeout_s: float | None = None
     ) -> Response:
-        """Retry through an outage. A coordinator that has never responded gets less time: the address may be wrong."""
+        """Retry through an outage. A coordinator that has never responded gets less time: the address may be wrong.
+
+        Each other node gets an attempt whatever the limit, because one attempt at a frozen node can outlast it.
+        """
         loop = asyncio.get_running_loop()
         backoff = Backoff()
         end_s = loop.time() + (OUTAGE_LIMIT_S if self.progress.total else CONNECT_LIMIT_S)
+        spare_count = self._caller.spare_count
         while True:
             try:
                 return await self._caller.call_once(rpc, request, timeout_s=timeout_s)
             except errors.CoordinatorUnavailableError as error:
-                if loop.time() >= end_s:
+                if loop.time() >= end_s and spare_count <= 0:
                     raise
+                spare_count -= 1
                 await asyncio.sleep(backoff.next_s(error.retry_delay))
 
 

@@ -20,8 +20,11 @@ from amends._shared.formats import cut
 from amends._shared.inputs import clean
 from amends.cli.global_options import credential_options
 from amends.errors import CoordinatorError, CoordinatorUnavailableError, InvalidAddressError, NotYetError
+from amends.v1 import operator_service_pb2 as pb
 
 DEFAULT_COORDINATOR = "localhost:7070"
+NOT_IDEMPOTENT = (pb.RetryDeadLetterRequest, pb.ResolveDeadLetterRequest, pb.RunSagaNowRequest, pb.TerminateSagaRequest)
+"""These are not repeated after a lost response, so that the operator sees that they may have taken effect."""
 
 
 def is_ledger_url(address: str) -> bool:
@@ -142,8 +145,8 @@ def call(
                     return await api.call_once(rpc(api), request, timeout_s=timeout_s)
                 except CoordinatorUnavailableError as error:
                     limit_s = CALL_TIMEOUT_S if error.reason in RETRIED_REASONS else 0.0
-                    # Not NO_ANSWER: the operator should see that the command may have taken effect.
-                    if error.reason == "NO_ANSWER" or not await outage.back_off(error, limit_s=limit_s):
+                    is_in_doubt = error.reason == "NO_ANSWER" and isinstance(request, NOT_IDEMPOTENT)
+                    if is_in_doubt or not await outage.back_off(error, limit_s=limit_s):
                         raise
 
     return asyncio.run(send())

@@ -151,7 +151,7 @@ class Announcer:
         await running.wait_for(running.accepted)
 
     async def stop(self) -> None:
-        """Deregister the instance, giving up after one second. Safe to repeat."""
+        """Deregister the instance, giving each node one second. Safe to repeat."""
         running = self._running
         self._running = None
         if running is not None:
@@ -217,7 +217,7 @@ class SyncAnnouncer:
         self._run(asyncio.wait_for(self._announcer.announced(), timeout_s))
 
     def stop(self) -> None:
-        """Deregister the instance, giving up after one second. Safe to repeat."""
+        """Deregister the instance, giving each node one second. Safe to repeat."""
         if self._loop is None or self._thread is None:
             return
         self._run(self._announcer.stop())
@@ -269,8 +269,7 @@ class Registration:
         self._warned: set[tuple[grpc.StatusCode, str]] = set()  # since the last success; nodes can fail differently
         self._renewer = self._spawn(self._keep_registered(), "announce")
         self._watcher = self._spawn(self._watch_connection(), "watch")
-        with untraced():
-            self._checker = asyncio.create_task(self._check_code(), name=f"amends-{request.name}-check")
+        self._checker: asyncio.Task[None] | None = None
 
     async def wait_for(self, event: asyncio.Event) -> None:
         """Wait for `event`. If the registration fails permanently, raise its error instead."""
@@ -284,21 +283,27 @@ class Registration:
 
     async def stop_renewing(self) -> None:
         """Stop the tasks. The instance stays registered until `deregister` or the end of its lease."""
-        self._renewer.cancel()
-        self._watcher.cancel()
-        self._checker.cancel()
-        await asyncio.gather(self._renewer, self._watcher, self._checker, return_exceptions=True)
+        tasks = [task for task in (self._renewer, self._watcher, self._checker) if task is not None]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
 
     async def deregister(self) -> None:
-        """Try once to remove the instance, then close the channel."""
+        """Try to remove the instance, at most once at each node. Then close the channel."""
         DEV_INSTANCES.pop(self.instance_id, None)
         request = DeregisterParticipantRequest(name=self._request.name, instance_id=self.instance_id)
+        code = ""
         try:
-            # The outer timeout covers what a deadline does not, such as a call that waits for its channel.
-            async with asyncio.timeout(DEREGISTER_TIMEOUT_S):
-                await self._registry.DeregisterParticipant(request, timeout=DEREGISTER_TIMEOUT_S)
-        except (grpc.aio.AioRpcError, TimeoutError, CredentialsError) as error:
-            code = error.code().name if isinstance(error, grpc.aio.AioRpcError) else (str(error) or "timed out")
+            for _ in range(self._channel.spare_count + 1):
+                try:
+                    # The outer timeout covers what a deadline does not, such as a call that waits for its channel.
+                    async with asyncio.timeout(DEREGISTER_TIMEOUT_S):
+                        await self._registry.DeregisterParticipant(request, timeout=DEREGISTER_TIMEOUT_S)
+                except (grpc.aio.AioRpcError, TimeoutError, CredentialsError) as error:
+                    code = error.code().name if isinstance(error, grpc.aio.AioRpcError) else (str(error) or "timed out")
+                    await self._channel.fail_over(self._channel.generation)
+                else:
+                    return
             log.info("%s could not deregister from %s (%s); its lease will expire", self._name, self._coordinator, code)
         finally:
             await self._channel.close()
@@ -321,6 +326,7 @@ class Registration:
                 await asyncio.sleep(backoff.next_s())
                 continue
             self._on_accepted(development=response.development)
+            self._check_code()
             lease_s = response.lease_timeout.ToTimedelta().total_seconds() or DEFAULT_LEASE_S
             backoff = Backoff()
             with contextlib.suppress(TimeoutError):
@@ -328,10 +334,11 @@ class Registration:
                     await asyncio.sleep(RECONNECT_RENEWAL_S)
                     await self._disconnected.wait()
 
-    async def _check_code(self) -> None:
-        await self.accepted.wait()
-        if self._request.HasField("payload_classes"):
-            await log_incompatibilities(self._registry, self._request)
+    def _check_code(self) -> None:
+        """Start the check in the background, once. Repeat it if a failover has cancelled its call."""
+        if self._request.HasField("payload_classes") and (self._checker is None or self._checker.cancelled()):
+            check = log_incompatibilities(self._registry, self._request)
+            self._checker = asyncio.create_task(check, name=f"amends-{self._request.name}-check")
 
     async def _fail_over(self) -> None:
         if self._channel.spare_count:

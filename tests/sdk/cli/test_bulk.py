@@ -16,6 +16,7 @@ class SlowCoordinator:
     """Lists 1,000 dead letters and takes 100 ms for each command."""
 
     channel = SimpleNamespace(unary_unary=lambda path, **_: path)
+    spare_count = 0
 
     def __init__(self, definition_name="order"):
         self.group, self.times_s = pb.DeadLetterGroup(definition_name=definition_name), []

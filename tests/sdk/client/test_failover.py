@@ -1,19 +1,27 @@
 """Clients, the CLI and participants move to another node when theirs dies, drains or freezes."""
 
 import asyncio
-from contextlib import AsyncExitStack, aclosing
+from contextlib import AsyncExitStack, aclosing, suppress
 from datetime import timedelta
+from functools import partial
 
 import grpc
 import pytest
 
-from amends import Announcer, CoordinatorUnavailableError, InvalidAddressError, SagaClient
+from amends import Announcer, CoordinatorUnavailableError, InvalidAddressError, ParticipantServer, SagaClient
+from amends._client.notices import Notices
+from amends._client.transport import BUSY_LIMIT_S, Outage
 from amends._connection import failover
+from amends._operator import bulk
+from amends._operator.errors import CommandError
+from amends._operator.reruns import BulkRerun
 from amends.cli import connection
+from amends.v1.operator_service_pb2 import RerunSagaRequest, TerminateSagaRequest
 from amends.v1.saga_pb2 import Saga
-from amends.v1.saga_service_pb2 import GetSagaRequest, WaitSagaRequest
+from amends.v1.saga_service_pb2 import AbortSagaRequest, GetSagaRequest, ListSagasRequest, WaitSagaRequest
 from tests.support.client.coordinator import FakeCoordinator, Refusal, error_info, serving
 from tests.support.client.travel import whole_saga
+from tests.support.participant.bank import bank
 from tests.support.participant.registry import Registry, serving_registry
 from tests.support.ports import CLOSED_ADDRESS
 from tests.support.processes import free_port
@@ -102,6 +110,35 @@ async def test_one_late_call_does_not_leave_a_node_that_answers_others(in_order)
         assert not spare.received
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("request_kind", ["wait", "watch", "cancelled"])
+async def test_client_leaves_a_frozen_node_at_which_no_deadline_expires(in_order, request_kind):
+    async with (
+        Node() as frozen,
+        Node() as healthy,
+        SagaClient(f"{frozen.address},{healthy.address}", call_timeout=timedelta(seconds=1.5)) as client,
+        asyncio.timeout(20),
+    ):
+        await client.get("trip")
+        await healthy.end(Saga(saga_id="trip", state=Saga.STATE_COMMITTED, write_count=2))
+        await frozen.fail("frozen")
+        if request_kind == "wait":
+            await client.handle("travel", "trip").wait()
+        elif request_kind == "watch":
+            assert [saga async for saga in client.watch("trip")]
+        while not healthy.received:
+            with suppress(TimeoutError):  # as under the outbox relay's `publish_timeout`
+                await asyncio.wait_for(client.get("trip"), 0.5)
+
+
+async def test_slow_attempt_leaves_the_other_node_its_turn():
+    expired = CoordinatorUnavailableError("late", reason="NO_ANSWER", status_code=grpc.StatusCode.DEADLINE_EXCEEDED)
+    outage = Outage(Notices(None, ""), spare_count=1)
+    assert await outage.back_off(expired, limit_s=BUSY_LIMIT_S)  # the node still answers other calls
+    assert await outage.back_off(expired, limit_s=0)  # it has frozen
+    assert not await outage.back_off(expired, limit_s=0)
+
+
 async def test_total_outage_opens_few_connections():
     async with Node() as a, Node() as b:
         await a.fail("STOPPING")
@@ -123,6 +160,62 @@ async def test_cli_tries_every_address(in_order):
             await api.get("trip")
         await asyncio.to_thread(connection.call, target, lambda api: api.sagas.GetSaga, GetSagaRequest(saga_id="trip"))
         assert draining.methods() == healthy.methods() == ["GetSaga", "GetSaga"]
+
+
+async def test_cli_repeats_only_idempotent_requests_after_a_lost_response(in_order):
+    async with Node() as lossy, Node() as healthy:
+        lossy.refusals.extend([Refusal(grpc.StatusCode.UNAVAILABLE, "the connection was reset")] * 2)
+        send = partial(asyncio.to_thread, connection.call, f"{lossy.address},{healthy.address}")
+        await send(lambda api: api.sagas.AbortSaga, AbortSagaRequest(saga_id="trip"))
+
+        def terminate(api):
+            """The fake has no operator service, so the request takes the path of an abort."""
+            path = "/amends.v1.SagaService/AbortSaga"
+            return api.channel.unary_unary(path, request_serializer=TerminateSagaRequest.SerializeToString)
+
+        with pytest.raises(CommandError, match="may have taken effect"):
+            await send(terminate, TerminateSagaRequest(saga_id="trip"))
+        assert healthy.methods() == ["AbortSaga"]
+
+
+async def test_bulk_command_tries_every_address(in_order, monkeypatch):
+    monkeypatch.setattr(bulk, "CONNECT_LIMIT_S", 0)  # a frozen node takes longer than this limit
+    async with Node() as healthy, connection.connect(f"{CLOSED_ADDRESS},{healthy.address}") as api:
+        await BulkRerun(api, RerunSagaRequest()).select(ListSagasRequest())
+        assert healthy.methods() == ["ListSagas"]
+
+
+async def test_participant_deregisters_at_another_node(in_order):
+    class Frozen(Registry):
+        async def DeregisterParticipant(self, request, context):
+            await asyncio.Event().wait()
+
+    healthy = Registry()
+    async with serving_registry(Frozen()) as first, serving_registry(healthy) as second:
+        target = f"127.0.0.1:{first},127.0.0.1:{second}"
+        services = ["typed.v1.TravelService"]
+        async with Announcer("travel", coordinator=target, address=CLOSED_ADDRESS, services=services) as announcer:
+            await announcer.announced()
+        assert (await healthy.next_deregistered()).name == "travel"
+
+
+async def test_participant_repeats_its_code_check_at_another_node(in_order):
+    class Checking(Registry):
+        is_asked = False
+
+        async def ListIncompatibilities(self, request, context):
+            self.is_asked = True
+            self.refusal = self.next_refusal
+            await asyncio.Event().wait()
+
+    failing, healthy = Checking(lease=timedelta(seconds=0.3)), Checking()
+    failing.next_refusal = (grpc.StatusCode.UNAVAILABLE, "stopping", "STOPPING")
+    healthy.next_refusal = None
+    async with serving_registry(failing) as first, serving_registry(healthy) as second:
+        server = ParticipantServer("bank", coordinator=f"127.0.0.1:{first},127.0.0.1:{second}", stop_grace_s=0)
+        server.add(bank)
+        async with server:
+            await eventually(lambda: failing.is_asked and healthy.is_asked, what="both nodes have got the check")
 
 
 async def test_participant_registers_at_another_node(in_order):

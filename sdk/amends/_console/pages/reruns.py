@@ -23,7 +23,7 @@ async def rerun_one(visit: Visit) -> Response:
 
     async def apply(reason: str) -> str:
         request = RerunSagaRequest(saga_id=saga.saga_id, reason=reason, claimed_actor=ACTOR)
-        response = await visit.api.call_once(visit.api.operator.RerunSaga, request)
+        response = await visit.api.call(visit.api.operator.RerunSaga, request)
         return f"/sagas/{response.rerun_saga_id}"
 
     back = f"/sagas/{saga.saga_id}"
