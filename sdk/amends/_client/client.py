@@ -60,7 +60,7 @@ from amends._definition.payloads import message_class
 from amends._definition.saga import Saga
 from amends._definition.steps import Step
 from amends._shared.saga_waits import saga_wait
-from amends.errors import ClientClosedError, DefinitionError, DefinitionNotFoundError
+from amends.errors import ClientClosedError, CoordinatorUnavailableError, DefinitionError, DefinitionNotFoundError
 from amends.keys import new_saga_id
 from amends.results import Committed, Compensated, CompensationFailed, DeadLetterNotice
 from amends.v1 import saga_pb2
@@ -102,8 +102,8 @@ class SagaClient:
     Loopback and Unix-socket addresses bypass `http_proxy`.
 
     With several nodes, the client leaves one that is dead, is shutting down or has lost its database at the next call.
-    It gives up connecting to a node after 5 s. It leaves a node that freezes later when a keepalive ping fails, or when
-    a call passes `call_timeout` and other calls get no answer either.
+    It gives up connecting to a node after 5 s. It leaves a node that freezes later when a call or a health check passes
+    `call_timeout` and other calls get no answer either. It then repeats each request at the next node.
 
     Args:
         target: The coordinator's address: "host:port", "[::1]:port", or a gRPC target such as "unix:/path". With
@@ -149,6 +149,7 @@ class SagaClient:
         self._transport: Transport | None = None
         self._versions: dict[str, str] = {}
         self._registering = asyncio.Lock()
+        self._registration_timeout_count = 0
 
     async def __aenter__(self) -> SagaClient:
         self._connect()
@@ -606,18 +607,33 @@ class SagaClient:
             return (await transport.start(request, trace, waits=waits, deadline_s=deadline_s)).saga
 
     async def _register(self, saga: Saga[In, Out] | StoredStart, deadline_s: float) -> str:
+        """Return the definition's version. Each caller retries and fails over as its start would."""
         transport = self._connection()
         fingerprint = saga.fingerprint()
-        # Time spent waiting for the lock counts. Otherwise concurrent starts would time out one after another.
-        deadline_s = min(deadline_s, asyncio.get_running_loop().time() + self._timeouts.unavailable_s)
-        async with self._registering:
-            if fingerprint not in self._versions:
-                rpc = transport.sagas.RegisterSagaDefinition
-                doing = f"registering saga {saga.name!r}"
+        doing = f"registering saga {saga.name!r}"
+
+        async def attempt() -> str:
+            timeout_count = self._registration_timeout_count
+            async with self._registering:
+                if fingerprint in self._versions:
+                    return self._versions[fingerprint]
+                # Waiters share the timeout of the attempt before them. Otherwise they would time out one after another.
+                if self._registration_timeout_count > timeout_count:
+                    message = f"{doing}: the coordinator at {self.target} did not answer in time"
+                    raise CoordinatorUnavailableError(
+                        message, reason="NO_ANSWER", status_code=grpc.StatusCode.DEADLINE_EXCEEDED
+                    )
+
                 request = RegisterSagaDefinitionRequest(definition=saga.definition())
-                response = await transport.call(rpc, request, doing=doing, deadline_s=deadline_s)
+                try:
+                    response = await transport.call_once(transport.sagas.RegisterSagaDefinition, request, doing=doing)
+                except CoordinatorUnavailableError as error:
+                    self._registration_timeout_count += error.status_code is grpc.StatusCode.DEADLINE_EXCEEDED
+                    raise
                 self._versions[fingerprint] = response.definition.version
-            return self._versions[fingerprint]
+                return response.definition.version
+
+        return await transport.retry(attempt, deadline_s)
 
 
 def _check_type(name: str, value: object, expected: type) -> None:

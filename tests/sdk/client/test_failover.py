@@ -131,6 +131,35 @@ async def test_client_leaves_a_frozen_node_at_which_no_deadline_expires(in_order
                 await asyncio.wait_for(client.get("trip"), 0.5)
 
 
+async def test_first_starts_of_a_definition_leave_a_frozen_node(in_order):
+    """The two timeouts are equal, as they are by default."""
+    timeouts = {"call_timeout": timedelta(seconds=1.5), "unavailable_timeout": timedelta(seconds=1.5)}
+    async with (
+        Node() as frozen,
+        Node() as healthy,
+        SagaClient(f"{frozen.address},{healthy.address}", **timeouts) as client,
+    ):
+        await client.get("trip")
+        await frozen.fail("frozen")
+        await asyncio.gather(*(client.start(whole_saga(), PlanTrip()) for _ in range(3)))
+        assert healthy.methods() == ["RegisterSagaDefinition", *["StartSaga"] * 3]
+
+
+async def test_first_starts_of_a_definition_time_out_together():
+    class Hung(Node):
+        registration_count = 0
+
+        async def RegisterSagaDefinition(self, request, context):
+            self.registration_count += 1
+            await asyncio.Event().wait()
+
+    async with Hung() as node, SagaClient(node.address, call_timeout=timedelta(seconds=0.5)) as client:
+        starts = [client.start(whole_saga(), PlanTrip()) for _ in range(5)]
+        errors = await asyncio.gather(*starts, return_exceptions=True)
+        assert [error.reason for error in errors] == ["NO_ANSWER"] * 5
+        assert node.registration_count <= 1
+
+
 async def test_slow_attempt_leaves_the_other_node_its_turn():
     expired = CoordinatorUnavailableError("late", reason="NO_ANSWER", status_code=grpc.StatusCode.DEADLINE_EXCEEDED)
     outage = Outage(Notices(None, ""), spare_count=1)

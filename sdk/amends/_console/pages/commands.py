@@ -26,7 +26,7 @@ async def abort(visit: Visit) -> Response:
 
     async def apply(reason: str) -> None:
         request = AbortSagaRequest(saga_id=saga.saga_id, reason=reason, claimed_actor=ACTOR)
-        await visit.api.call_once(visit.api.sagas.AbortSaga, request)
+        await visit.api.call(visit.api.sagas.AbortSaga, request)
 
     return await confirm(visit, "abort", apply, back=f"/sagas/{saga.saga_id}", saga=saga)
 
@@ -53,7 +53,7 @@ async def signal(visit: Visit) -> Response:
         request = SignalSagaRequest(
             saga_id=saga.saga_id, step=step, payload=payload, reason=reason, claimed_actor=ACTOR
         )
-        response = await visit.api.call_once(visit.api.sagas.SignalSaga, request)
+        response = await visit.api.call(visit.api.sagas.SignalSaga, request)
         if response.ignored:
             raise CommandError("The step ignored this signal, because it does not match until=.")
 
