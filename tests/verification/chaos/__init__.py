@@ -16,6 +16,9 @@ A kill sends SIGKILL to the node with the most unfinished sagas, and every other
 pause sends SIGSTOP until another node has fenced the paused one. A failover shuts the primary down at once, and then
 promotes the standby.
 
+A failed run keeps a directory in `var/`. It has the logs of the processes, and `findings.txt` with the options and the
+audit's findings, or the traceback that ended the run.
+
 The audit prints the first failing sagas, but does not shrink them. It counts:
 
 * `duplicated`: an action took effect twice.

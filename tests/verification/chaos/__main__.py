@@ -10,7 +10,9 @@ import statistics
 import sys
 import tempfile
 import time
+import traceback
 from collections import Counter
+from functools import partial
 from pathlib import Path
 
 from tests.support.generated.evidence import count_outcomes
@@ -29,6 +31,7 @@ FAULTS = {
 }
 FULL = {"sagas": 5_000, "node_kills": 30, "pauses": 5, "participant_kills": 10}
 SHORT = {"sagas": 250, "node_kills": 2, "pauses": 1, "participant_kills": 1}
+FINDINGS = "findings.txt"
 
 
 async def run(options, data, package):
@@ -77,15 +80,27 @@ def main() -> int:
     logging.getLogger("amends.client").setLevel(logging.ERROR)  # many sagas retry a step on purpose
     (CHECKOUT / "var").mkdir(exist_ok=True)
     data = Path(tempfile.mkdtemp(prefix="chaos-", dir=CHECKOUT / "var"))
-    print(f"A failed run keeps its logs in {data.relative_to(CHECKOUT)}", flush=True)
-    counts, findings = asyncio.run(run(options, data, package))
-    counts |= dict.fromkeys(KINDS, 0)
-    for kind, description in findings:
-        counts[kind] += 1
-        print(f"{kind}: {description}")
-    if not findings:
+    print(f"A failed run keeps its logs and {FINDINGS} in {data.relative_to(CHECKOUT)}", flush=True)
+    return report(partial(run, options, data, package), data, options)
+
+
+def report(play, data, options):
+    """Run `play` and return the exit code. A failure writes its cause to `data`, and a success removes `data`."""
+    header = f"options: {_pairs(vars(options))}"
+    try:
+        counts, findings = asyncio.run(play())
+    except BaseException:
+        (data / FINDINGS).write_text(f"{header}\n{traceback.format_exc()}")
+        raise
+
+    counts |= dict.fromkeys(KINDS, 0) | Counter(kind for kind, _ in findings)
+    lines = [f"{kind}: {description}" for kind, description in findings]
+    text = "\n".join([*lines, f"chaos: {_pairs(counts)}"])
+    if findings:
+        (data / FINDINGS).write_text(f"{header}\n{text}\n")
+    else:
         shutil.rmtree(data)
-    print("chaos:", _pairs(counts))
+    print(text)
     return int(bool(findings))
 
 
