@@ -96,9 +96,14 @@ class Deployment:
             output += line
         code = await process.wait()
         assert output, log.read_text()
-        findings = json.loads(output)["findings"]
+        report = json.loads(output)
+        findings = report["findings"]
         assert code == bool(findings), output
-        self.report = Report(findings, set(journal.read(self._folder)))
+
+        warnings = [warning for definition in report["definitions"] for warning in definition["warnings"]]
+        about_signals = [warning["description"] for warning in warnings if warning["path"] == "signals"]
+        (self._folder / journal.WARNINGS).write_text("\n".join(about_signals))
+        self.report = Report(findings, set(journal.read(self._folder)), about_signals)
 
 
 async def deploy(case, folder, databases):

@@ -1,6 +1,6 @@
 """The edits, as replacements in the source of `application`."""
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 SOURCE = Path(__file__).with_name("application")
@@ -16,6 +16,7 @@ class Edit:
         breaks: Deploying it may harm sagas. Otherwise only reverting it may.
         is_optional: It adds or removes something that an order with default values does not use.
         dropped: The fields whose values the release declares that it ignores.
+        wait: What a warning about signals must say, if the release changes a wait.
         files: The new path of each moved file.
     """
 
@@ -24,6 +25,7 @@ class Edit:
     breaks: bool = False
     is_optional: bool = False
     dropped: tuple[str, ...] = ()
+    wait: str = ""
     files: dict[str, str] = field(default_factory=dict)
 
     def write(self, folder: Path) -> None:
@@ -141,7 +143,7 @@ STEPS = {
         }
     ),
     "rename_step_and_compensation": Edit({'"pay"': '"collect"', "release_item": "put_back"}),
-    "rename_wait": Edit({'wait_for("approval"': 'wait_for("consent"'}, "wait_for", breaks=True),
+    "rename_wait": Edit({'wait_for("approval"': 'wait_for("consent"'}, "wait_for", breaks=True, wait="drops the wait"),
     "rename_function": Edit({"charge_card": "charge_card_now"}, "chargecard", breaks=True),
     "rename_function_declared": Edit(
         {"reserve_item": "hold_item", "@stock.step": '@stock.step(aliases=["reserve_item"])'}, "holditem"
@@ -151,4 +153,75 @@ STEPS = {
     "rename_service_declared": Edit({'"shop.Stock"': '"shop.Depot", aliases=["shop.Stock"]'}, "shop.depot"),
 }
 
-EDITS = FIELDS | CLASSES | MODULES | STEPS
+WAIT = 'answer = sale.wait_for("approval", models.Approval, timeout=timedelta(minutes=30))\n'
+TIMEOUT = "models.Approval, timeout=timedelta(minutes=30)"
+SEND = "await client.signal(saga_id, answer, approval)"
+CONDITIONS = {"import Retry, Saga": "import Retry, Saga, is_one_of"}
+OLD_SENDER = {
+    "import handlers": "import handlers\nfrom tests.verification.redeploy.journal import is_warned_of",
+    **member(
+        '"""The webhook."""',
+        "if is_warned_of((await client.get(saga_id)).definition_version):\n"
+        '        return await client.signal(saga_id, "approval", approval)',
+    ),
+}
+
+
+def safely(edit):
+    """Follow the warning: the sender keeps its old code for the sagas of the older version."""
+    return replace(edit, replacements=edit.replacements | OLD_SENDER, breaks=False)
+
+
+ADD_UNTIL = Edit(
+    CONDITIONS
+    | argument(TIMEOUT, 'until=lambda approval: is_one_of(approval.approver, "desk")')
+    | {SEND: f'await client.signal(saga_id, answer, models.Approval(approver="pending", granted=True))\n    {SEND}'},
+    breaks=True,
+    wait="(until=)",
+)
+ADD_WAIT = Edit(
+    {
+        WAIT: f'audit = sale.wait_for("audit", models.Approval)\n{WAIT}',
+        SEND: f"await client.signal(saga_id, audit, approval)\n    {SEND}",
+    },
+    "wait_for",
+    breaks=True,
+    wait="the wait audit",
+)
+MOVE_WAIT = Edit(
+    {
+        WAIT: "",
+        # The child comes first, because it takes no signal before it has started.
+        "held = ": 'review = Saga("review", input=models.Item, output=models.Approval)\n'
+        'inner = review.wait_for("approval", models.Approval)\n'
+        "review.output(models.Approval)(approver=inner.response.approver, granted=inner.response.granted)\n"
+        'answer = sale.read_only("review", review(models.Item(sku=sale.input.sku)))\n'
+        "held = ",
+        SEND: "child = await client.handle(sale, saga_id).child(answer, timeout=timedelta(seconds=15))\n"
+        "    await child.signal(inner, approval)",
+    },
+    "wait_for",
+    breaks=True,
+    wait="the wait ~review/approval",
+)
+
+SIGNALS = {
+    "add_until": ADD_UNTIL,
+    "add_until_safely": safely(ADD_UNTIL),
+    "add_wait": ADD_WAIT,
+    "add_wait_safely": safely(ADD_WAIT),
+    "move_wait_into_child": MOVE_WAIT,
+    "move_wait_into_child_safely": safely(MOVE_WAIT),
+    "change_wait_options": Edit(
+        CONDITIONS | {TIMEOUT: 'models.Approval, rejected_if=lambda approval: is_one_of(approval.approver, "fraud")'},
+        wait="(rejected_if=, timeout=)",
+    ),
+    "retype_signal_field": Edit(
+        {"approver: str": "approver: int", 'approver="desk"': "approver=7"},
+        "approver",
+        breaks=True,
+        wait="Approval.approver",
+    ),
+}
+
+EDITS = FIELDS | CLASSES | MODULES | STEPS | SIGNALS

@@ -13,6 +13,14 @@ from tests.support.waiting import pause
 FOLDER = "REDEPLOY_FOLDER"
 GATE = "gate"
 """Until this file exists, a handler hangs if the saga's id ends with `.` and the handler's name."""
+WARNINGS = "warnings"
+"""The file with the signal warnings of `amends check --against`."""
+
+
+def is_warned_of(version):
+    """Stands for the version that a developer copies from a warning into the sender."""
+    path = Path(os.environ[FOLDER], WARNINGS)
+    return path.exists() and f'definition_version is "{version}"' in path.read_text()
 
 
 def defaults_of(cls):

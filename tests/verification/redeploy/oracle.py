@@ -11,9 +11,14 @@ error. A deployment counts as:
 
 The check reads no payloads, so it warns even if no saga uses the edited field. Every deployment therefore has sagas
 that do use it, so that such a warning is not counted as a false alarm.
+
+An edit that changes a wait must get a warning about signals, and for any other edit that warning is a false alarm. The
+check cannot see the sender, so it reports such an edit even if the sender handles both versions. If the sender does
+not, an older saga may act on the wrong event, which counts as harm and not as a changed value.
 """
 
 from collections import defaultdict
+from collections.abc import Sequence
 from typing import NamedTuple
 
 
@@ -22,6 +27,7 @@ class Report(NamedTuple):
 
     findings: list[dict]
     saga_ids: set[str]
+    signal_warnings: Sequence[str] = ()
 
 
 def judge(sagas, edit, *, is_revert, report):
@@ -29,16 +35,27 @@ def judge(sagas, edit, *, is_revert, report):
     found = defaultdict(list)
     announced = sum(each["saga_count"] for each in report.findings if edit.subject in each["description"].lower())
     harms = {saga_id: text for saga_id, entries in sagas.items() if (text := harm(entries))}
+
+    if not edit.wait:
+        found["false_alarms"] += report.signal_warnings
+    elif any(edit.wait in warning for warning in report.signal_warnings):
+        announced = len(sagas)
+    else:
+        found["unannounced"].append(f"no warning about signals says {edit.wait!r}")
+    if edit.wait and edit.breaks and not (harms or is_revert):
+        found["wrong"].append("the careless sender harmed no saga, so its safe twin proves nothing")
+
     for saga_id, entries in sagas.items():
-        found["wrong"] += [f"{saga_id}: {text}" for text in wrong_values(entries, edit.dropped)]
+        if not (edit.wait and saga_id in harms):
+            found["wrong"] += [f"{saga_id}: {text}" for text in wrong_values(entries, edit.dropped)]
     for saga_id, text in harms.items():
         may_suffer = saga_id.startswith("new.") and bool(edit.subject) if is_revert else edit.breaks
         if not announced or announced < len(harms.keys() & report.saga_ids):
             found["unannounced"].append(f"{saga_id}: {text}")
         elif not may_suffer or (edit.is_optional and ".defaults" in saga_id):
             found["wrong"].append(f"{saga_id}: must survive this edit, but {text}")
-    if not harms:
-        found["false_alarms"] = [each["description"] for each in report.findings]
+    if not (harms or edit.wait):
+        found["false_alarms"] += [each["description"] for each in report.findings]
     return {count: texts for count, texts in found.items() if texts}
 
 

@@ -48,6 +48,24 @@ def test_counts(entries, state, edit, warning, counts):
     assert list(judge(sagas, edit, is_revert=False, report=Report(findings, set(sagas)))) == counts
 
 
+@pytest.mark.parametrize(
+    ("edit", "warnings", "state", "counts"),
+    [
+        (Edit({}, wait="until="), ["changes until="], "COMMITTED", []),
+        (Edit({}, wait="until="), ["changes timeout="], "COMMITTED", ["unannounced"]),
+        (Edit({}, wait="until="), ["changes until="], "RUNNING", ["wrong"]),
+        (Edit({}, wait="until=", breaks=True), ["changes until="], "RUNNING", []),
+        (Edit({}, wait="until=", breaks=True), ["changes until="], "COMMITTED", ["wrong"]),
+        (Edit({}), ["changes until="], "COMMITTED", ["false_alarms"]),
+    ],
+)
+def test_counts_of_signal_warnings(edit, warnings, state, counts):
+    order = {"event": "order", "values": YEN, "calls": {"charge": ["currency"]}, "granted": True}
+    end = {"event": "end", "values": {}, "state": state, "text": ""}
+    sagas = {"old.waiting": (order, charge(YEN), end)}
+    assert list(judge(sagas, edit, is_revert=False, report=Report([], set(sagas), warnings))) == counts
+
+
 def test_each_edit_gives_another_program(tmp_path):
     programs = set()
     for name, edit in {"none": Edit({}), **EDITS}.items():

@@ -80,7 +80,7 @@ class Commands:
     async def _approve(self):
         approval = self._app.new_approval(granted=self._granted)
         journal.record(self._id, "approval", approval)
-        await self._client.signal(self._id, self._app.answer, approval)
+        await self._app.send(self._client, self._id, approval)
 
     def _is_at_stage(self, saga):
         if self._stage == "waiting":

@@ -18,8 +18,8 @@ from amends._shared.child_sagas import CHILDREN_LIMIT_BYTES, REGISTRATION_LIMIT_
 from amends._shared.inputs import clean
 from amends._shared.missing_responses import condition_warnings
 from amends.cli.commands.definition_files import Descriptors, Includes, Protos, described_types
-from amends.cli.commands.lock_changes import with_lock_warnings
 from amends.cli.commands.targets import Candidate, candidates
+from amends.cli.commands.version_changes import with_version_warnings
 from amends.cli.connection import call, is_ledger_url
 from amends.cli.render.check_report import Checked, as_json, print_report
 from amends.cli.render.show import console
@@ -86,10 +86,11 @@ def check(  # noqa: PLR0913 - one argument for each option
     wsgi.py. Each Saga that exists by then is matched to the running sagas by name; if two share a name and differ in
     their output, that output is not compared.
 
-    It warns if a saga's locks differ from those of the version that it replaces, or of one with unfinished sagas.
+    It warns if a saga's locks or waits for signals differ from those of the version that it replaces, or of one with
+    unfinished sagas. Only --strict makes that an error.
 
     With authentication, use a viewer's token, or the participant's own with --participant. The latter compares no
-    locks, and signals and outputs only for the sagas in its definitions grant.
+    versions, and finds missing waits and unreadable outputs only for the sagas in its definitions grant.
     """
     if participant and against is None:
         raise CommandError("--participant needs --against.", exit_code=USAGE)
@@ -104,7 +105,7 @@ def check(  # noqa: PLR0913 - one argument for each option
         intended = set(missing_ok or ()).union(*(candidate.missing_ok for candidate in given))
         results = [_with_condition_warnings(checked, intended) for checked in results]
         if against is not None:
-            results = asyncio.run(with_lock_warnings(results, clean(against)))
+            results = asyncio.run(with_version_warnings(results, clean(against)))
         report: dict[str, object] = {"definitions": [as_json(checked) for checked in results]}
         findings = None
         has_code = not all(target.lower().endswith(".json") for target in targets)
@@ -119,6 +120,8 @@ def check(  # noqa: PLR0913 - one argument for each option
         print_report(results, console())
         if findings is not None:
             typer.echo("\n".join(finding_lines(findings)) or "No unfinished saga needs anything that this code lacks.")
+        if any(warning.path in ("locks", "signals") for checked in results for warning in checked.warnings):
+            typer.echo("An older version has other locks or waits. Follow the warnings above before you deploy.")
     if any(checked.source.lower().endswith(".json") and checked.lacks_types for checked in results):
         typer.echo("Types that a definition file doesn't carry come from --descriptors FILE or --proto FILE.", err=True)
     has_errors = any(checked.faults or (strict and checked.warnings) for checked in results)
@@ -248,4 +251,6 @@ def checked_definition(definition: SagaDefinition, source: str, registered: Regi
     explanation = explain(resolved)
     explanation = replace(explanation, warnings=(*explanation.warnings, *refused))
     unbuilt = tuple(unbuilt_inputs(resolved))
-    return Checked(source=source, name=name, definition=definition, explanation=explanation, unbuilt=unbuilt)
+    return Checked(
+        source=source, name=name, definition=definition, resolved=resolved, explanation=explanation, unbuilt=unbuilt
+    )

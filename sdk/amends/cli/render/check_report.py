@@ -32,6 +32,7 @@ class Checked:
     name: str
     definition: SagaDefinition | None
     faults: tuple[Violation, ...] = ()
+    resolved: SagaDefinition | None = None
     explanation: Explanation | None = None
     unbuilt: tuple[Violation, ...] = ()
     """The children whose input no service is known to build. Only `check` fails on them: the definition is valid, and

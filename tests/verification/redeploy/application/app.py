@@ -39,3 +39,8 @@ def new_order(*, uses_defaults):
 
 def new_approval(*, granted):
     return models.Approval(approver="desk", granted=granted)
+
+
+async def send(client, saga_id, approval):
+    """The webhook."""
+    await client.signal(saga_id, answer, approval)

@@ -1,0 +1,92 @@
+"""Compares definitions' locks and waits with those of the versions that still run, for `amends check --against`."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from amends._shared.child_sagas import descendants
+from amends._shared.formats import some_of
+from amends.cli.connection import connect
+from amends.errors import PermissionDeniedError
+from amends.v1.saga_pb2 import Saga
+from amends.v1.saga_service_pb2 import GetSagaDefinitionRequest, ListSagaDefinitionsRequest, ListSagasRequest
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Iterator, Sequence
+
+    from amends._operator.connection import Connection
+    from amends.cli.render.check_report import Checked
+    from amends.v1.saga_definition_pb2 import SagaDefinition
+    from amends_coordinator.definitions.errors import Violation
+
+UNFINISHED = (Saga.STATE_RUNNING, Saga.STATE_COMPENSATING, Saga.STATE_COMPENSATION_FAILED)
+
+
+async def with_version_warnings(definitions: Sequence[Checked], address: str) -> list[Checked]:
+    """Add warnings about each version whose sagas may run beside the new ones. A participant's token gets none."""
+    stored: list[SagaDefinition] = []
+    results: list[Checked] = []
+    async with connect(address) as api:
+        with suppress(PermissionDeniedError):
+            async for page in api.pages(api.sagas.ListSagaDefinitions, ListSagaDefinitionsRequest(page_size=100)):
+                stored += page.definitions
+
+        for checked in definitions:
+            family = (checked.resolved, *descendants(checked.resolved)) if checked.resolved else ()
+            added: list[Violation] = []
+            for new in {member.version: member for member in family}.values():
+                async for old in _running_versions(api, new, stored):
+                    added += _warnings(old, new)
+            results.append(checked.with_warnings(added))
+    return results
+
+
+async def _running_versions(
+    api: Connection, new: SagaDefinition, stored: Sequence[SagaDefinition]
+) -> AsyncIterator[SagaDefinition]:
+    """`stored` is sorted newest first. Until the new version is registered, the newest one still gets new sagas."""
+    versions = [definition for definition in stored if definition.name == new.name]
+    is_registered = any(old.version == new.version for old in versions)
+    for old in versions:
+        if old.version == new.version:
+            continue
+        is_replaced = old is versions[0] and not is_registered
+        if is_replaced or await _has_unfinished_sagas(api, old):
+            request = GetSagaDefinitionRequest(name=old.name, version=old.version)  # A list omits the descriptors.
+            response = await api.call(api.sagas.GetSagaDefinition, request)
+            yield response.definition
+
+
+def _warnings(old: SagaDefinition, new: SagaDefinition) -> Iterator[Violation]:
+    # Imported here, so that other commands start without loading the coordinator.
+    from amends_coordinator.definitions.errors import Violation
+    from amends_coordinator.definitions.explain import explain
+    from amends_coordinator.definitions.versions.signal_changes import signal_changes
+
+    subject = f"compared with version {old.version} of {old.name}, this one"
+    if (old.locks or new.locks) and (change := _lock_change(explain(old).locks, explain(new).locks)):
+        risk = "A saga ignores the locks that its own version lacks, so sagas of the two versions may overlap"
+        yield Violation("locks", f"{subject} {change}. {risk}")
+
+    for change in signal_changes(old, new):
+        cure = (
+            "A running saga keeps its version, and may refuse or misread a new sender's signal. Keep the old sender's"
+            f' code for each saga whose definition_version is "{old.version}", until those sagas have ended.'
+            " If old and new code overlap, deploy that sender before this definition"
+        )
+        yield Violation("signals", f"{subject} {change}. {cure}")
+
+
+async def _has_unfinished_sagas(api: Connection, definition: SagaDefinition) -> bool:
+    filters = ListSagasRequest(
+        definition_name=definition.name, definition_version=definition.version, states=UNFINISHED
+    )
+    return bool([saga async for saga in api.newest_sagas(filters, 1)])
+
+
+def _lock_change(old: Sequence[str], new: Sequence[str]) -> str:
+    added = [lock for lock in new if lock not in old]
+    dropped = [lock for lock in old if lock not in new]
+    changes = {"adds": added, "drops": dropped}
+    return " and ".join(f"{verb} {some_of(locks)}" for verb, locks in changes.items() if locks)
