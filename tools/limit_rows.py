@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from amends._operator import bulk
-from amends._shared import batching, child_sagas, metadata, step_forms, waits
+from amends._shared import batching, child_sagas, metadata, repair, step_forms, waits
 from amends._shared.payloads import json as payload_json
 from amends._storage.outbox import rows as outbox_rows
 from amends_coordinator.core import text
@@ -88,6 +88,11 @@ ROWS = (
     ),
     ("Locks of a saga, with one for each value in a list", f"{locks.MAX_LOCKS:,}", ""),
     ("Sagas that wait for one lock", "No limit", ""),
+    (
+        "Waiters that a dead letter counts, or that a wait is traced through",
+        f"{repair.LOCK_CHAIN_LIMIT:,}",
+        "The search stops",
+    ),
     ("Characters in a saga id", f"{longest_id:,}", ""),
     ("Labels", f"{metadata.LABEL_COUNT_LIMIT:,}, with values of {metadata.LABEL_VALUE_LIMIT:,} characters", ""),
     ("Metadata", f"{metadata.METADATA_COUNT_LIMIT:,} headers, {size(metadata.METADATA_LIMIT_BYTES)} in all", ""),

@@ -201,18 +201,20 @@ def _write_locks(message: saga_pb2.Saga, stored: StoredSaga, definition: Compile
         elif blocker is not None:
             shown.next_saga_id = blocker.saga_id
     if is_waiter:
-        message.waits_for = _awaited_lock(message.locks)
+        message.blocking_saga_id = stored.blocking_saga_id or ""
+        message.waits_for = _awaited_lock(message.locks, message.blocking_saga_id)
 
 
-def _awaited_lock(locks: Sequence[saga_pb2.SagaLock]) -> str:
-    """Describe what a waiter waits for. A lock that another saga has explains the most."""
-    for lock in locks:
-        if lock.holder_saga_id:
-            return f"{_lock_text(lock)}, which saga {lock.holder_saga_id} has"
-    for lock in locks:
-        if lock.next_saga_id:
-            return f"{_lock_text(lock)}, which saga {lock.next_saga_id} gets first"
-    return "its locks"
+def _awaited_lock(locks: Sequence[saga_pb2.SagaLock], blocking_id: str) -> str:
+    """Describe what a waiter waits for, and name the saga at the end of its chain."""
+    waits = [(lock, lock.holder_saga_id, "has") for lock in locks if lock.holder_saga_id]
+    waits += [(lock, lock.next_saga_id, "gets first") for lock in locks if lock.next_saga_id]
+    if not waits:
+        return "its locks"
+
+    lock, saga_id, verb = next((wait for wait in waits if wait[1] == blocking_id), waits[0])
+    chain = "" if blocking_id in ("", saga_id) else f"; the chain of waits ends at saga {blocking_id}"
+    return f"{_lock_text(lock)}, which saga {saga_id} {verb}{chain}"
 
 
 def _lock_text(lock: saga_pb2.SagaLock) -> str:

@@ -7,6 +7,9 @@ import shlex
 INFORMATIONAL = frozenset({"ABORT_TOO_LATE", "LATE_REPORT", "TIMED_OUT"})
 """These dead letters park no call, and any resolution closes them."""
 
+LOCK_CHAIN_LIMIT = 1_000
+"""The coordinator follows the waits for locks through at most this many sagas, in either direction."""
+
 
 def repair_advice(letter_id: str, reason: str, coordinator: str = "") -> str:
     """Say what to do about a dead letter. `coordinator` is an address for the CLI, if one is known."""

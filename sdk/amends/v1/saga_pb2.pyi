@@ -260,6 +260,7 @@ class Saga(_message.Message):
     ORIGINAL_SAGA_ID_FIELD_NUMBER: _builtins.int
     RERUN_SAGA_ID_FIELD_NUMBER: _builtins.int
     GIVEN_UP_FIELD_NUMBER: _builtins.int
+    BLOCKING_SAGA_ID_FIELD_NUMBER: _builtins.int
     saga_id: _builtins.str
     """The id chosen by the client, or a generated UUIDv7."""
     definition_name: _builtins.str
@@ -329,6 +330,11 @@ class Saga(_message.Message):
 
     Some causes show only in the failed call or in a descendant, such as its `lock_timeout`. Only `GetSaga` and
     `ListSagas` read descendants, and only until retention purges them.
+    """
+    blocking_saga_id: _builtins.str
+    """While the saga waits for its locks: the holder at the end of its chain of waits. Other waiters may stand between
+    the two. Of several holders, it is the oldest that needs an operator, or else the oldest. Empty if the search
+    meets no holder within 1,000 sagas. The sagas of a list may share that limit.
     """
     @_builtins.property
     def input(self) -> _any_pb2.Any:
@@ -465,10 +471,11 @@ class Saga(_message.Message):
         original_saga_id: _builtins.str = ...,
         rerun_saga_id: _builtins.str = ...,
         given_up: _builtins.bool = ...,
+        blocking_saga_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "deadline_time", b"deadline_time", "due_time", b"due_time", "end_time", b"end_time", "failure", b"failure", "idle_timeout", b"idle_timeout", "input", b"input", "lock_time", b"lock_time", "output", b"output", "pause_time", b"pause_time", "progress_time", b"progress_time", "sleep_end_time", b"sleep_end_time", "update_time", b"update_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort_requested", b"abort_requested", "ancestor_definition_names", b"ancestor_definition_names", "attention_required", b"attention_required", "client_driven", b"client_driven", "compensations_owed", b"compensations_owed", "create_time", b"create_time", "dead_letters", b"dead_letters", "deadline_time", b"deadline_time", "definition_name", b"definition_name", "definition_version", b"definition_version", "due_time", b"due_time", "end_time", b"end_time", "failed_steps", b"failed_steps", "failure", b"failure", "given_up", b"given_up", "idle_timeout", b"idle_timeout", "input", b"input", "intents", b"intents", "labels", b"labels", "lock_time", b"lock_time", "locks", b"locks", "metadata", b"metadata", "node", b"node", "omitted_dead_letter_count", b"omitted_dead_letter_count", "omitted_intent_count", b"omitted_intent_count", "original_saga_id", b"original_saga_id", "output", b"output", "parent_saga_id", b"parent_saga_id", "parent_step", b"parent_step", "pause_time", b"pause_time", "point_of_no_return_passed", b"point_of_no_return_passed", "progress_time", b"progress_time", "purged", b"purged", "rerun_saga_id", b"rerun_saga_id", "saga_id", b"saga_id", "sleep_end_time", b"sleep_end_time", "state", b"state", "step_count", b"step_count", "succeeded_step_count", b"succeeded_step_count", "trace_id", b"trace_id", "traceparent", b"traceparent", "unproven", b"unproven", "update_time", b"update_time", "waits_for", b"waits_for", "write_count", b"write_count"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort_requested", b"abort_requested", "ancestor_definition_names", b"ancestor_definition_names", "attention_required", b"attention_required", "blocking_saga_id", b"blocking_saga_id", "client_driven", b"client_driven", "compensations_owed", b"compensations_owed", "create_time", b"create_time", "dead_letters", b"dead_letters", "deadline_time", b"deadline_time", "definition_name", b"definition_name", "definition_version", b"definition_version", "due_time", b"due_time", "end_time", b"end_time", "failed_steps", b"failed_steps", "failure", b"failure", "given_up", b"given_up", "idle_timeout", b"idle_timeout", "input", b"input", "intents", b"intents", "labels", b"labels", "lock_time", b"lock_time", "locks", b"locks", "metadata", b"metadata", "node", b"node", "omitted_dead_letter_count", b"omitted_dead_letter_count", "omitted_intent_count", b"omitted_intent_count", "original_saga_id", b"original_saga_id", "output", b"output", "parent_saga_id", b"parent_saga_id", "parent_step", b"parent_step", "pause_time", b"pause_time", "point_of_no_return_passed", b"point_of_no_return_passed", "progress_time", b"progress_time", "purged", b"purged", "rerun_saga_id", b"rerun_saga_id", "saga_id", b"saga_id", "sleep_end_time", b"sleep_end_time", "state", b"state", "step_count", b"step_count", "succeeded_step_count", b"succeeded_step_count", "trace_id", b"trace_id", "traceparent", b"traceparent", "unproven", b"unproven", "update_time", b"update_time", "waits_for", b"waits_for", "write_count", b"write_count"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -990,7 +997,9 @@ class DeadLetter(_message.Message):
     error_reason: _builtins.str
     """The `ErrorInfo.reason` of the parked call's last attempt, if it had one."""
     lock_waiter_count: _builtins.int
-    """While it is open: the number of sagas that wait behind its saga for one of that saga's locks."""
+    """While it is open: the number of sagas that wait for its saga's locks, directly or behind other waiters. For a
+    child, these are the locks of an ancestor that awaits it. The count stops at 1,000.
+    """
     @_builtins.property
     def open_time(self) -> _timestamp_pb2.Timestamp:
         """When it was opened."""

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, TypeVar
 from msgspec import Struct
 from msgspec.structs import replace
 
+from amends._shared.repair import LOCK_CHAIN_LIMIT
 from amends_coordinator.core import guards
 from amends_coordinator.core.model.client import AddedStep, ClientPlan
 from amends_coordinator.core.model.ids import DefinitionVersion, Instant, NodeId, SagaId
@@ -171,12 +172,40 @@ class MemoryStore:
 
     def lock_waiter_count(self, record: Record) -> int:
         """Implement `StoredSaga.lock_waiter_count`."""
-        saga = record.stored.saga
-        if not record.lock_ids or not saga.attention_required or guards.has_left_queues(saga):
+        if not record.stored.saga.attention_required:
             return 0
-        queues = self.lock_queues()
-        others = (other for lock_id in record.lock_ids for other in queues[lock_id])
-        return len({other.stored.saga.id for other in others if other.lock_position > record.lock_position})
+        while not record.lock_ids:
+            links = record.stored.saga.links
+            if links is None or links.parent is None or not links.parent.is_awaited:
+                return 0
+            if links.parent.saga_id not in self.records:
+                return 0
+            record = self.records[links.parent.saga_id]
+
+        # The records are in the order of their starts, which is also the order of every queue.
+        blocked_locks = set[LockId]()
+        count = 0
+        for other in self.records.values():
+            if guards.has_left_queues(other.stored.saga):
+                continue
+            if other is record or not blocked_locks.isdisjoint(other.lock_ids):
+                blocked_locks.update(other.lock_ids)
+                count += other is not record
+        return min(count, LOCK_CHAIN_LIMIT)
+
+    def blocking_saga_id(self, record: Record) -> SagaId | None:
+        """Implement `StoredSaga.blocking_saga_id`."""
+        reached: dict[SagaId, Saga] = {}
+        blockers = list(self.blockers(record))
+        while blockers:
+            saga_id = blockers.pop().saga_id
+            if saga_id not in reached:
+                reached[saga_id] = self.records[saga_id].stored.saga
+                blockers += self.blockers(self.records[saga_id])
+
+        holders = [saga for saga in reached.values() if saga.lock_time is not None]
+        holders.sort(key=lambda saga: (not saga.attention_required, saga.created_time, saga.id))
+        return holders[0].id if holders else None
 
     def blockers(self, record: Record) -> tuple[Blocker, ...]:
         """Implement `Saga.blockers`."""
@@ -227,11 +256,13 @@ class MemoryAccess:
         if isinstance(plan, ClientPlan):
             return stored
         saga = replace(stored.saga, plan=self._plan(plan.name, plan.version))
-        if not plan.lock_names:
+        if not (plan.lock_names or saga.attention_required):
             return replace(stored, saga=saga)
         record = self.store.records[saga.id]
         saga = replace(saga, blockers=self.store.blockers(record))
-        return replace(stored, saga=saga, lock_waiter_count=self.store.lock_waiter_count(record))
+        waiter_count = self.store.lock_waiter_count(record)
+        blocking_id = self.store.blocking_saga_id(record)
+        return replace(stored, saga=saga, lock_waiter_count=waiter_count, blocking_saga_id=blocking_id)
 
     def _plan(self, name: str, version: DefinitionVersion) -> Plan:
         plan = self._plans.get((name, version))

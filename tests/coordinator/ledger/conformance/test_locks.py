@@ -10,11 +10,15 @@ import pytest
 import pytest_asyncio
 from msgspec.structs import replace
 
+from amends._shared.repair import LOCK_CHAIN_LIMIT
 from amends_coordinator.core import locks
 from amends_coordinator.core.model.ids import NodeId, SagaId
+from amends_coordinator.core.model.links import Links, Parent
 from amends_coordinator.core.model.locks import Blocker, Lock
 from amends_coordinator.core.model.saga import LOCK_FORMAT, NO_INTENTS
 from amends_coordinator.core.model.states import SagaState
+from amends_coordinator.ledger.memory import store as memory_store
+from amends_coordinator.ledger.sql.read import locks as sql_locks
 from amends_coordinator.ports.ledger import LetterFilter, SupersededError, Write
 from amends_coordinator.ports.ledger.filters import SagaFilter, Span
 from tests.support.ledger.commands import cause, entry, letter
@@ -355,3 +359,103 @@ async def test_random_histories_match_one_ordered_list(queues, seed):
                 first_everywhere.add(saga_id)
             earlier |= accounts
         assert holders == first_everywhere if number % 3 == 0 else holders <= first_everywhere
+
+
+async def blocking_id(queues, saga_id):
+    return (await queues.ledger.load_outline(SagaId(saga_id))).blocking_saga_id
+
+
+async def waiter_count(queues, saga_id):
+    wanted = LetterFilter(saga_id=SagaId(saga_id))
+    (found,) = (await queues.ledger.list_dead_letters(wanted, limit=10, after=None)).letters
+    assert (await queues.ledger.load_outline(SagaId(saga_id))).lock_waiter_count == found.lock_waiter_count
+    return found.lock_waiter_count
+
+
+async def test_a_chain_of_waits_is_followed_in_both_directions(queues):
+    starts = {"stuck": "a", "healthy": "h", "earlier": "h", "w1": "ab", "w2": "bc", "w3": "cd", "w4": "dh", "w5": "b"}
+    for saga_id, accounts in starts.items():
+        await queues.start(saga_id, accounts)
+    await queues.grant()
+    for saga_id in ("w1", "w2", "w3", "w4", "w5"):
+        assert await blocking_id(queues, saga_id) == "stuck"
+    assert [await blocking_id(queues, saga_id) for saga_id in ("stuck", "earlier")] == [None, "healthy"]
+    await queues.change("stuck", dead_letters=(letter("stuck"),))
+    assert await waiter_count(queues, "stuck") == 5
+
+    await queues.change("w2", state=SagaState.COMPENSATED, failure=cause())
+    assert await waiter_count(queues, "stuck") == 2
+    assert await blocking_id(queues, "w4") == "healthy"
+
+
+async def test_a_holder_that_needs_an_operator_ends_the_chain(queues):
+    for saga_id, accounts in (("older", "a"), ("stuck", "b"), ("both", "ab"), ("near", "bc"), ("far", "ac")):
+        await queues.start(saga_id, accounts)
+    await queues.grant()
+    assert await blocking_id(queues, "both") == "older"
+    await queues.change("stuck", dead_letters=(letter("stuck"),))
+    assert [await blocking_id(queues, saga_id) for saga_id in ("both", "far")] == ["stuck", "stuck"]
+
+
+@pytest.mark.parametrize(("is_awaited", "count"), [(True, 2), (False, 0)])
+async def test_the_dead_letter_of_a_child_counts_the_waiters_of_its_ancestor(queues, is_awaited, count):
+    for saga_id, accounts in (("holder", "a"), ("near", "ab"), ("far", "b")):
+        await queues.start(saga_id, accounts)
+    await queues.grant()
+    for saga_id, parent_id in (("holder~c", "holder"), ("holder~c~g", "holder~c")):
+        links = Links(parent=Parent(saga_id=SagaId(parent_id), is_awaited=is_awaited))
+        await queues.ledger.start(new(replace(saga(saga_id), links=links)))
+    await queues.change("holder~c~g", dead_letters=(letter("holder~c~g"),))
+    assert await waiter_count(queues, "holder~c~g") == count
+
+
+@pytest.mark.slow
+async def test_the_count_of_waiters_stops_at_its_limit(queues):
+    await queues.start("holder", "a")
+    await asyncio.gather(*(queues.start(f"w{number}", "a") for number in range(LOCK_CHAIN_LIMIT + 1)))
+    await queues.change("holder", dead_letters=(letter("holder"),))
+    assert await waiter_count(queues, "holder") == LOCK_CHAIN_LIMIT
+
+
+async def test_a_large_crowd_does_not_lower_the_count_of_another_dead_letter(queues, monkeypatch):
+    for module in (sql_locks, memory_store):
+        monkeypatch.setattr(module, "LOCK_CHAIN_LIMIT", 6)
+    await queues.start("wide", "abcdefghijkl")
+    await queues.start("deep", "z")
+    for number, account in enumerate("abcdefghijklzzzzz"):
+        await queues.start(f"w{number}", account)
+    for saga_id in ("wide", "deep"):
+        await queues.change(saga_id, dead_letters=(letter(saga_id),))
+
+    page = await queues.ledger.list_dead_letters(LetterFilter(), limit=10, after=None)
+    assert {found.saga_id: found.lock_waiter_count for found in page.letters} == {"wide": 6, "deep": 5}
+
+
+@pytest.mark.parametrize("seed", range(2))
+async def test_a_page_of_overlapping_chains_matches_a_model(queues, seed):
+    rng = random.Random(seed)
+    wanted = {f"s{number:02}": rng.sample("abcdefghijklmnop", 2) for number in range(30)}
+    firsts = {}
+    lasts = {}
+    holders_of = {}
+    ahead_of = {}
+    for saga_id, accounts in wanted.items():
+        await queues.start(saga_id, accounts)
+        blockers = {firsts.setdefault(account, saga_id) for account in accounts} - {saga_id}
+        holders_of[saga_id] = set().union(*(holders_of[first] or {first} for first in blockers))
+        before = {lasts[account] for account in accounts if account in lasts}
+        ahead_of[saga_id] = before.union(*map(ahead_of.get, before))
+        lasts |= dict.fromkeys(accounts, saga_id)
+    await queues.grant()
+    stuck = [saga_id for saga_id in wanted if not holders_of[saga_id]][1::2]
+    for saga_id in stuck:
+        await queues.change(saga_id, dead_letters=(letter(saga_id),))
+
+    page = await queues.ledger.list_sagas(SagaFilter(), limit=100, before=None)
+    assert stuck
+    assert len(page.sagas) == len(wanted)
+    for stored in page.sagas:
+        saga_id = stored.saga.id
+        holders = holders_of[saga_id]
+        assert stored.blocking_saga_id == min(holders.intersection(stuck) or holders, default=None)
+        assert stored.lock_waiter_count == sum(saga_id in ahead for ahead in ahead_of.values() if saga_id in stuck)

@@ -91,7 +91,9 @@ async def test_a_waiter_names_the_lock_and_its_holder(client, rehearsal):
     assert (holder.lock_time, holder.waits_for) == (holder.create_time, "")
     assert [lock.holder_saga_id for lock in second.locks] == ["", "holder"]
     assert (second.waits_for, second.HasField("lock_time")) == ("the lock account 'a', which saga holder has", False)
-    assert third.waits_for == "the lock account 'b', which saga second gets first"
+    assert (
+        third.waits_for == "the lock account 'b', which saga second gets first; the chain of waits ends at saga holder"
+    )
 
 
 @rehearsed
