@@ -138,6 +138,7 @@ class EventFeed(LogTelemetry):
                 dead_letter_id=letter.id,
                 reason=letter.reason,
                 error=letter.last_error,
+                error_reason=letter.error_reason,
             )
         )
 
@@ -263,6 +264,7 @@ class DeadLetterOpened:
     dead_letter_id: str
     reason: DeadLetterReason
     error: str
+    error_reason: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

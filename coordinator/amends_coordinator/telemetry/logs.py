@@ -12,7 +12,7 @@ import time
 from contextlib import suppress
 from typing import TYPE_CHECKING, TextIO, cast
 
-from amends._shared.repair import repair_advice
+from amends._shared.repair import cause_name, repair_advice
 from amends_coordinator.core.model.states import IntentState, SagaState
 from amends_coordinator.logger import get_logger
 from amends_coordinator.telemetry import names
@@ -86,16 +86,18 @@ class LogTelemetry:
         """Log nothing: `intent_moved` covers it."""
 
     def dead_letter_opened(self, saga: Saga, letter: DeadLetter) -> None:
+        cause = cause_name(letter.reason.value, letter.error_reason)
+        direction = letter.direction.value if letter.direction else ""
         self._log.warning(
             names.DEAD_LETTER_OPENED,
             **_saga_fields(saga),
             **{
                 names.DEAD_LETTER_ID: letter.id,
                 names.STEP: letter.step or "",
-                names.DIRECTION: letter.direction.value if letter.direction else "",
+                names.DIRECTION: direction,
                 names.REASON: letter.reason.value,
                 names.ERROR: letter.last_error[:TEXT_LIMIT],
-                names.REPAIR: repair_advice(letter.id, letter.reason.value, self._cli_address),
+                names.REPAIR: repair_advice(letter.id, cause, self._cli_address, direction),
             },
         )
 

@@ -13,11 +13,11 @@ from collections import Counter, OrderedDict
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, suppress
 
-from amends._shared.formats import LONGEST_WAIT, cut, enum_word
-from amends._shared.repair import INFORMATIONAL, repair_advice
+from amends._shared.formats import LONGEST_ERROR, LONGEST_WAIT, cut, enum_word
+from amends._shared.repair import INFORMATIONAL, cause_name, repair_advice
 from amends._shared.tracing import untraced
 from amends.errors import AmendsError, CoordinatorUnavailableError
-from amends.v1.saga_pb2 import DeadLetter, Intent, Saga
+from amends.v1.saga_pb2 import DeadLetter, Direction, Intent, Saga
 
 FIRST_CHECK_S = 3.0
 MAX_CHECK_INTERVAL_S = 30.0
@@ -123,13 +123,13 @@ class Notices:
     def _describe(self, letter: DeadLetter) -> str:
         letter_id = cut(letter.dead_letter_id, 256)
         reason = _reason(letter)
-        cause = f"{reason}: {cut(letter.last_error, 1_000)}" if letter.last_error else reason
-        advice = repair_advice(letter_id, reason, self.cli_address)
+        cause = f"{reason}: {cut(letter.last_error, LONGEST_ERROR)}" if letter.last_error else reason
+        advice = repair_advice(letter_id, reason, self.cli_address, enum_word(Direction.DESCRIPTOR, letter.direction))
         return f"needs an operator for dead letter {letter_id} ({cause}); {advice}"
 
     def _warn_of_outage(self, error: CoordinatorUnavailableError | None) -> None:
         if error is not None:
-            self.warn(f"{cut(error.message, 1_000)}; trying again")
+            self.warn(f"{cut(error.message, LONGEST_ERROR)}; trying again")
 
     def _tick(self) -> None:
         if not self._waits:
@@ -163,20 +163,23 @@ class Notices:
                 self.warn(warning)
 
     async def _blocked_holder(self, waiter: Saga) -> str:
-        """Describe the holder of a lock if it is blocked too. A log must not get the lock's value."""
+        """Describe the saga at the end of a lock chain if it is blocked too. A log must not get a lock's value."""
         held_by_others = (lock for lock in waiter.locks if lock.holder_saga_id not in ("", waiter.saga_id))
-        lock = next(held_by_others, None)
-        if lock is None:
+        names = {lock.holder_saga_id: lock.name for lock in held_by_others}
+        holder_id = waiter.blocking_saga_id or next(iter(names), "")  # an older coordinator follows no chain
+        if not holder_id:
             return ""
         try:
-            holder = await self._get_saga(lock.holder_saga_id)
+            holder = await self._get_saga(holder_id)
         except AmendsError:
             return ""  # the holder may belong to another team
         letters = _open_letters(holder)
         cause = f"saga {holder.saga_id!r} {self._describe(letters[0])}" if letters else blocked_message(holder)
         if not cause:
             return ""
-        return f"saga {waiter.saga_id!r} waits for the lock {lock.name}, whose holder is blocked: {cause}"
+        if holder_id not in names:
+            return f"saga {waiter.saga_id!r} waits for its locks behind a saga that is blocked: {cause}"
+        return f"saga {waiter.saga_id!r} waits for the lock {names[holder_id]}, whose holder is blocked: {cause}"
 
 
 class _Wait:
@@ -202,14 +205,14 @@ def _open_letters(saga: Saga) -> list[DeadLetter]:
 
 
 def _reason(letter: DeadLetter) -> str:
-    return enum_word(DeadLetter.Reason.DESCRIPTOR, letter.reason)
+    return cause_name(enum_word(DeadLetter.Reason.DESCRIPTOR, letter.reason), letter.error_reason)
 
 
 def blocked_child(saga: Saga) -> str:
     """Describe a step that waits for a child which needs an operator. Return "" if there is none."""
     for intent in saga.intents:
         if intent.child_saga_id and intent.state == Intent.STATE_WAITING and intent.last_error:
-            return f"step {intent.step!r} waits: {cut(intent.last_error, 1_000)}"
+            return f"step {intent.step!r} waits: {cut(intent.last_error, LONGEST_ERROR)}"
     return ""
 
 
@@ -220,7 +223,7 @@ def blocked_message(saga: Saga) -> str:
     for intent in saga.intents:
         is_effect = saga.client_driven and not intent.method
         if intent.state == Intent.STATE_PENDING and intent.last_error and not is_effect:
-            error = f"{cut(intent.last_error, 1_000)} (attempt {intent.attempt_count})"
+            error = f"{cut(intent.last_error, LONGEST_ERROR)} (attempt {intent.attempt_count})"
             return (
                 f"saga {saga.saga_id!r} is retrying step {intent.step!r}: {error}; see `amends saga get {saga.saga_id}`"
             )

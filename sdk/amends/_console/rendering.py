@@ -10,7 +10,15 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from jinja2 import Environment, PackageLoader, StrictUndefined
 
 from amends._operator.filters import as_filter
-from amends._operator.labels import awaits_locks, ignored_label, intent_state, unheld_label, waiters_label
+from amends._operator.labels import (
+    awaits_locks,
+    ignored_label,
+    intent_state,
+    letter_advice,
+    letter_cause,
+    unheld_label,
+    waiters_label,
+)
 from amends._operator.payloads import UNPRINTABLE
 from amends._operator.summary import letter_examples
 from amends._shared.formats import cut_middle, duration, enum_word, escape, instant, micros, some_of, time_since
@@ -60,6 +68,8 @@ def environment() -> Environment:
         "instant": instant,
         "intent_state": intent_state,
         "label": label,
+        "letter_advice": letter_advice,
+        "letter_cause": letter_cause,
         "letter_examples": letter_examples,
         "number": "{:,}".format,
         "pivot_advice": pivot_advice,

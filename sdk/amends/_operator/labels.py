@@ -1,7 +1,8 @@
-"""Words for intents and locks, so that the CLI, the console and the timeline agree."""
+"""Words for intents, locks and dead letters, so that the CLI, the console and the timeline agree."""
 
 from amends._shared.formats import duration, enum_word
-from amends.v1.saga_pb2 import DeadLetter, Intent, Saga
+from amends._shared.repair import LOCK_CHAIN_LIMIT, cause_name, resolution_advice
+from amends.v1.saga_pb2 import DeadLetter, Direction, Intent, Saga
 
 MAX_IGNORED_SIGNALS = 10
 """The coordinator stops counting here."""
@@ -71,4 +72,19 @@ def waiters_label(letter: DeadLetter) -> str:
     count = letter.lock_waiter_count
     if not count:
         return ""
-    return "1 saga waits for its locks" if count == 1 else f"{count:,} sagas wait for its locks"
+    if count == 1:
+        return "1 saga waits for its locks"
+    or_more = " or more" if count == LOCK_CHAIN_LIMIT else ""
+    return f"{count:,}{or_more} sagas wait for its locks"
+
+
+def letter_cause(letter: DeadLetter) -> str:
+    """Return the heading of a dead letter, such as "BUDGET_SPENT"."""
+    return cause_name(enum_word(DeadLetter.Reason.DESCRIPTOR, letter.reason), letter.error_reason)
+
+
+def letter_advice(letter: DeadLetter) -> str:
+    """Say how to resolve an open dead letter. Return "" unless its cause decides that."""
+    if letter.HasField("close_time"):
+        return ""
+    return resolution_advice(letter_cause(letter), enum_word(Direction.DESCRIPTOR, letter.direction))

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from amends._shared.formats import enum_word, micros
+from amends._shared.repair import KEY_REUSED, cause_name
 from amends.v1.saga_pb2 import DeadLetter
 
 if TYPE_CHECKING:
@@ -36,6 +37,15 @@ class LetterGroup:
     participants: tuple[str, ...]
     steps: tuple[str, ...]
     definitions: tuple[str, ...]
+
+    @property
+    def heading(self) -> str:
+        return cause_name(self.reason, self.error_reason)
+
+    @property
+    def details(self) -> list[str]:
+        """The status code and the `ErrorInfo` reason, unless they are empty or in the heading."""
+        return [detail for detail in (self.status_code, self.error_reason) if detail not in ("", KEY_REUSED)]
 
     @property
     def subject(self) -> str:

@@ -16,7 +16,7 @@ from fnmatch import fnmatchcase
 from hashlib import blake2b
 from typing import TYPE_CHECKING, TypeVar
 
-from amends._operator.labels import awaits_child
+from amends._operator.labels import awaits_child, letter_cause
 from amends._shared.inputs import clean
 from amends.v1.saga_pb2 import Attempt, DeadLetter, Intent, Saga
 
@@ -85,13 +85,13 @@ class Summary:
 
     Attributes:
         expanded: The steps whose attempts are all shown.
-        other_letters: Counts of the dead letters that are left out, by whether they are open and by reason.
+        other_letters: Counts of the dead letters that are left out, by whether they are open and by cause.
     """
 
     rows: tuple[Intent | Fold, ...]
     letters: tuple[DeadLetter, ...]
     expanded: frozenset[str] = frozenset()
-    other_letters: Counter[tuple[bool, int]] = field(default_factory=Counter[tuple[bool, int]])
+    other_letters: Counter[tuple[bool, str]] = field(default_factory=Counter[tuple[bool, str]])
 
     @property
     def intents(self) -> list[Intent]:
@@ -113,7 +113,7 @@ def summarize(saga: Saga, expand: Sequence[str] = ()) -> Summary:
     folded = {(intent.step, intent.direction) for row in rows if isinstance(row, Fold) for intent in row.intents}
     letters: list[DeadLetter] = []
     seen_per_call = Counter[tuple[str, int]]()
-    others = Counter[tuple[bool, int]]()
+    others = Counter[tuple[bool, str]]()
     for letter in reversed(saga.dead_letters):
         key = (letter.step, letter.direction)
         is_open = not letter.HasField("close_time")
@@ -123,7 +123,7 @@ def summarize(saga: Saga, expand: Sequence[str] = ()) -> Summary:
         if is_expanded or (key not in folded and is_open_or_early):
             letters.append(letter)
         else:
-            others[is_open, letter.reason] += 1
+            others[is_open, letter_cause(letter)] += 1
     return Summary(tuple(rows), tuple(reversed(letters)), expanded, others)
 
 

@@ -12,7 +12,7 @@ from enum import Enum, auto
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from amends._operator.labels import due_label, intent_state, is_sleep, state_note
+from amends._operator.labels import due_label, intent_state, is_sleep, letter_cause, state_note
 from amends._operator.summary import Fold, Summary
 from amends._shared.formats import enum_word, instant, micros
 from amends.v1.saga_pb2 import (
@@ -274,7 +274,7 @@ def _dead_letter_lane(letter: DeadLetter, end: int) -> Lane:
         number="!",
         spans=(Span(Kind.DEAD_LETTER, begin, finish, Mark.DEAD_LETTER),),
         duration_us=finish - begin,
-        note=f"{'closed' if closed else 'open'} {enum_word(DeadLetter.Reason.DESCRIPTOR, letter.reason)}",
+        note=f"{'closed' if closed else 'open'} {letter_cause(letter)}",
         mark=None if closed else Mark.DEAD_LETTER,
     )
 

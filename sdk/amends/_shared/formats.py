@@ -14,8 +14,10 @@ from amends.v1.saga_pb2 import Saga
 
 LONGEST_TEXT = 160
 LONGEST_NAME = 64
-LONGEST_WAIT = 512
-"""`waits_for` may name a lock, its value and a saga."""
+LONGEST_WAIT = 1_000
+"""`waits_for` may name a lock, its value and two sagas."""
+LONGEST_ERROR = 2_048
+"""An error often ends with its remedy, so a line that explains a failure has room for a long one."""
 
 
 def enum_word(kind: EnumDescriptor, number: int) -> str:

@@ -6,7 +6,7 @@ import typer
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TimeRemainingColumn
 
 from amends._operator.bulk import BulkProgress, PacedRun
-from amends._shared.formats import cut
+from amends._shared.formats import LONGEST_ERROR, cut
 from amends.cli.connection import ADVICE
 from amends.cli.render.show import console
 
@@ -31,7 +31,7 @@ async def apply_and_report(
 
 def _report_undone(progress: BulkProgress, refusal_limit: int | None) -> None:
     for refused_id, error in list(progress.refused.items())[:refusal_limit]:
-        typer.echo(f"  {cut(refused_id, 256)}: {cut(error.message, 512)} ({cut(error.reason)})", err=True)
+        typer.echo(f"  {cut(refused_id, 256)}: {cut(error.message, LONGEST_ERROR)} ({cut(error.reason)})", err=True)
     reasons = {error.reason for error in progress.refused.values()}
     for reason in sorted(reasons & ADVICE.keys()):
         typer.echo(f"{reason}: {ADVICE[reason]}", err=True)

@@ -18,10 +18,10 @@ from amends._operator.bulk import (
 )
 from amends._operator.errors import USAGE, CommandError
 from amends._operator.filters import as_filter, complete_method, read_enum
-from amends._operator.labels import waiters_label
+from amends._operator.labels import letter_advice, letter_cause, waiters_label
 from amends._operator.letter_groups import by_cause
 from amends._operator.payloads import pack_response, read_payload
-from amends._shared.formats import LONGEST_NAME, cut, enum_word, escape, instant, some_of
+from amends._shared.formats import LONGEST_ERROR, LONGEST_NAME, cut, enum_word, escape, instant, some_of
 from amends._shared.inputs import clean
 from amends.cli.bulk import apply_and_report
 from amends.cli.connection import ADVICE, DEFAULT_COORDINATOR, Coordinator, call, connect
@@ -73,7 +73,7 @@ def list_dead_letters(
         return
     titles = ["DEAD LETTER", "SAGA", "CALL", "REASON", "OPENED", "ERROR", ""]
     rows = [_cells(letter) for letter in page.dead_letters]
-    print_lines([*_group_lines(page.groups), Text(), *columns(titles, rows)])
+    print_lines([*_group_lines(page.groups), Text(), *columns(titles, rows), *_full_errors(page.dead_letters)])
     if page.next_page_token:
         typer.echo(f"these are the oldest {limit}; --limit shows more", err=True)
     if not all(letter.HasField("close_time") for letter in page.dead_letters):
@@ -213,15 +213,27 @@ def _group_lines(detailed: Iterable[pb.DeadLetterGroup]) -> Iterator[Text]:
     for group in by_cause(detailed):
         line = Text(f"{group.count:>5} ", BAD)
         line.append(f"of {cut(group.subject, 2 * LONGEST_NAME)}")
-        details = (group.status_code, group.error_reason)
-        line.append("".join(f", {cut(detail, LONGEST_NAME)}" for detail in details if detail))
-        line.append(f"  {group.reason}  since {instant(group.oldest_time)}", QUIET)
+        line.append("".join(f", {cut(detail, LONGEST_NAME)}" for detail in group.details))
+        line.append(f"  {group.heading}  since {instant(group.oldest_time)}", QUIET)
         names_by_title = {"participant": group.participants, "step": group.steps, "definition": group.definitions}
         line.append("".join(f"  {title} {escape(some_of(names))}" for title, names in names_by_title.items() if names))
         cause = group.reason.lower().replace("_", "-")
         filters = ["--method", as_filter(group.method), "--cause", cause, "--status", as_filter(group.status_code)]
         filters += ["--error-reason", as_filter(group.error_reason)]
         yield line.append(f"  ({escape(shlex.join(filters))})", QUIET)
+
+
+def _full_errors(letters: Iterable[DeadLetter]) -> Iterator[Text]:
+    """Render what the table has no room for, once per method and cause. An error often ends with its remedy."""
+    examples = {
+        (letter.method, letter.reason, letter.last_status_code, letter.error_reason): letter
+        for letter in letters
+        if letter_advice(letter) or cut(letter.last_error) != escape(letter.last_error)
+    }
+    for letter in examples.values():
+        yield Text(f"\n{cut(letter.dead_letter_id, 256)}: {cut(letter.last_error, LONGEST_ERROR)}")
+        if advice := letter_advice(letter):
+            yield Text(f"what to do: {advice}", "bold")
 
 
 def _cells(letter: DeadLetter) -> list[Text]:
@@ -231,7 +243,7 @@ def _cells(letter: DeadLetter) -> list[Text]:
         Text(cut(letter.dead_letter_id, 256), "bold"),
         Text(cut(letter.saga_id)),
         Text(cut(f"{letter.step} {direction}") if letter.step else "the saga as a whole"),
-        Text(f"{closed}{enum_word(DeadLetter.Reason.DESCRIPTOR, letter.reason)}"),
+        Text(f"{closed}{letter_cause(letter)}"),
         Text(instant(letter.open_time)),
         Text(f"{cut(letter.last_status_code, LONGEST_NAME)} {cut(letter.last_error)}".strip(), QUIET),
         Text(waiters_label(letter), BAD),

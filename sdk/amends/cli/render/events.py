@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING
 
 from rich.text import Text
 
-from amends._shared.formats import LONGEST_NAME, cut, duration
+from amends._shared.formats import LONGEST_ERROR, LONGEST_NAME, cut, duration
+from amends._shared.repair import cause_name, resolution_advice
 from amends.cli.render.show import BACKWARD, BAD, BUSY, GOOD, OUTCOME_STYLES, QUIET, STATE_STYLES, console
 
 if TYPE_CHECKING:
@@ -90,7 +91,7 @@ class EventPrinter:
 
     def _call_lines(self, call: feed.CallEnded) -> Iterator[Text]:
         """Render a finished call. A repeated error is abbreviated."""
-        error = "".join(f"  {cut(text)}" for text in (call.status_code, call.error) if text)
+        error = "".join(f"  {cut(text, LONGEST_ERROR)}" for text in (call.status_code, call.error) if text)
         if call.state == "SUCCEEDED":
             yield _call_line(call, "")
             return
@@ -109,12 +110,16 @@ class EventPrinter:
         """Render a dead letter, with repair commands to copy."""
         where = f"{letter.step} {letter.direction.lower()}" if letter.step and letter.direction else "the saga"
         line = _saga_prefix(letter.saga_id).append("dead letter", BAD)
-        line.append(f"  {cut(where, 2 * LONGEST_NAME)}  {letter.reason.value}")
-        yield line.append(f"  {cut(letter.error)}" if letter.error else "")
-        yield self._command("amends deadletter retry", letter, "--reason 'fixed'")
+        cause = cause_name(letter.reason.value, letter.error_reason)
+        line.append(f"  {cut(where, 2 * LONGEST_NAME)}  {cause}")
+        yield line.append(f"  {cut(letter.error, LONGEST_ERROR)}" if letter.error else "")
+
+        advice = resolution_advice(cause, letter.direction or "")
+        if not advice:
+            yield self._command("amends deadletter retry", letter, "--reason 'fixed'")
         if letter.direction:
             yield self._command("amends deadletter resolve", letter, "RESOLUTION --reason 'looked it up'")
-            yield Text(f"    where RESOLUTION is {RESOLUTIONS[letter.direction]}", QUIET)
+            yield Text(f"    {advice}" if advice else f"    where RESOLUTION is {RESOLUTIONS[letter.direction]}", QUIET)
 
     def _command(self, command: str, letter: feed.DeadLetterOpened, rest: str) -> Text:
         elsewhere = "" if self._address.endswith(":7070") else f" --coordinator {self._address}"
@@ -179,7 +184,7 @@ def _state_line(saga: feed.SagaStateChanged) -> Text:
         line.append(f" in {duration(saga.duration_us)}")
     if saga.failure_message or saga.failure_reason:
         who = f"{saga.failed_step}: " if saga.failed_step else ""
-        line.append(f"  {cut(who + saga.failure_message)} [{cut(saga.failure_reason, LONGEST_NAME)}]")
+        line.append(f"  {cut(who + saga.failure_message, LONGEST_ERROR)} [{cut(saga.failure_reason, LONGEST_NAME)}]")
     if saga.unproven:
         line.append("  unproven: it rests on an assumption", BACKWARD)
     return line

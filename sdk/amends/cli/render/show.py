@@ -21,6 +21,8 @@ from amends._operator.labels import (
     due_label,
     ignored_label,
     intent_state,
+    letter_advice,
+    letter_cause,
     unheld_label,
     waiters_label,
     work_label,
@@ -28,6 +30,7 @@ from amends._operator.labels import (
 from amends._operator.summary import Fold, Summary, summarize
 from amends._operator.timeline import split_attempts
 from amends._shared.formats import (
+    LONGEST_ERROR,
     LONGEST_NAME,
     LONGEST_WAIT,
     cut,
@@ -42,7 +45,7 @@ from amends._shared.formats import (
 from amends.v1.saga_pb2 import Attempt, DeadLetter, Direction, Failure, Intent, Outcome, Resolution, Saga, SagaLock
 
 # Piped output is not wrapped, so that grep finds whole lines.
-PIPE_WIDTH = 1_000
+PIPE_WIDTH = 2 * LONGEST_ERROR
 ALIGNED_NAME = 32
 """A longer step name does not widen the column of the others."""
 
@@ -145,10 +148,9 @@ def saga_tree(saga: Saga, summary: Summary | None = None, *, trace_url: str = ""
             branch.add(line)
     for letter in summary.letters:
         tree.add(_dead_letter_line(saga, letter))
-    for (is_open, reason), count in summary.other_letters.items():
+    for (is_open, cause), count in summary.other_letters.items():
         state = "open" if is_open else "closed"
         noun = "dead letters" if count > 1 else "dead letter"
-        cause = enum_word(DeadLetter.Reason.DESCRIPTOR, reason)
         tree.add(Text(f"{count:,} more {state} {noun}  {cause}", BAD if is_open else QUIET))
     if summary.folds or summary.other_letters:
         tree.add(Text("--all shows every call, and --step NAME those of one step", QUIET))
@@ -260,7 +262,7 @@ def _failure_line(failure: Failure) -> Text:
     if failure.status_code and failure.status_code != failure.reason:
         line.append(f"  {cut(failure.status_code, LONGEST_NAME)}")
     if failure.message:
-        line.append(f"  {cut(failure.message)}")
+        line.append(f"  {cut(failure.message, LONGEST_ERROR)}")
     return line
 
 
@@ -306,10 +308,10 @@ def _intent_lines(saga: Saga, intent: Intent, *, expanded: bool) -> Iterator[Tex
         resolution = enum_word(Resolution.DESCRIPTOR, intent.resolution).lower().replace("_", " ")
         yield Text(f"resolved by {cut(intent.resolved_by, LONGEST_NAME)}: {resolution}", GOOD)
     if awaits_child(intent) and intent.last_error:
-        yield Text(f"waits: {cut(intent.last_error, 500)}", BAD)
+        yield Text(f"waits: {cut(intent.last_error, LONGEST_ERROR)}", BAD)
     elif intent.state != Intent.STATE_SUCCEEDED and intent.last_error:
         is_pending = intent.state == Intent.STATE_PENDING  # the reason for a wait ends with its remedy
-        yield Text(f"error: {cut(intent.last_error, 500) if is_pending else cut(intent.last_error)}")
+        yield Text(f"error: {cut(intent.last_error, LONGEST_ERROR) if is_pending else cut(intent.last_error)}")
     if intent.HasField("next_attempt_time"):
         yield Text(due_text(intent), BUSY)
     if (ignored := ignored_label(intent)) not in intent.last_error:  # a timeout's error has the count already
@@ -359,16 +361,19 @@ def _dead_letter_line(saga: Saga, letter: DeadLetter) -> Text:
     closed = letter.HasField("close_time")
     line = Text("dead letter ")
     line.append("closed" if closed else "open", GOOD if closed else BAD)
-    line.append(f"  {enum_word(DeadLetter.Reason.DESCRIPTOR, letter.reason)}")
+    line.append(f"  {letter_cause(letter)}")
     where = f"{letter.step} {_direction(letter.direction)}" if letter.step else "the saga as a whole"
     line.append(f"  {cut(where, 2 * LONGEST_NAME)}")
     if letter.HasField("open_time"):
         line.append(f"  {_offset(saga, letter.open_time)}")
     if letter.last_error:
-        line.append(f"  {cut(letter.last_error)}")
+        line.append(f"  {cut(letter.last_error) if closed else cut(letter.last_error, LONGEST_ERROR)}")
     if letter.lock_waiter_count:
         line.append(f"  {waiters_label(letter)}", BAD)
-    return line.append(f"  {cut(letter.dead_letter_id, 256)}", QUIET)
+    line.append(f"  {cut(letter.dead_letter_id, 256)}", QUIET)
+    if advice := letter_advice(letter):
+        line.append(f"\nwhat to do: {advice}", "bold")
+    return line
 
 
 def _offset(saga: Saga, time: Timestamp) -> str:

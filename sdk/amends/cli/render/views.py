@@ -13,10 +13,10 @@ from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderR
 from rich.live import Live
 from rich.text import Text
 
-from amends._operator.labels import awaits_child, awaits_locks, ignored_label, intent_state, waiters_label
+from amends._operator.labels import awaits_child, awaits_locks, ignored_label, intent_state, letter_cause, waiters_label
 from amends._operator.summary import WHOLE_INTENTS, Fold, Summary, has_failed, summarize
 from amends._operator.timeline import MAX_LANES, timeline
-from amends._shared.formats import LONGEST_NAME, cut, enum_word, instant, micros
+from amends._shared.formats import LONGEST_ERROR, LONGEST_NAME, cut, enum_word, instant, micros
 from amends.cli.render.bars import ASCII, UNICODE, Drawing, draw
 from amends.cli.render.rows import saga_line, saga_rows
 from amends.cli.render.show import (
@@ -246,7 +246,7 @@ def _call(intent: Intent) -> Text:
     if intent.child_saga_id:
         line.append(f"  child {cut(intent.child_saga_id, 128)}")
     if intent.state != Intent.STATE_SUCCEEDED and intent.last_error:
-        line.append(f"  {cut(intent.last_error, 500) if awaits_child(intent) else cut(intent.last_error)}")
+        line.append(f"  {cut(intent.last_error, LONGEST_ERROR)}")
     if intent.HasField("next_attempt_time"):
         line.append(f"  {due_text(intent)}", BUSY)
     if (ignored := ignored_label(intent)) not in intent.last_error:  # a timeout's error has the count already
@@ -257,7 +257,7 @@ def _call(intent: Intent) -> Text:
 def _dead_letter(letter: DeadLetter) -> Text:
     closed = letter.HasField("close_time")
     line = Text.assemble("dead letter ", ("closed", GOOD) if closed else ("open", BAD))
-    line.append(f"  {enum_word(DeadLetter.Reason.DESCRIPTOR, letter.reason)}  {cut(letter.dead_letter_id, 256)}")
+    line.append(f"  {letter_cause(letter)}  {cut(letter.dead_letter_id, 256)}")
     if letter.lock_waiter_count:
         line.append(f"  {waiters_label(letter)}", BAD)
     return _line(letter.close_time if closed else letter.open_time, line)
