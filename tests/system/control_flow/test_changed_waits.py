@@ -18,7 +18,7 @@ from amends.errors import InvalidRequestError
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.definitions.validation.registration import resolve
 from amends_coordinator.definitions.versions.signal_changes import signal_changes
-from tests.system.control_flow.workshop import Job, Order, log, rehearsed, work, workshop
+from tests.system.control_flow.workshop import Decision, Job, Order, log, rehearsed, work, workshop
 
 MINUTE = timedelta(minutes=1)
 NOTE = ("note", str | None, None)
@@ -222,10 +222,12 @@ async def test_sender_that_branches_on_the_version_ships_no_unpaid_order(rehears
 
 
 RELEASE = """
-from tests.system.control_flow.test_changed_waits import checkout, is_paid
-from tests.system.control_flow.workshop import workshop
+from amends import Saga
+from tests.system.control_flow.workshop import Decision, Job, Order, work, workshop
 
-saga = checkout(until=is_paid)
+saga = Saga("checkout", input=Order)
+saga.wait_for("payment", Decision, until=lambda decision: decision.approved)
+saga.retriable("ship", work(Job("ship")))
 """
 
 
@@ -240,8 +242,8 @@ async def test_check_warns_until_the_older_sagas_have_ended(tmp_path, monkeypatc
         return await asyncio.to_thread(CliRunner().invoke, app, arguments, catch_exceptions=False)
 
     async with amends.embedded(url, services=[workshop]) as client:
-        old = await client.start(checkout(), Order())
-        await client.start(checkout(until=is_paid), Order())
+        old = await client.start(checkout(Decision), Order())
+        await client.start(checkout(Decision, until=lambda decision: decision.approved), Order())
         version = (await old.get()).definition_version
 
         warned = await check()
@@ -250,6 +252,6 @@ async def test_check_warns_until_the_older_sagas_have_ended(tmp_path, monkeypatc
         assert warned.exit_code == 0
         assert (await check("--strict")).exit_code == 1
 
-        await old.signal("payment", Event("paid"))
+        await old.signal("payment", Decision(approved=True))
         await old.wait()
         assert (await check("--strict")).exit_code == 0
