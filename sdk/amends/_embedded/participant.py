@@ -28,6 +28,7 @@ class LocalServer(ParticipantServer):
     socket_address = ""
     request = RegisterParticipantRequest()
     direct: DirectCalls | None = None
+    _drain_fraction = 0.0  # no step arrives on the socket
 
     async def start(self) -> None:
         await super().start()

@@ -1,7 +1,8 @@
 """The gRPC server of a participant.
 
-Shutdown order matters: health reports NOT_SERVING, lease renewal stops, the port closes, and running calls finish or
-are cancelled after the grace period. The instance is deregistered last, so that no reply in transit is cut off.
+Shutdown order matters: health reports NOT_SERVING, lease renewal stops, new steps are turned away (see `draining`), the
+port closes, and running calls finish or are cancelled after the grace period. The instance is deregistered last, so
+that no reply in transit is cut off.
 """
 
 from __future__ import annotations
@@ -28,10 +29,10 @@ from amends.participant import _arguments as arguments
 from amends.participant._dispatch.aio_server import ServedCalls, StepInterceptor
 from amends.participant._dispatch.call_stream import CallStreamHandler
 from amends.participant._dispatch.concurrency import CallsInFlight, HandlerThreads
+from amends.participant._dispatch.draining import DrainingStepCalls
 from amends.participant._dispatch.error_masking import ErrorMaskingInterceptor
 from amends.participant._dispatch.health import Health
 from amends.participant._dispatch.services import ServedService, check_streams, descriptors_of, read_servicer
-from amends.participant._dispatch.step_calls import StepCalls
 from amends.participant._dry_import import stop_dry_import
 from amends.participant.errors import CannotListenError, InvalidParticipantError, NotStartedError
 from amends.participant.registration import Registration
@@ -68,6 +69,7 @@ class _Running:
     guard: ShutdownGuard
     port: int
     health: Health
+    calls: DrainingStepCalls
     streams: CallStreamHandler
     registration: _Registered
     in_flight: CallsInFlight
@@ -102,7 +104,8 @@ class ParticipantServer:
             Required if `host` is a wildcard such as "0.0.0.0". It may change at any restart.
         capacity: The most concurrent steps; 0 means unlimited. A coordinator sends no more. If several coordinators
             exceed it together, the excess calls are turned away, and queue at their coordinators.
-        stop_grace_s: Seconds that running calls get to finish at shutdown.
+        stop_grace_s: Seconds that running calls get to finish at shutdown. For up to half of that time, the port stays
+            open to turn new steps away as not executed.
         threads: The size of the thread pool for sync (`def`) handlers, which must be unary. Further steps wait at
             the coordinator. A thread cannot be cancelled, so give blocking calls a timeout from
             `current_step().time_remaining()`. The process may exit while a handler outlasts `stop_grace_s`.
@@ -119,6 +122,8 @@ class ParticipantServer:
     Raises:
         InvalidParticipantError: An argument is invalid.
     """
+
+    _drain_fraction = 0.5  # of `stop_grace_s`
 
     def __init__(  # noqa: PLR0913 - all but two are settings with a default
         self,
@@ -256,7 +261,7 @@ class ParticipantServer:
         in_flight = CallsInFlight()
         health = Health(self._services)
         details = self._exception_details
-        calls = StepCalls(
+        calls = DrainingStepCalls(
             self._name, capacity=self._capacity, in_flight=in_flight, threads=self._threads, exception_details=details
         )
         threads = HandlerThreads(self._threads, pool_class=partial(ThreadPool, unfinished=self._thread_jobs))
@@ -285,6 +290,7 @@ class ParticipantServer:
             guard=ShutdownGuard(server),
             port=port,
             health=health,
+            calls=calls,
             streams=streams,
             registration=registration,
             in_flight=in_flight,
@@ -311,10 +317,15 @@ class ParticipantServer:
 
     async def _stop(self, running: _Running) -> None:
         running.health.stop_serving()
-        running.streams.drain()
         await running.registration.stop_renewing()
-        await running.server.stop(self._stop_grace_s)
+
+        now = asyncio.get_running_loop().time
+        began_s = now()
+        await running.calls.drain(began_s + self._stop_grace_s * self._drain_fraction)
+        running.streams.drain()
+        await running.server.stop(max(0.0, began_s + self._stop_grace_s - now()))
         running.guard.cancel()
+
         if not await running.in_flight.wait_idle(CLEAN_UP_S):
             log.warning("participant %s stops with %d calls that did not end", self._name, running.in_flight.count)
         running.threads.close()

@@ -15,6 +15,7 @@ import pytest
 from grpc_health.v1 import health_pb2  # type: ignore[import-untyped] # ships no types
 
 from amends import CannotListenError, InvalidParticipantError, NotStartedError, ParticipantServer
+from amends.participant._dispatch import draining
 from amends_coordinator.calls.channels import PING
 from shop.inventory.v1.inventory_pb2 import ReleaseRequest, ReleaseResponse, ReserveRequest, ReserveResponse
 from shop.inventory.v1.inventory_pb2_grpc import InventoryServiceStub
@@ -98,6 +99,33 @@ async def test_stop_finishes_running_calls_before_deregistering() -> None:
         await stopping
         await serving
         assert not registry.deregistered.empty()
+
+
+@pytest.mark.slow
+async def test_stop_turns_new_steps_away_before_the_port_closes(monkeypatch) -> None:
+    for name in ("QUIET_S", "QUIET_PER_STEP_S"):
+        monkeypatch.setattr(draining, name, 60)  # only the grace period ends the wait
+    handled = []
+
+    async def behaviour(request: ReserveRequest, context: ReserveContext) -> ReserveResponse:
+        handled.append(request.sku)
+        return ReserveResponse()
+
+    server = ParticipantServer("inventory", coordinator=NO_COORDINATOR, stop_grace_s=3, call_streams=False)
+    server.add(Inventory(behaviour))
+    async with server, grpc.aio.insecure_channel(f"127.0.0.1:{server.port}") as channel, asyncio.timeout(20):
+        await _reserve(channel)
+        stopping = asyncio.create_task(server.stop())
+        while await health_of(channel, "") == "SERVING":
+            pass
+        with pytest.raises(grpc.aio.AioRpcError) as caught:
+            await _reserve(channel)
+        await InventoryServiceStub(channel).Reserve(ReserveRequest(sku="no step"))
+        await stopping
+
+    trailers = caught.value.trailing_metadata()
+    assert (trailers["amends-executed"], trailers["amends-full"]) == ("no", "shutdown")
+    assert handled == ["sku-1", "no step"]
 
 
 async def test_calls_that_outlast_the_grace_are_cancelled_and_clean_up() -> None:
