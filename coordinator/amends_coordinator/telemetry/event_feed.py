@@ -51,6 +51,7 @@ class EventFeed(LogTelemetry):
 
     def saga_started(self, saga: Saga) -> None:
         self._emit(SagaStarted(saga_id=saga.id, definition=saga.plan.name))
+        self._report_queued_calls(saga)
 
     def saga_moved(self, saga: Saga) -> None:
         failure = saga.failure

@@ -50,6 +50,13 @@ class LogTelemetry:
     def saga_started(self, saga: Saga) -> None:
         if self._debug:
             self._log.debug(names.SAGA_STARTED, **_saga_fields(saga))
+        self._report_queued_calls(saga)
+
+    def _report_queued_calls(self, saga: Saga) -> None:
+        """A saga's first calls are inserted with it, so the engine does not report them as moved."""
+        for intent in saga.pending:
+            if intent.waits_for:
+                self.intent_moved(saga, intent)
 
     def saga_written(self, before: Saga, decision: Decision) -> None:
         """Log nothing: `saga_moved` and `intent_moved` cover it."""

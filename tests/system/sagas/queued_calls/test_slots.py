@@ -7,6 +7,7 @@ from datetime import timedelta
 
 import grpc
 import pytest
+from structlog.testing import capture_logs
 
 from amends import Committed, ParticipantServer, Rejected, Saga, SagaClient, Service, current_step
 from amends.v1 import saga_pb2
@@ -151,6 +152,20 @@ async def test_kill_leaves_only_the_call_on_the_wire_in_doubt(node, saga, steps,
     assert {saga_pb2.Saga.State.Name(each.state) for each in ended} == {f"STATE_{state}"}
     assert not [each.saga_id for each in ended if each.unproven or each.dead_letters]
     assert saga_pb2.OUTCOME_UNKNOWN not in {attempt.outcome for call in calls for attempt in call.attempts}
+
+
+async def test_first_call_of_a_saga_is_logged_when_it_waits(tmp_path):
+    received = []
+    with capture_logs() as logs:
+        async with (
+            in_process_coordinator(tmp_path, connect_gate_s=20) as node,
+            serving("post", Post(received).service, node, capacity=1) as server,
+        ):
+            await server.announced()
+            await node.client.start(MAIL, Order(), saga_id="on-the-wire")
+            await eventually(lambda: bool(received), what="the first call arrives")
+            await node.client.start(MAIL, Order())
+            assert [line["method"] for line in logs if line["event"] == "calls wait for a slot"] == ["test.Post/Send"]
 
 
 async def check_health_slowly(_request, _context):
