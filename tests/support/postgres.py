@@ -45,6 +45,7 @@ full_page_writes = off
 shared_buffers = 32MB
 max_wal_size = 128MB
 autovacuum = off
+max_prepared_transactions = 4
 lc_messages = 'C'
 """
 

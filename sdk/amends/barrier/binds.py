@@ -10,9 +10,12 @@ from typing import TYPE_CHECKING
 from weakref import WeakKeyDictionary
 
 from sqlalchemy import event
+from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from sqlalchemy import Connection, Delete, Engine, RootTransaction, Update
     from sqlalchemy.orm import SessionTransaction
 
@@ -41,11 +44,18 @@ def is_autocommit(connection: Connection) -> bool:
 
 
 class CommitOrder:
-    """The transactions that one transaction of a session has begun, one per connection."""
+    """The transactions that one transaction of a session has begun, one per connection.
+
+    Attributes:
+        final_write: Runs once, after the session's last flush and before any connection commits. Set it before
+            `commit_last`.
+    """
 
     def __init__(self) -> None:
         self.transactions: list[RootTransaction] = []
+        self.final_write: Callable[[], None] | None = None
         self._last: Connection | None = None
+        self._watched: set[Connection] = set()
 
     def add(self, transaction: RootTransaction) -> None:
         """Record a transaction that the session has begun."""
@@ -56,22 +66,71 @@ class CommitOrder:
         """Commit this connection only after the others have committed. The first call wins."""
         if self._last is None:
             self._last = connection
-            self._listen()
+        self._listen()
+
+    def finish(self) -> None:
+        """Run the final write if the session has committed no connection, because it joined an outer transaction."""
+        try:
+            self._write()
+        except BaseException:
+            for transaction in self.transactions:
+                transaction.rollback()
+            raise
+
+    def close(self) -> None:
+        """Stop listening. A connection that the application bound outlives the session's transaction."""
+        for connection in self._watched:
+            event.remove(connection, "commit", self._on_commit)
+            event.remove(connection, "prepare_twophase", self._write)
 
     def _listen(self) -> None:
-        """A listener is slow, and a single connection needs none."""
-        if self._last is not None and len(self.transactions) > 1:
-            event.listen(self._last, "commit", self._commit_others, once=True)
+        """A listener is slow, and a single connection without a final write needs none."""
+        if self._last is None or (len(self.transactions) == 1 and self.final_write is None):
+            return
+        for connection in {transaction.connection for transaction in self.transactions} - self._watched:
+            self._watched.add(connection)
+            event.listen(connection, "commit", self._on_commit)
+            event.listen(connection, "prepare_twophase", self._write)
 
-    def _commit_others(self, last: Connection) -> None:
-        """Commit through the driver. The session's own commit of those connections then finds nothing to do."""
+    def _write(self, *_: object) -> None:
+        write = self.final_write
+        self.final_write = None
+        if write is not None:
+            write()
+
+    def _on_commit(self, connection: Connection) -> None:
         try:
-            for transaction in self.transactions:
-                if transaction.is_active and transaction.connection is not last:
-                    transaction.connection.connection.commit()
+            self._write()
+            if connection is self._last:
+                for transaction in self.transactions:
+                    if transaction.is_active and transaction.connection is not connection:
+                        _commit_early(transaction.connection)
         except BaseException:
-            last.invalidate()  # SQLAlchemy does not roll back after a failed commit.
+            # SQLAlchemy does not roll back after a failed commit.
+            roll_back_driver(connection)
             raise
+
+
+def _commit_early(connection: Connection) -> None:
+    """Commit through the driver, but raise SQLAlchemy's errors. The session's own commit then finds nothing to do."""
+    dialect = connection.dialect
+    driver_error = dialect.loaded_dbapi.Error
+    try:
+        connection.connection.commit()
+    except driver_error as error:
+        is_lost = dialect.is_disconnect(error, connection.connection, None)
+        if is_lost:
+            connection.invalidate(error)
+        wrapped = DBAPIError.instance(None, None, error, driver_error, connection_invalidated=is_lost, dialect=dialect)
+        raise wrapped from error
+
+
+def roll_back_driver(connection: Connection) -> None:
+    """Roll back after a failed commit. Keep the connection if possible, because it may hold an in-memory database."""
+    try:
+        connection.connection.rollback()
+    except Exception:
+        connection.invalidate()
 
 
 _ORDERS: WeakKeyDictionary[SessionTransaction, CommitOrder] = WeakKeyDictionary()
@@ -89,3 +148,9 @@ def _on_begin(session: Session, transaction: SessionTransaction, connection: Con
     root = connection.get_transaction()
     if transaction.parent is None and root is not None:
         commit_order(session).add(root)
+
+
+@event.listens_for(Session, "after_transaction_end", insert=True)
+def _on_end(_session: Session, transaction: SessionTransaction) -> None:
+    if (order := _ORDERS.pop(transaction, None)) is not None:
+        order.close()

@@ -5,17 +5,18 @@ from __future__ import annotations
 import asyncio
 import re
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
 
 import pytest
-from google.protobuf.wrappers_pb2 import StringValue
 from sqlalchemy import event, select, text
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
-from amends.outbox import MemoryPublisher, OutboxUseError, Relay, writing
+from amends.outbox import MemoryPublisher, OutboxUseError, Relay
 from amends.outbox.tables import OUTBOX
 from tests.sdk.outbox.databases import QUICK, OutboxDatabase, publish_text
+from tests.sdk.outbox.programs import Main, Order
 from tests.support.waiting import eventually, eventually_blocking
 
 pytestmark = pytest.mark.conformance
@@ -70,13 +71,11 @@ async def test_savepoint_rollback_discards_only_its_events(database: OutboxDatab
 async def test_commit_with_an_open_savepoint_never_drops_events(database: OutboxDatabase) -> None:
 
     def leave_open(session: Session | AsyncSession) -> None:
-        publish_text(session, "a", "never")
+        publish_text(session, "a", "left open")
         plain = session.sync_session if isinstance(session, AsyncSession) else session
         plain.begin_nested()
 
-    with pytest.raises(OutboxUseError, match="a savepoint is still open"):
-        await database.run(leave_open)
-    assert database.written() == []
+    await database.run(leave_open)
     with database.sync_sessions() as session:
         session.begin_nested()
         publish_text(session, "a", "from the innermost outwards")
@@ -86,6 +85,7 @@ async def test_commit_with_an_open_savepoint_never_drops_events(database: Outbox
             with session.begin_nested():
                 publish_text(session, "a", f"savepoint {number}")
     assert [said for _, said in database.written()] == [
+        "left open",
         "from the innermost outwards",
         *(f"savepoint {number}" for number in range(3)),
     ]
@@ -171,23 +171,24 @@ async def test_concurrent_writers_do_not_deadlock(database: OutboxDatabase) -> N
 def test_a_key_that_is_being_committed_holds_back_its_next_writer(postgres_database: str) -> None:
     """O3: on PostgreSQL a number that is given but not committed is never overtaken by one of the same key."""
     database = OutboxDatabase(postgres_database.replace("postgresql:", "postgresql+psycopg:"), threaded=True)
-    committed: list[str] = []
-    with database.sync_sessions() as first:
-        writing.write(first, [_row("a", "first")])  # the first half of a commit
+    inserted = threading.Event()
+    may_commit = threading.Event()
 
-        def follow() -> None:
-            with database.sync_sessions.begin() as second:
-                publish_text(second, "a", "second")
-            committed.append("second")
+    def hold(_connection: object, _cursor: object, statement: str, *_: object) -> None:
+        if statement.startswith("INSERT INTO amends_outbox"):
+            inserted.set()
+            may_commit.wait(30)
 
-        with database.sync_sessions.begin() as other:
-            publish_text(other, "b", "another key")
-        thread = threading.Thread(target=follow)
-        thread.start()
+    with database.sync_sessions() as first, ThreadPoolExecutor(2) as pool:
+        event.listen(first.connection(), "after_cursor_execute", hold)
+        publish_text(first, "a", "first")
+        pool.submit(first.commit)
+        assert inserted.wait(30)
+
+        database.publish_here("b", "another key")
+        pool.submit(database.publish_here, "a", "second")
         eventually_blocking(lambda: _waiting(database) == 1, what="the second writer waits for the first")
-        first.commit()
-        thread.join(10)
-    assert committed == ["second"]
+        may_commit.set()
     assert [key for key, _ in database.written() if key == "a"] == ["a", "a"]
     assert [said for key, said in database.written() if key == "a"] == ["first", "second"]
     database.sync_engine.dispose()
@@ -198,14 +199,25 @@ def _waiting(database: OutboxDatabase) -> int:
         return int(connection.execute(text("SELECT count(*) FROM pg_locks WHERE NOT granted")).scalar_one())
 
 
-def _row(key: str, said: str) -> dict[str, object]:
-    return {
-        "event_id": f"{key}-{said}",
-        "topic": "orders",
-        "key": key,
-        "payload": StringValue(value=said).SerializeToString(),
-        "type_name": "google.protobuf.StringValue",
-        "content_type": "application/protobuf",
-        "headers": {},
-        "create_time": datetime.now(UTC),
-    }
+def test_requests_that_update_one_row_do_not_deadlock_on_its_key(postgres_database: str) -> None:
+    """The first request has flushed when the second commits, and a listener publishes in both commits."""
+    database = OutboxDatabase(postgres_database.replace("postgresql:", "postgresql+psycopg:"), threaded=True)
+    Main.metadata.create_all(database.sync_engine)
+    with database.sync_sessions.begin() as session:
+        session.add(Order(id=1, name="placed"))
+    event.listen(database.sync_sessions, "before_commit", lambda session: publish_text(session, "audit", "changed"))
+
+    def change(session: Session, name: str) -> None:
+        session.get(Order, 1).name = name
+        publish_text(session, "a", name)
+
+    with ThreadPoolExecutor(1) as pool, database.sync_sessions() as second, database.sync_sessions() as first:
+        change(first, "paid")
+        first.flush()
+        change(second, "shipped")
+        committing = pool.submit(second.commit)
+        eventually_blocking(lambda: _waiting(database) == 1, what="the second request waits for the row")
+        first.commit()
+        committing.result(30)
+    assert [said for _, said in database.written()] == ["paid", "changed", "shipped", "changed"]
+    database.sync_engine.dispose()

@@ -1,10 +1,12 @@
 """With each way to set up SQLAlchemy, an event commits with its work (O1), or the error says what to write."""
 
 import asyncio
+from contextlib import suppress
 from functools import partial
 
 import pytest
-from sqlalchemy import Column, Delete, ForeignKey, Integer, Table, Update, create_engine, event, insert, select
+from sqlalchemy import Column, Delete, ForeignKey, Integer, Table, Update, create_engine, event, func, insert, select
+from sqlalchemy.exc import DBAPIError, IntegrityError, OperationalError
 from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session
 from sqlalchemy.orm import DeclarativeBase, Session, scoped_session, sessionmaker
 
@@ -112,7 +114,7 @@ async def test_no_event_exists_for_work_whose_commit_failed(database, tmp_path):
         session.commit()
 
     for _ in range(8):
-        with pytest.raises(Exception, match="FOREIGN KEY"):
+        with pytest.raises(IntegrityError, match="FOREIGN KEY"):
             await in_session(database, partial(place, 404))
         other.dispose()
     await in_session(database, partial(place, None))
@@ -137,6 +139,85 @@ async def test_listener_can_publish_during_the_commit(database, name, earlier, t
 
     await in_session(database, work, Listened)
     assert [text for _, text in database.written()] == [*earlier, "late"]
+
+
+@pytest.mark.usefixtures("orders")
+async def test_failed_savepoint_of_a_listener_discards_only_its_event(database):
+    def audit(session):
+        if session.in_nested_transaction():
+            return
+        with suppress(IntegrityError), session.begin_nested():
+            session.add(Order(id=1))
+            publish_text(session, "a", "audited")
+
+    def work(session):
+        session.execute(insert(Order).values(id=1))
+        publish_text(session, "a", "paid")
+        event.listen(session, "before_commit", audit)
+        session.commit()
+
+    await in_session(database, work)
+    assert database.written() == [("a", "paid")]
+
+
+@pytest.mark.usefixtures("orders")
+@pytest.mark.parametrize("setup", ["engine", "second bind", "outer transaction"])
+def test_no_work_commits_if_its_event_cannot_be_inserted(database, setup, tmp_path):
+    engine = database.sync_engine
+    work_engine = create_engine(f"sqlite:///{tmp_path}/other.db") if setup == "second bind" else engine
+    Base.metadata.create_all(work_engine)
+
+    @event.listens_for(engine, "before_cursor_execute", retval=True)
+    def break_insert(_connection, _cursor, statement, parameters, *_):
+        return statement.replace("INSERT INTO amends_outbox", "INSERT INTO nowhere"), parameters
+
+    for _ in range(8):  # SQLAlchemy commits the binds in an arbitrary order.
+        with engine.connect() as connection:
+            if setup == "outer transaction":
+                connection.begin()
+            with Session(connection, binds={Order: work_engine} if setup == "second bind" else {}) as session:
+                session.add(Order())
+                publish_text(session, "a", "never")
+                with pytest.raises(DBAPIError, match="nowhere"):
+                    session.commit()
+            if connection.in_transaction():
+                connection.commit()
+
+    with work_engine.connect() as connection:
+        assert connection.execute(select(Order)).all() == []
+    work_engine.dispose()
+
+
+@pytest.mark.usefixtures("orders")
+@pytest.mark.parametrize("database", ["postgresql-sync"], indirect=True)
+def test_lost_connection_of_a_second_bind_raises_sqlalchemys_error(database):
+    other = create_engine(database.url)
+    for _ in range(8):
+        with Session(database.engine, binds={Order: other}) as session:
+            backend = session.scalar(select(func.pg_backend_pid()), bind_arguments={"bind": other})
+            session.execute(select(func.pg_terminate_backend(backend, 30_000)))
+            publish_text(session, "a", "never")
+            with pytest.raises(OperationalError) as raised:
+                session.commit()
+            assert raised.value.connection_invalidated
+    other.dispose()
+    assert database.written() == []
+
+
+@pytest.mark.usefixtures("orders")
+@pytest.mark.parametrize("database", ["postgresql-sync"], indirect=True)
+@pytest.mark.parametrize("ending", ["commit", "rollback"])
+def test_two_phase_commit_prepares_the_events_with_the_work(database, ending):
+    other = create_engine(database.url)
+    with Session(database.engine, binds={Order: other}, twophase=True) as session:
+        event.listen(session, "after_flush", lambda *_: publish_text(session, "a", "flushed"))
+        session.add(Order())
+        publish_text(session, "a", "placed")
+        session.prepare()
+        assert database.seen("INSERT INTO amends_outbox") == 1
+        getattr(session, ending)()
+    other.dispose()
+    assert database.written() == ([("a", "placed"), ("a", "flushed")] if ending == "commit" else [])
 
 
 async def test_event_after_the_commit_is_refused(database):
