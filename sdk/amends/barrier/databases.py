@@ -172,8 +172,12 @@ class SessionStore(Store):
             commit_replicated(self.session, connection)
         except BaseException:
             for transaction in order.transactions:
-                if not transaction.connection.closed:
-                    transaction.connection.invalidate()
+                if transaction.connection.closed:
+                    continue
+                if transaction.connection.dialect.name == "sqlite":
+                    # A closed SQLite connection keeps its locks until its last cursor is garbage collected.
+                    binds.roll_back_driver(transaction.connection)
+                transaction.connection.invalidate()
             raise
         self.release()
 
