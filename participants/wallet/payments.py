@@ -26,7 +26,7 @@ class BankPayment:
     cents: int
 
 
-# These steps write to no database. Without that promise, the SDK would watch them for writes.
+# These steps promise to commit no database write before a request. Nothing would undo one after a rejection.
 service = Service("wallet.Payments", barrier=False, ignore_database_writes=True)
 api = httpx.AsyncClient(base_url=settings.PROVIDER_URL, headers={"Api-Key": settings.PROVIDER_KEY})
 

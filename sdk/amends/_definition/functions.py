@@ -133,8 +133,9 @@ class Service:
         rate: The most calls of its functions that start per second in one process, evenly spaced. Default: unlimited.
         aliases: Former full names. The service is also served under them, for the sagas that started before a rename.
         ignore_database_writes: The service promises that its steps commit no write before a `send` that must be undone
-            if the request is refused. A log entry or a cached token may stay. Nothing checks the promise, except a
-            fault matrix whose `check` looks at that state. Default: the SDK watches Django and SQLAlchemy for writes.
+            if the request is refused. A rejected step is not compensated, so such a write would stay, although the saga
+            ends `Compensated`. A log entry or a cached token may stay. Nothing checks the promise, except a fault
+            matrix whose `check` looks at that state. Default: the SDK watches Django and SQLAlchemy for writes.
     """
 
     def __init__(  # noqa: PLR0913 - each option has a default and is given by name
