@@ -15,6 +15,7 @@ import amends.django
 from amends import Rejected, outbox
 from tests.support.barrier import effects, points_calls
 from tests.support.barrier.django_participant import DjangoEffects, django_database_at
+from tests.support.barrier.drivers import PSYCOPG, PSYCOPG2, url_for_case
 from tests.support.barrier.go_points import built, points_process
 from tests.support.barrier.participant import Step, database_at, make_tables, running_participant
 from tests.support.django_app import django_database
@@ -72,10 +73,12 @@ def reject(_session):
 
 
 @pytest.mark.parametrize(
-    ("database", "plain"), [("notice", False), ("error", True), ("error", "django")], indirect=["database"]
+    ("database", "plain", "driver"),
+    [("notice", False, PSYCOPG), ("error", True, PSYCOPG), ("error", "django", PSYCOPG), ("notice", True, PSYCOPG2)],
+    indirect=["database"],
 )
-async def test_transaction_and_lookup(servers, database, plain):
-    url = effects.with_driver(database)
+async def test_transaction_and_lookup(servers, database, plain, driver):
+    url = url_for_case(database, driver)
     async with (
         django_database_at(url) if plain == "django" else database_at(url, plain=plain) as opened,
         running_participant(opened) as participant,

@@ -18,6 +18,8 @@ STANDBY_WAIT = "SyncRepWaitForLSN"
 """The server function that sends the warning, which has no SQLSTATE of its own and a localised text."""
 
 NOTICES_KEPT = 50
+_ENGLISH_LOCALES = ("C", "POSIX", "en_", "English_")
+_ENGLISH_TEXT = "wait for synchronous replication"
 _BELOW_WARNING = ("NOTICE:", "INFO:", "LOG:", "DEBUG:")
 
 
@@ -37,6 +39,7 @@ class CancelledWaits:
         elif hasattr(driver, "add_log_listener"):
             driver.add_log_listener(self._on_asyncpg_message)
         elif hasattr(driver, "notices"):
+            self._is_english = str(execute("SHOW lc_messages")).startswith(_ENGLISH_LOCALES)
             driver.notices = _Notices(self._on_listed_notice)
 
     def before_commit(self, execute: Callable[[str], object]) -> None:
@@ -61,10 +64,12 @@ class CancelledWaits:
             self.count += 1
 
     def _on_listed_notice(self, notice: str | dict[bytes, bytes]) -> None:
-        if isinstance(notice, str):  # psycopg2 gives only the text, so any warning counts
-            is_cancelled_wait = not notice.startswith(_BELOW_WARNING)
-        else:  # pg8000 gives the protocol's fields, of which "R" names the server function
+        if not isinstance(notice, str):  # pg8000 gives the protocol's fields, of which "R" names the server function
             is_cancelled_wait = notice.get(b"R") == STANDBY_WAIT.encode()
+        elif self._is_english:  # psycopg2 gives only the text
+            is_cancelled_wait = _ENGLISH_TEXT in notice
+        else:  # In another language, any warning may be that one.
+            is_cancelled_wait = not notice.startswith(_BELOW_WARNING)
         if is_cancelled_wait:
             self.count += 1
 

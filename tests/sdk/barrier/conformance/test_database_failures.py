@@ -217,3 +217,24 @@ def lost_commits(engine: Engine) -> Generator[None]:
         yield
     finally:
         event.remove(engine, "commit", lose)
+
+
+@pytest.mark.every_driver
+@pytest.mark.parametrize("level", ["NOTICE", "WARNING"])
+async def test_message_of_a_deferred_trigger_is_not_blamed_on_a_standby(participant, level):
+    """psycopg2 gives only the text of a message that arrives during the commit."""
+    database = participant.database
+    if not database.on_postgres:
+        pytest.skip("SQLite has no standby")
+    with database.outside.begin() as connection:
+        connection.exec_driver_sql(
+            "CREATE FUNCTION warn() RETURNS trigger LANGUAGE plpgsql "
+            f"AS $$ BEGIN RAISE {level} 'the stock is low'; RETURN NULL; END $$; "
+            "CREATE CONSTRAINT TRIGGER warns AFTER INSERT ON effect INITIALLY DEFERRED "
+            "FOR EACH ROW EXECUTE FUNCTION warn()"
+        )
+    try:
+        assert (await participant.do(STEP)).code is OK
+    finally:
+        with database.outside.begin() as connection:
+            connection.exec_driver_sql("DROP FUNCTION warn CASCADE")
