@@ -4,7 +4,7 @@ Django keeps a pooled connection until its request ends. A waiting caller return
 handlers lack one, because the caller's next query then gets another session. A connection with a transaction or other
 session state cannot be returned. If such connections fill the pool while a handler waits, the newest wait is refused.
 
-Only a connection's own thread uses it here. That is the blocked thread of a sync caller, or else the caller's thread of
+Only a connection's own thread releases it. That is the blocked thread of a sync caller, or else the caller's thread of
 `sync_to_async`. Nothing here imports Django before the application has.
 """
 
@@ -14,12 +14,13 @@ import asyncio
 import sys
 import threading
 import time
+from concurrent import futures
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
-from amends._shared.threads import running_loop
+from amends._shared.threads import in_new_thread, running_loop
 from amends.errors import UnsupportedRuntimeError
 
 if TYPE_CHECKING:
@@ -68,16 +69,41 @@ def mark_idle(connection: Connection) -> None:
         connection.close_at = None
 
 
-def wait_for_free_connection(connection: Connection, limit_s: float) -> None:
-    """Block until the pool has a connection. Raises Django's `OperationalError` after `limit_s` seconds."""
+def connect_in_time(connection: Connection, limit_s: float) -> bool:
+    """Connect this thread's `connection` if it may have to wait for its pool. Return False after `limit_s` seconds.
+
+    Django waits for the pool's own timeout, and that wait cannot be cancelled, so another thread does it. A connection
+    that was only taken and put back would go to the next in the pool's queue.
+    """
+    from django.db import connections
+    from django.db.backends.signals import connection_created
+
     pool = getattr(connection, "pool", None)
-    if pool is None or connection.connection is not None or pool.closed or pool.get_stats()["pool_available"]:
-        return
+    if pool is None or connection.connection is not None:
+        return True
+    if pool.get_stats()["pool_available"] > len(_handlers):  # Every other handler may take one first.
+        return True
     if _held:
         limit_s = max(limit_s, STARVED_S + 2 * MAX_CHECK_INTERVAL_S)  # The waiting callers must notice this handler.
-    connection.close_at = time.monotonic()  # See `mark_idle`.
-    with connection.wrap_database_errors:
-        pool.putconn(pool.getconn(min(limit_s, pool.timeout)))
+
+    def connect() -> None:
+        connections[connection.alias] = connection  # A receiver of `connection_created` may look it up.
+        connection.ensure_connection()
+
+    connection.inc_thread_sharing()
+    connecting = in_new_thread(connect, name="amends-pool-wait")
+    finished, _ = futures.wait([connecting], limit_s)
+    if not finished:
+        del connections[connection.alias]  # The other thread still uses it, so this one gets a new one.
+        mark_idle(connection)
+        connecting.add_done_callback(lambda _: connection.close())
+        return False
+
+    connection.dec_thread_sharing()
+    connecting.result()
+    # A receiver may set the connection up from the state of the thread that uses it.
+    connection_created.send(sender=type(connection), connection=connection)
+    return True
 
 
 @contextmanager

@@ -142,6 +142,14 @@ def _pool(_pid: int) -> SharedPool:
     return SharedPool(max_workers=32, thread_name_prefix="amends")
 
 
+def in_new_thread(function: Callable[[], T], *, name: str) -> Future[T]:
+    """Start `function` in a daemon thread, with the caller's context variables."""
+    thread = ThreadPool(1, thread_name_prefix=name)
+    future = thread.submit(contextvars.copy_context().run, function)
+    thread.shutdown(wait=False)
+    return future
+
+
 def running_loop() -> asyncio.AbstractEventLoop | None:
     """Return the event loop that runs in this thread, if any."""
     try:

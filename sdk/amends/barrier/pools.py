@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from concurrent.futures import Future, wait
-from contextvars import copy_context
 
 from sqlalchemy import Pool, PoolProxiedConnection, QueuePool, exc
 from sqlalchemy.ext.asyncio import AsyncSession
 
-from amends._shared.threads import ThreadPool
+from amends._shared.threads import in_new_thread
 
 
 def may_be_exhausted(pool: Pool) -> bool:
@@ -23,9 +22,7 @@ def wait_for_free_connection(pool: Pool, limit_s: float) -> bool:
     Another thread waits in the pool, because that wait cannot be cancelled. The caller then makes its own checkout,
     because the application's listeners may set a connection up for the thread that takes it.
     """
-    thread = ThreadPool(1, thread_name_prefix="amends-pool-wait")
-    checkout = thread.submit(copy_context().run, pool.connect)
-    thread.shutdown(wait=False)
+    checkout = in_new_thread(pool.connect, name="amends-pool-wait")
     finished, _ = wait([checkout], limit_s)
     checkout.add_done_callback(_return_to_pool)
     return bool(finished) and not isinstance(checkout.exception(), exc.TimeoutError)

@@ -28,7 +28,8 @@ a raw cursor, or a custom parameter such as `SET app.user_id`, across the wait. 
 
 If such callers hold the whole pool and a handler has waited 2 s, the newest wait raises `UnsupportedRuntimeError`. A
 declared saga that it has started keeps running. A barrier that gets no connection in half of its call's time answers
-`TryLater`.
+`TryLater`. When few connections are free, another thread asks the pool for the barrier. `connection_created` is then
+sent twice: in that thread, and in the handler's.
 """
 
 from __future__ import annotations

@@ -68,7 +68,8 @@ class DjangoStore(Store):
         return connections[self.alias].vendor == "postgresql"
 
     def wait_for_connection(self, limit_s: float) -> None:
-        django_pools.wait_for_free_connection(connections[self.alias], limit_s)
+        if not django_pools.connect_in_time(connections[self.alias], limit_s):
+            raise pool_exhausted()
 
     @contextmanager
     def translate_errors(self) -> Generator[None]:
