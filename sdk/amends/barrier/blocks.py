@@ -13,7 +13,7 @@ from sqlalchemy.orm import Session
 from amends._storage.barrier.errors import BarrierUseError
 from amends._storage.barrier.guards import AsyncBlock, SyncBlock, current_block
 from amends.barrier.databases import AsyncSessionStore, SessionStore, database_of
-from amends.barrier.factories import is_async, new_session
+from amends.barrier.factories import is_async, new_session, register_for_call
 from amends.participant._guards import ActionReader
 
 
@@ -24,6 +24,9 @@ class AsyncSessionBlock(AsyncBlock[AsyncSessionStore]):
         make_session = partial(new_session, sessions)
         super().__init__(sessions, lambda: AsyncSessionStore(make_session()), lambda: database_of(make_session()))
 
+    def _share_store(self) -> None:
+        register_for_call(self.reader.source, self.store.session)
+
 
 class SyncSessionBlock(SyncBlock[SessionStore]):
     """The guard of a sync handler."""
@@ -31,6 +34,9 @@ class SyncSessionBlock(SyncBlock[SessionStore]):
     def __init__(self, sessions: Callable[[], Session]) -> None:
         make_session = partial(new_session, sessions)
         super().__init__(sessions, lambda: SessionStore(make_session()), lambda: database_of(make_session()))
+
+    def _share_store(self) -> None:
+        register_for_call(self.reader.source, self.store.session)
 
 
 def declared_reader(sessions: Callable[[], Any]) -> ActionReader:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, overload
 
 from amends._storage.barrier.purging import DEFAULT_AGE, DEFAULT_BATCH_SIZE, purge_work
 from amends.barrier.databases import SessionStore
-from amends.barrier.factories import is_async
+from amends.barrier.factories import is_async, new_session
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -51,7 +51,7 @@ def purge(
     work = purge_work(older_than, batch_size)
     if is_async(sessions):
         return _purge_async(sessions, work)
-    return _purge(sessions(), work)
+    return _purge(new_session(sessions), work)
 
 
 def _purge(session: Session, work: Callable[[Store], int]) -> int:
@@ -60,5 +60,6 @@ def _purge(session: Session, work: Callable[[Store], int]) -> int:
 
 
 async def _purge_async(sessions: Callable[[], AsyncSession], work: Callable[[Store], int]) -> int:
-    async with sessions() as session:
+    session: AsyncSession = new_session(sessions)
+    async with session:
         return await session.run_sync(_purge, work)

@@ -136,6 +136,9 @@ class Block:
         advice = misuse(error) if current_step().state.in_barrier_transaction else None
         return contention(error) if advice is None else BarrierUseError(advice)
 
+    def _share_store(self) -> None:
+        """Let the handler's code find the block's store, if its library has a registry for that."""
+
     def _exit_handler(self) -> NoReturn:
         if self.work.restarts:
             self.work.call.step.state.guard = None
@@ -153,6 +156,7 @@ class AsyncBlock(Block, Generic[AsyncStoreT]):
         """Guard the current call. Raises `Decided` if the block must not run."""
         self.store = self._stores()  # It connects on first use.
         work = self.work = make(_attach(self, name))
+        self._share_store()
         try:
             await _claim_in_time(self.store, work.enter, work.call)
         except UndecidedError as error:
@@ -211,6 +215,7 @@ class SyncBlock(Block, Generic[StoreT]):
         """See `AsyncBlock.open`."""
         self.store = self._stores()
         work = self.work = make(_attach(self, name))
+        self._share_store()
         try:
             work.enter(self.store)
         except UndecidedError as error:

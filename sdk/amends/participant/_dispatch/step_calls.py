@@ -414,6 +414,8 @@ async def _conclude(
         raise explained from failure
     finally:
         step.state.barrier_connection = None
+        if step.state.after_guard is not None:
+            step.state.after_guard()
         CURRENT_STEP.reset(token)
     return verdict
 
