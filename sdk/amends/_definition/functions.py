@@ -21,6 +21,8 @@ from amends._definition.payloads.classes import type_hints, without_none
 from amends._definition.proto_files import DerivedService, camel_case, new_file, proto_sources, register_service
 from amends._definition.templates import template_of
 from amends._definition.unused_calls import note_described
+from amends._inference import database_writes
+from amends._shared import engine_events
 from amends.errors import DefinitionError
 from amends.v1 import annotations_pb2, code_changes_pb2
 
@@ -162,6 +164,12 @@ class Service:
             check_barrier(f"{name}: barrier", barrier)
             if barrier_attribute is not None:
                 raise DefinitionError(f"{name}: pass either barrier or barrier_attribute, not both")
+
+        # Other threads may query by the time that a step runs, so SQLAlchemy gets its listeners now.
+        engine_events.attach()
+        if not (ignore_database_writes or barrier or barrier_attribute) and "amends.http" in sys.modules:
+            database_writes.watch_sqlalchemy()
+
         self.name = name
         self.guarantee = guarantee
         self.ignore_database_writes = ignore_database_writes

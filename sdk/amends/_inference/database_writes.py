@@ -1,8 +1,8 @@
 """Records what a handler or an effect writes through Django or SQLAlchemy.
 
 `amends.http` reports that a refused step did nothing, which is false after such a write. The first recording installs
-the hooks, and nothing here imports an ORM before the application has. A service or an effect that declares
-`ignore_database_writes` is never recorded.
+the hooks that are still missing. Nothing here imports an ORM before the application has. A service or an effect that
+declares `ignore_database_writes` is never recorded.
 
 A write counts if it is committed before the refusal. In a client-driven effect, it counts even if its transaction is
 still open. It does not count if the refusal rolls it back, if it is an `UPDATE` or `DELETE` that matches no row, or if
@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar, cast
 from weakref import WeakKeyDictionary, ref
 
 from amends._inference import started_work
+from amends._shared import engine_events
 from amends._shared.sql_text import OF_BARRIER, django_statement_text, is_commit, is_write, statement_starts
 
 if TYPE_CHECKING:
@@ -265,7 +266,7 @@ def watch_django_connections(connections: Iterable[BaseDatabaseWrapper]) -> None
 
 
 def _watch_loaded_orms() -> None:
-    for module, watch in (("django.db", _watch_django), ("sqlalchemy.event", _watch_sqlalchemy)):
+    for module, watch in (("django.db", _watch_django), ("sqlalchemy.event", watch_sqlalchemy)):
         if module in sys.modules and module not in watched_orms:
             with _lock:
                 if module not in watched_orms:
@@ -361,16 +362,17 @@ def _on_django_statement(run: Callable[..., T], sql: Any, params: Any, many: boo
         is_running = False
 
 
-def _watch_sqlalchemy() -> None:
-    from sqlalchemy import Engine, event
-
-    event.listen(Engine, "before_cursor_execute", _before_sqlalchemy_statement)
-    event.listen(Engine, "after_cursor_execute", _on_sqlalchemy_statement)
-    event.listen(Engine, "handle_error", _on_sqlalchemy_error)
-    for name in ("commit", "commit_twophase"):
-        event.listen(Engine, name, _on_sqlalchemy_commit)
-    for name in ("rollback", "rollback_twophase"):
-        event.listen(Engine, name, _on_sqlalchemy_rollback)
+def watch_sqlalchemy() -> None:
+    """Add the listeners. A service without the promise does this early, because its first step cannot do it safely."""
+    engine_events.listen(
+        before_cursor_execute=_before_sqlalchemy_statement,
+        after_cursor_execute=_on_sqlalchemy_statement,
+        handle_error=_on_sqlalchemy_error,
+        commit=_on_sqlalchemy_commit,
+        commit_twophase=_on_sqlalchemy_commit,
+        rollback=_on_sqlalchemy_rollback,
+        rollback_twophase=_on_sqlalchemy_rollback,
+    )
 
 
 def _before_sqlalchemy_statement(connection: Connection, _cursor: Any, sql: str, *_: object) -> None:

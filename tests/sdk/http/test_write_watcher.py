@@ -18,7 +18,7 @@ from django.db.backends.signals import connection_created
 def hooks():
     owners = (threading.Thread, concurrent.futures.ThreadPoolExecutor, multiprocessing.pool.ThreadPool, asyncio)
     functions = [each for owner in owners for each in vars(owner).values() if callable(each)]
-    return functions, len(connection_created.receivers), len(sqlalchemy.create_engine("sqlite://").dispatch.commit)
+    return functions, len(connection_created.receivers), len(sqlalchemy.create_engine("sqlite://").dispatch.rollback)
 
 def is_patched():
     return any(each not in hooks()[0] for each in before[0]) or hooks()[1:] != before[1:]

@@ -6,10 +6,10 @@
 
 from __future__ import annotations
 
-import sys
 from functools import cache
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from amends._shared import engine_events
 from amends._shared.sql_text import django_statement_text, is_commit, is_write
 from amends._storage.barrier.errors import warn_once
 from amends.participant._dispatch import django_connections
@@ -34,22 +34,13 @@ def watch_other_connections(state: CallState, connection: object) -> None:
 
 def watch_orms() -> None:
     """Install the hooks of SQLAlchemy and Django, if the application uses them."""
-    if "sqlalchemy.event" in sys.modules:  # Nothing here imports an ORM before the application has.
-        _watch_sqlalchemy()
+    engine_events.attach()
     if django_connections.is_configured():
         from django.db import connections
 
         watch_django()
         for opened in connections.all(initialized_only=True):
             _on_django_connection(opened)
-
-
-@cache
-def _watch_sqlalchemy() -> None:
-    from sqlalchemy import Engine, event
-
-    event.listen(Engine, "before_cursor_execute", _on_sqlalchemy_statement)
-    event.listen(Engine, "commit", _on_sqlalchemy_commit)
 
 
 def _on_sqlalchemy_statement(connection: object, _cursor: object, sql: str, *_: object) -> None:
@@ -100,3 +91,6 @@ def _on_statement(connection: object, sql: str) -> None:
                 "in a retry, or remain after a rollback. Use the step's session, and give the work of another "
                 "database its own step. A get_bind() must send UPDATE statements where it sends a flush"
             )
+
+
+engine_events.listen(before_cursor_execute=_on_sqlalchemy_statement, commit=_on_sqlalchemy_commit)

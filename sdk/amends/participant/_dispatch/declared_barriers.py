@@ -58,7 +58,9 @@ class DeclaredBarrier:
         self._database = database
         self.has_database = database is not False
         self._is_async: bool | None = None  # A function that makes sessions may not work before the first call.
-        if not inspect.isroutine(database):
+        if inspect.isroutine(database):
+            import_module("amends.barrier")  # It adds listeners to SQLAlchemy, which is unsafe once calls run.
+        else:
             with suppress(NotInStep):  # Nor may a factory or a Django router that reads the current step.
                 self._is_async = not self._reader(threaded=True).threaded
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import inspect
+import sys
 import threading
 from collections.abc import AsyncGenerator, Awaitable, Generator
 from concurrent import futures
@@ -32,6 +33,7 @@ from amends._definition.methods import Call
 from amends._definition.payloads import Reading, codec_of, from_message, to_message
 from amends._definition.payloads.codec import checked_fields
 from amends._definition.unused_calls import UnusedCalls
+from amends._inference import database_writes
 from amends._shared import headers
 from amends._shared.builders import ANY_BUILDER_RPC, UNKNOWN_CLASS, builder_rpc
 from amends._shared.child_sagas import CHILD_PREFIX
@@ -94,6 +96,9 @@ def _handlers(service: Service, instance: object) -> Iterator[tuple[str, grpc.Rp
     steps = [_bound(step, instance) for step in service.steps]
     declared = declared_barrier(service, instance)
     ignores_writes = service.ignore_database_writes or (declared is not None and declared.has_database)
+    if not ignores_writes and "amends.http" in sys.modules:
+        database_writes.watch_sqlalchemy()
+
     behaviours: dict[str, tuple[Behaviour, tuple[Limit, ...]]] = {}
     for step in steps:
         for prefix, behaviour in _behaviours(step, declared):

@@ -16,6 +16,7 @@ from google.protobuf.descriptor import FileDescriptor, MethodDescriptor, Service
 
 from amends._definition.descriptors import unknown_methods
 from amends._definition.functions import FunctionStep, MethodStep, Service
+from amends._inference import database_writes
 from amends._shared.grpc_handlers import Register, generic_handlers
 from amends.participant._dispatch.functions import ServiceHandler, service_handler, services_in
 from amends.participant.errors import InvalidParticipantError
@@ -61,6 +62,8 @@ def read_servicer(servicer: object) -> list[ServedService]:
         _check_handlers(servicer, base, service)
         _check_annotations(service)
         served[service.name] = service
+        if not getattr(servicer, "ignore_database_writes", False) and "amends.http" in sys.modules:
+            database_writes.watch_sqlalchemy()
     if not served:
         name = type(servicer).__name__
         raise InvalidParticipantError(

@@ -33,6 +33,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 import grpc
 
 from amends._inference.database_writes import EarlierAttempts
+from amends._shared import engine_events
 from amends._shared.headers import REPLAY
 from amends._shared.saga_waits import around_saga_wait
 from amends.participant import _arguments as arguments
@@ -114,6 +115,7 @@ class StepCalls:
         self._slow_methods: set[str] = set()
         self._guarded_methods: set[str] = set()
         self.streaming_instance_id: str | None = None  # set if the server accepts call streams
+        engine_events.attach()
 
     @cached_property
     def _earlier_attempts(self) -> EarlierAttempts:
