@@ -129,6 +129,7 @@ class CallState:
     abort_reason: bytes | None = None
     answered: bool = False
     guard: Guard | SyncGuard | None = None
+    guard_start_s: float | None = None  # by `time.monotonic`
     after_guard: Callable[[], None] | None = None  # runs in the handler's task or thread, once the guard has ended
     served: ServedCall | None = None  # None if a test calls the handler directly
     stored_action: StoredAction | None = None

@@ -8,6 +8,7 @@ from typing import cast
 
 from amends._shared.tracing import exception_message
 from amends._storage.barrier.lock_waits import lock_waits
+from amends._storage.barrier.lost_locks import note_loss
 from amends.errors import AmendsError
 from amends.participant._guards import UndecidedError as UndecidedError  # noqa: PLC0414 - re-exported
 from amends.participant.context import Direction, current_step_or_none
@@ -99,6 +100,7 @@ def contention(error: BaseException | None) -> TryLater | None:
     if conflict == CONFLICTS[DEADLOCK_DETECTED]:
         lock_waits.note_deadlock()
     log.debug("the transaction of key %s was rolled back after %s", step.key, conflict)
+    note_loss(step, conflict, error)
     return Contention(f"the step's transaction was rolled back after {conflict}")
 
 

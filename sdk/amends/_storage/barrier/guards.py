@@ -6,6 +6,7 @@ work to the participant's dispatcher (see `amends.participant._guards`).
 
 from __future__ import annotations
 
+import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import closing
@@ -375,4 +376,5 @@ def _attach(guard: AsyncBlock[Any] | SyncBlock[Any], name: str) -> GuardedCall:
     if step.state.restarts_with_action and step.direction is Direction.ACTION:
         raise Decided  # A compensation has replayed its action only to learn the database.
     step.state.guard = guard
+    step.state.guard_start_s = time.monotonic()
     return GuardedCall(step, served)

@@ -414,6 +414,10 @@ async def _conclude(
         if explained is None:
             raise
         raise explained from failure
+    except asyncio.CancelledError:
+        if isinstance(error, Exception):
+            guard.explain(error)  # No reply is sent, but this logs a lost lock.
+        raise
     finally:
         step.state.barrier_connection = None
         if step.state.after_guard is not None:
