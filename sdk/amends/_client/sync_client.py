@@ -358,6 +358,10 @@ class SyncSagaClient:
         attention_required: Has an open dead letter.
         unproven: The outcome rests on an assumption that no participant confirmed.
         compensations_owed: Has compensations left to run.
+        given_up: A timeout or a failing call rolled it back, or the child that failed it. A rejection, an abort,
+            a signal's timeout and a zero `lock_timeout` do not count.
+        failure_step: This step rolled it back. A fan-out's name matches its items, and "-" matches no step.
+        failure_reason: It rolled back with this reason, such as "TIMED_OUT".
         participant: Has a step that this participant serves.
         since: Started at or after this time.
         until: Started at or before this time.
@@ -366,13 +370,14 @@ class SyncSagaClient:
         stalled_for: Has work left and has made no progress for this long.
         parent: Was started by the saga with this id, as a child or to call its `on_dead_letter` step.
         without_parent: Was not started by another saga.
-        lock: Has or awaits this lock: `("account", "A7")`, or a name if it has no value. The holder is first.
+        lock: Has or awaits this lock: `("account", "A7")`. The holder is first. A name alone lists the sagas of all
+            its values, oldest first.
         page_size: Sagas per request, up to 1,000. 0 means 100.
 
     Raises:
         InvalidRequestError: A filter is invalid or contradicts another.
         DefinitionError: A time has no time zone, or `stalled_for` is not a positive timedelta.
-        NotYetError: The coordinator is too old to filter by parent or lock. Every saga that was yielded did match.
+        NotYetError: The coordinator is too old for one of the filters. Every saga that was yielded did match.
     """
 
 
