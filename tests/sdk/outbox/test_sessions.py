@@ -13,7 +13,7 @@ from tests.sdk.outbox.databases import QUICK, OutboxDatabase, texts
 from tests.support.barrier.drivers import other_drivers, url_for_case
 from tests.support.engines import closed
 
-pytestmark = [pytest.mark.conformance, pytest.mark.every_driver]
+pytestmark = [pytest.mark.conformance, pytest.mark.version_matrix, pytest.mark.every_driver]
 
 
 def sessions_of(database, session_class=Session, **options):
