@@ -213,7 +213,7 @@ class SagaEncoder:
 
 def _pop_payloads(message: Message, fields: tuple[str, ...], pool: DescriptorPool) -> dict[str, Json]:
     payloads = {
-        message.DESCRIPTOR.fields_by_name[field].json_name: _payload_json(getattr(message, field), pool)
+        message.DESCRIPTOR.fields_by_name[field].json_name: payload_json(getattr(message, field), pool)
         for field in fields
         if message.HasField(field)
     }
@@ -222,7 +222,8 @@ def _pop_payloads(message: Message, fields: tuple[str, ...], pool: DescriptorPoo
     return payloads
 
 
-def _payload_json(payload: Any, pool: DescriptorPool) -> Json:
+def payload_json(payload: Any, pool: DescriptorPool) -> Json:
+    """Decode a payload with the types of this pool. An undecodable payload is shown as base64."""
     # The coordinator wraps an unparsable payload in BytesValue, a type that the definition may not carry.
     types = Default() if payload.Is(BytesValue.DESCRIPTOR) else pool
     with suppress(TypeError, ValueError, KeyError, DecodeError, RecursionError, json_format.Error):

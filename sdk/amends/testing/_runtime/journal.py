@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, TypeAlias
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
     from amends.testing._runtime.fault import CallSite, WriteSite
     from amends_coordinator.rehearsal import Answer
@@ -159,10 +159,10 @@ class Journal:
 
     entries: list[Entry] = field(default_factory=list[Entry])
 
-    def timeline(self) -> str:
-        """Format one line per event, with saga IDs if there are several sagas."""
+    def timeline(self, detail: Callable[[JournalEvent], str] | None = None) -> str:
+        """Format one line per event, with saga IDs if there are several sagas. `detail` gives the end of a line."""
         sagas = {entry.what.site.saga_id for entry in self.entries if isinstance(entry.what, SagaEvent)}
-        return "\n".join(_line(entry, several=len(sagas) > 1) for entry in self._significant())
+        return "\n".join(_line(entry, detail, several=len(sagas) > 1) for entry in self._significant())
 
     def _significant(self) -> Iterator[Entry]:
         """Skip immediate deliveries and unchanged answers, which repeat the previous line."""
@@ -173,10 +173,11 @@ class Journal:
             before = entry
 
 
-def _line(entry: Entry, *, several: bool) -> str:
+def _line(entry: Entry, detail: Callable[[JournalEvent], str] | None, *, several: bool) -> str:
     what = entry.what
     saga = f"{what.site.saga_id}  " if several and isinstance(what, SagaEvent) else ""
-    return f"{entry.time_s:12.6f}  {saga}{what}"
+    suffix = "" if detail is None else detail(what)
+    return f"{entry.time_s:12.6f}  {saga}{what}{suffix}"
 
 
 def _follows(before: JournalEvent, what: JournalEvent) -> bool:

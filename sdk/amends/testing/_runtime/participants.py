@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from google.protobuf.any_pb2 import Any as AnyMessage
+
 from amends._connection.patched_runtimes import refuse_green_threads
+from amends._operator.payloads import dump_json, payload_json
 from amends.errors import AmendsError
 from amends.participant._arguments import check_name
 from amends.participant._dispatch.aio_server import ServedCalls
@@ -29,6 +33,9 @@ if TYPE_CHECKING:
 
 THREADS = 8
 """Maximum concurrent sync handlers per participant."""
+
+LONGEST_RESPONSE = 200
+"""The most characters of a response that a timeline shows."""
 
 
 class Participant:
@@ -88,6 +95,19 @@ class Participant:
             descriptors=descriptors_of(self._services),
             channel=self._server.channel(),
         )
+
+    def format_response(self, method: str, response: bytes) -> str:
+        """Return the start of a response of "package.Service/Method", as JSON."""
+        service_name, _, method_name = method.partition("/")
+        service = next(service for _, service in self._given if service.name == service_name)
+        kind = service.descriptor.methods_by_name[method_name].output_type
+        payload = AnyMessage(type_url=f"type.googleapis.com/{kind.full_name}", value=response)
+        value = payload_json(payload, kind.file.pool)
+        with suppress(TypeError, KeyError):  # Only a JSON object has the type's URL, which would fill the line.
+            del value["@type"]
+
+        text = dump_json(value, indent=None)
+        return text if len(text) <= LONGEST_RESPONSE else f"{text[:LONGEST_RESPONSE]}…"
 
     async def die(self) -> None:
         """Simulate a crash: cancel all calls and wait until their resources are released."""

@@ -30,6 +30,7 @@ from amends.testing._runtime.fault import NoFault
 from amends.testing._runtime.fault_hooks import JournalingHooks
 from amends.testing._runtime.in_process import CoordinatorChannel, InProcessServer
 from amends.testing._runtime.journal import (
+    Called,
     CoordinatorFailed,
     CoordinatorKilled,
     CoordinatorStarted,
@@ -38,6 +39,7 @@ from amends.testing._runtime.journal import (
     JournalEvent,
     Noted,
     ParticipantRestarted,
+    Replied,
 )
 from amends.testing._runtime.participants import Participant
 from amends.testing._runtime.scheduler import begin_handler
@@ -352,9 +354,21 @@ class Rehearsal:
         """The virtual time."""
         return BEGIN + timedelta(seconds=self._loop.time())
 
-    def timeline(self) -> str:
-        """Format the events so far, one per line, with their virtual time in seconds."""
-        return self._journal.timeline()
+    def timeline(self, *, details: bool = False) -> str:
+        """Format the events so far, one per line, with their virtual time in seconds.
+
+        Args:
+            details: Add each call's idempotency key, and the start of each response.
+        """
+        return self._journal.timeline(self._detail if details else None)
+
+    def _detail(self, what: JournalEvent) -> str:
+        if isinstance(what, Called):
+            return f" with key {what.site.key}"
+        if isinstance(what, Replied) and what.answer is not None and what.answer.response:
+            participant = self._participants[what.site.participant]
+            return f" {participant.format_response(what.site.method, what.answer.response)}"
+        return ""
 
     async def _start(self) -> None:
         self._start_count += 1

@@ -17,7 +17,7 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, Field, HttpUrl, Secr
 from amends import DefinitionError, InvalidRequestError, Saga, WrongMessageError, is_one_of, nested
 from amends._definition.payloads import Reading, from_message, message_class, to_message
 from amends._operator.errors import CommandError
-from amends._operator.payloads import _payload_json, pool_of
+from amends._operator.payloads import payload_json, pool_of
 from tests.sdk.definition.functions.recording import Cli, Grpcurl, OtherClass, RecordingService, Refused, numbers, state
 
 pytestmark = pytest.mark.unit
@@ -85,7 +85,7 @@ def test_model_arrives_as_pydantic_builds_it_and_prints_as_the_cli_accepts_it(te
         assert recorder.calls == [("show", order)]
         assert recorder.calls[0][1].model_dump(exclude_unset=True) == order.model_dump(exclude_unset=True)
         assert list(map(type, recorder.calls[0][1].details.values())) == list(map(type, order.details.values()))
-    recorder.play(saga, Cli(json.dumps(_payload_json(found.input, pool_of(saga.definition())))))
+    recorder.play(saga, Cli(json.dumps(payload_json(found.input, pool_of(saga.definition())))))
     assert recorder.calls == [("show", order)]
 
 
