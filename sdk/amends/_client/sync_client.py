@@ -56,7 +56,8 @@ def _blocking(method: Callable[Concatenate[Any, P], Awaitable[T]]) -> Callable[C
 
     @wraps(method)
     def call(self: Any, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        return process_loop().run(lambda: method(self._async, *args, **kwargs))
+        loop: Runner = self._runner()
+        return loop.run(lambda: method(self._async, *args, **kwargs))
 
     return call
 
@@ -64,7 +65,7 @@ def _blocking(method: Callable[Concatenate[Any, P], Awaitable[T]]) -> Callable[C
 def _iterating(method: Callable[Concatenate[Any, P], AsyncIterator[T]]) -> Callable[Concatenate[Any, P], Iterator[T]]:
     @wraps(method)
     def call(self: Any, /, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
-        loop = process_loop()
+        loop: Runner = self._runner()
         return loop.iterate(loop.call(lambda: method(self._async, *args, **kwargs)))
 
     return call
@@ -77,7 +78,7 @@ def _entering(
     @contextmanager
     def call(self: Any, /, *args: P.args, **kwargs: P.kwargs) -> Generator[T]:
         refuse_sqlite_transaction()
-        loop = process_loop()
+        loop: Runner = self._runner()
         saga = loop.call(lambda: method(self._async, *args, **kwargs))
         with loop.enter(saga):
             yield blocking(loop, saga)
@@ -122,6 +123,10 @@ class SyncSagaClient:
             unavailable_timeout=unavailable_timeout,
         )
 
+    def _runner(self) -> Runner:
+        """Return the event loop on which `_async` runs."""
+        return process_loop()
+
     def __enter__(self) -> Self:
         return self
 
@@ -133,7 +138,7 @@ class SyncSagaClient:
         assert isinstance(self._async, _PerProcessClient)
         self._async.closed = True
         if self._async.connected:
-            process_loop().run(self._async.close)
+            self._runner().run(self._async.close)
 
     def start(
         self,
@@ -173,10 +178,10 @@ class SyncSagaClient:
             SagaIdInUseError: A saga with a different definition, input or metadata has this id.
             CoordinatorUnavailableError: The saga may or may not have started. Retry with the id in the message.
         """
-        handle = process_loop().run(
+        handle = self._runner().run(
             lambda: self._async.start(saga, input, saga_id=saga_id, labels=labels, metadata=metadata, output=output)
         )
-        return SyncSagaHandle(handle)
+        return SyncSagaHandle(handle, self._runner)
 
     def run(
         self,
@@ -207,7 +212,7 @@ class SyncSagaClient:
                 the start within `wait_timeout`. Retry with the id in the message.
         """
         refuse_sqlite_transaction()
-        return process_loop().run(
+        return self._runner().run(
             lambda: self._async.run(
                 saga,
                 input,
@@ -224,7 +229,7 @@ class SyncSagaClient:
         self, saga: Saga[Any, Out] | str, saga_id: str | UUID, *, output: type[Out] | None = None
     ) -> SyncSagaHandle[Out]:
         """Return a handle to a saga that any client started. This does not check that the saga exists."""
-        return SyncSagaHandle(self._async.handle(saga, saga_id, output=output))
+        return SyncSagaHandle(self._async.handle(saga, saga_id, output=output), self._runner)
 
     open = _entering(SagaClient.open, SyncOpenSaga)
     """Drive a saga from ordinary code.
@@ -384,7 +389,8 @@ class SyncSagaClient:
 class SyncSagaHandle(Generic[Out]):
     """Follows one saga, and blocks while it waits. `SyncSagaClient.start` and `handle` return it."""
 
-    def __init__(self, handle: SagaHandle[Out]) -> None:
+    def __init__(self, handle: SagaHandle[Out], runner: Callable[[], Runner] = process_loop) -> None:
+        self._runner = runner
         self.saga_id = handle.saga_id
         self._async = handle
 
@@ -407,7 +413,7 @@ class SyncSagaHandle(Generic[Out]):
             UnreadableAnswerError: The output does not have this saga's output type.
         """
         refuse_sqlite_transaction()
-        return process_loop().run(lambda: self._async.wait(timeout))
+        return self._runner().run(lambda: self._async.wait(timeout))
 
     def result(self, timeout: timedelta | None = None) -> Out:
         """Wait like `wait`, then return the output of a committed saga.
@@ -419,7 +425,7 @@ class SyncSagaHandle(Generic[Out]):
             SagaCompensationFailed: The rollback needs an operator.
         """
         refuse_sqlite_transaction()
-        return process_loop().run(lambda: self._async.result(timeout))
+        return self._runner().run(lambda: self._async.result(timeout))
 
     @overload
     def step_response(self, step: Step[Any, T], *, timeout: timedelta | None = None) -> T: ...
@@ -447,7 +453,7 @@ class SyncSagaHandle(Generic[Out]):
             PermissionDeniedError: The response can hold sensitive fields, and the caller may not call its service.
         """
         refuse_sqlite_transaction()
-        return process_loop().run(lambda: self._async.step_response(step, response, timeout=timeout))
+        return self._runner().run(lambda: self._async.step_response(step, response, timeout=timeout))
 
     @overload
     def child(
@@ -482,8 +488,8 @@ class SyncSagaHandle(Generic[Out]):
             WaitTimeoutError: The timeout expired. The saga keeps running.
         """
         refuse_sqlite_transaction()
-        handle = process_loop().run(lambda: self._async.child(step, item, compensation=compensation, timeout=timeout))
-        return SyncSagaHandle(handle)
+        handle = self._runner().run(lambda: self._async.child(step, item, compensation=compensation, timeout=timeout))
+        return SyncSagaHandle(handle, self._runner)
 
     def end(self, saga: saga_pb2.Saga) -> Committed[Out] | Compensated | CompensationFailed:
         """Convert a finished saga from `get` or `watch` to the typed outcome that `wait` returns.

@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from amends.testing._matrix.cases import FaultCase
     from amends.testing._matrix.matrix import FaultMatrix, MatrixCase
     from amends.testing._matrix.report import FaultMatrixFailure, Result
+    from amends.testing._matrix.webhooks import Webhook
     from amends.testing._matrix.world import ConcurrentWorld, End, Scenario, Trait, World
     from amends.testing._points.markers import failure_point, with_failure_points
     from amends.testing._runtime.fault import CallSite, Change, Fault, NoFault, WriteSite
@@ -79,6 +80,7 @@ __all__ = [
     "StuckError",
     "Trait",
     "VirtualLoop",
+    "Webhook",
     "World",
     "WriteSite",
     "Written",
@@ -99,6 +101,7 @@ _MODULES = (
     "amends.testing._matrix.report",
     "amends.testing._runtime.rehearsal",
     "amends.testing._matrix.cases",
+    "amends.testing._matrix.webhooks",
     "amends.testing._matrix.matrix",
     "amends_coordinator.rehearsal",
 )

@@ -17,6 +17,14 @@ def test_examples_pass(terminal):
     assert "consistent=1" in terminal.run(f"python -m amends.testing test_faults:SALE --case {case}")
 
 
+def test_the_webhook_example_passes(terminal):
+    terminal.copy(GUIDE)
+    cases = "--case sale/confirmed/signal/signal-late --case sale/confirmed/signal/signal-repeated"
+    output = terminal.run(f"python -m amends.testing test_webhook:SALE {cases}")
+    assert "consistent=2" in output
+    assert "warning" not in output
+
+
 def test_freeing_one_seat_gives_the_report_that_the_page_shows(terminal):
     terminal.copy(GUIDE)
     correct, (report,) = named_files(GUIDE)["tickets.py"], blocks(GUIDE, "text")

@@ -6,7 +6,7 @@ After it ends, delayed requests reach restarted participants and some time passe
 * the saga ended in a state that the fault allows, or the fault never fired;
 * the operator closed every dead letter;
 * the coordinator's invariants hold, and the result has not changed since;
-* no handler gave an answer that the matrix knows to be false;
+* no handler gave an answer that the matrix knows to be false, and no webhook lost an event;
 * the user's checks pass.
 
 The operator also repairs the sagas that the saga has started. They must end too, and keep the same invariants.
@@ -19,6 +19,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import defaultdict
+from contextvars import Context, copy_context
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
@@ -44,7 +45,8 @@ from amends.testing._matrix.outcomes import (
 )
 from amends.testing._matrix.point_faults import PointWatcher
 from amends.testing._matrix.report import Result, findings_of, letter_text, state_text
-from amends.testing._matrix.world import Trait
+from amends.testing._matrix.webhooks import Progress, Provider, Wait, Webhook
+from amends.testing._matrix.world import SharedWorld, Trait
 from amends.testing._runtime.journal import Noted
 from amends.testing._runtime.virtual_time import VirtualLoop
 from amends.v1 import operator_service_pb2, saga_pb2, saga_service_pb2
@@ -117,6 +119,9 @@ class CaseRunner:
         self.script = Script(case.troubles(), self, matrix.saga, self._serve_waits, self._requests)
         self.started = asyncio.Event()
         self._active_environment: Environment | None = None
+        self._world: object = None
+        self._context = Context()
+        self._providers: list[Provider] = []
         self._begin_s = 0.0
         self._saga_id = matrix.saga_id
         self._delayed: list[Send] = []
@@ -183,13 +188,15 @@ class CaseRunner:
     async def run(self, environment: Environment, world: World) -> None:
         """Run and check the case. The environment must have `script` installed."""
         self._active_environment = environment
+        self._world = world.world if isinstance(world, SharedWorld) else world
+        self._context = copy_context()
         self._begin_s = asyncio.get_running_loop().time()
         with self.script.points.watching(lambda text: environment.note(Noted(text))):
             await self._run(environment, world)
 
     async def _run(self, environment: Environment, world: World) -> None:
         try:
-            handle = await self._start(world)
+            handle = await self._start()
             self.started.set()
             self._serve_waits(None)
             saga = await self._until_ended()
@@ -200,6 +207,8 @@ class CaseRunner:
                 self._check_result(saga, handle.end(saga))
                 await self._check_relatives(saga)
                 await self._check_world(world, handle.end(saga))
+            for provider in self._providers:
+                await provider.check(self._saga_id, has_crashed=self.script.incarnation > 1)
         finally:
             for task in self._tasks:
                 if task.done() and not task.cancelled() and task.exception():
@@ -216,6 +225,10 @@ class CaseRunner:
         """See `faults.Controls`."""
         self._warnings.add(text)
 
+    def timeline(self, *, details: bool) -> str:
+        """See `Environment`. It is empty if the case has not started."""
+        return "" if self._active_environment is None else self._active_environment.timeline(details=details)
+
     def result(self) -> Result:
         """Return the result of the case."""
         return Result(
@@ -223,7 +236,7 @@ class CaseRunner:
             seed=self._seed,
             end=self._end,
             findings=tuple(self._findings),
-            timeline="" if self._active_environment is None else self._active_environment.timeline(),
+            timeline=self.timeline(details=bool(self._findings)),
             met=self.script.triggered,
             warnings=tuple(sorted(self._warnings)),
         )
@@ -240,7 +253,7 @@ class CaseRunner:
             program_visits=self.script.points.program_visits,
         )
 
-    async def _start(self, world: World) -> SagaHandle[Any]:
+    async def _start(self) -> SagaHandle[Any]:
         return await self._environment.client.start(
             self._matrix.saga, self._matrix.input, saga_id=self._saga_id, metadata=self._matrix.metadata
         )
@@ -477,26 +490,47 @@ class CaseRunner:
         saga_id = child.saga_id if child else self._saga_id
         path = child.path if child else ""
         owner = child.saga.name if child and child.saga else ""
-        signals: dict[str, object] = {}
+        served: set[str] = set()
         for key, message in self._matrix.signals.items():
             saga_name, _, step = key.rpartition(".")
-            if saga_name == owner:
-                signals[path + step] = message
-        for step, message in signals.items():
-            send = partial(self._signal, saga_id, step.removeprefix(path), message)
-            self._spawn(self._deliver_signal(step, send))
+            if saga_name != owner:
+                continue
+            served.add(path + step)
+
+            wait = self.script.waits[saga_id, step]
+            send: Callable[[], Awaitable[bool | None]]
+            if isinstance(message, Webhook):
+                provider = Provider(
+                    message,
+                    controls=self,
+                    environment=self._environment,
+                    world=self._world,
+                    progress=self.script.progress,
+                    wait=wait,
+                    saga_id=saga_id,
+                    step=step,
+                )
+                self._providers.append(provider)
+                send = provider.send
+            else:
+                send = partial(self._signal, saga_id, step, message)
+
+            # A child's start calls this in the coordinator's context, which lacks the saga's lane in a race.
+            self._context.run(self._spawn, self._deliver_signal(wait, path + step, send))
+
         for injector in self.script.injectors:
             is_due_here = path_in(injector.at.step) == path and not injector.fire_count
-            if isinstance(injector, SignalFault) and is_due_here and injector.at.step not in signals:
-                self._spawn(self._interrupt_timer(injector))
+            if isinstance(injector, SignalFault) and is_due_here and injector.at.step not in served:
+                wait = self.script.waits[saga_id, injector.at.step.removeprefix(path)]
+                self._spawn(self._interrupt_timer(wait, injector))
 
-    async def _deliver_signal(self, step: str, send: Callable[[], Awaitable[bool]]) -> None:
+    async def _deliver_signal(self, wait: Wait, step: str, send: Callable[[], Awaitable[bool | None]]) -> None:
         """Send a signal when its step begins to wait, or as the case's fault says."""
         signal_faults = (injector for injector in self.script.injectors if isinstance(injector, SignalFault))
         fault = next((injector for injector in signal_faults if injector.targets(step, ACTION)), None)
         delivery = None if fault is None else fault.delivery
         if delivery is not Delivery.EARLY:
-            await self.script.waiting[step].wait()
+            await wait.began.wait()
         if fault is not None:
             fault.fires(step, ACTION)
         if delivery is Delivery.AFTER_KILL:
@@ -516,9 +550,9 @@ class CaseRunner:
             if {accepted_again, accepted_after_end} != {accepted}:
                 self.add_finding(f"S11: the repeated signal of {step} got another answer")
 
-    async def _interrupt_timer(self, fault: SignalFault) -> None:
+    async def _interrupt_timer(self, wait: Wait, fault: SignalFault) -> None:
         """Apply a fault to a sleep, or to a wait that gets no signal."""
-        await self.script.waiting[fault.at.step].wait()
+        await wait.began.wait()
         fault.fires(*fault.at)
         if fault.delivery in (Delivery.AFTER_KILL, Delivery.BEFORE_KILL):
             self._kill()
@@ -581,6 +615,8 @@ class Script:
         calls: Every attempt, in start order. Here and to the injectors, a step of another saga has its path.
         relatives: The sagas that the saga has started, by id.
         states: The latest state of each action, by step.
+        waits: The progress of each wait and sleep, by saga id and step without its path.
+        progress: Reports each reply of a handler and each new wait, until the faults are lifted.
         incarnation: The number of the current coordinator, from 1.
     """
 
@@ -601,7 +637,8 @@ class Script:
         self.calls: list[ObservedCall] = []
         self.incarnation = 1
         self._order = 0
-        self.waiting = defaultdict[str, asyncio.Event](asyncio.Event)
+        self.waits = defaultdict[tuple[str, str], Wait](Wait)
+        self.progress = Progress()
         self.lifted = asyncio.Event()
         self.points = PointWatcher(self.injectors, self.lifted.is_set, requests)
 
@@ -615,6 +652,7 @@ class Script:
         self.lifted.set()
         for injector in self.injectors:
             injector.lifted = True
+        self.progress.end()
 
     async def call(self, site: CallSite, send: Send) -> Answer:
         """Wrap and record a call."""
@@ -651,12 +689,13 @@ class Script:
             await injector.before_write(self._controls, site)
         result = await commit()
         for change in site.changes:
-            if change.state == "WAITING":
-                self.waiting[change.step].set()
             if change.direction == ACTION:
                 self.states[change.step] = change.state
+                self.waits[site.saga_id, change.step.removeprefix(path)].record(change.state)
         if path:
             await self._follow(site, path)
+        if any(change.state == "WAITING" for change in site.changes):
+            await self.progress.report()
         for injector in self.injectors:
             await injector.after_write(self._controls, site)
         return result
@@ -688,6 +727,7 @@ class Script:
             self._check_rejection(observed)
         elif was_done and answer.status_code == "NOT_FOUND" and self._is_done(observed):
             self._report_absence(observed)
+        await self.progress.report()
         return answer
 
     def _is_done(self, lookup: ObservedCall) -> bool:

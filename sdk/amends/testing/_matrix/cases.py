@@ -62,6 +62,7 @@ class FaultCase:
         rejections: The injected rejections that lead to the step, such as "train-rejected".
         known_steps: The name and method of each step of a program, in order. A generated name is "step-N" here.
         has_barrier_lookup: Whether the definition says that the barrier's row answers the step's lookup.
+        has_own_webhook: Whether its scenario has a `Webhook` of its own.
     """
 
     saga: str
@@ -76,6 +77,7 @@ class FaultCase:
     rejections: tuple[str, ...] = ()
     known_steps: tuple[tuple[str, str], ...] = ()
     has_barrier_lookup: bool = False
+    has_own_webhook: bool = False
 
     @property
     def direction(self) -> str:

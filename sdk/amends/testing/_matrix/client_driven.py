@@ -180,7 +180,6 @@ class ProgramRunner(CaseRunner):
         self._program = program
         self._opened = asyncio.Event()
         self._runs: list[tuple[SagaClient, asyncio.Task[None]]] = []
-        self._world: World | None = None
         self._error: BaseException | None = None  # of the latest run of the program
         self._crashed: list[SagaClient] = []
         self._run_has_opened = False
@@ -266,8 +265,7 @@ class ProgramRunner(CaseRunner):
                 await self.crash_client(restart=injector.restart)
                 raise asyncio.CancelledError
 
-    async def _start(self, world: World) -> SagaHandle[Any]:
-        self._world = world
+    async def _start(self) -> SagaHandle[Any]:
         self._launch()
         await self._opened.wait()
         if not self.recording.points:

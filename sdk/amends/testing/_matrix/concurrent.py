@@ -21,19 +21,18 @@ from typing import TYPE_CHECKING, TypeAlias, TypeVar, cast
 from amends._definition.saga import Saga, has_locks
 from amends.errors import DefinitionError
 from amends.testing._matrix.case_runner import CaseRunner
-from amends.testing._matrix.cases import EITHER, AnySaga, Cases, FaultCase, InjectorFactory
+from amends.testing._matrix.cases import COMMITTED, EITHER, NO_FAULT, AnySaga, Cases, FaultCase, InjectorFactory
 from amends.testing._matrix.client_driven import AbortBeforeCommit, ProgramRunner, Recording
 from amends.testing._matrix.family import signal_steps
 from amends.testing._matrix.faults import COMPENSATION
 from amends.testing._matrix.races import Search, explore, open_world, run_scheduled
-from amends.testing._matrix.report import Result, findings_of
-from amends.testing._matrix.world import ConcurrentWorld, End, MatrixSpec, Program, Trait, WorldMaker, traits_of
+from amends.testing._matrix.report import Result, findings_of, merged
+from amends.testing._matrix.world import ConcurrentWorld, MatrixSpec, Program, SharedWorld, Trait, WorldMaker, traits_of
 from amends.testing._runtime.scheduler import Scheduler, current_scheduler
 from amends.testing._runtime.schedules import Point, Schedule
 from amends.testing._runtime.virtual_time import StuckError, run
 
 if TYPE_CHECKING:
-    from amends._client.client import SagaClient
     from amends.testing._matrix.environment import Environment
     from amends.testing._matrix.faults import Send
     from amends.testing._runtime.fault import CallSite, WriteSite
@@ -49,6 +48,11 @@ Member: TypeAlias = tuple[AnySaga, object] | Program
 ConcurrentWorldMaker: TypeAlias = Callable[[], AbstractAsyncContextManager[ConcurrentWorld]]
 
 ONE_WRITER = "SQLite has one writer at a time, which hides lost updates; also run concurrent matrices on PostgreSQL"
+
+ONE_COMMIT = (
+    "no run of {case} commits two sagas, which hides lost updates; also race inputs that can both succeed, such as "
+    "orders for two different seats"
+)
 
 ONE_REPLICA = (
     "cases on two replicas were skipped, because the world has `replicas = 1`, its servicers hold the data, or the "
@@ -123,7 +127,8 @@ class ConcurrentSagas:
     def run(self, case: FaultCase, *, seed: int) -> Result:
         """Run a case under all of its schedules."""
         _, plan = self._plans[case.name]
-        run_once = partial(self._run_once, case, plan, seed)
+        commit_counts: list[int] = []
+        run_once = partial(self._run_once, case, plan, seed, commit_counts)
         if plan.two_replicas:
             scheduler = Scheduler(Schedule(plan.search.firsts[0]))
             serial = run_scheduled(run_once, scheduler)
@@ -132,13 +137,17 @@ class ConcurrentSagas:
                 return replace(serial, findings=(), met=False, skip_reason=ONE_REPLICA)
             if not (serial.consistent and scheduler.replicas_differ):
                 return serial  # with equal replicas, the case on one replica has made the same runs
-        return explore(run_once, plan.search, seed=seed)
+
+        result = explore(run_once, plan.search, seed=seed)
+        if case.fault == NO_FAULT and result.consistent and max(commit_counts) < 2:
+            return merged(result, [result], ONE_COMMIT.format(case=case.name))
+        return result
 
     def run_in_sequence(self, troubles: InjectorFactory) -> Result:
         """Run the sagas once, one after another, each with these faults."""
         rollbacks = dict.fromkeys(range(len(self._members)), troubles)
         plan = _Plan(rollbacks, Search(firsts=(0,)))
-        run_once = partial(self._run_once, self.cases()[0], plan, seed=0)
+        run_once = partial(self._run_once, self.cases()[0], plan, seed=0, commit_counts=[])
         return run_scheduled(run_once, Scheduler(Schedule(0)))
 
     def _all_plans(self) -> Iterator[tuple[FaultCase, _Plan]]:
@@ -169,7 +178,8 @@ class ConcurrentSagas:
     def _case(self, fault: str, story: str) -> FaultCase:
         return FaultCase(saga=self.name, step="", call="", fault=fault, story=story, ends=EITHER, troubles=tuple)
 
-    def _run_once(self, case: FaultCase, plan: _Plan, seed: int) -> Result:
+    def _run_once(self, case: FaultCase, plan: _Plan, seed: int, commit_counts: list[int]) -> Result:
+        """Run the sagas under the current schedule, and append the number that committed to `commit_counts`."""
         scheduler = current_scheduler.get()
         assert scheduler is not None
         scheduler.has_second_replica = plan.two_replicas
@@ -192,6 +202,8 @@ class ConcurrentSagas:
             run(main, seed=seed)
         except StuckError as stuck:
             findings.append(f"L1: {stuck}")
+        commit_counts.append(sum(runner.record().state == COMMITTED for runner in runners))
+
         results = [(runner.saga_id, runner.result()) for runner in runners]
         _, first_result = results[0]
         saga_findings = [f"{saga_id}: {finding}" for saga_id, result in results for finding in result.findings]
@@ -201,6 +213,7 @@ class ConcurrentSagas:
             case=case,
             end="; ".join(f"{saga_id} {result.end}" for saga_id, result in results),
             findings=(*saga_findings, *findings),
+            timeline=runners[0].timeline(details=bool(saga_findings or findings)),
             met=all(result.met for _, result in results),
             warnings=(*saga_warnings, *warnings),
             notes=(ONE_WRITER,) if scheduler.uses_sqlite else (),
@@ -210,8 +223,7 @@ class ConcurrentSagas:
         member = self._members[number]
         spec = replace(self._spec, saga_id=_saga_id(number))
         if (pair := _pair(member)) is None:
-            program = partial(_run_program, cast("Program", member))
-            return ProgramRunner(replace(spec, signals={}), program, case, seed=seed)
+            return ProgramRunner(replace(spec, signals={}), cast("Program", member), case, seed=seed)
         saga, saga_input = pair
         signals = {name: spec.signals[name] for name, _ in signal_steps(saga) if name in spec.signals}
         return CaseRunner(replace(spec, saga=saga, input=saga_input, signals=signals), case, seed=seed)
@@ -261,24 +273,6 @@ def _concerns_rollback(point: Point) -> bool:
     return not point.place or point.call.endswith(f"/{COMPENSATION}")
 
 
-@dataclass(slots=True)
-class _Share:
-    """The `World` of one saga's runner, which only keeps the result."""
-
-    world: ConcurrentWorld
-    end: End | None = None
-
-    def participants(self) -> Mapping[str, Sequence[object]]:
-        return self.world.participants()
-
-    async def check(self, end: End) -> None:
-        self.end = end
-
-
-def _run_program(program: Program, client: SagaClient, share: _Share) -> Awaitable[object]:
-    return program(client, share.world)
-
-
 class _Together:
     """One run of the sagas, and the `Fault` that gives each call and write to its saga's runner and lane.
 
@@ -296,7 +290,7 @@ class _Together:
             raise DefinitionError(
                 f"{type(world).__name__} needs `async def check_all(self, ends)` for concurrent sagas"
             )
-        shares = [_Share(world) for _ in self._runners]
+        shares = [SharedWorld(world) for _ in self._runners]
         tasks = list[asyncio.Task[None]]()
         lanes = self._scheduler.open([runner.saga_id for runner in self._runners])
         for lane, share in zip(lanes, shares, strict=True):
@@ -314,7 +308,7 @@ class _Together:
             return []
         return await findings_of(lambda: world.check_all(ends), "check_all")
 
-    async def _run_saga(self, number: int, environment: Environment, share: _Share) -> None:
+    async def _run_saga(self, number: int, environment: Environment, share: SharedWorld) -> None:
         if (earlier := self._starts_after.get(number)) is not None:
             await earlier.started.wait()
         await self._runners[number].run(environment, share)

@@ -39,8 +39,8 @@ class Environment(Protocol):
         """Restart one participant, or all of them, discarding in-memory state."""
         ...
 
-    def timeline(self) -> str:
-        """Format the events so far."""
+    def timeline(self, *, details: bool) -> str:
+        """Format the events so far. `details` adds keys and responses."""
         ...
 
     def note(self, what: JournalEvent) -> None:

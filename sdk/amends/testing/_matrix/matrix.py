@@ -33,7 +33,8 @@ from amends.testing._matrix.paths import Explorer
 from amends.testing._matrix.races import open_world, race_of, run_with_races
 from amends.testing._matrix.report import FaultMatrixFailure, Result, merged
 from amends.testing._matrix.selection import LATE_DISCOVERY, LateCases, Selection
-from amends.testing._matrix.world import MatrixSpec, Program, Scenario, Trait, World, WorldMaker, traits_of
+from amends.testing._matrix.webhooks import Webhook
+from amends.testing._matrix.world import MatrixSpec, Program, Scenario, Trait, World, WorldMaker, signals_of, traits_of
 from amends.testing._runtime.journal import CoordinatorFailed, JournalEvent
 from amends.testing._runtime.rehearsal import OperatorRequiredError, Rehearsal
 from amends.testing._runtime.virtual_time import StuckError, run
@@ -86,7 +87,8 @@ class FaultMatrix(Generic[In, Out]):
         forbid: Traits that fail a case even though the saga ended correctly, such as `Trait.UNPROVEN`.
         signals: For each `wait_for` and `wait_for_first` step, by name, a signal with which the saga commits. A wait
             with `on_timeout="continue"` may be left out. It then times out, so that its other branch is tested.
-            The name of a child's wait starts with the name of its saga, as in "shipment.delivered".
+            The name of a child's wait starts with the name of its saga, as in "shipment.delivered". A `Webhook`
+            in place of a signal delivers events through your own handler.
         metadata: The saga's metadata, as for `SagaClient.start`.
         scenarios: Further inputs and worlds, each with its outcome. The calls that they reach get faults too.
         key_conflicts: The hosts of HTTP APIs that answer 409 while an idempotency key is in use, such as
@@ -110,7 +112,7 @@ class FaultMatrix(Generic[In, Out]):
         self.input = input
         self.world = world
         self.forbid = traits_of(forbid)
-        self.signals = dict(signals or {})
+        self.signals = signals_of(signals)
         self.metadata = metadata
         self.scenarios = tuple(scenarios)
         self._explorer: Explorer | None = None
@@ -195,7 +197,8 @@ class FaultMatrix(Generic[In, Out]):
             FaultMatrix.concurrent([(order, first), (refund, second), program], world=office)
 
         Some cases force sagas to roll back. The world's `check_all` gets the results in the order of the inputs.
-        Sagas with locks start in several orders, so any of them may get a lock first.
+        Sagas with locks start in several orders, so any of them may get a lock first. A lost update needs two sagas
+        that commit, so the report says if no run without a fault has them.
 
         Each program must open its own saga id. Most cases run on one replica and again on two, which finds per-replica
         locks and stale caches. The second run is skipped if the servicers hold the data, because two replicas would not
@@ -218,7 +221,7 @@ class FaultMatrix(Generic[In, Out]):
             name=name,
             world=world,
             forbid=forbid,
-            signals=dict(signals or {}),
+            signals=signals_of(signals),
             metadata=metadata,
             environment=_VirtualEnvironment,
         )
@@ -250,7 +253,8 @@ class FaultMatrix(Generic[In, Out]):
 
         The sample has every kind of fault, every failure point, and every scenario and path without a fault. Each step
         gets the faults that its handlers can tell apart, on the first path that runs it. On the other paths, its action
-        and compensation only lose a reply. A concurrent matrix keeps all of its cases.
+        and compensation only lose a reply. A scenario with its own `Webhook` keeps the faults of its signals, and a
+        concurrent matrix keeps all of its cases.
         """
         return tuple(Selection(sample=True).of(self.cases()))
 
@@ -409,8 +413,12 @@ class FaultMatrix(Generic[In, Out]):
 
     def _baselines(self) -> list[FaultCase]:
         ends = {Committed: COMMITTED, Compensated: COMPENSATED, CompensationFailed: COMPENSATION_FAILED}
-        others = (baseline_of(self.saga.name, ends[scenario.expect], scenario.name) for scenario in self.scenarios)
-        return [baseline_of(self.saga.name), *others]
+        baselines = [baseline_of(self.saga.name)]
+        for scenario in self.scenarios:
+            baseline = baseline_of(self.saga.name, ends[scenario.expect], scenario.name)
+            has_webhook = any(isinstance(signal, Webhook) for signal in (scenario.signals or {}).values())
+            baselines.append(replace(baseline, has_own_webhook=has_webhook))
+        return baselines
 
     @cached_property
     def _listed_cases(self) -> tuple[FaultCase, ...]:
@@ -604,8 +612,8 @@ class _VirtualEnvironment:
         names = self._rehearsal.participants if participant is None else (participant,)
         await self._rehearsal.restart(*names)
 
-    def timeline(self) -> str:
-        return self._rehearsal.timeline()
+    def timeline(self, *, details: bool) -> str:
+        return self._rehearsal.timeline(details=details)
 
     def note(self, what: JournalEvent) -> None:
         self._rehearsal.note(what)

@@ -228,6 +228,7 @@ def _on_path(case: FaultCase, start: FaultCase) -> FaultCase:
     return replace(
         case,
         scenario=start.scenario,
+        has_own_webhook=start.has_own_webhook,
         rejections=start.rejections,
         known_steps=start.known_steps,
         setup=lambda: (*case.setup(), *start.setup()),

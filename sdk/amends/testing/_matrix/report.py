@@ -37,7 +37,7 @@ class Result:
         seed: Seed for IDs and jitter.
         end: A description of how the saga ended.
         findings: The failed checks. Empty if the world is consistent.
-        timeline: The formatted events, in virtual time.
+        timeline: The formatted events, in virtual time. If a check failed, it has the keys and responses too.
         met: Whether the fault was triggered. If not, the case demands no outcome and proves nothing. For example, a
             participant without a barrier never reaches the barrier's commit.
         skip_reason: Why `met` is false, if the cause is not a fault that never fired.

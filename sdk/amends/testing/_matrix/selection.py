@@ -103,6 +103,8 @@ def _group_of(case: FaultCase) -> Hashable:
     is_main_call = case.call in (ACTION, COMPENSATION)
     if case.fault == TYPICAL_FAULT and is_main_call:
         return case.name
+    if case.call == "signal" and case.has_own_webhook:
+        return case.name
     is_repeat = "duplicate" in case.fault and not is_main_call
     if case.fault in SAMPLED_ONCE or is_repeat:
         return case.fault

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import KW_ONLY, dataclass, field
@@ -28,7 +29,8 @@ class Participants(Protocol):
         """Create the servicers of each participant, keyed by participant name.
 
         Called again after a simulated crash, and for a second replica. Each result stands for a new process: in-memory
-        state must be reset, and database state must survive.
+        state must be reset, and database state must survive. A simulated crash keeps a module's globals, so reset them
+        here.
         """
         ...
 
@@ -61,6 +63,22 @@ class ConcurrentWorld(Participants, Protocol):
         ...
 
 
+@dataclass(slots=True)
+class SharedWorld:
+    """The `World` of one of several concurrent sagas. Its check only keeps the result."""
+
+    world: ConcurrentWorld
+    end: End | None = None
+
+    def participants(self) -> Mapping[str, Sequence[object]]:
+        """See `World`."""
+        return self.world.participants()
+
+    async def check(self, end: End) -> None:
+        """See `World`."""
+        self.end = end
+
+
 WorldMaker: TypeAlias = Callable[[], AbstractAsyncContextManager[World]]
 """Creates the world of one case. The context manager is entered on the case's event loop."""
 
@@ -78,7 +96,7 @@ class Scenario(Generic[In_co]):
         expect: How the saga ends without a fault: `Committed`, `Compensated` or `CompensationFailed`.
         input: The input of a declared saga.
         world: Creates the world of each case.
-        signals: The signals of a declared saga. A wait that is left out gets none.
+        signals: The signal or `Webhook` of each wait of a declared saga. A wait that is left out gets none.
         metadata: The metadata of a declared saga.
         program: The program of a client-driven saga.
 
@@ -103,6 +121,16 @@ class Scenario(Generic[In_co]):
                 f"scenario {self.name!r}: expect= must be the class Committed, Compensated or CompensationFailed, "
                 f"got {self.expect!r}"
             )
+        signals_of(self.signals)
+
+
+def signals_of(given: Mapping[str, object] | None) -> dict[str, object]:
+    """Read `signals=`, or raise `DefinitionError`."""
+    signals = dict(given or {})
+    for step, signal in signals.items():
+        if inspect.isroutine(signal):
+            raise DefinitionError(f"the signal of {step!r} is a function; pass Webhook(deliver, event) instead")
+    return signals
 
 
 class Trait(StrEnum):

@@ -57,7 +57,7 @@ class GrpcEnvironment:
     async def restart(self, participant: str | None = None) -> None:
         """Participant crashes are covered on virtual time."""
 
-    def timeline(self) -> str:
+    def timeline(self, *, details: bool) -> str:
         return self.journal.timeline()
 
     def coordinator_faults(self) -> Sequence[str]:

@@ -219,6 +219,26 @@ def test_correct_sagas_pass_together(world, case, met):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("count", "has_note"), [(1, False), (SEATS, True)])
+def test_a_race_that_never_commits_two_sagas_gets_a_note(count, has_note):
+    class OneAtATime(Office):
+        def handler(self, lock):
+            async def handle(order):
+                if self.free() < order.count:
+                    raise Rejected("sold out")
+                self.storage.values["free"] -= order.count
+
+            return handle
+
+        def check_all(self, ends):
+            assert self.free() >= 0
+
+    result = two_sales(OneAtATime, count).run("sale/no-fault")
+    assert result.consistent, result.report()
+    assert any("no run of sale/no-fault commits two sagas" in note for note in result.notes) == has_note
+
+
+@pytest.mark.slow
 def test_check_all_gets_the_results_in_the_order_of_the_inputs():
     seen = set()
 

@@ -1,0 +1,237 @@
+"""Delivers a provider's events through the user's webhook handler, and checks that a wait gets them."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import math
+from dataclasses import KW_ONLY, dataclass, field
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from amends._client.loop_thread import Runner
+from amends._client.sync_client import SyncSagaClient
+from amends.errors import DefinitionError
+from amends.participant._dispatch.declared_barriers import is_async
+from amends.testing._matrix.cases import SHORT_TIMEOUT_S
+from amends.testing._runtime.journal import Noted
+from amends.testing._runtime.virtual_time import handling
+from amends.v1 import saga_pb2
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from amends._client.client import SagaClient
+    from amends.testing._matrix.environment import Environment
+    from amends.testing._matrix.faults import Controls
+
+Event = TypeVar("Event")
+
+RETRY_DELAYS_S = (1, 2, 4, 8, 16, 32, 64, 128)
+"""The waits between the deliveries of one event. Their sum is less than a case's rest after its saga has ended."""
+
+MAX_IGNORED_COUNT = 10
+"""`Intent.ignored_signal_count` stops here."""
+
+LOST_EVENT = "a webhook lost an event"
+
+DROPPED_ADVICE = (
+    "Signal the saga even if it does not wait yet, or raise so that the provider delivers again.\n"
+    "If these events must not end the wait, pass may_time_out=True to their Webhook."
+)
+
+
+class Webhook:
+    """A value for `signals=` that delivers events through your own handler, instead of sending a signal itself.
+
+        async def deliver(client: SagaClient, world: Shop, saga_id: str, status: str) -> None:
+            await on_payment(client, PaymentEvent(reference=saga_id, status=status))
+
+        signals={"payment": Webhook(deliver, "pending", "paid")}
+
+    The matrix delivers the events in order: when the wait begins, or early, late or repeatedly as a case says.
+
+    If the function raises, the matrix delivers that event again, as a provider would. So raise for a status other than
+    2xx. The matrix tries nine times in about four minutes. It then warns, and goes on to the next event. An early
+    event does not use up those attempts, and comes again after each reply of a step's handler. So the function may
+    raise until your fake provider has the order, and the event still overtakes the response of the step that placed it.
+
+    A case fails if the wait or its saga times out, although the function had accepted every event or had raised for a
+    minute. The timeout is allowed if the wait's `until=` ignored every event, or if the coordinator crashed and the
+    events came less than a minute before the timeout.
+
+    Args:
+        deliver: Gets a client, the world, the id of the saga or child that waits, and one event. An `async def` gets a
+            `SagaClient`. Any other function runs in a thread, and gets a `SyncSagaClient`.
+        *events: One or more values of any type.
+        may_time_out: Whether the handler is right to keep these events from the wait, as for a forged event.
+
+    Raises:
+        DefinitionError: `deliver` is not a function of four arguments, or there is no event.
+    """
+
+    def __init__(
+        self,
+        deliver: Callable[[SagaClient, Any, str, Event], Awaitable[object]]
+        | Callable[[SyncSagaClient, Any, str, Event], object],
+        /,
+        *events: Event,
+        may_time_out: bool = False,
+    ) -> None:
+        try:
+            inspect.signature(deliver).bind("client", "world", "saga_id", "event")
+        except TypeError as error:
+            raise DefinitionError(f"Webhook takes a function of (client, world, saga_id, event): {error}") from None
+        if not events:
+            raise DefinitionError("Webhook needs at least one event, as in Webhook(deliver, event)")
+
+        self.deliver: Callable[..., Any] = deliver
+        self.events: tuple[object, ...] = events
+        self.may_time_out = may_time_out
+
+
+@dataclass(slots=True)
+class Wait:
+    """Whether a step of one saga has begun to wait, and when it stopped, on the loop's clock."""
+
+    began: asyncio.Event = field(default_factory=asyncio.Event)
+    end_s: float = math.inf
+
+    def record(self, state: str) -> None:
+        """Record the step's state after a write."""
+        if state == "WAITING":
+            self.began.set()
+            self.end_s = math.inf
+        else:
+            self.end_s = min(self.end_s, asyncio.get_running_loop().time())
+
+
+class Progress:
+    """Tells a provider when to deliver an early event again."""
+
+    def __init__(self) -> None:
+        self.has_ended = False
+        self._reported: asyncio.Event | None = None
+
+    async def wait(self) -> None:
+        """Wait for the next `report` or `end`."""
+        self._reported = self._reported or asyncio.Event()
+        await self._reported.wait()
+
+    async def report(self) -> None:
+        """Resume the callers of `wait`, and let them act before the coordinator does."""
+        if self._reported is not None:
+            self._reported.set()
+            self._reported = None
+            await asyncio.sleep(0.001)
+
+    def end(self) -> None:
+        """Resume the callers of `wait`, because the saga may make no more progress."""
+        self.has_ended = True
+        if self._reported is not None:
+            self._reported.set()
+
+
+class _BlockingClient(SyncSagaClient):
+    """Runs a rehearsal's client on the rehearsal's event loop, for another thread."""
+
+    def __init__(self, client: SagaClient) -> None:
+        self.target = client.target
+        self._async = client
+        self._loop = Runner(asyncio.get_running_loop())
+
+    def _runner(self) -> Runner:
+        return self._loop
+
+    def close(self) -> None:
+        """Do nothing, because the case still needs the client."""
+
+
+@dataclass(slots=True)
+class Provider:
+    """Sends the events of a `Webhook` for one wait of one saga."""
+
+    webhook: Webhook
+    _: KW_ONLY
+    controls: Controls
+    environment: Environment
+    world: object
+    progress: Progress
+    wait: Wait
+    saga_id: str
+    step: str
+    _delivered_s: float = math.inf
+    _advice: str = DROPPED_ADVICE
+
+    async def send(self) -> None:
+        """Deliver each event until the handler accepts it."""
+        for event in self.webhook.events:
+            await self._deliver(event)
+        self._delivered_s = min(self._delivered_s, asyncio.get_running_loop().time())
+
+    async def check(self, root_id: str, *, has_crashed: bool) -> None:
+        """Fail the case if the wait timed out, although its events were delivered in time."""
+        deadline_s = self.wait.end_s
+        if has_crashed:
+            # A crash delays the timeout's write, and a handler may store an event until a coordinator is back.
+            deadline_s -= SHORT_TIMEOUT_S
+        was_in_time = self.wait.began.is_set() and self._delivered_s < deadline_s
+        if self.webhook.may_time_out or not was_in_time:
+            return
+
+        client = self.environment.client
+        saga = await client.get(self.saga_id)
+        root = await client.get(root_id)
+        intent = next(intent for intent in saga.intents if intent.step == self.step)
+        if intent.state == saga_pb2.Intent.STATE_DROPPED:
+            has_timed_out = "TIMED_OUT" in (saga.failure.reason, root.failure.reason)
+        else:
+            has_timed_out = not intent.HasField("response")
+        were_ignored = intent.ignored_signal_count >= min(len(self.webhook.events), MAX_IGNORED_COUNT)
+
+        if has_timed_out and not were_ignored:
+            self.controls.add_finding(
+                f"{LOST_EVENT}: the wait {self.step} of {self.saga_id} timed out, although its events came in time.\n"
+                f"{self._advice}"
+            )
+
+    async def _deliver(self, event: object) -> None:
+        error = await self._call(event)
+        while error is not None and not (self.wait.began.is_set() or self.progress.has_ended):
+            await self.progress.wait()
+            error = await self._call(event)
+
+        begin_s = asyncio.get_running_loop().time()
+        for delay_s in RETRY_DELAYS_S:
+            if error is not None:
+                await asyncio.sleep(delay_s)
+                error = await self._call(event)
+
+        if error is not None:
+            refusal = f"the webhook of {self.step} raised {type(error).__name__} on every delivery of an event"
+            self.controls.warn(f"{refusal}. If no repeat can succeed, acknowledge the event")
+            self._advice = f"The handler kept raising {error!r}"
+            # A handler may fail briefly. After a minute of failures, the event counts as delivered.
+            self._delivered_s = min(self._delivered_s, begin_s + SHORT_TIMEOUT_S)
+
+    async def _call(self, event: object) -> Exception | None:
+        """Run the handler once, and return what it raised."""
+        deliver = self.webhook.deliver
+        arguments = (self.world, self.saga_id, event)
+        name = f"the webhook of {self.saga_id}/{self.step}"
+        self.environment.note(Noted(f"{name} gets {event!r}"))
+
+        try:
+            with handling(None):
+                if is_async(deliver):
+                    returned = await deliver(self.environment.client, *arguments)
+                else:
+                    returned = await asyncio.to_thread(deliver, _BlockingClient(self.environment.client), *arguments)
+        except Exception as error:  # noqa: BLE001 - a provider sees only an error status
+            self.environment.note(Noted(f"{name} raised {error!r}"))
+            return error
+
+        if inspect.iscoroutine(returned):
+            returned.close()
+            self.controls.add_finding(f"{name} returned a coroutine, so it did nothing; use `async def` and `await`")
+        self.environment.note(Noted(f"{name} returned"))
+        return None
