@@ -9,13 +9,15 @@ from unittest.mock import patch
 import httpx
 import pytest
 from sqlalchemy import select
+from starlette.types import Receive, Scope, Send
 
-from amends import Committed, Compensated, CompensationFailed, Service
-from amends.testing import FaultMatrix, MatrixCase, Scenario
-from wallet import accounts, payments
+from amends import Committed, Compensated, CompensationFailed, SagaClient, Service
+from amends.testing import FaultMatrix, MatrixCase, Scenario, Webhook
+from wallet import accounts, payments, settings
 from wallet.accounts import Account, Entry
+from wallet.app import app
 from wallet.fake_provider import BAD_IBAN, DECLINED_CARD, FakeProvider
-from wallet.sagas import Payout, PayoutEvent, Transfer, payout, transfer
+from wallet.sagas import Payout, Transfer, payout, transfer
 
 End = Committed[None] | Compensated | CompensationFailed
 OPENING_BALANCES = {"ann": 100, "bob": 0, "cy": 0}
@@ -66,12 +68,26 @@ async def opened(*inputs: Transfer | Payout) -> AsyncGenerator[World]:
             yield world
 
 
+async def post_event(client: SagaClient, _: World, saga_id: str, status: str) -> None:
+    """Call the application's webhook as the provider does."""
+
+    async def app_with_client(scope: Scope, receive: Receive, send: Send) -> None:
+        # This state replaces that of the lifespan, which would start another coordinator.
+        await app({**scope, "state": {"client": client}}, receive, send)
+
+    event = {"reference": saga_id, "status": status}
+    headers = {"Webhook-Secret": settings.WEBHOOK_SECRET}
+    async with httpx.AsyncClient(base_url="http://wallet", transport=httpx.ASGITransport(app_with_client)) as http:
+        response = await http.post("/webhooks/payouts", json=event, headers=headers)
+    response.raise_for_status()
+
+
 ANN_PAYS_BOB = Transfer("ann", "bob", 60, card="valid")
 BOB_PAYS_CY = Transfer("bob", "cy", 60, card="valid")
 ANN_CASHES_OUT = Payout("ann", iban="valid", cents=60)
 BOB_CASHES_OUT = Payout("bob", iban="valid", cents=60)
-PAID = {"settlement": PayoutEvent("payout-1", "paid")}
-DECLINED = {"settlement": PayoutEvent("payout-1", "declined")}
+PAID = {"settlement": Webhook(post_event, "pending", "paid")}
+DECLINED = {"settlement": Webhook(post_event, "pending", "declined")}
 
 TRANSFER = FaultMatrix(
     transfer,

@@ -85,7 +85,8 @@ async def test_workers_that_start_together_create_the_tables_once(postgres_datab
 @pytest.mark.timeout(300)
 def test_fault_matrices_pass(terminal):
     selection = (
-        "((all_or_nothing or paid_or_refunded) and (no-fault or reply-lost])) or (saga-1-rolls-back and not replicas)"
+        "((all_or_nothing or paid_or_refunded) and (no-fault or reply-lost] or signal-))"
+        " or (saga-1-rolls-back and not replicas)"
     )
     job = terminal.start(f"python -m pytest -q -p no:cacheprovider {WALLET}/test_faults.py -k '{selection}'")
     assert " passed" in job.finish(bound_s=280)
@@ -99,6 +100,15 @@ def test_fault_matrices_find_a_missing_lock(terminal, matrix):
     case = f"{matrix.lower().replace('_', '-')}/saga-1-rolls-back"
     command = f"python -m amends.testing wallet.test_faults:{matrix} --case {case}"
     assert "overdrawn: ['bob']" in terminal.run(command, status=1)
+
+
+def test_fault_matrix_finds_a_webhook_that_drops_an_event(terminal):
+    copy = shutil.copytree(WALLET, terminal.folder / "wallet")
+    source = (copy / "app.py").read_text("utf-8")
+    dropping = source.replace("await client.signal(", 'event.status == "declined" or await client.signal(')
+    (copy / "app.py").write_text(dropping, "utf-8")
+    command = "python -m amends.testing wallet.test_faults:PAYOUT --case payout/declined/no-fault"
+    assert "a webhook lost an event" in terminal.run(command, status=1)
 
 
 def test_recipe_quotes_the_webhook():

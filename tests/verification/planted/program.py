@@ -20,6 +20,7 @@ from amends.testing import FaultCase, FaultMatrix, Result
 from amends.testing._matrix.client_driven import ANOTHER_SAGA
 from amends.testing._matrix.keyed_requests import CHANGED_REQUEST
 from amends.testing._matrix.outcomes import FALSE_ABSENCE, FALSE_REJECTION
+from amends.testing._matrix.webhooks import LOST_EVENT
 from amends.testing.runner import prepare_process
 from tests.verification.planted.catalogue import BUGS, SUBJECTS
 from tests.verification.planted.world import WrongData
@@ -27,7 +28,7 @@ from tests.verification.planted.world import WrongData
 REAL_FINDINGS = (f"World.check: {WrongData.__name__}:", f"World.check_all: {WrongData.__name__}:")
 """A stalled run, a broken invariant of the coordinator, or any other exception does not count as a found bug."""
 
-NAMED_BUGS = (ANOTHER_SAGA, FALSE_ABSENCE, FALSE_REJECTION, CHANGED_REQUEST)
+NAMED_BUGS = (ANOTHER_SAGA, FALSE_ABSENCE, FALSE_REJECTION, CHANGED_REQUEST, LOST_EVENT)
 """The matrix's own findings and warnings that name a bug. They count like wrong data."""
 
 

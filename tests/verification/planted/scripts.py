@@ -14,6 +14,7 @@ from amends.testing import Answer, NoFault, OperatorRequiredError, Outcome, Rehe
 from amends.v1 import saga_pb2
 
 ALWAYS = 1_000_000
+EVENT_DELAYS_S = {"early": 0, "in time": 1, "late": 600}
 LOST = Answer(outcome=Outcome.UNKNOWN, status_code="UNAVAILABLE", message="the connection broke")
 
 
@@ -29,6 +30,7 @@ class Sale:
         crash_after: The participant crashes after the first attempt of this call, before it replies.
         program_runs: How often the world's program runs, as when its client dies before it can answer the customer.
         trusts_lookup: If the saga parks after a lookup has found nothing, an operator rolls it back.
+        events: When the world's `deliver` gets the provider's event, if it has one: "early", "in time" or "late".
     """
 
     saga_id: str = "first"
@@ -39,6 +41,7 @@ class Sale:
     crash_after: str = ""
     program_runs: int = 1
     trusts_lookup: bool = False
+    events: tuple[str, ...] = ("in time",)
 
     async def __call__(self, world) -> int:
         if self.prepare is not None:
@@ -54,6 +57,8 @@ class Sale:
                         saga_id = chosen_id or saga_id
             else:
                 await rehearsal.client.start(world.saga, self.order or world.order, saga_id=self.saga_id)
+            if hasattr(world, "deliver"):
+                await self._deliver_events(world, rehearsal.client)
             if self.trusts_lookup:
                 await _resolve_as_not_happened(rehearsal, saga_id)
             saga = await rehearsal.settled(saga_id)
@@ -61,6 +66,11 @@ class Sale:
             if network.delayed:
                 await network.delayed[0]()
         return int(saga.state == saga_pb2.Saga.STATE_COMMITTED)
+
+    async def _deliver_events(self, world, client) -> None:
+        for moment in self.events:
+            await asyncio.sleep(EVENT_DELAYS_S[moment])
+            await world.deliver(client, self.saga_id, "paid")
 
 
 @dataclass(frozen=True, kw_only=True)
