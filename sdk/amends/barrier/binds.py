@@ -129,7 +129,7 @@ def roll_back_driver(connection: Connection) -> None:
     """Roll back after a failed commit. Keep the connection if possible, because it may hold an in-memory database."""
     try:
         connection.connection.rollback()
-    except Exception:
+    except Exception:  # noqa: BLE001 - the commit's own error must reach the caller
         connection.invalidate()
 
 

@@ -162,7 +162,7 @@ async def test_programs_store_what_the_model_commits(database, databases, seeds)
     for seed in chosen(seeds):
         program = generate(seed)
         with databases.checking(seed, program) as expected:
-            expected += await run_program(databases, program, database.engine, autoflush=seed % 2 == 0)
+            expected.extend(await run_program(databases, program, database.engine, autoflush=seed % 2 == 0))
 
 
 @pytest.mark.parametrize("seeds", FEWER_SEEDS)
@@ -175,7 +175,7 @@ async def test_programs_in_an_outer_transaction(database, databases, mode, seeds
     for seed in chosen(seeds):
         program = generate(seed, endings)
         with databases.checking(seed, program) as expected, database.engine.begin() as connection:
-            expected += await run_program(databases, program, connection, join_transaction_mode=mode)
+            expected.extend(await run_program(databases, program, connection, join_transaction_mode=mode))
 
 
 @pytest.mark.parametrize("seeds", FEWER_SEEDS)
@@ -207,5 +207,5 @@ async def test_programs_in_a_barrier(database, databases, seeds):
                 answer = await participant.do(barred.Step(saga_id=f"order-{seed}"))
                 assert (answer.code is grpc.StatusCode.OK) == (transaction.ending == "commit"), answer.text
                 if transaction.ending == "commit":
-                    expected += runs[-1].stack.pop()
+                    expected.extend(runs[-1].stack.pop())
     await database.alter(*(delete(table) for table in barrier.TABLES.sorted_tables))
