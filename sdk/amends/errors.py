@@ -255,10 +255,11 @@ class StepRejected(AmendsError):
 
 
 class SagaCompensated(AmendsError):
-    """The saga was rolled back. `end.reason` gives the cause. To try again, use a new id."""
+    """The saga was rolled back. `end.reason` gives the cause. To try again, abort it and use a new id."""
 
     def __init__(self, end: Compensated) -> None:
-        super().__init__(f"saga {end.saga_id!r} was rolled back: {end.failure}")
+        rerun = f"; an operator has rerun it as {end.rerun_saga_id!r}" if end.rerun_saga_id else ""
+        super().__init__(f"saga {end.saga_id!r} was rolled back: {end.failure}{rerun}")
         self.end = end
 
 

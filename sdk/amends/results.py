@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Generic, TypeVar
+from typing import TYPE_CHECKING, Generic, TypeVar
 
 Out_co = TypeVar("Out_co", covariant=True)
 
@@ -106,6 +106,18 @@ class Compensated:
     """Whether this outcome rests on an assumption that no participant confirmed."""
     purged: bool = False
     """Whether retention has removed the details. If so, `failure.message` is empty."""
+    rerun_saga_id: str = field(default="", compare=False)
+    """The saga as which an operator has run this one again, or "". That saga may commit. `==` and `hash` ignore it.
+
+    An operator may also rerun the saga later. Abort it before you try again with another id.
+    """
+
+    if not TYPE_CHECKING:  # a type checker would accept every attribute
+
+        def __getattr__(self, name: str) -> str:
+            if name == "rerun_saga_id":  # a pickle of an earlier release lacks it
+                return ""
+            raise AttributeError(f"'Compensated' object has no attribute {name!r}")
 
 
 @dataclass(frozen=True, slots=True)

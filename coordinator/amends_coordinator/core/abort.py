@@ -1,6 +1,7 @@
-"""The rule for abort requests (S10). Both ledgers and the model checker apply it.
+"""The rule for abort requests (S10, S15). Both ledgers and the model checker apply it.
 
-The rule reads only the saga's row, so a saga whose other rows are unreadable can still be aborted.
+The rule reads only the saga's row, so a saga whose other rows are unreadable can still be aborted. An abort applies to
+a saga and to all its reruns. If the latest of them refuses it, nothing changes.
 """
 
 from __future__ import annotations
@@ -22,17 +23,23 @@ class AbortVerdict(Enum):
     """What an abort request does."""
 
     MARK = "accepted, and the saga is marked for its executor"
-    UNCHANGED = "accepted, but the saga was aborted before or rolls back already"
+    RECORD = "accepted, and the saga, which rolls back already, is marked so that no filter reruns it"
+    UNCHANGED = "accepted, but there is nothing left to mark"
     REFUSED = "the saga is past its point of no return"
 
 
-def judge_abort(state: SagaState, *, abort_requested: bool, point_of_no_return_passed: bool) -> AbortVerdict:
+def judge_abort(
+    state: SagaState, *, abort_requested: bool, point_of_no_return_passed: bool, is_client_driven: bool
+) -> AbortVerdict:
     """Decide an abort request from the columns of a saga's row."""
     if state is SagaState.COMMITTED:
         return AbortVerdict.REFUSED
-    if state is not SagaState.RUNNING or abort_requested:
+    if abort_requested:
         return AbortVerdict.UNCHANGED
-    return AbortVerdict.REFUSED if point_of_no_return_passed else AbortVerdict.MARK
+    if state is SagaState.RUNNING:
+        return AbortVerdict.REFUSED if point_of_no_return_passed else AbortVerdict.MARK
+    # A client-driven saga has no rerun, and its client aborts it after every failure.
+    return AbortVerdict.UNCHANGED if is_client_driven else AbortVerdict.RECORD
 
 
 def abort_failure(message: str, now: Instant) -> Failure:
@@ -48,8 +55,14 @@ def abort_changes(now: Instant) -> dict[str, object]:
 def accept_abort(saga: Saga, failure: Failure) -> Saga | None:
     """Return the saga after an abort request, or None if the request is refused. An earlier failure is kept (S8)."""
     verdict = judge_abort(
-        saga.state, abort_requested=saga.abort_requested, point_of_no_return_passed=saga.point_of_no_return_passed
+        saga.state,
+        abort_requested=saga.abort_requested,
+        point_of_no_return_passed=saga.point_of_no_return_passed,
+        is_client_driven=saga.client is not None,
     )
     if verdict is AbortVerdict.MARK:
         return replace(saga, failure=saga.failure or failure, **abort_changes(failure.time))
+    if verdict is AbortVerdict.RECORD:
+        # The times stay, because retention must delete an original before its rerun.
+        return replace(saga, abort_requested=True)
     return saga if verdict is AbortVerdict.UNCHANGED else None

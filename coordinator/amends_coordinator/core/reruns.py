@@ -1,7 +1,11 @@
 """Decides which sagas an operator may run again. `docs/reference/operations.md` states the rules for users.
 
-A *rerun* is a new saga with the input of a rolled-back one, the *original*. The original is never written. Its rerun
-has a derived id and names it in `Links.original`, so the ledger's unique id allows only one rerun of each saga.
+A *rerun* is a new saga with the input of a rolled-back one, the *original*. It has a derived id and names the original
+in `Links.original`, so the ledger's unique id allows only one rerun of each saga. A rerun may have a rerun of its own.
+
+An application knows only the first id, so an abort covers all later reruns (S15). The ledger runs an abort and the
+start of a rerun each in one transaction, which locks the original's row. If the abort goes first, the start finds its
+mark. If the start goes first, the abort finds the rerun.
 
 Retention cannot allow a second one. It purges the original, which has ended first, before it deletes the rerun.
 """
@@ -22,10 +26,15 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.plan import Plan
     from amends_coordinator.core.model.saga import Saga
 
+UNPROVEN = (
+    "it is unproven, so one of its effects may remain and would be applied twice; "
+    "once you have checked that none remains, allow unproven sagas"
+)
 
-def rerun_id(original: Saga) -> SagaId:
+
+def rerun_id(original_id: SagaId) -> SagaId:
     """Return the id of a saga's rerun. No step name has a hyphen, so no child has this id."""
-    return derived_id(original.id, "re-run", 1)
+    return derived_id(original_id, "re-run", 1)
 
 
 def link_to(original: Saga) -> Original:
@@ -36,21 +45,38 @@ def is_rerun_of(found: Saga, original: Saga) -> bool:
     return found.links is not None and found.links.original == link_to(original)
 
 
+def may_have_rerun(saga: Saga) -> bool:
+    return saga.state is SagaState.COMPENSATED and saga.client is None
+
+
+def is_awaited(saga: Saga) -> bool:
+    """Whether the saga is a child whose parent takes its outcome."""
+    parent = None if saga.links is None else saga.links.parent
+    return parent is not None and parent.is_awaited
+
+
+def usual_version(original: Saga) -> str:
+    """Return the version for a rerun, or "" for the default one.
+
+    A child has the version that its parent names. The default of its definition is usually the first that was stored.
+    """
+    is_child = original.links is not None and (original.links.parent is not None or bool(original.links.ancestors))
+    return original.plan.version if is_child else ""
+
+
 def refusal(original: Saga, problem: str) -> CommandRefusedError:
     return CommandRefusedError(Refusal.RERUN_REFUSED, f"saga {original.id} cannot be rerun: {problem}")
 
 
 def saga_problem(saga: Saga, *, is_purged: bool) -> str:
-    """Return why a saga's own state rules out a rerun, or ""."""
+    """Return why the state of a saga that no parent awaits rules out a rerun, or ""."""
     parent = None if saga.links is None else saga.links.parent
     if saga.client is not None:
         problem = "it is client-driven, so only its client knows its steps"
-    elif parent is not None:
-        problem = f"saga {parent.saga_id} started it, and would not learn the outcome; rerun that saga"
+    elif parent is not None and not parent.step:
+        problem = f"it calls the dead letter handler of saga {parent.saga_id}"
     elif saga.state is not SagaState.COMPENSATED:
         problem = f"it is {saga.state}, not COMPENSATED"
-    elif saga.unproven:
-        problem = "it is unproven, so one of its effects may remain and would be applied twice"
     elif is_purged:
         problem = "retention has purged its input"
     elif saga.attention_required:

@@ -35,6 +35,7 @@ from amends_coordinator.core.model.saga import Failure
 from amends_coordinator.core.model.states import Direction, IntentState, Resolution, StepKind
 from amends_coordinator.core.restore import with_doubt
 from amends_coordinator.core.text import clean_text
+from amends_coordinator.engine.reruns import latest_run
 from amends_coordinator.ports.engine import Actor, SagaBusyError
 from amends_coordinator.ports.ledger import AuditEntry, LedgerUnavailableError, StoredSaga, SupersededError, Write
 from amends_coordinator.ports.ledger.holds import Hold, HoldKey, HoldScope
@@ -90,15 +91,18 @@ class CommandRunner:
         details = {"driver": driver} if driver else {}
         request = CommandRequest(method="AbortSaga", saga_id=saga_id, actor=actor, details=details)
         audit = self._audit(request, actor, now, self._ids.token())
-        answer = await self._shielded.run(self._request_abort(saga_id, cause, audit, driver))
-        if answer is None:
+        found = await self._shielded.run(self._request_abort(saga_id, cause, audit, driver))
+        if found is None:
             return None
+
+        answer, latest = found
         if not answer.accepted:
             if driver:
                 require_driver(answer.stored.saga, driver)
-            raise CommandRefusedError(Refusal.PAST_POINT_OF_NO_RETURN, _refused_abort(answer.stored.saga))
-        if answer.stored.paused_time is not None and answer.stored.saga.plan.child_call_count:
-            await self._abort_paused_children(saga_id)
+            origin = "" if latest.saga.id == saga_id else f"saga {saga_id} was rerun as {latest.saga.id}: "
+            raise CommandRefusedError(Refusal.PAST_POINT_OF_NO_RETURN, origin + _refused_abort(latest.saga))
+        if latest.paused_time is not None and latest.saga.plan.child_call_count:
+            await self._abort_paused_children(latest.saga.id)
         return answer.stored
 
     async def _abort_paused_children(self, saga_id: SagaId) -> None:
@@ -274,12 +278,16 @@ class CommandRunner:
 
     async def _request_abort(
         self, saga_id: SagaId, cause: Failure, audit: AuditEntry, driver: int
-    ) -> AbortResult | None:
+    ) -> tuple[AbortResult, StoredSaga] | None:
+        """Return the ledger's answer and the saga's latest run, which is the one that the answer depends on."""
         with self._reload_after_outage(saga_id):
             answer = await self._context.ledger.request_abort(saga_id, failure=cause, audit=audit, driver=driver)
-        if answer is not None and answer.accepted:
-            self._request_reload(saga_id)
-        return answer
+            if answer is None:
+                return None
+            latest = await latest_run(self._context.ledger, answer.stored)
+        if answer.accepted:
+            self._request_reload(latest.saga.id)
+        return answer, latest
 
     async def _append(self, seen: StoredSaga, decision: Decision, audit: AuditEntry | None) -> int:
         with self._reload_after_outage(seen.saga.id):

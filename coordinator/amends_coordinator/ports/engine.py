@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.links import Links, Original, Parent
     from amends_coordinator.core.model.saga import Failure, Intent, Saga
     from amends_coordinator.core.model.states import Resolution
-    from amends_coordinator.ports.ledger import Started, StoredSaga
+    from amends_coordinator.ports.ledger import RerunStart, Started, StoredSaga
     from amends_coordinator.ports.ledger.holds import Hold, HoldKey
 
 
@@ -69,7 +69,7 @@ class StartRequest(Struct, frozen=True, kw_only=True):
     """A validated start. `input` is serialised deterministically. Without a `saga_id` one is generated.
 
     With `abort`, the saga is stored as if it had been aborted before its first step. A child inherits `handler`,
-    `ancestors` and `undo_keys`, which `Links` describes. A rerun has an `original`.
+    `ancestors` and `undo_keys`, which `Links` describes. A rerun has an `original`, and `rerun` once it is checked.
     """
 
     saga_id: SagaId | None
@@ -86,6 +86,7 @@ class StartRequest(Struct, frozen=True, kw_only=True):
     undo_keys: tuple[str, ...] = ()
     abort: Failure | None = None
     original: Original | None = None
+    rerun: RerunStart | None = None
 
 
 class BuildRequest(Struct, frozen=True, kw_only=True):
@@ -226,7 +227,10 @@ class SagaCommands(Protocol):
     """
 
     async def abort(self, saga_id: SagaId, actor: Actor, *, driver: int = 0) -> StoredSaga | None:
-        """Request a rollback. Refused past the point of no return or for a replaced `driver`. Idempotent (S10)."""
+        """Request the rollback of a saga and its reruns. Idempotent (S10, S15).
+
+        Refused if the latest run is past its point of no return, or for a replaced `driver`.
+        """
         ...
 
     async def retry(self, letter_id: DeadLetterId, actor: Actor, *, forced: bool) -> StoredSaga:

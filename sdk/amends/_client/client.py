@@ -431,12 +431,15 @@ class SagaClient:
     async def abort(self, saga_id: str | UUID, reason: str = "") -> saga_pb2.Saga:
         """Request a rollback and return the updated saga. The request is durable and safe to repeat.
 
+        Abort an unwanted saga even if it has rolled back. Its rerun then rolls back too, and an operator can start
+        another only by its id.
+
         Args:
             saga_id: The saga to roll back.
-            reason: Stored in the saga's failure. At most 512 bytes.
+            reason: Stored in the saga's failure, unless it has one. At most 512 bytes.
 
         Raises:
-            PastPointOfNoReturnError: The saga can no longer roll back. Nothing changed.
+            PastPointOfNoReturnError: The saga, or its latest rerun, can no longer roll back. Nothing changed.
             SagaNotFoundError: No saga has this id.
             CoordinatorUnavailableError: The abort may or may not have been accepted. Retry it.
         """
@@ -530,28 +533,14 @@ class SagaClient:
         """
         _check_times(stalled_for, since=since, until=until, updated_since=updated_since, updated_until=updated_until)
         request = build_request(
-            ListSagasRequest,
-            states=saga_states(states),
-            page_size=page_size,
-            definition_name=definition,
-            definition_version=definition_version,
-            labels=labels,
-            attention_required=attention_required,
-            unproven=unproven,
-            compensations_owed=compensations_owed,
-            given_up=given_up,
-            failure_step=failure_step,
-            failure_reason=failure_reason,
-            participant=participant,
-            earliest_create_time=since,
-            latest_create_time=until,
-            earliest_update_time=updated_since,
-            latest_update_time=updated_until,
-            stalled_for=stalled_for,
-            parent_saga_id=parent_id_text(parent),
-            without_parent=without_parent,
-            **lock_filter(lock),
-        )
+            ListSagasRequest, states=saga_states(states), page_size=page_size,
+            definition_name=definition, definition_version=definition_version, labels=labels, participant=participant,
+            attention_required=attention_required, unproven=unproven, compensations_owed=compensations_owed,
+            given_up=given_up, failure_step=failure_step, failure_reason=failure_reason,
+            earliest_create_time=since, latest_create_time=until,
+            earliest_update_time=updated_since, latest_update_time=updated_until, stalled_for=stalled_for,
+            parent_saga_id=parent_id_text(parent), without_parent=without_parent, **lock_filter(lock),
+        )  # fmt: skip
         async for saga in matching_sagas(self._connection(), request):
             yield saga
 

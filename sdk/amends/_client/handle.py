@@ -364,7 +364,7 @@ def commit_of(saga: saga_pb2.Saga, output: Out) -> Committed[Out]:
 def rollback_of(saga: saga_pb2.Saga) -> Compensated | CompensationFailed:
     failure = failure_of(saga.failure)
     if saga.state == saga_pb2.Saga.STATE_COMPENSATED:
-        return Compensated(saga.saga_id, failure.reason, failure, unproven=saga.unproven, purged=saga.purged)
+        return Compensated(saga.saga_id, failure.reason, failure, saga.unproven, saga.purged, saga.rerun_saga_id)
     letters = tuple(_dead_letter(letter) for letter in saga.dead_letters if not letter.HasField("close_time"))
     return CompensationFailed(saga.saga_id, failure.reason, failure, letters)
 

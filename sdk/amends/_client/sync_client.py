@@ -308,12 +308,15 @@ class SyncSagaClient:
     abort = _blocking(SagaClient.abort)
     """Request a rollback and return the updated saga. The request is durable and safe to repeat.
 
+    Abort an unwanted saga even if it has rolled back. Its rerun then rolls back too, and an operator can start
+    another only by its id.
+
     Args:
         saga_id: The saga to roll back.
-        reason: Stored in the saga's failure. At most 512 bytes.
+        reason: Stored in the saga's failure, unless it has one. At most 512 bytes.
 
     Raises:
-        PastPointOfNoReturnError: The saga can no longer roll back. Nothing changed.
+        PastPointOfNoReturnError: The saga, or its latest rerun, can no longer roll back. Nothing changed.
         SagaNotFoundError: No saga has this id.
         CoordinatorUnavailableError: The abort may or may not have been accepted. Retry it.
     """

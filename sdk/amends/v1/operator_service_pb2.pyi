@@ -464,6 +464,10 @@ class RerunSagaRequest(_message.Message):
     REASON_FIELD_NUMBER: _builtins.int
     CLAIMED_ACTOR_FIELD_NUMBER: _builtins.int
     VALIDATE_ONLY_FIELD_NUMBER: _builtins.int
+    BY_FILTER_FIELD_NUMBER: _builtins.int
+    ALLOW_UNPROVEN_FIELD_NUMBER: _builtins.int
+    DEFINITION_VERSION_FIELD_NUMBER: _builtins.int
+    CHECK_VERSION_FIELD_NUMBER: _builtins.int
     saga_id: _builtins.str
     """The id of the saga that rolled back. Required."""
     reason: _builtins.str
@@ -472,6 +476,16 @@ class RerunSagaRequest(_message.Message):
     """See `RetryDeadLetterRequest.claimed_actor`."""
     validate_only: _builtins.bool
     """Make every check and return the same response, but write nothing. Default: false."""
+    by_filter: _builtins.bool
+    """A filter chose the saga, so nobody has checked that it is still wanted. The coordinator then leaves out an aborted
+    saga, and any child except a detached one whose ancestors are past their point of no return. Default: false.
+    """
+    allow_unproven: _builtins.bool
+    """Accept an `unproven` saga, because the operator has checked that none of its effects remains. Default: false."""
+    definition_version: _builtins.str
+    """The version to run. Empty: the default version, or for a detached child its own."""
+    check_version: _builtins.bool
+    """With `validate_only`, return `warnings`. They are the same for all sagas that get one version. Default: false."""
     def __init__(
         self,
         *,
@@ -479,10 +493,14 @@ class RerunSagaRequest(_message.Message):
         reason: _builtins.str = ...,
         claimed_actor: _builtins.str = ...,
         validate_only: _builtins.bool = ...,
+        by_filter: _builtins.bool = ...,
+        allow_unproven: _builtins.bool = ...,
+        definition_version: _builtins.str = ...,
+        check_version: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["claimed_actor", b"claimed_actor", "reason", b"reason", "saga_id", b"saga_id", "validate_only", b"validate_only"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_unproven", b"allow_unproven", "by_filter", b"by_filter", "check_version", b"check_version", "claimed_actor", b"claimed_actor", "definition_version", b"definition_version", "reason", b"reason", "saga_id", b"saga_id", "validate_only", b"validate_only"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -496,19 +514,47 @@ class RerunSagaResponse(_message.Message):
 
     RERUN_SAGA_ID_FIELD_NUMBER: _builtins.int
     STARTED_FIELD_NUMBER: _builtins.int
+    LEFT_OUT_FIELD_NUMBER: _builtins.int
+    DEFINITION_VERSION_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
+    LOCK_IDS_FIELD_NUMBER: _builtins.int
+    LOCK_TIMEOUT_FIELD_NUMBER: _builtins.int
     rerun_saga_id: _builtins.str
     """The new saga's id: `saga_id` and "~re-run". If that is too long, a digest replaces its end."""
     started: _builtins.bool
     """True if this request created the saga, or with `validate_only` would. False if it already existed."""
+    left_out: _builtins.str
+    """Set if `by_filter` left the saga out: what it is, such as "child sagas". No other field is then set."""
+    definition_version: _builtins.str
+    """The version of the new saga."""
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Why that version may be the wrong one: new sagas use another, or nobody serves it. The text is for people."""
+
+    @_builtins.property
+    def lock_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Opaque ids of the locks of a rerun that has not ended. Reruns that share one should start one after the other. The
+        value of a child's lock is not known yet, so its name stands for it if its `lock_timeout` is at most a minute.
+        """
+
+    @_builtins.property
+    def lock_timeout(self) -> _duration_pb2.Duration:
+        """How long the new saga waits for its own locks. Unset if it has none."""
+
     def __init__(
         self,
         *,
         rerun_saga_id: _builtins.str = ...,
         started: _builtins.bool = ...,
+        left_out: _builtins.str = ...,
+        definition_version: _builtins.str = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
+        lock_ids: _abc.Iterable[_builtins.str] | None = ...,
+        lock_timeout: _duration_pb2.Duration | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["lock_timeout", b"lock_timeout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["rerun_saga_id", b"rerun_saga_id", "started", b"started"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["definition_version", b"definition_version", "left_out", b"left_out", "lock_ids", b"lock_ids", "lock_timeout", b"lock_timeout", "rerun_saga_id", b"rerun_saga_id", "started", b"started", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -169,9 +169,9 @@ class OperatorServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def RerunSaga(self, request, context):
-        """Starts a new saga with the input, labels and metadata of a `COMPENSATED` one, and the default version of its
-        definition. The original saga does not change, and gets an audit entry before the start. Safe to retry: a saga has
-        at most one rerun. Fails with `RERUN_REFUSED`, whose message gives the reason, or with `NODE_TOO_OLD`.
+        """Starts a new saga with the input, labels and metadata of a `COMPENSATED` one. The original gets an audit entry, and
+        does not change otherwise. Safe to retry: a saga has at most one rerun. Fails with `RERUN_REFUSED`, whose message
+        gives the reason, or with `NODE_TOO_OLD`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -49,9 +49,9 @@ class OperatorServiceStub:
     is owed. Past it the saga stays `RUNNING`. Fails with `SAGA_NOT_RUNNING` in `COMMITTED` and `COMPENSATED`.
     """
     RerunSaga: _aio.UnaryUnaryMultiCallable[_operator_service_pb2.RerunSagaRequest, _operator_service_pb2.RerunSagaResponse]
-    """Starts a new saga with the input, labels and metadata of a `COMPENSATED` one, and the default version of its
-    definition. The original saga does not change, and gets an audit entry before the start. Safe to retry: a saga has
-    at most one rerun. Fails with `RERUN_REFUSED`, whose message gives the reason, or with `NODE_TOO_OLD`.
+    """Starts a new saga with the input, labels and metadata of a `COMPENSATED` one. The original gets an audit entry, and
+    does not change otherwise. Safe to retry: a saga has at most one rerun. Fails with `RERUN_REFUSED`, whose message
+    gives the reason, or with `NODE_TOO_OLD`.
     """
     PlaceHold: _aio.UnaryUnaryMultiCallable[_operator_service_pb2.PlaceHoldRequest, _operator_service_pb2.PlaceHoldResponse]
     """Pauses calls to a participant, calls of a definition, or all calls. Other nodes follow within about one sweep
@@ -145,9 +145,9 @@ class OperatorServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _operator_service_pb2.RerunSagaRequest,
         context: _aio.ServicerContext[_operator_service_pb2.RerunSagaRequest, _abc.Awaitable[_operator_service_pb2.RerunSagaResponse]],
     ) -> _abc.Awaitable[_operator_service_pb2.RerunSagaResponse]:
-        """Starts a new saga with the input, labels and metadata of a `COMPENSATED` one, and the default version of its
-        definition. The original saga does not change, and gets an audit entry before the start. Safe to retry: a saga has
-        at most one rerun. Fails with `RERUN_REFUSED`, whose message gives the reason, or with `NODE_TOO_OLD`.
+        """Starts a new saga with the input, labels and metadata of a `COMPENSATED` one. The original gets an audit entry, and
+        does not change otherwise. Safe to retry: a saga has at most one rerun. Fails with `RERUN_REFUSED`, whose message
+        gives the reason, or with `NODE_TOO_OLD`.
         """
 
     @_abc_1.abstractmethod

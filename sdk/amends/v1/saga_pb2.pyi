@@ -282,7 +282,7 @@ class Saga(_message.Message):
     point_of_no_return_passed: _builtins.bool
     """Whether the saga has passed the point of no return and can no longer roll back."""
     abort_requested: _builtins.bool
-    """Whether an abort was accepted."""
+    """Whether an abort was accepted, also during or after the rollback, or for the saga that this one runs again."""
     node: _builtins.str
     """The coordinator node that currently runs the saga, if any."""
     traceparent: _builtins.str
@@ -321,7 +321,7 @@ class Saga(_message.Message):
     original_saga_id: _builtins.str
     """The saga that this one runs again, if `RerunSaga` started it. Retention may have deleted that saga."""
     rerun_saga_id: _builtins.str
-    """The saga that `RerunSaga` started from this one, if any. Set only by `GetSaga`."""
+    """The saga that `RerunSaga` started from this one, if any. It may have a rerun of its own. Unset in lists."""
     given_up: _builtins.bool
     """Whether a timeout or a failing call rolled back the saga, or the descendant that failed it. It stays set if an
     operator resolved that call. False if someone decided the rollback: by a rejection, an abort, a termination, a

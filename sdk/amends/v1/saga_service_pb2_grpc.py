@@ -197,8 +197,9 @@ class SagaServiceServicer(object):
 
     def AbortSaga(self, request, context):
         """Requests a rollback. Accepted while the saga is `RUNNING` before its point of no return; it then ends `COMPENSATED`
-        or `COMPENSATION_FAILED`. Also returns OK if the saga is rolling back or has rolled back. Otherwise fails with
-        `PAST_POINT_OF_NO_RETURN`. Safe to retry.
+        or `COMPENSATION_FAILED`. Also accepted during or after the rollback, and no filter then reruns the saga.
+        Otherwise fails with `PAST_POINT_OF_NO_RETURN`. If the saga has reruns, the latest one decides, and is aborted too.
+        Safe to retry.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -46,8 +46,9 @@ class SagaServiceStub:
     """
     AbortSaga: _aio.UnaryUnaryMultiCallable[_saga_service_pb2.AbortSagaRequest, _saga_service_pb2.AbortSagaResponse]
     """Requests a rollback. Accepted while the saga is `RUNNING` before its point of no return; it then ends `COMPENSATED`
-    or `COMPENSATION_FAILED`. Also returns OK if the saga is rolling back or has rolled back. Otherwise fails with
-    `PAST_POINT_OF_NO_RETURN`. Safe to retry.
+    or `COMPENSATION_FAILED`. Also accepted during or after the rollback, and no filter then reruns the saga.
+    Otherwise fails with `PAST_POINT_OF_NO_RETURN`. If the saga has reruns, the latest one decides, and is aborted too.
+    Safe to retry.
     """
     SignalSaga: _aio.UnaryUnaryMultiCallable[_saga_service_pb2.SignalSagaRequest, _saga_service_pb2.SignalSagaResponse]
     """Delivers the signal of a step and returns once it is durable. The signal may arrive before the step starts. Safe to
@@ -172,8 +173,9 @@ class SagaServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _aio.ServicerContext[_saga_service_pb2.AbortSagaRequest, _abc.Awaitable[_saga_service_pb2.AbortSagaResponse]],
     ) -> _abc.Awaitable[_saga_service_pb2.AbortSagaResponse]:
         """Requests a rollback. Accepted while the saga is `RUNNING` before its point of no return; it then ends `COMPENSATED`
-        or `COMPENSATION_FAILED`. Also returns OK if the saga is rolling back or has rolled back. Otherwise fails with
-        `PAST_POINT_OF_NO_RETURN`. Safe to retry.
+        or `COMPENSATION_FAILED`. Also accepted during or after the rollback, and no filter then reruns the saga.
+        Otherwise fails with `PAST_POINT_OF_NO_RETURN`. If the saga has reruns, the latest one decides, and is aborted too.
+        Safe to retry.
         """
 
     @_abc_1.abstractmethod

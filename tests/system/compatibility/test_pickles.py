@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.compatibility, pytest.mark.slow]
 
 PICKLE_OBJECTS = """\
 import datetime, pickle, sys
-from amends import barrier, outbox
+from amends import Compensated, SagaFailure, barrier, outbox
 from amends.outbox import Event
 now = datetime.datetime.now(datetime.UTC)
 event = Event(event_id="e-1", topic="orders", key="o-1", payload=b"paid", content_type="text/plain", create_time=now)
@@ -23,16 +23,18 @@ keys = dict.fromkeys(["key", "key_uuid", "action_key", "action_key_uuid"], "k")
 effect = barrier.Effect(**keys, started_before=True, action=barrier.EffectState.DONE, action_response=None)
 errors = [barrier.BarrierUseError, outbox.OutboxUseError, outbox.PublishError, outbox.PublisherUnavailableError]
 others = effect, outbox.RelayOptions(batch_size=7), [each("why") for each in errors]
-pickle.dump((event, *others), sys.stdout.buffer)
+end = Compensated("o-1", "TIMED_OUT", SagaFailure("", "TIMED_OUT", "", "late"), False)
+pickle.dump((event, *others, end), sys.stdout.buffer)
 """
 
 
 def test_objects_that_a_release_put_in_a_task_queue_load(recent_release):
     environment = os.environ | {"PYTHONPATH": python_path(recent_release)}
     queued = subprocess.check_output([sys.executable, "-c", PICKLE_OBJECTS], env=environment)
-    event, effect, options, errors = pickle.loads(queued)  # noqa: S301 - this test wrote it
+    event, effect, options, errors, end = pickle.loads(queued)  # noqa: S301 - this test wrote it
     assert isinstance(event, Event)
     assert (event.topic, event.payload) == ("orders", b"paid")
     assert (effect.action, options) == (barrier.EffectState.DONE, outbox.RelayOptions(batch_size=7))
+    assert (end.saga_id, end.unproven, end.rerun_saga_id) == ("o-1", False, "")
     kinds = [barrier.BarrierUseError, outbox.OutboxUseError, outbox.PublishError, outbox.PublisherUnavailableError]
     assert [(type(each), str(each)) for each in errors] == [(kind, "why") for kind in kinds]

@@ -151,8 +151,9 @@ class OperatorService:
         checks = Checks()
         saga_id = checks.saga_id("saga_id", request.saga_id)
         actor = command_actor(checks, request, context, reason_required=not request.validate_only)
+        checks.version("definition_version", request.definition_version)
         checks.raise_if_any()
-        return await self._reruns.rerun(await self._saga(saga_id), actor, validate_only=request.validate_only)
+        return await self._reruns.rerun(await self._saga(saga_id), request, actor)
 
     async def PlaceHold(self, request: pb.PlaceHoldRequest, context: Context) -> pb.PlaceHoldResponse:
         checks = Checks()

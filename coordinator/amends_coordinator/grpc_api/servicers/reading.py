@@ -13,11 +13,11 @@ from amends.v1 import saga_service_pb2 as pb
 from amends_coordinator.auth.caller import current_caller
 from amends_coordinator.auth.errors import PermissionDeniedError
 from amends_coordinator.auth.redaction import may_be_masked
-from amends_coordinator.core import reruns
 from amends_coordinator.core.model.ids import StepName, declared_name
 from amends_coordinator.core.model.plan import ForEachPlan
-from amends_coordinator.core.model.states import ACTION, RUNNING, SagaState
+from amends_coordinator.core.model.states import ACTION, RUNNING
 from amends_coordinator.definitions.errors import quote
+from amends_coordinator.engine.reruns import shown_rerun_id
 from amends_coordinator.grpc_api.errors import SagaNotFoundError
 from amends_coordinator.grpc_api.given_up import is_given_up
 from amends_coordinator.grpc_api.mapping import (
@@ -38,7 +38,6 @@ from amends_coordinator.grpc_api.response_size import (
 from amends_coordinator.grpc_api.saga_encoding import SagaEncoder, approximate_bytes, summary_bytes
 from amends_coordinator.grpc_api.validation import Checks
 from amends_coordinator.ports.engine import UnknownSagaError
-from amends_coordinator.ports.ledger import UnreadableSagaError
 from amends_coordinator.sizes import WATCH_MESSAGES_BYTES
 
 if TYPE_CHECKING:
@@ -100,17 +99,8 @@ class SagaReader:
 
     async def _rerun_part(self, saga: Saga) -> bytes:
         """Return a serialized response with only `rerun_saga_id`, or b"". A parser merges it with the one before it."""
-        if saga.state is not SagaState.COMPENSATED or saga.client is not None:
-            return b""
-        try:
-            rerun = await self._ledger.load_steps(reruns.rerun_id(saga), ())
-        except UnreadableSagaError:  # it must not hide the original
-            return b""
-        if rerun is None or not reruns.is_rerun_of(rerun.saga, saga):
-            return b""
-        response = pb.GetSagaResponse()
-        response.saga.rerun_saga_id = rerun.saga.id
-        return response.SerializeToString()
+        rerun_id = await shown_rerun_id(self._ledger, saga)
+        return pb.GetSagaResponse(saga=saga_pb2.Saga(rerun_saga_id=rerun_id)).SerializeToString() if rerun_id else b""
 
     async def GetSagaPayload(self, request: pb.GetSagaPayloadRequest, context: Context) -> bytes:
         checks = Checks()
@@ -155,6 +145,7 @@ class SagaReader:
         reservation, stored = await queued
         definition = await self._definitions.of(stored)
         response = pb.WaitSagaResponse()
+        response.saga.rerun_saga_id = await shown_rerun_id(self._ledger, stored.saga)
         if step is not None:
             await self._write_result(response.step, stored, definition, step)
         reservation.start_sending()
@@ -207,11 +198,12 @@ class SagaReader:
                         reservation, stored = await queued  # noqa: PLW2901 - a later version replaces it
                         # Loaded once: it never changes, and a ledger outage must not end the stream.
                         definition = definition or await self._definitions.of(stored)
+                        rerun_part = await self._rerun_part(stored.saga)
                         sent_version, data = await self._watch_message(
-                            stored, definition, limit_bytes, request.allow_outline
+                            stored, definition, limit_bytes - len(rerun_part), request.allow_outline
                         )
                         reservation.start_sending()
-                        yield data
+                        yield data + rerun_part
                         reservation.end()
                         del data  # an idle watch must not keep its last message in memory
                     del stored  # an idle watch must not keep a large saga in memory

@@ -24,6 +24,7 @@ from amends_coordinator.definitions.errors import UnbuiltPayloadError
 from amends_coordinator.definitions.payloads.completion import Sender
 from amends_coordinator.definitions.plans import as_stored
 from amends_coordinator.definitions.validation.registration import resolve
+from amends_coordinator.engine.reruns import shown_rerun_id
 from amends_coordinator.grpc_api.errors import DefinitionNotFoundError, SagaNotFoundError
 from amends_coordinator.grpc_api.mapping import (
     definition_message,
@@ -142,7 +143,9 @@ class SagaService:
         if stored is None:
             raise SagaNotFoundError(saga_id)
         definition = await self._definitions.of(stored)
-        return pb.AbortSagaResponse(saga=show_as_bytes(saga_with_dead_letters(stored, definition), definition))
+        response = pb.AbortSagaResponse(saga=show_as_bytes(saga_with_dead_letters(stored, definition), definition))
+        response.saga.rerun_saga_id = await shown_rerun_id(self._ledger, stored.saga)
+        return response
 
     async def SignalSaga(self, request: pb.SignalSagaRequest, context: Context) -> pb.SignalSagaResponse:
         arrival_time = Instant(self._clock.now() - round(request_age_s() * 1e6))

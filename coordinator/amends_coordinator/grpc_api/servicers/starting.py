@@ -22,6 +22,7 @@ from amends_coordinator.definitions.payloads.repeats import (
     without_added_defaults,
 )
 from amends_coordinator.engine.hashing import is_hash_of
+from amends_coordinator.engine.reruns import shown_rerun_id
 from amends_coordinator.grpc_api.errors import SagaIdInUseError
 from amends_coordinator.grpc_api.mapping import write_summary, write_with_dead_letters
 from amends_coordinator.grpc_api.message_budget import CAPACITY_BYTES, SMALL_BYTES, release_request
@@ -62,6 +63,8 @@ class StartHandler:
         if caller.audit is not None:
             await caller.audit_results(stored.saga.id, definition.name, is_new=started.started)
         response = pb.StartSagaResponse(started=started.started)
+        if not started.started:
+            response.saga.rerun_saga_id = await shown_rerun_id(self._ledger, stored.saga)
         if wait_s is None:
             write_summary(response.saga, stored, definition)
             return response

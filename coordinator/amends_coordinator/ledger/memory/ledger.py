@@ -34,6 +34,7 @@ from amends_coordinator.ports.ledger import (
     InputHash,
     LedgerLockedError,
     Measures,
+    OriginalAbortedError,
     Page,
     Started,
     StoredSaga,
@@ -104,6 +105,12 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
                 f"saga {new.saga.id} was not stored: the ledger has no definition {plan.name} {plan.version}, "
                 "register it first"
             )
+        if new.rerun is not None:
+            original = self.store.records.get(new.rerun.original_id)
+            if original is not None and original.stored.saga.abort_requested and not new.rerun.overrides_abort:
+                raise OriginalAbortedError(f"saga {new.rerun.original_id} has been aborted")
+            self.store.audit[new.rerun.audit.id] = new.rerun.audit
+
         queues = self.store.lock_queues() if new.lock_ids else {}
         last_positions = [queues[lock_id][-1].lock_position for lock_id in new.lock_ids if lock_id in queues]
         if last_positions:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from amends_coordinator.core import restore
+from amends_coordinator.core import reruns, restore
 from amends_coordinator.core.abort import accept_abort
 from amends_coordinator.core.model.ids import DeadLetterId, Instant, SagaId, declared_name
 from amends_coordinator.core.model.saga import ACCEPTS_SIGNAL, RECOVERY_FORMAT, DeadLetter, IndexedIntents
@@ -70,13 +70,27 @@ class MemoryOperatorStore(MemoryAccess):
         saga = record.stored.saga
         if driver and (saga.client is None or saga.client.driver != driver):
             return AbortResult(accepted=False, stored=outline(self._readable(record.stored)))
-        aborted = accept_abort(saga, failure)
-        if aborted is not None and aborted is not saga:  # accepted, and it changes the saga
-            _change(record, aborted)
-            record.goes_first = True
-            record.waits_for = None
-            self.store.audit[audit.id] = audit
-        return AbortResult(accepted=aborted is not None, stored=outline(self._readable(record.stored)))
+
+        runs = [record]
+        while rerun := self._rerun_of(runs[-1].stored.saga):
+            runs.append(rerun)
+        if accept_abort(runs[-1].stored.saga, failure) is None:
+            return AbortResult(accepted=False, stored=outline(self._readable(record.stored)))
+
+        for number, run in enumerate(runs):
+            aborted = accept_abort(run.stored.saga, failure)
+            if aborted is not None and aborted is not run.stored.saga:
+                _change(run, aborted)
+                entry = audit.for_run(aborted.id, number)
+                self.store.audit[entry.id] = entry
+                if aborted.state is SagaState.RUNNING:
+                    run.goes_first = True
+                    run.waits_for = None
+        return AbortResult(accepted=True, stored=outline(self._readable(record.stored)))
+
+    def _rerun_of(self, saga: Saga) -> Record | None:
+        record = self.store.records.get(reruns.rerun_id(saga.id))
+        return record if record is not None and reruns.is_rerun_of(record.stored.saga, saga) else None
 
     async def put_dead_letter(
         self, saga_id: SagaId, *, reason: DeadLetterReason, last_error: str, now: Instant

@@ -77,6 +77,7 @@ if TYPE_CHECKING:
         NodeRow,
         Page,
         ParticipantRow,
+        RerunStart,
         Write,
     )
     from amends_coordinator.ports.ledger.cluster import Application, ClusterView, Member, RegistryChanges, SlotClaim
@@ -316,7 +317,10 @@ class SqlLedger:
 
     async def start(self, new: NewSaga) -> Started:
         saga = new.saga
-        verdict = await self._opened().writer.start(new, state_bytes(saga))
+        if new.rerun is None:
+            verdict = await self._opened().writer.start(new, state_bytes(saga))
+        else:
+            verdict = await self._start_rerun(new, new.rerun)
         if verdict is Verdict.WRITTEN_AS_WAITER:
             new = new.as_waiter()
             saga = new.saga
@@ -327,6 +331,16 @@ class SqlLedger:
         if len(saga.input) > INLINE_BYTES:
             self._live.add(saga)
         return Started(started=True, stored=StoredSaga(saga=saga, version=1, owner=new.owner, waits_for=new.waits_for))
+
+    async def _start_rerun(self, new: NewSaga, rerun: RerunStart) -> Verdict:
+        """A batch cannot lock the original's row, so a rerun gets a transaction of its own."""
+        writer = self._opened().writer
+
+        def start(connection: Connection) -> Verdict:
+            commands.admit_rerun(connection, new.saga.id, rerun)
+            return writer.start_within(connection, new)
+
+        return await self._retry_while_locked(rerun.original_id, start)
 
     async def append(self, write: Write) -> int:
         saga = write.saga

@@ -84,8 +84,9 @@ class OperatorStore(Protocol):
     ) -> AbortResult | None:
         """Ask a saga to roll back, whatever its version. Returns None if it does not exist.
 
-        A running saga before its point of no return is marked, and gets `failure` unless it has one. Only the request
-        that marks it writes an audit entry. A nonzero `driver` must be the saga's current driver number.
+        `core.abort` decides for the saga and for each of its reruns, in one transaction. Each saga that the request
+        marks gets an audit entry, and a running one gets `failure` unless it has one. A nonzero `driver` must be the
+        saga's current driver number.
 
         Raises:
             UnreadableSagaError: The abort was processed, but the saga cannot be decoded.
@@ -160,6 +161,9 @@ class Ledger(DeploymentStore, ClusterStore, HoldStore, OperatorStore, Protocol):
 
         Exactly one of several concurrent starts wins. A resend with the same `start_token` reports `started` again.
         A saga that is stored as `NewSaga.waiter` has no `lock_time` in the result.
+
+        Raises:
+            OriginalAbortedError: The saga is a new rerun, and its original has an abort that it does not override.
         """
         ...
 

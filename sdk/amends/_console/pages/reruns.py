@@ -2,52 +2,91 @@
 
 from __future__ import annotations
 
+import math
+
 from starlette.responses import Response
 
 from amends._client.filters import SAGA_FILTERS
 from amends._console.forms import ACTOR, confirm
 from amends._console.pages.sagas import list_request
+from amends._console.rollbacks import SAMPLE_SIZE
 from amends._console.visit import Visit
 from amends._operator.bulk import Job
 from amends._operator.errors import CommandError
-from amends._operator.reruns import BulkRerun, was_stopped
+from amends._operator.reruns import BulkRerun, require_chosen_version, why_unwanted
+from amends._shared.inputs import clean
 from amends.v1.operator_service_pb2 import RerunSagaRequest
+from amends.v1.saga_service_pb2 import ListSagasRequest
 
 SHOWN_CAUSES = 50
+SHOWN_PROBLEMS = 5
+OPTIONS = ("allow_unproven", "use_version")
+"""The query parameters that are not filters. They are in the URL, so the form shows their effect before it is sent."""
 
 
 async def rerun_one(visit: Visit) -> Response:
     saga = await visit.api.get(visit.request.path_params["id"])
-    if not visit.submitted:  # shows a refusal before the user types a reason
-        await visit.api.call(visit.api.operator.RerunSaga, RerunSagaRequest(saga_id=saga.saga_id, validate_only=True))
+    command = _command(visit)
+    command.saga_id = saga.saga_id
+
+    # A refusal shows before the user types a reason. The form itself offers to allow an unproven saga.
+    check = RerunSagaRequest(
+        saga_id=saga.saga_id,
+        validate_only=True,
+        allow_unproven=True,
+        definition_version=command.definition_version,
+        check_version=True,
+    )
+    preview = await visit.api.call(visit.api.operator.RerunSaga, check)
+    require_chosen_version(command, preview)
 
     async def apply(reason: str) -> str:
-        request = RerunSagaRequest(saga_id=saga.saga_id, reason=reason, claimed_actor=ACTOR)
-        response = await visit.api.call(visit.api.operator.RerunSaga, request)
+        command.reason = reason
+        response = await visit.api.call(visit.api.operator.RerunSaga, command)
         return f"/sagas/{response.rerun_saga_id}"
 
     back = f"/sagas/{saga.saga_id}"
-    return await confirm(visit, "rerun", apply, back=back, saga=saga, was_stopped=was_stopped(saga))
+    versions = await _versions(visit, saga.definition_name)
+    values = {"saga": saga, "preview": preview, "unwanted": why_unwanted(saga), "versions": versions}
+    return await confirm(visit, "rerun", apply, back=back, **values)
 
 
 async def rerun_matching(visit: Visit) -> Response:
     """The form shows what the filters select. The run leaves out sagas that have rolled back since."""
     for name in visit.query:  # ignoring one would widen the run
-        if name not in SAGA_FILTERS:
+        if name not in SAGA_FILTERS and name not in OPTIONS:
             raise CommandError(f"Unknown filter {name!r}.")
-    filters = list_request(visit)
+    until_ns = math.inf
     if visit.submitted:
         shown_ns = visit.form.get("until", "")
         if not (shown_ns.isdecimal() and len(shown_ns) < 20):
             raise CommandError("The form is incomplete. Reload it and try again.")
-        filters.latest_update_time.FromNanoseconds(int(shown_ns))
-    command = RerunSagaRequest(claimed_actor=ACTOR)
+        until_ns = int(shown_ns)
+
+    command = _command(visit)
     run = BulkRerun(visit.api, command)
-    await run.select(filters)
+    await run.select(list_request(visit), until_ns=until_ns)
 
     async def apply(reason: str) -> str:
         command.reason = reason
         return visit.backend.add_job(Job(run, verb="rerun", reason=reason))
 
-    back = visit.url("/sagas")
-    return await confirm(visit, "rerun_matching", apply, back=back, run=run, shown=SHOWN_CAUSES)
+    back = visit.url("/sagas", **dict.fromkeys(OPTIONS, ""))
+    definitions = {cause.definition for cause in run.causes}
+    versions = await _versions(visit, *definitions) if len(definitions) == 1 else []
+    values = {"run": run, "versions": versions, "shown": SHOWN_CAUSES, "shown_problems": SHOWN_PROBLEMS}
+    return await confirm(visit, "rerun_matching", apply, back=back, **values)
+
+
+def _command(visit: Visit) -> RerunSagaRequest:
+    version = clean(visit.query.get("use_version", "")).lower()
+    allow_unproven = visit.query.get("allow_unproven") == "on"
+    return RerunSagaRequest(claimed_actor=ACTOR, allow_unproven=allow_unproven, definition_version=version)
+
+
+async def _versions(visit: Visit, name: str) -> list[str]:
+    """Return the versions of a definition's newest sagas."""
+    page = await visit.api.call(
+        visit.api.sagas.ListSagas, ListSagasRequest(definition_name=name, page_size=SAMPLE_SIZE)
+    )
+    return list(dict.fromkeys(saga.definition_version for saga in page.sagas))

@@ -1,25 +1,30 @@
 """The `amends saga rerun` command."""
 
 import asyncio
+from collections.abc import Sequence
+from copy import deepcopy
 from typing import Annotated
 
 import typer
 
-from amends._client.filters import Kind, filter_names, option_name
+from amends._client.filters import NO_STEP, Kind, filter_names, option_name
 from amends._operator.bulk import DEFAULT_RATE_PER_S
 from amends._operator.errors import USAGE, CommandError
-from amends._operator.reruns import BulkRerun
+from amends._operator.reruns import BulkRerun, require_chosen_version, why_unwanted
 from amends._shared.formats import cut
 from amends._shared.inputs import clean
 from amends.cli.bulk import apply_and_report
 from amends.cli.connection import DEFAULT_COORDINATOR, Coordinator, call, connect
 from amends.cli.options import Reason, login_name, trimmed, with_filters
 from amends.v1.operator_service_pb2 import RerunSagaRequest
-from amends.v1.saga_service_pb2 import ListSagasRequest
+from amends.v1.saga_service_pb2 import GetSagaRequest, ListSagasRequest
+
+VERSION_ADVICE = "Choose another version with --use-version. `amends definition list` shows them."
+UNPROVEN_ADVICE = "Check with the participant that no effect of an unproven saga remains. Then add --allow-unproven."
 
 
 @with_filters
-def rerun(
+def rerun(  # noqa: PLR0913 - each is an option of the command
     filters: ListSagasRequest,
     *,
     context: typer.Context,
@@ -30,26 +35,44 @@ def rerun(
     yes: Annotated[bool, typer.Option("--yes", help="Confirm a rerun by filters. Without it, nothing starts.")] = False,
     rate: Annotated[float, typer.Option(metavar="N", help="Maximum number of sagas per second.")] = DEFAULT_RATE_PER_S,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Check each saga, and start nothing.")] = False,
+    allow_unproven: Annotated[
+        bool, typer.Option("--allow-unproven", help="Rerun unproven sagas: you have checked that no effect remains.")
+    ] = False,
+    use_version: Annotated[
+        str | None, typer.Option(metavar="VERSION", help="Run this version of the definition, not the default one.")
+    ] = None,
     coordinator: Coordinator = DEFAULT_COORDINATOR,
 ) -> None:
     """Run rolled-back sagas again, as new sagas. Safe to interrupt and repeat.
 
-    The new saga has the id ID~re-run, the same input, labels and metadata, and the default version of the definition.
-    Its steps get new idempotency keys. The application was told of the rollback, so check that it has not tried again.
+    The new saga has the id ID~re-run, and the same input, labels and metadata. Its steps get new idempotency keys. The
+    application was told of the rollback, so check that it has not tried again without aborting the saga.
 
-    Filters select compensated sagas, oldest first. They leave out children. They also leave out reruns and aborted or
-    terminated sagas, which need their id. If the coordinator refuses a saga, the command says why and exits with 1.
+    Filters select compensated sagas, oldest first. After an outage, use --given-up. Only that filter also selects
+    reruns, and the detached children of sagas that can no longer roll back. An aborted or terminated saga needs its id.
+    One that a step aborted, or that a lock_timeout of zero turned away, needs its id or its --failure-reason.
+
+    Reruns that share a lock start one after the other. If a saga is refused, the command says why and exits with 1.
     """
     _reject_empty_filters(context)
     has_filters = bool(filters.ByteSize())
     if has_filters == (saga_id is not None):
         raise CommandError("Give either a saga's id or filters, such as --definition and --since.", exit_code=USAGE)
-    is_dry_run = dry_run or (has_filters and not yes)
-    command = RerunSagaRequest(reason=reason, claimed_actor=login_name(), validate_only=is_dry_run)
+    if use_version is not None and not clean(use_version):
+        raise CommandError("Invalid --use-version: the value is empty.", exit_code=USAGE)
+
+    command = RerunSagaRequest(
+        reason=reason,
+        claimed_actor=login_name(),
+        validate_only=dry_run or (has_filters and not yes),
+        allow_unproven=allow_unproven,
+        definition_version=clean(use_version or "").lower(),
+    )
     if saga_id is not None:
         command.saga_id = saga_id
         _rerun_one(coordinator, command)
         return
+
     selection = _rerun_matching(coordinator, command, filters, rate=rate)
     has_refusals = asyncio.run(selection)
     if not (yes or dry_run):
@@ -66,15 +89,46 @@ def _reject_empty_filters(context: typer.Context) -> None:
 
 
 def _rerun_one(coordinator: str, command: RerunSagaRequest) -> None:
-    response = call(coordinator, lambda api: api.operator.RerunSaga, command)
+    lookup = GetSagaRequest(saga_id=command.saga_id, allow_outline=True)
+    saga = call(coordinator, lambda api: api.sagas.GetSaga, lookup).saga
+    check = deepcopy(command)
+    check.validate_only = True
+    check.check_version = True
+    try:
+        response = call(coordinator, lambda api: api.operator.RerunSaga, check)
+    except CommandError as error:
+        if saga.unproven and not command.allow_unproven:
+            raise CommandError(str(error), UNPROVEN_ADVICE) from error
+        raise
+
+    require_chosen_version(command, response)
+    if response.started:
+        unwanted = why_unwanted(saga)
+        _warn([unwanted.warning] if unwanted else [], response.warnings)
+        if not command.validate_only:
+            response = call(coordinator, lambda api: api.operator.RerunSaga, command)
+
     rerun_id = cut(response.rerun_saga_id, 128)
+    rerun = f"{rerun_id} with {_version_name(saga.definition_name, response.definition_version)}"
     if not response.started:
         result = f"already rerun as {rerun_id}; nothing was started"
     elif command.validate_only:
-        result = f"would be rerun as {rerun_id}; nothing was started"
+        result = f"would be rerun as {rerun}; nothing was started"
     else:
-        result = f"rerun as {rerun_id}; see `amends saga get {rerun_id}`"
+        result = f"rerun as {rerun}; see `amends saga get {rerun_id}`"
     typer.echo(f"saga {cut(command.saga_id, 128)}: {result}")
+
+
+def _version_name(definition: str, version: str) -> str:
+    """An older node does not name the version."""
+    return f"version {cut(version)} of {cut(definition)}" if version else f"the default version of {cut(definition)}"
+
+
+def _warn(warnings: Sequence[str], version_warnings: Sequence[str]) -> None:
+    for warning in (*warnings, *version_warnings):
+        typer.echo(f"Warning: {cut(warning, 512)}", err=True)
+    if version_warnings:
+        typer.echo(VERSION_ADVICE, err=True)
 
 
 async def _rerun_matching(
@@ -87,11 +141,20 @@ async def _rerun_matching(
         except ValueError as error:
             raise CommandError(f"Cannot start: {error}.", exit_code=USAGE) from error
         await run.select(filters)
+
         for cause, count in run.causes.most_common():
-            place = f" at {cut(cause.step)}" if cause.step else ""
+            place = "" if cause.step == NO_STEP else f" at {cut(cause.step)}"
             typer.echo(f"{count:>5} of {cut(cause.definition)}, {cut(cause.reason)}{place}")
         for kind, count in run.left_out.items():
-            typer.echo(f"{count:>5} left out: {kind}")
+            typer.echo(f"{count:>5} left out: {cut(kind)}")
+        for (definition, version), count in run.versions.items():
+            typer.echo(f"{count:>5} with {_version_name(definition, version)}")
+        _warn(sorted(run.warnings), run.version_warnings)
+
         applied = "would start" if command.validate_only else "started"
         await apply_and_report(run, noun="sagas", applied=applied, skipped="already rerun", refusal_limit=None)
+    if run.aborted_count:
+        typer.echo(f"{run.aborted_count} left out: sagas that were aborted meanwhile")
+    if run.unproven_count and not command.allow_unproven:
+        typer.echo(UNPROVEN_ADVICE, err=True)
     return bool(run.progress.refused)

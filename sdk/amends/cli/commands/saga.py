@@ -186,9 +186,14 @@ saga_commands.command()(watch)
 
 @saga_commands.command()
 def abort(saga_id: SagaId, reason: Reason, coordinator: Coordinator = DEFAULT_COORDINATOR) -> None:
-    """Roll a saga back. This fails past the point of no return, and is safe to repeat."""
+    """Roll a saga back, and its rerun too. This fails past the point of no return, and is safe to repeat.
+
+    Filters never rerun an aborted saga, even if it had rolled back before the abort.
+    """
     request = AbortSagaRequest(saga_id=saga_id, reason=reason, claimed_actor=login_name())
-    _report(call(coordinator, lambda api: api.sagas.AbortSaga, request).saga, "abort accepted")
+    saga = call(coordinator, lambda api: api.sagas.AbortSaga, request).saga
+    rerun = f", also for its rerun {cut(saga.rerun_saga_id, 128)}" if saga.rerun_saga_id else ""
+    _report(saga, f"abort accepted{rerun}")
 
 
 @saga_commands.command()

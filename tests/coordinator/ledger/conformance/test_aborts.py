@@ -36,8 +36,10 @@ STANDS = [
 
 def marked(value: Saga) -> Saga:
     """Return the saga as an abort leaves it."""
-    if value.state is not SagaState.RUNNING or value.point_of_no_return_passed or value.abort_requested:
+    if value.state is SagaState.COMMITTED or value.point_of_no_return_passed or value.abort_requested:
         return value
+    if value.state is not SagaState.RUNNING:
+        return replace(value, abort_requested=True)
     failure = value.failure or cause()
     return replace(
         value,

@@ -1,55 +1,17 @@
 """`amends saga rerun` and the console's forms, against an application that embeds its ledger."""
 
 import asyncio
-import html
 import re
 from datetime import timedelta
 
-import httpx
 import pytest
-from typer.testing import CliRunner
 
-import amends
 from amends import Committed, Saga
-from amends._console.config import Config
-from amends._console.server import serve_console
-from amends.cli.app import app
 from tests.support.waiting import eventually, pause
-from tests.system.sagas.reruns.shop import ORDER, Order, order_saga, provider, roll_back, shop
+from tests.system.sagas.reruns.pages import link, submit
+from tests.system.sagas.reruns.shop import ORDER, Order, order_saga, provider, roll_back
 
 pytestmark = pytest.mark.slow
-
-
-@pytest.fixture
-def ledger_url(tmp_path):
-    return f"sqlite:///{tmp_path}/ledger.db"
-
-
-@pytest.fixture
-async def client(ledger_url):
-    async with amends.embedded(ledger_url, services=[shop]) as embedded:
-        yield embedded
-
-
-@pytest.fixture
-def cli(ledger_url):
-    async def run(command, *arguments, exit_code=0):
-        reason = ["--reason", "it is back"] if command == "rerun" else []
-        words = ["saga", command, *arguments, *reason, "--coordinator", ledger_url]
-        result = await asyncio.to_thread(CliRunner().invoke, app, words)
-        assert result.exit_code == exit_code, result.output
-        return result.output
-
-    return run
-
-
-@pytest.fixture
-async def browser(client):
-    async with (
-        serve_console(Config(coordinator=client.target, port=0)) as url,
-        httpx.AsyncClient(base_url=url, trust_env=False, timeout=30, follow_redirects=True) as http,
-    ):
-        yield http
 
 
 async def abort(client, saga_id):
@@ -70,7 +32,9 @@ async def test_by_id(client, cli):
     provider.is_down = False
     assert "would be rerun as o-1~re-run" in await cli("rerun", "o-1", "--dry-run")
     assert "rerun as" not in await cli("get", "o-1")
-    assert "saga o-1: rerun as o-1~re-run" in await cli("rerun", "o-1")
+    output = await cli("rerun", "o-1")
+    assert "saga o-1: rerun as o-1~re-run" in output
+    assert "A customer may have cancelled it" in output
     assert "already rerun as o-1~re-run" in await cli("rerun", "o-1")
     await charged("o-1~re-run")
     assert "rerun as: o-1~re-run" in await cli("get", "o-1")
@@ -87,7 +51,11 @@ async def test_filters_select_by_failure_and_need_confirmation(client, cli, monk
     filters = "--failure-step", "charge", "--failure-reason", "PROVIDER_DOWN"
     assert "add --yes" in await cli("rerun", *filters, exit_code=2)
     dry_run = await cli("rerun", *filters, "--dry-run", "--yes")
-    assert dry_run == "    5 of order, PROVIDER_DOWN at charge\n5 sagas: 5 would start, 0 already rerun, 0 refused\n"
+    assert dry_run.splitlines() == [
+        "    5 of order, PROVIDER_DOWN at charge",
+        f"    5 with version {(await client.get('o-1')).definition_version} of order",
+        "5 sagas: 5 would start, 0 already rerun, 0 refused",
+    ]
     assert "5 started, 0 already rerun" in await cli("rerun", *filters, "--yes")
     assert "0 started, 5 already rerun" in await cli("rerun", *filters, "--yes")
     rerun_ids = [f"o-{number}~re-run" for number in range(1, 6)]
@@ -156,15 +124,6 @@ async def test_usage_errors_start_nothing(client, cli, arguments, message):
     assert not (await client.get("o-1")).rerun_saga_id
 
 
-def link(page, text):
-    return html.unescape(re.search(f'href="([^"]+)">{text}<', page.text)[1])
-
-
-async def submit(browser, form, **changes):
-    hidden = dict(re.findall(r'type="hidden" name="(\w+)" value="(\w*)"', form.text))
-    return await browser.post(str(form.url), data=hidden | {"reason": "it is back"} | changes)
-
-
 async def test_console_reruns_one_saga(client, browser):
     await abort(client, "o-1")
     await roll_back(client, "newer")
@@ -183,12 +142,14 @@ async def test_console_reruns_one_saga(client, browser):
 
 
 async def test_console_reruns_only_the_sagas_that_its_form_showed(client, browser):
-    await roll_back(client, "o-1", "o-2")
     await roll_back(client, "o-1~re-run", order=Order("a", -1))
+    await roll_back(client, "o-1", "o-2")
     form = await browser.get(link(await browser.get("/sagas?state=compensated&since=1h"), "Rerun matching"))
-    assert "Rerun 3 sagas?" in form.text
-    form = await browser.get(link(form, "Only these"))
     assert "Rerun 2 sagas?" in form.text
+    assert "failure_reason=PROVIDER_DOWN" in link(form, "Only these")
+    form = await browser.get("/reruns/new?failure_reason=PROVIDER_DOWN")
+    assert "Rerun 1 saga?" in form.text
+    assert "an unrelated saga has the id" in form.text
     await roll_back(client, "late")
     provider.is_down = False
     assert (await submit(browser, form, until="")).status_code == 400

@@ -15,6 +15,7 @@ import amends
 from amends import Committed, Compensated, Rejected, Retry, Saga, Service
 from amends.v1 import operator_service_pb2 as pb
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
+from amends_coordinator.ledger.sql.ledger import SqlLedger
 from tests.support.api.refusals import refused
 from tests.support.waiting import eventually, pause
 from tests.system.sagas.reruns.shop import ORDER, Go, Order, order_saga, provider, roll_back, shop
@@ -111,7 +112,8 @@ async def test_concurrent_requests_start_one_saga_and_leave_the_original_unchang
 
     entries = await operator.entries("o-1")
     assert (entries[0].claimed_actor, entries[0].reason) == ("ada", "it is back")
-    assert json.loads(entries[0].details_json) == {"rerun_saga_id": "o-1~re-run"}
+    details = {"rerun_saga_id": "o-1~re-run", "definition_version": before.definition_version}
+    assert [json.loads(entry.details_json) for entry in entries] == [details]
     assert not (await operator.rerun("o-1")).started
     assert await operator.entries("o-1") == entries
 
@@ -119,7 +121,8 @@ async def test_concurrent_requests_start_one_saga_and_leave_the_original_unchang
 async def test_validate_only_writes_nothing(client, operator):
     await roll_back(client, "o-1")
     response = await operator.stub.RerunSaga(pb.RerunSagaRequest(saga_id="o-1", validate_only=True))
-    assert response == pb.RerunSagaResponse(rerun_saga_id="o-1~re-run", started=True)
+    version = (await client.get("o-1")).definition_version
+    assert response == pb.RerunSagaResponse(rerun_saga_id="o-1~re-run", started=True, definition_version=version)
     assert not (await client.get("o-1")).rerun_saga_id
     assert not await operator.entries("o-1")
 
@@ -185,9 +188,10 @@ async def test_a_parent_is_rerun_with_new_children(client, operator):
     parent = Saga("parent", input=Order)
     parent.pivot("rerun", ORDER(parent.input))
     await roll_back(client, "p", saga=parent)
-    assert "saga p started it" in await operator.refusal("p~rerun")
+    assert (await operator.refusal("p~rerun")).endswith("; rerun saga p")
     provider.is_down = False
     await operator.rerun("p")
+    assert "saga p has already been rerun as p~re-run" in await operator.refusal("p~rerun")
     assert isinstance(await client.handle(parent, "p~re-run").wait(), Committed)
     assert provider.charged == ["p~re-run~rerun"]
     assert not (await client.get("p~re-run~rerun")).original_saga_id
@@ -209,6 +213,48 @@ async def test_refuses_an_unproven_saga(client, operator, tmp_path):
     await roll_back(client, "o-1")
     await asyncio.to_thread(sql, tmp_path, "UPDATE saga SET unproven = 1, version = version + 1")
     assert "unproven" in await operator.refusal("o-1")
+    assert (await operator.rerun("o-1", allow_unproven=True)).started
+    (entry,) = await operator.entries("o-1")
+    assert json.loads(entry.details_json)["allow_unproven"] is True
+
+
+@pytest.mark.parametrize("timing", ["aborted before", "aborted meanwhile"])
+async def test_the_coordinator_checks_the_abort_as_it_starts_a_rerun(client, operator, monkeypatch, timing):
+    """S15: the list that a filter made may be out of date."""
+    start = SqlLedger.start
+
+    async def abort_first(ledger, new):
+        await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(client.abort(new.rerun.original_id), loop))
+        return await start(ledger, new)
+
+    loop = asyncio.get_running_loop()
+    await roll_back(client, "o-1", "o-2")
+    if timing == "aborted before":
+        await client.abort("o-1")
+    else:
+        monkeypatch.setattr(SqlLedger, "start", abort_first)
+        assert "it has just been aborted" in (await refused(operator.rerun("o-2"))).message
+    assert await operator.rerun("o-1", by_filter=True) == pb.RerunSagaResponse(left_out="aborted or terminated sagas")
+    assert not await operator.entries("o-1")
+    assert (await operator.rerun("o-1")).started
+
+
+async def test_the_refusal_of_a_child_gives_no_advice_that_is_refused_too(client, operator):
+    middle = Saga("middle", input=Order)
+    middle.pivot("order", ORDER(middle.input))
+    waiting = Saga("waiting", input=Order)
+    waiting.pivot("middle", middle(waiting.input))
+    waiting.wait_for("go", Go, timeout=timedelta(seconds=1), on_timeout="continue")
+    await roll_back(client, "w", saga=waiting)
+    message = await operator.refusal("w~middle~order")
+    assert "saga w cannot be rerun: step go" in message
+    assert "rerun saga" not in message
+
+    late = Saga("late", input=Order)
+    late.retriable("order", ORDER(late.input))
+    await client.start(late, Order("a"), saga_id="l")
+    await until(client, "l", lambda saga: saga.dead_letters)
+    assert "retry or resolve the dead letter of saga l" in await operator.refusal("l~order")
 
 
 async def test_refuses_until_the_on_compensated_steps_are_settled(client, operator):

@@ -158,7 +158,8 @@ def _first_state(scenario):
 
 def _moves(scenario, state):
     """Yield each cause with the next state, and with the violations in its decision."""
-    if (aborted := accept_abort(state.saga, abort_failure("", state.now))) not in (None, state.saga):
+    aborted = accept_abort(state.saga, abort_failure("", state.now))
+    if state.saga.state is SagaState.RUNNING and aborted not in (None, state.saga):
         yield "an abort is accepted", state._replace(saga=aborted), ()
     causes = [*_events(state), *_commands(state), *(_requests(scenario, state) if scenario.by_client else ())]
     if (delivery := state.delivery) is not None:

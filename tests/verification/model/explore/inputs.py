@@ -96,7 +96,8 @@ def _is_at_rest(saga: Saga) -> bool:
 
 def written_by_others(saga: Saga, scenario: Scenario) -> Iterator[tuple[str, Saga]]:
     """Yield the changes made without a decision: an accepted abort, an expired deadline and a moving queue."""
-    if scenario.aborts and not saga.abort_requested:
+    # A later abort changes no decision, which `graph` checks in every state.
+    if scenario.aborts and saga.state is SagaState.RUNNING and not saga.abort_requested:
         aborted = accept_abort(saga, abort_failure("", Instant(0)))
         if aborted is not None and aborted is not saga:
             yield "an abort is accepted", aborted

@@ -13,15 +13,18 @@ from contextlib import suppress
 from threading import Lock
 from typing import TYPE_CHECKING
 
+import msgspec
 from cachetools import LRUCache, cached
 from sqlalchemy import and_, bindparam, func, insert, select, update
 
 from amends_coordinator.core.abort import AbortVerdict, abort_changes, judge_abort
 from amends_coordinator.core.model.ids import DeadLetterId, Instant
+from amends_coordinator.core.model.links import Links, Original
 from amends_coordinator.core.model.saga import ACCEPTS_SIGNAL
 from amends_coordinator.core.model.states import SagaState
+from amends_coordinator.core.reruns import rerun_id
 from amends_coordinator.ledger.sql import encode, schema
-from amends_coordinator.ports.ledger import LedgerError, UnreadableSagaError
+from amends_coordinator.ports.ledger import LedgerError, OriginalAbortedError, UnreadableSagaError
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -32,7 +35,7 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.saga import Failure
     from amends_coordinator.core.model.states import DeadLetterReason
     from amends_coordinator.ledger.sql.dialect import SqlDialect
-    from amends_coordinator.ports.ledger import AuditEntry, Write
+    from amends_coordinator.ports.ledger import AuditEntry, RerunStart, Write
 
 _COMMAND_CHANGES = [name for name in encode.SAGA_CHANGES if name not in ("version", "written_by")]
 """The saga columns that a command copies from its decision."""
@@ -41,6 +44,7 @@ _COMMAND_CHANGES = [name for name in encode.SAGA_CHANGES if name not in ("versio
 _SAGA = schema.saga.c
 _LOCK = (
     select(
+        _SAGA.id,
         _SAGA.version,
         _SAGA.state,
         _SAGA.abort_requested,
@@ -127,21 +131,58 @@ def _merge_signal(connection: Connection, dialect: SqlDialect, write: Write) -> 
 def request_abort(
     connection: Connection, saga_id: SagaId, failure: Failure, audit: AuditEntry, driver: int
 ) -> bool | None:
-    """Mark a saga as aborted if it can roll back. Returns whether the abort is accepted, or None if it is missing."""
+    """Mark a saga and its reruns as aborted. Returns whether the abort is accepted, or None if the saga is missing."""
     row = _locked(connection, saga_id)
     if row is None:
         return None
-    if row["state"] not in frozenset(SagaState):
-        raise UnreadableSagaError(f"saga {saga_id} is in state {row['state']!r}, which this release doesn't know")
     if driver and json.loads(row["client_session"] or "{}").get("driver") != driver:
         return is_audited(connection, audit)  # an earlier run of this task may have committed before the resume
-    verdict = judge_abort(
+
+    runs = [row]
+    while rerun := _locked_rerun(connection, runs[-1]):
+        runs.append(rerun)
+    verdicts = [_abort_verdict(run) for run in runs]
+    if verdicts[-1] is AbortVerdict.REFUSED:
+        return False
+
+    for number, (run, verdict) in enumerate(zip(runs, verdicts, strict=True)):
+        if verdict is not AbortVerdict.UNCHANGED:
+            changes = _stopping_changes(run, failure) if verdict is AbortVerdict.MARK else {"abort_requested": True}
+            _change_saga(connection, run["id"], changes)
+            put_audit(connection, audit.for_run(run["id"], number))
+    return True
+
+
+def _locked_rerun(connection: Connection, original: RowMapping) -> RowMapping | None:
+    """Lock and return the row of a saga's rerun. An unrelated saga may have that id."""
+    if original["state"] != SagaState.COMPENSATED:
+        return None
+    saga_id = rerun_id(original["id"])
+    links = connection.scalar(select(_SAGA.links).where(_SAGA.id == saga_id))
+    if links is None:
+        return None
+
+    created_time = connection.execute(select(_SAGA.created_time).where(_SAGA.id == original["id"])).scalar_one()
+    link = Original(saga_id=original["id"], created_time=created_time)
+    try:
+        is_rerun = msgspec.json.decode(links, type=Links).original == link
+    except msgspec.DecodeError:  # an unreadable saga can still be aborted
+        is_rerun = True
+    return _locked(connection, saga_id) if is_rerun else None
+
+
+def _abort_verdict(row: RowMapping) -> AbortVerdict:
+    if row["state"] not in frozenset(SagaState):
+        raise UnreadableSagaError(f"saga {row['id']} is in state {row['state']!r}, which this release doesn't know")
+    return judge_abort(
         SagaState(row["state"]),
         abort_requested=row["abort_requested"],
         point_of_no_return_passed=row["point_of_no_return_passed"],
+        is_client_driven=row["client_session"] is not None,
     )
-    if verdict is not AbortVerdict.MARK:
-        return verdict is AbortVerdict.UNCHANGED
+
+
+def _stopping_changes(row: RowMapping, failure: Failure) -> dict[str, object]:
     changes = abort_changes(failure.time) | {"goes_first": True, "waits_for": ""}
     if row["is_without_failure"]:
         changes |= {
@@ -151,9 +192,17 @@ def request_abort(
             "failure_message": encode.clean(failure.message),
             "failure_time": failure.time,
         }
-    _change_saga(connection, saga_id, changes)
-    put_audit(connection, audit)
-    return True
+    return changes
+
+
+def admit_rerun(connection: Connection, saga_id: SagaId, rerun: RerunStart) -> None:
+    """Lock the original's row, check it for an abort, and audit. The same transaction must insert the rerun."""
+    original = _locked(connection, rerun.original_id)
+    if connection.scalar(select(_SAGA.id).where(_SAGA.id == saga_id)) is not None:  # a resend, or another request won
+        return
+    if original is not None and original["abort_requested"] and not rerun.overrides_abort:
+        raise OriginalAbortedError(f"saga {rerun.original_id} has been aborted")
+    record_audit(connection, rerun.audit)
 
 
 def put_dead_letter(
@@ -210,7 +259,7 @@ def _locked(connection: Connection, saga_id: SagaId) -> RowMapping | None:
     return row
 
 
-def _change_saga(connection: Connection, saga_id: SagaId, changes: dict[str, object]) -> None:
+def _change_saga(connection: Connection, saga_id: SagaId, changes: Mapping[str, object]) -> None:
     connection.execute(_CHANGE, {"row_id": saga_id, **changes})
 
 
