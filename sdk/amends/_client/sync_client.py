@@ -5,12 +5,13 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from datetime import timedelta
-from functools import wraps
+from functools import cache, wraps
 from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, cast, overload
 from uuid import UUID
 
@@ -77,7 +78,7 @@ def _entering(
     @wraps(method)
     @contextmanager
     def call(self: Any, /, *args: P.args, **kwargs: P.kwargs) -> Generator[T]:
-        refuse_sqlite_transaction()
+        check_django_transactions()
         loop: Runner = self._runner()
         saga = loop.call(lambda: method(self._async, *args, **kwargs))
         with loop.enter(saga):
@@ -211,7 +212,7 @@ class SyncSagaClient:
             CoordinatorUnavailableError: No coordinator was reached within `unavailable_timeout`, or none confirmed
                 the start within `wait_timeout`. Retry with the id in the message.
         """
-        refuse_sqlite_transaction()
+        check_django_transactions()
         return self._runner().run(
             lambda: self._async.run(
                 saga,
@@ -415,7 +416,7 @@ class SyncSagaHandle(Generic[Out]):
             OutputPurgedError: The saga committed, but retention has removed its output.
             UnreadableAnswerError: The output does not have this saga's output type.
         """
-        refuse_sqlite_transaction()
+        check_django_transactions()
         return self._runner().run(lambda: self._async.wait(timeout))
 
     def result(self, timeout: timedelta | None = None) -> Out:
@@ -427,7 +428,7 @@ class SyncSagaHandle(Generic[Out]):
             SagaCompensated: The saga was rolled back.
             SagaCompensationFailed: The rollback needs an operator.
         """
-        refuse_sqlite_transaction()
+        check_django_transactions()
         return self._runner().run(lambda: self._async.result(timeout))
 
     @overload
@@ -455,7 +456,7 @@ class SyncSagaHandle(Generic[Out]):
             InvalidRequestError: The saga has no such step.
             PermissionDeniedError: The response can hold sensitive fields, and the caller may not call its service.
         """
-        refuse_sqlite_transaction()
+        check_django_transactions()
         return self._runner().run(lambda: self._async.step_response(step, response, timeout=timeout))
 
     @overload
@@ -490,7 +491,7 @@ class SyncSagaHandle(Generic[Out]):
             SagaNotFoundError: This saga does not exist, has ended without that child, or has been purged.
             WaitTimeoutError: The timeout expired. The saga keeps running.
         """
-        refuse_sqlite_transaction()
+        check_django_transactions()
         handle = self._runner().run(lambda: self._async.child(step, item, compensation=compensation, timeout=timeout))
         return SyncSagaHandle(handle, self._runner)
 
@@ -511,12 +512,13 @@ class SyncSagaHandle(Generic[Out]):
     """Yield the saga now and after each change. See `SagaClient.watch`."""
 
 
-def refuse_sqlite_transaction() -> None:
-    """Refuse a wait for a saga whose steps would wait for the caller's own Django transaction.
+def check_django_transactions() -> None:
+    """Refuse or warn of a wait for a saga whose steps may wait for the caller's own Django transaction.
 
-    SQLite has one writer, so no embedded step can write while this thread's transaction is open.
+    SQLite has one writer, so no embedded step can write while this thread's transaction is open. On PostgreSQL, only a
+    step that needs one of its locks waits.
     """
-    if not EMBEDDED_NODES or "django.db" not in sys.modules:
+    if "django.db" not in sys.modules:
         return
     from django.conf import settings
     from django.db import connections
@@ -524,9 +526,22 @@ def refuse_sqlite_transaction() -> None:
     if not settings.configured:
         return
     for connection in connections.all(initialized_only=True):
-        if connection.vendor == "sqlite" and connection.in_atomic_block:
+        if connection.vendor == "postgresql" and connection.connection is not None and not connection.autocommit:
+            _warn_of_open_transaction(connection.alias)
+        if EMBEDDED_NODES and connection.vendor == "sqlite" and connection.in_atomic_block:
             raise EmbeddedError(
                 f"cannot wait for a saga inside a transaction on the SQLite database {connection.alias!r}, because its "
                 "steps would wait for that transaction. Wait after the block, or use amends.django.start_saga. Under "
                 "ATOMIC_REQUESTS add @transaction.non_atomic_requests, and in a test use TransactionTestCase"
             )
+
+
+@cache
+def _warn_of_open_transaction(alias: str) -> None:
+    logging.getLogger("amends.client").warning(
+        "a caller waits for a saga inside a transaction on the PostgreSQL database %r. The steps cannot see its "
+        "writes, and a step that needs one of its locks is retried until the saga times out. Wait after the block, or "
+        "use amends.django.start_saga. Under ATOMIC_REQUESTS add @transaction.non_atomic_requests. This is logged once",
+        alias,
+        stack_info=True,
+    )
