@@ -113,9 +113,13 @@ async def on_payout_event(
     if not compare_digest(webhook_secret.encode(), settings.WEBHOOK_SECRET.encode()):
         raise HTTPException(401)
     try:
-        await client.signal(event.reference, sagas.settlement, event)
+        await client.signal(event.reference, sagas.settlement, event, raise_if_ignored=True)
+    except amends.SignalIgnoredError:
+        # The saga only counts such events, so only this log can show a status that `until=` should have expected.
+        if event.status != "pending":
+            logger.warning("payout %s got the unknown status %r", event.reference, event.status)
     except (amends.SignalNotExpectedError, amends.SignalConflictError) as error:
         # No repeat can succeed: the saga has timed out, or it has another answer.
-        logger.warning("payout %s ignored the status %r: %s", event.reference, event.status, error)
+        logger.warning("payout %s refused the status %r: %s", event.reference, event.status, error)
         return {"accepted": False}
     return {"accepted": True}

@@ -44,7 +44,7 @@ def test_readme_runs_without_inference(terminal, no_inference):
 def test_a_paid_payout_that_rolls_back_is_not_refunded(terminal):
     provider = FakeProvider()
     terminal.environment["WALLET_PROVIDER_URL"] = terminal.enter_context(Server(provider.answer)).url
-    serve_wallet(terminal)
+    wallet = serve_wallet(terminal)
     http = terminal.enter_context(httpx.Client(base_url=f"http://{terminal.address(7101)}", timeout=60))
     sagas = terminal.enter_context(SyncSagaClient(embedded_address(f"sqlite:///{terminal.folder}/sagas.db")))
 
@@ -65,6 +65,8 @@ def test_a_paid_payout_that_rolls_back_is_not_refunded(terminal):
     assert notify("paid", reference="payout-ann-2").status_code == 404
     assert notify("paid", reference="payout-ann-1~withdraw").status_code == 422
     assert notify("pending").json() == {"accepted": True}
+    assert notify("succeeded").json() == {"accepted": True}
+    wallet.wait_for("payout payout-ann-1 got the unknown status 'succeeded'")
     sagas.abort("payout-ann-1", "no webhook arrived")
     eventually_blocking(lambda: put_payout().status_code == 500, what="the cancellation fails", bound_s=100)
     assert notify("paid").json() == {"accepted": False}
