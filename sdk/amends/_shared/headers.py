@@ -24,7 +24,7 @@ UNKNOWN_ATTEMPTS = "amends-unknown-attempts"
 """The numbers of earlier attempts with an unknown outcome, separated by spaces. `0` stands for any that the ledger no
 longer has."""
 RETRY_BUDGET = "amends-retry-budget-ms"
-"""The call's `total_timeout`. A first attempt lacks it."""
+"""The `total_timeout` of the call's retry policy. A first attempt lacks it."""
 STEP_TIME = "amends-step-time"
 """When the action was first recorded, in RFC 3339 UTC."""
 ACTION_KEY = "amends-action-key"
