@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from amends_coordinator.engine.execution.context import ExecutionContext
     from amends_coordinator.ports.ledger import Measures, StoredSaga
     from amends_coordinator.ports.ledger.holds import Hold
-    from amends_coordinator.ports.ledger.lines import LineSummary, QueueSize
+    from amends_coordinator.ports.ledger.lines import LineSummary, QueueSize, Retries
     from amends_coordinator.ports.ledger.waiting import WaitReason
 
 NOTICEABLE_US = 5_000_000
@@ -142,7 +142,7 @@ class Waits:
         return f"{cause}{self._trouble(name)}", last_error
 
     async def reports(self) -> list[LineReport]:
-        """Describe every line, and the sagas of each hold."""
+        """Describe every line with the calls that it retries, and the sagas of each hold."""
         context = self._context
         await self.refresh()
         sizes = defaultdict[LineName, list["QueueSize"]](list)
@@ -155,8 +155,22 @@ class Waits:
                 participant = hold.key.target if hold.key.scope is HoldScope.PARTICIPANT else ""
                 name = LineName(participant, "")
                 held.append(LineReport(name, size.saga_count, size.oldest_time, waits_for=_release_of(hold)))
-        lines = [self._report(name, sizes[name]) for name in {*sizes, *self._lines}]
-        return sorted((report for report in lines + held if report.length), key=attrgetter("name", "waits_for"))
+        lines = {name: self._report(name, sizes[name]) for name in {*sizes, *self._lines}}
+
+        for stored_name, retries in (await context.ledger.retries(context.clock.now())).items():
+            name = LineName(stored_name.participant or service_of(stored_name.method), stored_name.method)
+            lines[name] = self._with_retries(lines.get(name) or self._report(name, ()), retries)
+
+        reports = (report for report in (*lines.values(), *held) if report.length)
+        return sorted(reports, key=attrgetter("name", "waits_for"))
+
+    def _with_retries(self, line: LineReport, retries: Retries) -> LineReport:
+        """Add the calls in backoff to a line. They explain the wait unless a queue or a hold does."""
+        if not (line.length or self._context.holds.covering("", line.name.participant)):
+            cause = self._trouble(line.name) or f"; the last attempt got {retries.last_code or 'no answer'}"
+            line = line._replace(waits_for=f"a retry{cause}")
+        oldest_time = min(line.oldest_time, retries.oldest_time)
+        return line._replace(length=line.length + retries.call_count, oldest_time=oldest_time)
 
     def _report(self, name: LineName, sizes: Sequence[QueueSize]) -> LineReport:
         """Add the ledger's queues to a line. They include the sagas in memory, except those that have other work."""

@@ -1164,8 +1164,8 @@ Global___GetQueueStatisticsResponse: _TypeAlias = GetQueueStatisticsResponse  # 
 
 @_typing.final
 class QueueStatistics(_message.Message):
-    """The calls of one method that wait for a slot at one participant, or the sagas that wait for one hold. The figures
-    are at most a few seconds old.
+    """The calls of one method that wait for a slot or a retry at one participant, or the sagas that wait for one hold. The
+    figures are at most a few seconds old. Retries are counted in the 10,000 sagas that are due next.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -1193,8 +1193,8 @@ class QueueStatistics(_message.Message):
 
     @_builtins.property
     def progress_time(self) -> _timestamp_pb2.Timestamp:
-        """When a call of the method was last answered, or when calls began to wait if that is later. Unset under a hold, and
-        if no running node reports the queue.
+        """When a call of the method was last answered, or when calls began to wait if that is later. Unset under a hold, if
+        no call waits for a slot, and if no running node reports the queue.
         """
 
     def __init__(

@@ -182,3 +182,20 @@ async def test_saga_without_room_in_memory_says_so(cluster):
     ids = await start(node, mail(), 3)
     await asyncio.sleep(6)
     assert "a coordinator that has room for it" in await causes(node, ids[-1])
+
+
+@pytest.mark.parametrize("count", [3, 8 * HEAD])
+@pytest.mark.parametrize(
+    ("result", "cause"), [(NOT_SENT, "no answer"), (LOST, LOST.status_code)], ids=["down", "failing"]
+)
+@in_cluster
+async def test_report_counts_the_calls_in_backoff(cluster, count, result, cause):
+    node = await Mailroom(1_000).join(cluster)
+    node.participants.answer = lambda _: asyncio.sleep(0.1, result)
+    await start(node, mail(), count)
+    await asyncio.sleep(5)
+    for _ in range(20):
+        await asyncio.sleep(0.13)
+        (line,) = await node.engine.waits.reports()
+        assert count - (count > HEAD) <= line.length <= count  # a line is summarized only now and then
+    assert count > HEAD or line.waits_for == f"a retry; the last attempt got {cause}"

@@ -21,7 +21,7 @@ from amends_coordinator.core.model.ids import Instant, declared_name
 from amends_coordinator.core.model.locks import LockId, name_of
 from amends_coordinator.core.model.progress import SagaProgress, progress_of
 from amends_coordinator.core.model.saga import NO_INTENTS
-from amends_coordinator.core.model.states import DeadLetterReason, Outcome, SagaState
+from amends_coordinator.core.model.states import DeadLetterReason, IntentState, Outcome, SagaState
 from amends_coordinator.ledger.claims import CRASH_LOOP_ERROR, ClaimSelector, resuming_write
 from amends_coordinator.ledger.memory.cluster_store import MemoryClusterStore
 from amends_coordinator.ledger.memory.operator_store import MemoryOperatorStore
@@ -46,7 +46,7 @@ from amends_coordinator.ports.ledger.defaults import ANONYMOUS, DefaultVersion, 
 from amends_coordinator.ports.ledger.deployments import KEPT_DEPLOYMENTS, Deployment
 from amends_coordinator.ports.ledger.expiry import Child, ExpiredPage, expired_page
 from amends_coordinator.ports.ledger.filters import NO_STEP
-from amends_coordinator.ports.ledger.lines import QueueSize
+from amends_coordinator.ports.ledger.lines import LineName, QueueSize, Retries
 from amends_coordinator.ports.ledger.waiting import CRASH_LOOP, WaitKind, WaitReason
 from amends_coordinator.sizes import saga_bytes
 
@@ -55,7 +55,7 @@ if TYPE_CHECKING:
 
     from amends_coordinator.core.model.ids import DefinitionVersion, NodeId, SagaId, StepName
     from amends_coordinator.core.model.plan import Plan, StoredDefinition
-    from amends_coordinator.core.model.saga import Failure, Saga
+    from amends_coordinator.core.model.saga import Failure, Intent, Saga
     from amends_coordinator.ports.ledger import Claimed, ClaimQuota, InstanceRow, NewSaga, ParticipantRow, Write
     from amends_coordinator.ports.ledger.filters import Position, SagaFilter
     from amends_coordinator.ports.ledger.lines import LineStates
@@ -381,6 +381,23 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
             if record.waits_for is not None and saga.due_time is not None and saga.due_time <= now:
                 write_times[record.waits_for].append(saga.updated_time)
         return {queue: QueueSize(len(times), min(times)) for queue, times in write_times.items()}
+
+    async def retries(self, now: Instant) -> Mapping[LineName, Retries]:
+        await self._reading()
+        lines = defaultdict[LineName, list["Intent"]](list)
+        for record in self.store.records.values():
+            saga = record.stored.saga
+            if saga.due_time is None or (record.waits_for is not None and saga.due_time <= now):
+                continue
+            for call in saga.intents:
+                has_failed = call.state is IntentState.PENDING and call.method and call.last_error
+                if has_failed and (call.next_attempt_time is None or call.next_attempt_time > call.updated_time):
+                    lines[LineName(call.participant, call.method)].append(call)
+
+        return {
+            name: Retries(len(calls), min(call.created_time for call in calls), max(call.last_code for call in calls))
+            for name, calls in lines.items()
+        }
 
     async def put_definition(
         self, definition: StoredDefinition, *, make_default: bool = False, registrant: Registrant = ANONYMOUS

@@ -85,7 +85,7 @@ if TYPE_CHECKING:
     from amends_coordinator.ports.ledger.expiry import ExpiredPage
     from amends_coordinator.ports.ledger.filters import SagaFilter
     from amends_coordinator.ports.ledger.holds import Hold, HoldKey
-    from amends_coordinator.ports.ledger.lines import LineSummary, QueueSize
+    from amends_coordinator.ports.ledger.lines import LineName, LineSummary, QueueSize, Retries
     from amends_coordinator.ports.ledger.outcomes import Outcomes
     from amends_coordinator.ports.ledger.waiting import WaitReason
 
@@ -499,6 +499,9 @@ class SqlLedger:
 
     async def queue_sizes(self, now: Instant) -> Mapping[WaitReason, QueueSize]:
         return await self._opened().pool.run(lambda connection: queues.sizes(connection, now))
+
+    async def retries(self, now: Instant) -> Mapping[LineName, Retries]:
+        return await self._opened().pool.run(lambda connection: queues.retries(connection, now))
 
     async def put_definition(
         self, definition: StoredDefinition, *, make_default: bool = False, registrant: Registrant = ANONYMOUS

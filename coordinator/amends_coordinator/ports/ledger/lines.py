@@ -11,6 +11,9 @@ from amends_coordinator.core.model.ids import Instant
 CAPACITY = "(capacity)"
 """The name of the limit that an instance declares with `capacity`."""
 
+RETRY_SCAN_LIMIT = 10_000
+"""`Ledger.retries` looks at this many of the sagas that are due next, and as many of those that go first."""
+
 
 class SharedLimit(NamedTuple):
     """A limit for which the calls of all nodes compete.
@@ -71,6 +74,19 @@ class LineSummary(Struct, frozen=True, kw_only=True):
     reply_time: Instant | None
     rate: float
     instance_id: str
+
+
+class Retries(NamedTuple):
+    """The calls of one line that have failed, and are in backoff or in flight again.
+
+    Attributes:
+        oldest_time: When the oldest was first announced.
+        last_code: The status code of one call's last attempt, or "" if none got a response.
+    """
+
+    call_count: int
+    oldest_time: Instant
+    last_code: str
 
 
 class LineStates(NamedTuple):

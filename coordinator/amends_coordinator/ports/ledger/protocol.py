@@ -56,7 +56,7 @@ if TYPE_CHECKING:
 
     from amends_coordinator.core.model.plan import Plan
     from amends_coordinator.ports.ledger.expiry import ExpiredPage
-    from amends_coordinator.ports.ledger.lines import QueueSize
+    from amends_coordinator.ports.ledger.lines import LineName, QueueSize, Retries
     from amends_coordinator.ports.ledger.outcomes import Outcomes
     from amends_coordinator.ports.ledger.waiting import WaitReason
 
@@ -293,6 +293,13 @@ class Ledger(DeploymentStore, ClusterStore, HoldStore, OperatorStore, Protocol):
 
     async def queue_sizes(self, now: Instant) -> Mapping[WaitReason, QueueSize]:
         """Measure the due sagas of each queue."""
+        ...
+
+    async def retries(self, now: Instant) -> Mapping[LineName, Retries]:
+        """Count the failed calls of each line that will be retried, except those that wait for a slot or a hold.
+
+        A call without a participant has "" in its line's name. An adapter may stop at `RETRY_SCAN_LIMIT` sagas.
+        """
         ...
 
     async def put_definition(

@@ -124,10 +124,10 @@ def queues(
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
     coordinator: Coordinator = DEFAULT_COORDINATOR,
 ) -> None:
-    """Show the queued calls, and whether they move.
+    """Show the calls that wait for a slot, a hold or a retry, and whether they move.
 
     OLDEST is the longest wait. RATE counts the answers of the last 30 s, and STILL FOR is the time without one.
-    A call that waits for a retry is in no queue, so `amends saga list --stalled-for` shows more of an outage.
+    Both are measured only while calls wait for a slot. Retries are counted in the 10,000 sagas that are due next.
     """
     response = call(coordinator, lambda api: api.operator.GetQueueStatistics, GetQueueStatisticsRequest())
     if as_json:
@@ -145,7 +145,7 @@ def _queue_row(queue: QueueStatistics) -> list[Text]:
         Text(cut(queue.method) or "-"),
         Text(str(queue.length)),
         Text(time_since(queue.oldest_wait_time)),
-        Text(f"{queue.reply_rate:.2f}/s"),
+        Text(f"{queue.reply_rate:.2f}/s" if queue.HasField("progress_time") else "-"),
         Text(time_since(queue.progress_time)),
         Text(cut(queue.waits_for, LONGEST_WAIT)),
     ]

@@ -102,3 +102,28 @@ async def test_open_dead_letters_are_counted(ledger: Ledger) -> None:
         await put(ledger, parked(f"order-{number}", letter(f"order-{number}", time=after(number))))
     measures = await ledger.measure(after(10))
     assert (measures.open_dead_letter_count, measures.oldest_open_time) == (3, after(1))
+
+
+async def test_calls_that_are_retried_are_counted_unless_a_queue_has_them(ledger: Ledger) -> None:
+    call = replace(
+        intent("send"), method="m.Mail/Send", participant="mail", created_time=after(1), updated_time=after(9)
+    )
+    failed = replace(call, last_error="down", next_attempt_time=after(60))
+    queue = WaitReason(WaitKind.LINE, "a slot for m.Mail/Send at mail")
+    sagas = {
+        "in-backoff": (failed, None, 60),
+        "due": (replace(failed, next_attempt_time=after(20), last_code="INTERNAL"), None, 20),
+        "in-flight-again": (replace(failed, next_attempt_time=None, created_time=after(0)), None, 60),
+        "no-participant": (replace(failed, participant=""), None, 60),
+        "first-attempt": (call, None, 60),
+        "healthy-poll": (replace(failed, last_error=""), None, 60),
+        "in-a-queue": (replace(failed, next_attempt_time=after(20)), queue, 20),
+        "in-line-in-memory": (replace(failed, next_attempt_time=after(1), waits_for="a slot"), None, 60),
+    }
+    for name, (pending, waits_for, due) in sagas.items():
+        written = replace(saga(name), intents=IndexedIntents.of([pending]), due_time=after(due))
+        await ledger.start(replace(new(written), waits_for=waits_for))
+    assert await ledger.retries(after(50)) == {
+        ("mail", "m.Mail/Send"): (3, after(0), "INTERNAL"),
+        ("", "m.Mail/Send"): (1, after(1), ""),
+    }

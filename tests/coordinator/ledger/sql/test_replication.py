@@ -193,6 +193,7 @@ CALLS = {
     "count_outcomes": lambda ledger: ledger.count_outcomes([after(0), after(9)]),
     "measure": lambda ledger: ledger.measure(after(1)),
     "queue_sizes": lambda ledger: ledger.queue_sizes(after(1)),
+    "retries": lambda ledger: ledger.retries(after(1)),
     "get_definition": lambda ledger: ledger.get_definition(DEFINITION.name, None),
     "default_version": lambda ledger: ledger.default_version(DEFINITION.name),
     "list_definitions": lambda ledger: ledger.list_definitions(limit=9, before=None),

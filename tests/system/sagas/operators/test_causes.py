@@ -102,6 +102,16 @@ async def test_every_waiter_names_the_failed_holder_whose_dead_letter_counts_the
     assert "'w50' waits for its locks behind a saga that is blocked: saga 'stuck' needs an operator" in caplog.text
 
 
+async def test_queues_show_the_sagas_that_wait_for_a_participant_that_is_down(operator):
+    await operator.participant.stop()
+    for number in range(20):
+        await operator.client.start(quick, Job("job", [str(number)]))
+    row = r"locks.Desk/Work +20 .* a retry; no running participant serves locks.Desk"
+    while not re.search(row, await operator.cli("participant", "queues")):
+        await pause()
+    assert "no running participant serves locks.Desk" in await operator.page("/participants")
+
+
 @pytest.mark.parametrize(("call", "resolution"), [("action", "did-not-happen"), ("compensation", "undone-by-hand")])
 async def test_a_reused_key_has_a_true_heading_and_names_its_resolution(operator, caplog, call, resolution):
     await operator.client.start(payment, Job(call, []), saga_id="p")

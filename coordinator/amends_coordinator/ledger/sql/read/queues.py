@@ -1,14 +1,15 @@
-"""Queries about the sagas that wait for a slot or a hold."""
+"""Queries about the sagas that wait for a slot, a hold or a retry."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from sqlalchemy import Integer, and_, bindparam, false, func, literal_column, or_, select, text, true
+from sqlalchemy import Integer, and_, bindparam, false, func, literal_column, or_, select, text, true, union_all
 
 from amends_coordinator.core.model.states import IntentState
 from amends_coordinator.ledger.sql import schema
-from amends_coordinator.ports.ledger.lines import QueueSize
+from amends_coordinator.ledger.sql.decode import is_valid_time
+from amends_coordinator.ports.ledger.lines import RETRY_SCAN_LIMIT, LineName, QueueSize, Retries
 from amends_coordinator.ports.ledger.waiting import IN_LINE, WaitReason, from_column
 
 if TYPE_CHECKING:
@@ -29,6 +30,27 @@ def sizes(connection: Connection, now: Instant) -> dict[WaitReason, QueueSize]:
     queues = select(saga.waits_for, func.count(), func.min(saga.updated_time)).where(*is_due, saga.waits_for != "")
     rows = connection.execute(queues.group_by(saga.waits_for))
     return {queue: QueueSize(count, time) for name, count, time in rows if (queue := from_column(name))}
+
+
+def retries(connection: Connection, now: Instant) -> dict[LineName, Retries]:
+    """Implement `Ledger.retries`. A backoff is short, so its saga is due before those that sleep or await a signal."""
+    saga = schema.saga.c
+    is_in_no_queue = or_(saga.waits_for == "", saga.due_time > now)  # `sizes` counts the others
+    active = select(saga.id).where(text(schema.ACTIVE), saga.due_time.is_not(None), is_in_no_queue)
+    due_next = active.order_by(saga.due_time).limit(RETRY_SCAN_LIMIT)
+    by_priority = (due_next.where(saga.goes_first == goes_first).subquery() for goes_first in (true(), false()))
+    saga_ids = union_all(*map(select, by_priority))
+
+    has_failed = (_CALL.state == IntentState.PENDING.value, _CALL.method != "", _CALL.last_error != "")
+    # A call that waits for a slot has its place in line as its next attempt time, which was already past when written.
+    is_unqueued = or_(_CALL.next_attempt_time.is_(None), _CALL.next_attempt_time > _CALL.updated_time)
+    has_time = is_valid_time(_CALL.created_time, connection.dialect.name)
+    line = (_CALL.participant, _CALL.method)
+    calls = select(*line, func.count(), func.min(_CALL.created_time), func.max(_CALL.last_code)).group_by(*line)
+    rows = connection.execute(calls.where(_CALL.saga_id.in_(saga_ids), *has_failed, is_unqueued, has_time))
+    return {
+        LineName(participant, method): Retries(count, time, code) for participant, method, count, time, code in rows
+    }
 
 
 def is_in_stuck_line(row: Columns) -> ColumnElement[bool]:
