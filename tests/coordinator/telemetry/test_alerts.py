@@ -4,15 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import json
-import os
 import re
-import shlex
 import shutil
-import sqlite3
 import subprocess
-import sys
-from contextlib import asynccontextmanager, closing
-from dataclasses import dataclass
+from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlencode
 from urllib.request import urlopen
@@ -27,13 +22,13 @@ from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.coordinator.telemetry.queries import (
     ALERTS,
     ALERTS_TEST,
-    CHECKOUT,
     DEPLOY,
     alerts,
     dashboard_queries,
     query_terms,
 )
-from tests.coordinator.telemetry.scenario import FULL, STUCK, AlertScenario, alert_scenario, locking
+from tests.coordinator.telemetry.runbooks import runbooks
+from tests.coordinator.telemetry.scenario import FULL, AlertScenario, alert_scenario, locking
 from tests.coordinator.telemetry.scrape import Samples, scrape, value
 from tests.support.processes import free_port, spawn_async
 from tests.support.scenarios.sagas import steps
@@ -46,28 +41,8 @@ if TYPE_CHECKING:
 pytestmark = [pytest.mark.telemetry, pytest.mark.slow]
 
 PROMTOOL_BOUND_S = 240
-RUNBOOKS = CHECKOUT / "docs" / "guides" / "alerts.md"
 NO_PROMTOOL = "promtool is not installed (Debian package: prometheus)"
 NO_PROMETHEUS = "Prometheus is not installed (Debian package: prometheus)"
-CHANGES = {"retry", "resolve", "run-now"}
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Runbook:
-    """A section of docs/guides/alerts.md about one alert."""
-
-    name: str
-    text: str
-
-    def blocks(self, language: str) -> Iterator[str]:
-        for found in re.finditer(rf"^```{language}\n(.*?)^```$", self.text, re.MULTILINE | re.DOTALL):
-            yield found[1]
-
-
-def runbooks() -> list[Runbook]:
-    sections = re.split(r"^(?=##+ )", RUNBOOKS.read_text("utf-8"), flags=re.MULTILINE)
-    titled = ((re.match(r"## (Amends\w+)\n", section), section) for section in sections)
-    return [Runbook(name=title[1], text=section) for title, section in titled if title is not None]
 
 
 def promtool(*arguments: str) -> None:
@@ -179,30 +154,13 @@ def test_every_alert_has_a_runbook() -> None:
         assert [*page.blocks("sh"), *page.blocks("sql")], f"{rule.name} has no command"
 
 
-async def test_runbook_commands_work(tmp_path: Path) -> None:
+async def test_runbook_commands_work_with_the_real_curl_and_grpcurl(tmp_path: Path) -> None:
+    """`test_runbooks` only imitates these programs."""
     async with alert_scenario(tmp_path) as scene:
-        commands = [line for runbook in runbooks() for block in runbook.blocks("sh") for line in block.splitlines()]
-        ours = [*dict.fromkeys(command for command in commands if command.startswith("amends "))]
-        assert ours
-        await run_amends_commands(ours, scene)
-        for command in dict.fromkeys(command for command in commands if command not in ours):
+        commands = {line for runbook in runbooks() for line in runbook.commands if line.startswith(("curl", "grpcurl"))}
+        assert commands
+        for command in sorted(commands):
             await run_shell_command(command, scene)
-        await asyncio.to_thread(try_statements, tmp_path / "ledger.db")
-
-
-async def run_amends_commands(commands: list[str], scene: AlertScenario) -> None:
-    """Run `amends` commands. A change may be refused because another runbook already made it."""
-    arguments = [shlex.split(filled_in(command, scene))[1:] for command in commands]
-    async with spawn_async(
-        *(sys.executable, "-m", "tests.coordinator.telemetry.commands"),
-        env={**os.environ, "AMENDS_COORDINATOR": scene.coordinator.address},
-        stdin=asyncio.subprocess.PIPE,
-        stdout=asyncio.subprocess.PIPE,
-    ) as running:
-        results, _ = await running.communicate(json.dumps(arguments).encode())
-    for command, words, (exit_code, output) in zip(commands, arguments, json.loads(results), strict=True):
-        changes = not CHANGES.isdisjoint(words)
-        assert exit_code == 0 or (changes and exit_code == 1), f"{command}\n{output}"
 
 
 async def run_shell_command(command: str, scene: AlertScenario) -> None:
@@ -216,15 +174,8 @@ async def run_shell_command(command: str, scene: AlertScenario) -> None:
 
 
 def filled_in(command: str, scene: AlertScenario) -> str:
-    given = command.replace("LETTER", scene.letter).replace("ID", STUCK)
-    given = given.replace("localhost:7070", scene.coordinator.address)
+    given = command.replace("localhost:7070", scene.coordinator.address)
     return given.replace("localhost:9464", f"localhost:{scene.metrics_port}")
-
-
-def try_statements(ledger: Path) -> None:
-    with closing(sqlite3.connect(f"file:{ledger}?mode=ro", uri=True)) as connection:
-        for statement in statements():
-            connection.execute(statement).fetchall()
 
 
 def statements() -> list[str]:
