@@ -19,7 +19,7 @@ from amends.v1 import operator_service_pb2 as pb
 from amends.v1 import saga_pb2
 from tests.support.generated.declared import record_outcome, run_declared, send_signals, start
 from tests.support.generated.driven import Program, run_driven
-from tests.support.generated.evidence import BY_HAND, Evidence, Letter, Outcome, Pause, Summary
+from tests.support.generated.evidence import BY_HAND, Abort, Evidence, Letter, Outcome, Pause, Summary
 from tests.support.generated.options import script_of
 from tests.support.generated.participants import Receipt, Undo
 from tests.support.generated.scenario import HANDLER, Run
@@ -196,10 +196,9 @@ async def _send(host, evidence, command):
     match command.kind:
         case "abort":
             try:
-                await host.client.handle(saga.name, saga_id).abort("generated")
-                evidence.accepted.add("abort")
-                await host.client.abort(saga_id, "repeated")
-            except (PastPointOfNoReturnError, SagaNotFoundError):
+                if await _abort(host, evidence, host.client.handle(saga.name, saga_id).abort("generated")):
+                    await _abort(host, evidence, host.client.abort(saga_id, "repeated"))
+            except SagaNotFoundError:
                 if "abort" in evidence.accepted and not saga.runs:
                     raise
         case "terminate":
@@ -212,6 +211,20 @@ async def _send(host, evidence, command):
             await host.hold(pb.Hold.SCOPE_DEFINITION, definition, command.duration_s)
         case "start":
             await start(host.client, evidence)
+
+
+async def _abort(host, evidence, request):
+    """Await an abort and record its reply. Return whether it was accepted."""
+    sent_s = host.now()
+    try:
+        await request
+    except PastPointOfNoReturnError:
+        accepted = False
+    else:
+        accepted = True
+        evidence.accepted.add("abort")
+    evidence.aborts.append(Abort(accepted, sent_s, host.now()))
+    return accepted
 
 
 class Operator:

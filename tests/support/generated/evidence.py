@@ -49,6 +49,14 @@ class Outcome(NamedTuple):
     purged: bool = False
 
 
+class Abort(NamedTuple):
+    """A client's abort of a saga's id. It took effect, or was refused, between its two times."""
+
+    accepted: bool
+    sent_s: float
+    answered_s: float
+
+
 class Letter(NamedTuple):
     """A dead letter, open or closed."""
 
@@ -111,6 +119,7 @@ class Evidence:
         errors: (class name, message) for each exception that reached a client, other than a saga's outcome.
         accepted: The acknowledged commands: "abort", "terminate", "force", "rerun", "signal:STEP", "resolve:STEP"
             and "waive:STEP". A dry run also counts as "rerun".
+        aborts: Each abort from outside the saga that found it.
         started_s: When the client began. A sleep until a time from the input counts from then.
         started_at: The same moment as a date.
         acknowledged_s: When a reply first showed that the saga had started.
@@ -137,6 +146,7 @@ class Evidence:
     registered: set[str] = field(default_factory=set)
     errors: list[tuple[str, str]] = field(default_factory=list)
     accepted: set[str] = field(default_factory=set)
+    aborts: list[Abort] = field(default_factory=list)
     started_s: float = 0
     started_at: datetime | None = None
     acknowledged_s: float = math.inf

@@ -17,6 +17,7 @@ The rules, by the names that a violation prints:
 * `ran-while-paused`, `restored-but-proven`: a restored saga made a call under the hold, or is not `unproven`.
 * `false-reply`, `told-too-early`, `abort-ignored`, `lost-saga`, `client-error`: a client was told something untrue, or
   got an error without a cause.
+* `abort-refused`: an abort was refused, but neither the saga nor its rerun can have passed its point of no return.
 * `healthy-rolled-back`, `failed-without-cause`, `letter-without-cause`, `unproven-without-cause`: a saga had a setback
   for which `causes` finds no documented cause.
 * `woke-early`: a step ran before the sleep that it follows had ended.
@@ -38,7 +39,7 @@ from tests.support.generated.causes import Causes
 from tests.support.generated.evidence import BY_HAND, live_tickets
 from tests.support.generated.locks import LOCK_TIMED_OUT, Contender, Work, check_locks
 from tests.support.generated.relatives import Relatives
-from tests.support.generated.reruns import check_rerun
+from tests.support.generated.reruns import check_rerun, may_abort_rerun
 from tests.support.generated.scenario import LONGEST_DELAY_S, NEVER, UNGUARDED, ancestors, call_of
 
 READ_FORMS = ("read_only", "wait_for", "poll", "sleep")
@@ -77,7 +78,9 @@ def judge(scenario, evidences, rows):
             found.extend(Violation(rule, evidence.saga_id, message) for rule, message in oracle.check())
         if evidence.saga.locks and evidence.finished and evidence.summary:
             contenders.append(Contender(evidence, oracle.work(), causes, sent_s))
-        rerun = evidence.rerun and visit(evidence.rerun, evidence.rerun.saga.start_s)
+        rerun = None
+        if evidence.rerun:
+            rerun = visit(evidence.rerun, evidence.rerun.saga.start_s, may_be_aborted=may_abort_rerun(evidence))
         if evidence.saga.reruns and evidence.finished and evidence.summary and not evidence.errors:
             problems = check_rerun(evidence, causes, oracle, rerun)
             found.extend(Violation(rule, evidence.saga_id, message) for rule, message in problems)
@@ -156,6 +159,7 @@ class Oracle:
             began = self._all_rows or self._evidence.outcomes or not self._causes.can_go_idle()
             return [("lost-saga", "the coordinator does not know it")] if began else []
         found = [*self._check_replies(), *self._check_requests(), *self._check_rollback(), *self._check_letters()]
+        found += self._check_refused_aborts()
         for step in self._saga.steps:
             for name in step.names:
                 found += self._check_effects(step, name)
@@ -439,6 +443,20 @@ class Oracle:
         if self._committed and self._saga.runs and not evidence.committers:
             yield "abort-ignored", "the saga is COMMITTED, but its client never committed"
 
+    def _check_refused_aborts(self):
+        """S10 and S15: the latest run decides. After an accepted abort, only a rerun can refuse another."""
+        evidence, rerun = self._evidence, self._evidence.rerun
+        if self._saga.runs:  # its client decides when it commits
+            return
+
+        accepted_s = min((abort.answered_s for abort in evidence.aborts if abort.accepted), default=math.inf)
+        for refused in (abort for abort in evidence.aborts if not abort.accepted):
+            runs = [evidence] if refused.sent_s < accepted_s else []
+            if rerun and rerun.saga.start_s <= refused.answered_s:
+                runs.append(rerun)
+            if not any(map(_may_have_passed_no_return, runs)):
+                yield "abort-refused", f"the abort at {refused.sent_s:.3f} s was refused without a cause"
+
     def _check_step_replies(self):
         evidence = self._evidence
         for name, ticket in evidence.responses:
@@ -585,6 +603,14 @@ class Oracle:
         is_assumed = is_assumed or self._relatives.is_any_unproven
         if self._summary.unproven and not (is_assumed or self._evidence.pause or any(map(causes.can_be_unknown, weak))):
             yield "unproven-without-cause", "every call had a definite outcome or a barrier"
+
+
+def _may_have_passed_no_return(evidence):
+    """Past that point a saga commits, unless its pivot turns out not to have happened."""
+    if evidence.committed or not evidence.finished:
+        return True
+    pivots = [step.name for step in evidence.saga.steps if step.form == "pivot"]
+    return bool(pivots) and evidence.summary.failure_step in ("", *pivots)
 
 
 def _may_run(step):

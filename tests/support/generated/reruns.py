@@ -28,6 +28,11 @@ def check_rerun(evidence, causes, original, rerun):
         yield "rerun-overlaps", f"its rerun began at {began_s:.3f} s, before its own work had ended"
 
 
+def may_abort_rerun(evidence):
+    """An abort of the original reaches the rerun, unless it was answered before the rerun was requested."""
+    return any(abort.accepted and abort.answered_s >= evidence.rerun.saga.start_s for abort in evidence.aborts)
+
+
 def _problem(evidence):
     """Return why a saga may never run again, or ""."""
     forms = {step.form for step in evidence.saga.all_steps()}

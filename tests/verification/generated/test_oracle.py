@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.support.generated.evidence import Evidence, Letter, Outcome, Pause, Row, Summary
+from tests.support.generated.evidence import Abort, Evidence, Letter, Outcome, Pause, Row, Summary
 from tests.support.generated.oracle import judge
 from tests.support.generated.scenario import HANDLER, CallFault, Incident, Run, Saga, Scenario, Step
 
@@ -89,6 +89,7 @@ def test_participants_data(steps, summary, history, expected):
         ({"responses": [("a", "s/a#2")]}, ["false-reply"]),
         ({"rejections": {"a"}}, ["failed-without-cause", "false-reply"]),
         ({"accepted": {"abort"}}, ["abort-ignored"]),
+        ({"aborts": [Abort(False, 1, 2)]}, []),
         ({"errors": [("CoordinatorUnavailableError", "")]}, ["client-error:CoordinatorUnavailableError"]),
         ({"outcomes": [Outcome("COMMITTED", 5, unproven=True)]}, ["false-reply"]),
         ({"outcomes": [Outcome("COMMITTED", 5, purged=True)]}, ["false-reply"]),
@@ -276,3 +277,58 @@ def test_unproven_saga_has_no_rerun(history, expected):
 @pytest.mark.parametrize("starts", [0, 2])
 def test_exactly_one_request_starts_a_rerun(starts):
     assert rerun_rules(COMPENSATED, "+a -a +c 2+a 2+b", starts=starts) == ["false-reply"]
+
+
+PIVOT = Step("p", "pivot", behavior="reject")
+ABORTED = COMPENSATED._replace(failure_step="", failure_reason="ABORTED")
+REQUESTED_S, ACKNOWLEDGED_S = 10, 11
+BEFORE, AT_ONCE, AFTER = Abort(True, 8, 9), Abort(True, 10, 10.5), Abort(True, 12, 13)
+
+
+def refused(abort):
+    return abort._replace(accepted=False)
+
+
+@pytest.mark.parametrize(
+    ("steps", "failed", "aborts", "expected"),
+    [
+        ((REJECTED,), "b", [refused(BEFORE)], ["abort-refused"]),
+        ((PIVOT,), "p", [refused(BEFORE)], []),
+        ((REJECTED, PIVOT), "b", [refused(BEFORE)], ["abort-refused"]),
+        ((PIVOT,), "p", [BEFORE, refused(AFTER)], ["abort-refused"]),
+    ],
+)
+def test_rolled_back_saga_refused_an_abort_only_while_its_pivot_was_open(steps, failed, aborts, expected):
+    assert rules(steps, COMPENSATED._replace(failure_step=failed), "", aborts=aborts) == expected
+
+
+def abort_rules(aborts, rerun_summary, incidents=(), **options):
+    """Step b rejects the original. Its rerun, if it has a summary, starts between the two times above."""
+    saga = Saga("s", (REJECTED_ONCE,), reruns=True, **options)
+    original = Evidence("s", saga, finished=True, summary=COMPENSATED, aborts=aborts)
+    if any(abort.accepted for abort in aborts):
+        original.accepted.add("abort")
+
+    if rerun_summary:
+        rerun = replace(saga, reruns=False, start_s=REQUESTED_S)
+        original.rerun = Evidence("s~re-run", rerun, True, rerun_summary, acknowledged_s=ACKNOWLEDGED_S)
+        original.rerun_starts = 1
+    rows = [Row("left", "s~re-run", "b", "do", "s~re-run/b#1", "", 12)] if rerun_summary == COMMITTED else []
+    return sorted({violation.rule for violation in judge(Scenario(0, (saga,), incidents), [original], rows)})
+
+
+@pytest.mark.parametrize(
+    ("aborts", "summary", "expected"),
+    [
+        ([AFTER], ABORTED, []),
+        ([AT_ONCE], ABORTED, []),
+        ([BEFORE], ABORTED, ["healthy-rolled-back"]),
+        ([], ABORTED, ["healthy-rolled-back"]),
+        ([refused(AFTER)], COMMITTED, []),
+        ([BEFORE, refused(AFTER)], COMMITTED, []),
+        ([refused(BEFORE)], COMMITTED, ["abort-refused"]),
+        ([refused(AFTER)], COMPENSATED, ["abort-refused"]),
+    ],
+)
+def test_rerun_takes_or_refuses_the_abort_of_its_original(aborts, summary, expected):
+    assert abort_rules(aborts, summary) == expected
