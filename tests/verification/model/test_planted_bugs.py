@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 from msgspec import structs
 
-from amends_coordinator.core import decide, draft, flow, ignored_signals, settle
+from amends_coordinator.core import abort, decide, draft, flow, ignored_signals, settle
 from amends_coordinator.core.draft import Draft
 from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.ids import Instant
@@ -123,6 +123,33 @@ def restart_timers(monkeypatch):
     monkeypatch.setattr(flow, "_start_timer", restarted)
 
 
+def ignore_late_aborts(monkeypatch):
+    """Leave no mark if an abort comes during or after the rollback."""
+    original = abort.judge_abort
+    monkeypatch.setattr(abort, "judge_abort", lambda state, **row: original(state, **row | {"is_client_driven": True}))
+
+
+def change_rollbacks(monkeypatch, change):
+    original = decide._advance
+
+    def advance(draft):
+        original(draft)
+        if draft.saga.abort_requested and draft.saga.state is SagaState.COMPENSATED:
+            draft.change(**change)
+
+    monkeypatch.setattr(decide, "_advance", advance)
+
+
+def clear_the_mark(monkeypatch):
+    """Forget an abort once the rollback has ended."""
+    change_rollbacks(monkeypatch, {"abort_requested": False})
+
+
+def blame_a_late_abort(monkeypatch):
+    """Replace the failure of a rollback that an abort did not start."""
+    change_rollbacks(monkeypatch, {"failure": abort.abort_failure("", Instant(0))})
+
+
 PLANTED = (
     (guess_the_pivot, replace(ONE_STEP, shape="CP"), "S6"),
     (forget_orphans, ONE_STEP, "S4"),
@@ -135,12 +162,15 @@ PLANTED = (
     (count_without_a_limit, replace(ONE_STEP, shape="W"), "S11"),
     (hide_ignored_signals, replace(ONE_STEP, shape="W"), "S11"),
     (restart_timers, replace(ONE_STEP, shape="S"), "S12"),
+    (ignore_late_aborts, ONE_STEP, "S15"),
+    (clear_the_mark, ONE_STEP, "S15"),
+    (blame_a_late_abort, ONE_STEP, "S15"),
 )
 
 
 @pytest.mark.parametrize(("plant", "scenario", "promise"), PLANTED, ids=[row[0].__name__ for row in PLANTED])
 def test_planted_bug_is_found(plant: Plant, scenario: Scenario, promise: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """S1, S2, S4, S5, S6, S11, L1."""
+    """S1, S2, S4, S5, S6, S11, S15, L1."""
     plant(monkeypatch)
     broken = Explorer(scenario, wanted=promise).explore().broken
     assert any(promise in trace.splitlines()[0] for trace in broken), "\n\n".join(broken) or "nothing was found"

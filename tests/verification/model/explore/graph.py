@@ -17,6 +17,7 @@ from amends_coordinator.core.abort import abort_failure, accept_abort
 from amends_coordinator.core.command_rules import decide_command
 from amends_coordinator.core.commands import ChildReport, Command, CommandRefusedError, Refusal, ReportChildren, Signal
 from amends_coordinator.core.decide import decide
+from amends_coordinator.core.model.decision import Decision
 from amends_coordinator.core.model.events import Adopted, AttemptEnded, BindingFailed, Event, Started, Woken
 from amends_coordinator.core.model.ids import Instant, SagaId, declared_name
 from amends_coordinator.core.model.instructions import IgnoreLateAnswer
@@ -46,12 +47,13 @@ if TYPE_CHECKING:
 
     from amends_coordinator.core.model.answer import AttemptResult
     from amends_coordinator.core.model.barrier import BarrierTerms
-    from amends_coordinator.core.model.decision import Decision
     from amends_coordinator.core.model.ids import StepName
     from amends_coordinator.core.model.plan import Plan
 
 LOST_US = 2 * FAR_US
 """The time from a backup until its release, which is longer than every timeout."""
+
+MARK_DROPPED = "S15: a decision drops the mark of an abort"
 
 CallKey = tuple[int, Direction]
 """A step's index and a call direction."""
@@ -288,6 +290,8 @@ class Graph:
             self.broken.extend((violation, label) for violation in found)
         if self.scenario.locks:
             self.broken.extend((violation, label) for violation in locking.violations(move))
+        if move.before.abort_requested and not move.saga.abort_requested:
+            self.broken.append((MARK_DROPPED, label))
         self.broken.extend((violation, label) for violation in flow_violations(move))
         self.broken.extend((violation, label) for violation in violations(move, is_command=is_command))
 
@@ -404,15 +408,38 @@ class Graph:
                 self.broken.append(("L1: an early timer changed the saga", describe(due)))
 
     def _probe_abort(self, saga: Saga) -> None:
-        """An abort is idempotent, and is refused only when it is too late."""
+        """An abort is idempotent, leaves its mark, and is refused only when it is too late."""
         accepted = accept_abort(saga, abort_failure("", Instant(0)))
         too_late = saga.state is SagaState.COMMITTED or (
             saga.state is SagaState.RUNNING and saga.point_of_no_return_passed
         )
         if (accepted is None) is not too_late:
             self.broken.append(("S10: an abort is refused or accepted wrongly", "an abort"))
-        if accepted is not None and accept_abort(accepted, abort_failure("again", Instant(1))) != accepted:
+        if accepted is None:
+            return
+
+        if accept_abort(accepted, abort_failure("again", Instant(1))) != accepted:
             self.broken.append(("S10: an abort that is repeated changes something", "an abort"))
+        if saga.client is None and not accepted.abort_requested:
+            self.broken.append(("S15: an accepted abort leaves no mark", "an abort"))
+        elif self.scenario.aborts and saga.state is not SagaState.RUNNING:
+            self._probe_late_mark(saga, accepted)
+
+    def _probe_late_mark(self, saga: Saga, marked: Saga) -> None:
+        """During or after a rollback, the mark changes nothing else. So keys omit it, and `inputs` never sets it."""
+        if replace(marked, abort_requested=False) != saga:
+            self.broken.append(("S15: an abort during or after the rollback changes more than the mark", "an abort"))
+
+        answers = [AttemptEnded(NOW, i.step, i.direction, i.attempt, OK) for i in saga.intents if i.in_flight]
+        for cause in (*inputs.events(saga, self.scenario), *answers, *inputs.commands(saga, self.scenario)):
+            expected = _decision_or_error(saga, cause)
+            found = _decision_or_error(marked, cause)
+            if isinstance(found, Decision):
+                if not found.saga.abort_requested:
+                    self.broken.append((MARK_DROPPED, describe(cause)))
+                found = replace(found, saga=replace(found.saga, abort_requested=False))
+            if found != expected:
+                self.broken.append(("S15: the mark of an abort changes a decision of the rollback", describe(cause)))
 
     def _edge(self, before: Saga, decision: Decision, cause: Event | Command, label: str) -> Edge:
         left = tuple((self._place[step], direction) for step, direction in Move(before, cause, decision).abandoned)
@@ -481,6 +508,13 @@ def new_saga(plan: Plan) -> Saga:
         progress_time=zero,
         deadline_time=Instant(FAR_US),
     )
+
+
+def _decision_or_error(saga: Saga, cause: Event | Command) -> Decision | str:
+    try:
+        return decide_command(saga, cause) if isinstance(cause, Command) else decide(saga, cause)
+    except Exception as error:  # noqa: BLE001 - the edges report any error that is no refusal
+        return repr(error)
 
 
 def _is_excused(saga: Saga, name: StepName) -> bool:
