@@ -1,7 +1,7 @@
 """Plays one generated saga: its client, the commands from outside, and an operator who reads the real data."""
 
 import asyncio
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from dataclasses import replace
 
 import grpc
@@ -22,7 +22,7 @@ from tests.support.generated.driven import Program, run_driven
 from tests.support.generated.evidence import BY_HAND, Abort, Evidence, Letter, Outcome, Pause, Summary
 from tests.support.generated.options import script_of
 from tests.support.generated.participants import Receipt, Undo
-from tests.support.generated.scenario import HANDLER, Run
+from tests.support.generated.scenario import HANDLER, Command, Run
 from tests.support.generated.services import payload_of
 
 ENDED = (saga_pb2.Saga.STATE_COMMITTED, saga_pb2.Saga.STATE_COMPENSATED)
@@ -48,6 +48,7 @@ class Host:
         now: The clock of those databases.
         quiet_s: The time after which no earlier request can still reach a participant.
         blocking: A client for the sagas that use `SyncSagaClient`.
+        direct_client: A client whose requests, like an operator's, have no latency. Only `Saga.cancels` needs it.
         declares: Effects pass `ignore_database_writes`.
         purges: Retention purges an ended saga within the run.
         restore: The task that restores the ledger and releases its hold, if any.
@@ -58,6 +59,7 @@ class Host:
     """
 
     blocking, declares, purges, restore, loses_writes = None, False, False, None, False
+    direct_client = None
 
     def __init__(self, *, client, connect, operator, databases, now, quiet_s):
         self.client, self.connect, self.operator = client, connect, operator
@@ -143,32 +145,70 @@ async def play(host, evidence):
 
 async def _rerun(host, evidence, group, settled):
     """Ask for a rerun until one starts or the settled saga is refused. Most requests come too early."""
+    saga = evidence.saga
+    if saga.cancels == "rollback":
+        group.create_task(_cancel_in_rollback(host, evidence))
+
     delay_s = 0.1
     is_last = False
     while evidence.rerun is None and not is_last:
         await asyncio.sleep(delay_s)
         delay_s = min(delay_s * 1.5, host.quiet_s)
-        is_last = settled.is_set()
-        await _ask_for_rerun(host, evidence)
+        is_settled = settled.is_set()
+        passed_dry_run = await _ask_for_rerun(host, evidence)
+        is_last = is_settled and not passed_dry_run  # an abort may have overtaken the request
+
     if evidence.rerun:
+        if saga.cancels == "rerun":
+            group.create_task(_send(host, evidence, Command("abort", saga.cancel_delay_s)))
         await Operator(host, evidence.rerun, group).attend([host.restore] if host.restore else [])
 
 
+async def _cancel_in_rollback(host, evidence):
+    """Abort the saga once it no longer runs. If it has committed, the abort is refused."""
+    is_running = True
+    while is_running:
+        await asyncio.sleep(0.05)
+        with suppress(SagaNotFoundError):  # the start is on its way
+            async with aclosing(host.client.watch(evidence.saga_id)) as versions:
+                while is_running:
+                    is_running = (await anext(versions)).state == saga_pb2.Saga.STATE_RUNNING
+    await _send(host, evidence, Command("abort", evidence.saga.cancel_delay_s))
+
+
 async def _ask_for_rerun(host, evidence):
-    """Make a dry run. Two operators then ask at the same moment."""
-    dry_run = await host.command("RerunSaga", pb.RerunSagaRequest(saga_id=evidence.saga_id, validate_only=True))
-    request = pb.RerunSagaRequest(saga_id=evidence.saga_id, **AUDIT)
+    """Make a dry run. Two operators then ask at the same moment. Return whether the dry run passed."""
+    saga = evidence.saga
+    choice = {"saga_id": evidence.saga_id, "by_filter": saga.rerun_by_filter}
+    choice["allow_unproven"] = saga.rerun_allows_unproven
+    check = pb.RerunSagaRequest(**choice, validate_only=True, check_version=saga.rerun_names_version)
+    dry_run = await host.command("RerunSaga", check)
+    is_possible = _names_rerun(dry_run)
+    if is_possible and saga.cancels == "dry_run":
+        await _send(host, evidence, Command("abort"))
+
+    version = dry_run.definition_version if is_possible and saga.rerun_names_version else ""
+    request = pb.RerunSagaRequest(**choice, definition_version=version, **AUDIT)
     sent_s = host.now()
-    replies = await asyncio.gather(host.command("RerunSaga", request), host.command("RerunSaga", request))
-    responses = [reply for reply in replies if not _is_refusal(reply)]
-    if responses or not _is_refusal(dry_run):
+    calls = [host.command("RerunSaga", request) for _ in range(2)]
+    if is_possible and saga.cancels == "request":
+        calls.append(_abort(host, evidence, host.direct_client.abort(evidence.saga_id, "generated")))
+    replies = await asyncio.gather(*calls)
+
+    responses = list(filter(_names_rerun, replies[:2]))
+    if responses or is_possible:
         evidence.accepted.add("rerun")
     if responses:
-        saga = replace(evidence.saga, start_s=sent_s, reruns=False)
+        saga = replace(saga, start_s=sent_s, reruns=False)
         # The input is the original's, so a sleep until a date from it still counts from that start.
         evidence.rerun = Evidence(responses[0].rerun_saga_id, saga, started_s=evidence.started_s)
         evidence.rerun.acknowledge(host.now())
         evidence.rerun_starts = sum(response.started for response in responses)
+    return is_possible
+
+
+def _names_rerun(reply):
+    return not (_is_refusal(reply) or reply.left_out)
 
 
 async def _return_after_purge(host, evidence):

@@ -133,7 +133,7 @@ class Causes:
     def longest_undo_wait_s(self, step):
         """L2: another participant's outage delays a compensation by about one budget. Other cases have no bound."""
         saga, incidents = self._saga, self._scenario.incidents
-        if self._is_relative or saga.has_relatives:
+        if self._is_relative or saga.has_relatives or saga.cancels:
             return math.inf
         if self._kinds != {"down"} or self._hits(step, "down") or saga.runs or saga.commands or saga.policy == "HALT":
             return math.inf

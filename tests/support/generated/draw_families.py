@@ -37,11 +37,25 @@ class Families:
 
     def with_rerun(self, saga):
         """An operator also asks for the rerun of sagas that cannot have one. A crowd would take too long."""
-        if saga.copies > 3 or not self._dice.chance(0.1 if saga.runs else 0.4):
+        dice = self._dice
+        if saga.copies > 3 or not dice.chance(0.1 if saga.runs else 0.4):
             return saga
-        if not saga.runs and self._dice.chance(0.7):
+        if saga.runs:
+            return replace(saga, reruns=True)
+
+        if dice.chance(0.3):
+            saga = _with_rejection(saga)
+        if dice.chance(0.8):
             saga = _rejected_only_in_original(saga)
-        return replace(saga, reruns=True)
+        return replace(
+            saga,
+            reruns=True,
+            rerun_by_filter=dice.chance(0.6),
+            rerun_allows_unproven=dice.chance(0.4),
+            rerun_names_version=dice.chance(0.3),
+            cancels=dice.maybe(0.65, ("rollback", "dry_run", "request", "rerun", "rerun")),
+            cancel_delay_s=dice.maybe(0.5, (dice.moment(),), 0),
+        )
 
     def _sleep_from(self, source, step, *, is_child):
         dice = self._dice
@@ -119,6 +133,15 @@ def slowed(saga):
         for s in saga.steps
     ]
     return replace(saga, steps=(Step("pause", "sleep", wait_s=5), *steps), timeout_s=None)
+
+
+def _with_rejection(saga):
+    """Reject the last plain step before the point of no return. Most drawn sagas commit, and so have no rerun."""
+    for step in reversed(saga.steps):
+        if step.form in ("step", "pivot") and not (step.child or step.behavior):
+            rejected = replace(step, behavior="reject", attempts="all")
+            return replace(saga, steps=tuple(rejected if each is step else each for each in saga.steps))
+    return saga
 
 
 def _rejected_only_in_original(saga):

@@ -196,4 +196,6 @@ def count_outcomes(evidences):
     counts.update(children=len(roles) - roles.count("notice"), notices=roles.count("notice"))
     reruns = [evidence.rerun for evidence in evidences if evidence.rerun]
     counts.update(reruns=len(reruns), committed_reruns=sum(rerun.committed for rerun in reruns))
+    rolled_back = [each for each in evidences if each.saga.reruns and not each.committed]
+    counts.update(aborts_beside_reruns=sum(bool(each.aborts) for each in rolled_back))
     return counts

@@ -215,6 +215,12 @@ class Saga:
         lock_list: The accounts that it locks through a list, or None.
         locks_name: It has the lock without a value.
         reruns: An operator asks for its rerun, from its start until it needs nothing more.
+        rerun_by_filter: The operator says that a filter chose the saga. Otherwise the operator asks by id.
+        rerun_allows_unproven: The operator accepts an unproven saga.
+        rerun_names_version: The operator has the dry run check the version, and then names that version.
+        cancels: When the client of a saga with `reruns` aborts its id: as its "rollback" begins, between the operator's
+            "dry_run" and request, together with that "request", or once the "rerun" has started.
+        cancel_delay_s: How long after the "rollback" or the "rerun" has begun the client does so.
     """
 
     name: str
@@ -238,6 +244,11 @@ class Saga:
     locks_name: bool = False
     lock_timeout_s: float | None = None
     reruns: bool = False
+    rerun_by_filter: bool = False
+    rerun_allows_unproven: bool = False
+    rerun_names_version: bool = False
+    cancels: str = ""
+    cancel_delay_s: float = 0
 
     @property
     def locks(self):

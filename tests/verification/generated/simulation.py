@@ -177,4 +177,5 @@ class Simulation:
         lead_s = sum(each.amount_s for each in self._scenario.incidents if each.kind.startswith("clock"))
         host.purges = self._scenario.retention_s is not None and lead_s < BOUND_S / 3  # retention catches up slowly
         host.declares = self._scenario.declares
+        host.direct_client = self._rehearsal.client
         return host

@@ -182,7 +182,7 @@ def features_of(saga, incidents):
     """Yield the choices that only a run passes to the SDK."""
     yield from ((each.kind, each.participant) for each in incidents if each.kind == "hold")
     yield from (command.kind for command in saga.commands)
-    yield "reruns", saga.reruns
+    yield "reruns", saga.reruns, saga.rerun_by_filter, saga.rerun_allows_unproven, saga.rerun_names_version
     yield saga.waits_by, bool(saga.runs), bool(saga.wait_timeout_s), bool(saga.tenant)
     yield from ((run.attach, bool(saga.tenant), bool(saga.policy), bool(saga.wait_timeout_s)) for run in saga.runs)
     for part in (*saga.runs, *saga.steps) if saga.runs else ():

@@ -238,9 +238,9 @@ NOTIFY = Step("c", "on_compensated")
 REJECTED_ONCE = replace(REJECTED, attempts="original")
 
 
-def rerun_rules(summary, history, *, steps=(A, REJECTED_ONCE, NOTIFY), starts=1):
+def rerun_rules(summary, history, *, steps=(A, REJECTED_ONCE, NOTIFY), starts=1, **options):
     """A word in `history` that begins with "2" is a row of the rerun. With such a word, the rerun has committed."""
-    saga = Saga("s", steps, reruns=True)
+    saga = Saga("s", steps, reruns=True, **options)
     original = Evidence("s", saga, finished=True, summary=summary)
     rows = []
     for time_s, word in enumerate(history.split()):
@@ -272,6 +272,12 @@ def test_rerun_follows_a_finished_rollback(summary, history, expected):
 @pytest.mark.parametrize(("history", "expected"), [("+a -a", []), ("+a -a 2+a 2+b", ["rerun-unsafe"])])
 def test_unproven_saga_has_no_rerun(history, expected):
     assert rerun_rules(UNPROVEN, history, steps=(A, Step("b", guard="key", faults=LOSSY))) == expected
+
+
+@pytest.mark.parametrize(("history", "expected"), [("+a -a", ["rerun-refused"]), ("+a -a 2+a 2+b", [])])
+def test_operator_can_allow_an_unproven_saga(history, expected):
+    steps = (A, Step("b", guard="key", faults=LOSSY))
+    assert rerun_rules(UNPROVEN, history, steps=steps, rerun_allows_unproven=True) == expected
 
 
 @pytest.mark.parametrize("starts", [0, 2])
@@ -332,3 +338,33 @@ def abort_rules(aborts, rerun_summary, incidents=(), **options):
 )
 def test_rerun_takes_or_refuses_the_abort_of_its_original(aborts, summary, expected):
     assert abort_rules(aborts, summary) == expected
+
+
+@pytest.mark.parametrize(
+    ("by_filter", "aborts", "summary", "expected"),
+    [
+        (True, [], COMMITTED, []),
+        (True, [BEFORE], COMMITTED, ["rerun-unwanted"]),
+        (True, [AT_ONCE], COMMITTED, ["rerun-unwanted"]),
+        (True, [AFTER], COMMITTED, ["rerun-unwanted"]),
+        (True, [AFTER], ABORTED, []),
+        (True, [AT_ONCE], ABORTED, []),
+        (True, [BEFORE], COMPENSATED, ["rerun-unwanted"]),
+        (True, [refused(AFTER)], COMMITTED, []),
+        (True, [BEFORE], None, []),
+        (True, [], None, ["rerun-refused"]),
+        (False, [BEFORE], COMMITTED, []),
+        (False, [AT_ONCE], COMMITTED, []),
+        (False, [AFTER], COMMITTED, ["rerun-unwanted"]),
+        (False, [BEFORE, AFTER], COMMITTED, ["rerun-unwanted"]),
+        (False, [BEFORE], None, ["rerun-refused"]),
+    ],
+)
+def test_only_a_later_request_by_id_overrides_an_abort(by_filter, aborts, summary, expected):
+    assert abort_rules(aborts, summary, rerun_by_filter=by_filter) == expected
+
+
+@pytest.mark.parametrize(("lost_s", "expected"), [(5, []), (0, ["rerun-unwanted"])])
+def test_restore_may_lose_an_abort(lost_s, expected):
+    restore = Incident("restore", 9, lost_s=lost_s)
+    assert abort_rules([BEFORE], COMMITTED, (restore,), rerun_by_filter=True) == expected
