@@ -29,13 +29,11 @@ Event = TypeVar("Event")
 RETRY_DELAYS_S = (1, 2, 4, 8, 16, 32, 64, 128)
 """The waits between the deliveries of one event. Their sum is less than a case's rest after its saga has ended."""
 
-MAX_IGNORED_COUNT = 10
-"""`Intent.ignored_signal_count` stops here."""
-
 LOST_EVENT = "a webhook lost an event"
 
 DROPPED_ADVICE = (
     "Signal the saga even if it does not wait yet, or raise so that the provider delivers again.\n"
+    "If the wait has until=, the signal must match it or rejected_if=.\n"
     "If these events must not end the wait, pass may_time_out=True to their Webhook."
 )
 
@@ -56,14 +54,14 @@ class Webhook:
     raise until your fake provider has the order, and the event still overtakes the response of the step that placed it.
 
     A case fails if the wait or its saga times out, although the function had accepted every event or had raised for a
-    minute. The timeout is allowed if the wait's `until=` ignored every event, or if the coordinator crashed and the
-    events came less than a minute before the timeout.
+    minute. That includes events that the wait's `until=` ignored. The timeout is allowed if the coordinator crashed and
+    the events came less than a minute before the timeout.
 
     Args:
         deliver: Gets a client, the world, the id of the saga or child that waits, and one event. An `async def` gets a
             `SagaClient`. Any other function runs in a thread, and gets a `SyncSagaClient`.
         *events: One or more values of any type.
-        may_time_out: Whether the handler is right to keep these events from the wait, as for a forged event.
+        may_time_out: Whether these events are meant to leave the wait unanswered, as "pending" or a forged event is.
 
     Raises:
         DefinitionError: `deliver` is not a function of four arguments, or there is no event.
@@ -186,9 +184,8 @@ class Provider:
             has_timed_out = "TIMED_OUT" in (saga.failure.reason, root.failure.reason)
         else:
             has_timed_out = not intent.HasField("response")
-        were_ignored = intent.ignored_signal_count >= min(len(self.webhook.events), MAX_IGNORED_COUNT)
 
-        if has_timed_out and not were_ignored:
+        if has_timed_out:
             self.controls.add_finding(
                 f"{LOST_EVENT}: the wait {self.step} of {self.saga_id} timed out, although its events came in time.\n"
                 f"{self._advice}"

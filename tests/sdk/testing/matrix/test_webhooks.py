@@ -110,12 +110,9 @@ def test_a_wait_after_the_pivot_parks_and_fails_only_for_a_lost_event(timeout_s)
     assert is_lost(matrix_of(Webhook(drops_unknown, "paid"), saga, world=world).run(EARLY))
 
 
-def test_an_ignored_event_does_not_excuse_a_dropped_one():
-    async def passes_only_pending(client, world, saga_id, status):
-        if status == "pending":
-            await passes_on(client, world, saga_id, status)
-
-    assert is_lost(matrix_of(Webhook(passes_only_pending, "paid", "pending")).run("checkout/no-fault"))
+def test_a_status_that_until_ignores_fails_although_the_saga_commits():
+    matrix = matrix_of(Webhook(passes_on, "pending", "succeeded"), checkout(on_timeout="continue"))
+    assert is_lost(matrix.run("checkout/no-fault"))
 
 
 @pytest.mark.parametrize("timeout_s", [90, None])
@@ -131,11 +128,12 @@ def test_the_handler_of_a_childs_wait_gets_the_childs_id(timeout_s):
     assert is_lost(dropping.run("basket/buy~payment/signal/signal-early"))
 
 
-def test_each_wait_has_its_own_webhook():
-    async def forgets(client, world, saga_id, status):
-        pass
+async def filters_out(client, world, saga_id, status):
+    pass
 
-    signals = {"payment": Webhook(passes_on, "paid"), "deposit": Webhook(forgets, "paid")}
+
+def test_each_wait_has_its_own_webhook():
+    signals = {"payment": Webhook(passes_on, "paid"), "deposit": Webhook(filters_out, "paid")}
     matrix = FaultMatrix(
         checkout("payment", "deposit"), input=Cart(), world=lambda: nullcontext(Shop()), signals=signals
     )
@@ -143,15 +141,11 @@ def test_each_wait_has_its_own_webhook():
     assert "the wait deposit of case timed out" in lost
 
 
-async def filters_out(client, world, saga_id, status):
-    pass
-
-
 @pytest.mark.parametrize(
     ("webhook", "is_wrong"),
     [
-        pytest.param(Webhook(passes_on, "pending", "processing"), False, id="ignored-by-until"),
-        pytest.param(Webhook(passes_on, *["pending"] * 12), False, id="more-than-the-coordinator-counts"),
+        pytest.param(Webhook(passes_on, "pending", may_time_out=True), False, id="only-progress"),
+        pytest.param(Webhook(passes_on, "pending", "failed"), True, id="unknown-word-for-declined"),
         pytest.param(Webhook(passes_on, "declined"), False, id="rejected"),
         pytest.param(Webhook(filters_out, "forged", may_time_out=True), False, id="filtered-out"),
         pytest.param(Webhook(filters_out, "declined"), True, id="dropped"),
@@ -165,6 +159,11 @@ def test_a_scenario_that_rolls_back_fails_only_for_a_lost_event(webhook, is_wron
         assert is_lost(matrix.run("checkout/unpaid/no-fault"))
     else:
         assert_passes(matrix, [f"checkout/unpaid/{case}"])
+
+
+def test_a_plain_signal_that_until_ignores_may_time_out():
+    unpaid = Scenario("unpaid", signals={"payment": Payment("pending")}, expect=Compensated)
+    assert_passes(matrix_of(Payment("paid"), scenarios=[unpaid]), ["checkout/unpaid/no-fault"])
 
 
 def test_a_handler_may_signal_later_although_a_crash_outlasts_the_wait():
