@@ -126,8 +126,9 @@ class Graph:
         if self.plan.has_flow:  # a queued saga can be aborted, terminated or signalled before its first decision
             for label, written in inputs.written_by_others(saga, self.scenario):
                 yield from self._decided(written, Adopted(NOW), label)
-            for command in inputs.commands(saga, dataclasses.replace(self.scenario, operator=False)):
-                yield from self._commanded(saga, command)
+            queued = replace(saga, due_time=saga.created_time)  # an ignored signal keeps the stored due time
+            for command in inputs.commands(queued, dataclasses.replace(self.scenario, operator=False)):
+                yield from self._commanded(queued, command)
 
     def waiter(self) -> int:
         """Return the saga as the ledger stores it if it has to wait for its locks."""
