@@ -20,13 +20,16 @@ _listeners: dict[str, list[_Listener]] = {}
 _attached: set[str] = set()
 
 
-def listen(**listeners: _Listener) -> None:
-    """Add a listener for each named event, unless it is there. It runs once `attach` has found SQLAlchemy."""
+def listen(*, first: bool = False, **listeners: _Listener) -> None:
+    """Add a listener for each named event, unless it is there. It runs once `attach` has found SQLAlchemy.
+
+    A listener that writes must be `first`, so that the others see its statements before they see the event.
+    """
     with _lock:
         for name, listener in listeners.items():
             known = _listeners.setdefault(name, [])
             if listener not in known:
-                known.append(listener)  # Unlike a deque, a list may grow during iteration.
+                known.insert(0 if first else len(known), listener)  # Unlike a deque, a list may grow during iteration.
     attach()
 
 

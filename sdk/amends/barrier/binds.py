@@ -7,11 +7,13 @@ committed first, it could claim work whose commit then fails.
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 from sqlalchemy import event
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
+
+from amends._shared import engine_events
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -47,60 +49,44 @@ class CommitOrder:
     """The transactions that one transaction of a session has begun, one per connection.
 
     Attributes:
-        final_write: Runs once, after the session's last flush and before any connection commits. Set it before
-            `commit_last`.
+        final_write: Runs once, after the session's last flush and before any connection commits.
     """
 
     def __init__(self) -> None:
         self.transactions: list[RootTransaction] = []
         self.final_write: Callable[[], None] | None = None
         self._last: Connection | None = None
-        self._watched: set[Connection] = set()
-
-    def add(self, transaction: RootTransaction) -> None:
-        """Record a transaction that the session has begun."""
-        self.transactions.append(transaction)
-        self._listen()
 
     def commit_last(self, connection: Connection) -> None:
         """Commit this connection only after the others have committed. The first call wins."""
         if self._last is None:
             self._last = connection
-        self._listen()
 
     def finish(self) -> None:
         """Run the final write if the session has committed no connection, because it joined an outer transaction."""
         try:
-            self._write()
+            self.write()
         except BaseException:
             for transaction in self.transactions:
                 transaction.rollback()
             raise
 
     def close(self) -> None:
-        """Stop listening. A connection that the application bound outlives the session's transaction."""
-        for connection in self._watched:
-            event.remove(connection, "commit", self._on_commit)
-            event.remove(connection, "prepare_twophase", self._write)
+        """Ignore later commits. A connection that the application bound outlives the session's transaction."""
+        self.final_write = None
+        self._last = None
 
-    def _listen(self) -> None:
-        """A listener is slow, and a single connection without a final write needs none."""
-        if self._last is None or (len(self.transactions) == 1 and self.final_write is None):
-            return
-        for connection in {transaction.connection for transaction in self.transactions} - self._watched:
-            self._watched.add(connection)
-            event.listen(connection, "commit", self._on_commit)
-            event.listen(connection, "prepare_twophase", self._write)
-
-    def _write(self, *_: object) -> None:
+    def write(self) -> None:
+        """Run the final write, unless it has run."""
         write = self.final_write
         self.final_write = None
         if write is not None:
             write()
 
-    def _on_commit(self, connection: Connection) -> None:
+    def before_commit(self, connection: Connection) -> None:
+        """Do what must precede the commit of `connection`."""
         try:
-            self._write()
+            self.write()
             if connection is self._last:
                 for transaction in self.transactions:
                     if transaction.is_active and transaction.connection is not connection:
@@ -134,6 +120,8 @@ def roll_back_driver(connection: Connection) -> None:
 
 
 _ORDERS: WeakKeyDictionary[SessionTransaction, CommitOrder] = WeakKeyDictionary()
+_CONNECTION_ORDERS: WeakKeyDictionary[Connection, WeakSet[CommitOrder]] = WeakKeyDictionary()
+"""Several sessions can share a connection."""
 
 
 def commit_order(session: Session) -> CommitOrder:
@@ -147,10 +135,26 @@ def commit_order(session: Session) -> CommitOrder:
 def _on_begin(session: Session, transaction: SessionTransaction, connection: Connection) -> None:
     root = connection.get_transaction()
     if transaction.parent is None and root is not None:
-        commit_order(session).add(root)
+        order = commit_order(session)
+        order.transactions.append(root)
+        _CONNECTION_ORDERS.setdefault(connection, WeakSet()).add(order)
 
 
 @event.listens_for(Session, "after_transaction_end", insert=True)
 def _on_end(_session: Session, transaction: SessionTransaction) -> None:
     if (order := _ORDERS.pop(transaction, None)) is not None:
         order.close()
+
+
+def _on_commit(connection: Connection) -> None:
+    for order in _CONNECTION_ORDERS.get(connection, ()):
+        order.before_commit(connection)
+
+
+def _on_prepare(connection: Connection, _xid: object) -> None:
+    for order in _CONNECTION_ORDERS.get(connection, ()):
+        order.write()
+
+
+# Before 2.0.38, SQLAlchemy refuses a listener on one connection if its engine came from `execution_options()`.
+engine_events.listen(first=True, commit=_on_commit, prepare_twophase=_on_prepare)

@@ -20,6 +20,7 @@ from sqlalchemy import BigInteger, Connection, bindparam, event, func, insert, s
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
+from amends._shared import engine_events
 from amends._storage.barrier.errors import UNDEFINED_TABLE, sqlstate_of, warn_once
 from amends._storage.outbox.errors import OutboxUseError
 from amends._storage.outbox.store import wake_relays
@@ -63,8 +64,6 @@ def add(session: Session, row: Row) -> None:
     outer = bind.get_transaction() if isinstance(bind, Connection) else None
     if outer is not None and session.join_transaction_mode != "create_savepoint":  # Closing would undo the work too.
         _UNWRITTEN[outer] = rows
-        if not event.contains(bind, "commit", _warn_of_outer_commit):
-            event.listen(bind, "commit", _warn_of_outer_commit)
 
     # `_before_commit` has run before any listener that publishes.
     if transaction in _COMMITTING and session.is_active and _can_query(bind):
@@ -164,6 +163,9 @@ def _warn_of_outer_commit(connection: Connection) -> None:
             "a Connection committed without its session's outbox events, so they may be lost: call session.commit() "
             "first"
         )
+
+
+engine_events.listen(commit=_warn_of_outer_commit)
 
 
 # These listeners run before the application's, which may publish or raise.

@@ -75,3 +75,25 @@ def test_only_an_undeclared_step_or_effect_installs_the_watcher(place, form, is_
     """In both forms the import patches nothing, and 200 reads of 1 MiB in a step hold less than 10 MiB."""
     command = [sys.executable, "-c", PROGRAM, place, form]
     assert subprocess.check_output(command, text=True, timeout=120, cwd=CHECKOUT).strip() == str(is_patched)
+
+
+PUBLISHER = """
+import sqlalchemy.orm
+from amends._inference.database_writes import DatabaseWrites, watch_sqlalchemy
+
+watch_sqlalchemy()
+from amends import outbox
+
+engine = sqlalchemy.create_engine("sqlite://")
+outbox.TABLES.create_all(engine)
+writes = DatabaseWrites()
+with writes.recording(), sqlalchemy.orm.sessionmaker(engine).begin() as session:
+    outbox.publish("orders", "a", b"{}", content_type="application/json", session=session)
+writes.count()
+assert writes.committed
+"""
+
+
+def test_watcher_that_was_installed_before_the_outbox_sees_a_committed_event():
+    """Both listen to the commit, and the outbox inserts its events there."""
+    subprocess.run([sys.executable, "-c", PUBLISHER], check=True, timeout=120, cwd=CHECKOUT)

@@ -252,6 +252,16 @@ def test_session_can_commit_its_events_after_its_connection(database, caplog):
     assert OUTER_WARNING in caplog.text
 
 
+@pytest.mark.usefixtures("orders")
+def test_session_that_commits_its_connection_gets_no_warning(database, caplog):
+    with database.sync_engine.connect() as connection, Session(connection) as session:
+        session.execute(insert(Order))
+        publish_text(session, "a", "one")
+        session.commit()
+    assert database.written() == [("a", "one")]
+    assert OUTER_WARNING not in caplog.text
+
+
 def test_outer_transaction_commits_after_its_events_were_rolled_back(database, caplog):
     with database.sync_engine.begin() as connection, Session(connection) as session:
         savepoint = session.begin_nested()
