@@ -12,11 +12,12 @@ only schedules the insert, and `binds.CommitOrder` runs it when the connections 
 from __future__ import annotations
 
 import hashlib
+from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary, WeakSet
 
-from sqlalchemy import BigInteger, Connection, bindparam, event, func, insert, select, text
+from sqlalchemy import BigInteger, Connection, bindparam, event, func, select
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
@@ -30,14 +31,15 @@ from amends.outbox.tables import OUTBOX, RELAY
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from sqlalchemy import CursorResult, Engine, RootTransaction
-    from sqlalchemy.orm import SessionTransaction
+    from sqlalchemy import Engine, Executable, RootTransaction
+    from sqlalchemy.orm import ORMExecuteState, SessionTransaction
 
     from amends._storage.outbox.rows import Row
 
 DATABASES = ("postgresql", "sqlite")
 
 _ENDED = "This transaction has ended. Publish before the commit, not in an after_commit listener."
+_INSERT = OUTBOX.insert().execution_options(amends_outbox=True)
 _WRITE = OUTBOX.delete()
 ROUTING = {"clause": _WRITE}
 """Selects the engine for writes to the outbox, also for a statement that names no table or does not write."""
@@ -100,16 +102,36 @@ def _schedule_write(session: Session, rows: list[Row]) -> None:
             "engine's isolation_level"
         )
 
-    # The session's `do_orm_execute` listeners may choose a schema, and only a statement shows which.
-    with session.no_autoflush:
-        probe = cast("CursorResult[Any]", session.execute(text("SELECT 1"), bind_arguments=ROUTING))
-    probe.close()
-
-    order.final_write = partial(_write, connection, probe.context.execution_options, rows)
+    order.final_write = partial(_write, connection, *_intercept_insert(session), rows)
     order.commit_last(connection)
 
 
-def _write(connection: Connection, options: Mapping[str, Any], rows: list[Row]) -> None:
+class _Intercepted(Exception):
+    """Stops a statement before it reaches the database."""
+
+
+def _intercept_insert(session: Session) -> tuple[Executable, Mapping[str, Any]]:
+    """Return the insert and its options after the session's `do_orm_execute` listeners, which may choose a schema."""
+    statement: Executable = _INSERT
+    options: dict[str, Any] = {}
+
+    def intercept(state: ORMExecuteState) -> None:
+        nonlocal statement
+        if state.execution_options.get("amends_outbox"):  # An earlier listener may run a statement of its own.
+            statement = state.statement
+            options.update(state.local_execution_options)
+            raise _Intercepted
+
+    event.listen(session, "do_orm_execute", intercept)
+    try:
+        with suppress(_Intercepted):
+            session.execute(_INSERT, bind_arguments=dict(ROUTING))
+    finally:
+        event.remove(session, "do_orm_execute", intercept)
+    return statement, options
+
+
+def _write(connection: Connection, statement: Executable, options: Mapping[str, Any], rows: list[Row]) -> None:
     """Lock the keys, and move the rows to the table."""
     if not rows:
         return
@@ -119,7 +141,7 @@ def _write(connection: Connection, options: Mapping[str, Any], rows: list[Row]) 
             connection.execute(select(func.pg_advisory_xact_lock(bindparam("lock", lock, BigInteger))))
 
     try:
-        connection.execute(insert(OUTBOX), rows, execution_options=options)
+        connection.execute(statement, rows, execution_options=options)
     except DBAPIError as problem:
         if (meaning := translate_error(problem)) is problem:
             raise

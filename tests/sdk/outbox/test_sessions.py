@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import pytest
-from sqlalchemy import UpdateBase, create_engine, event
+from sqlalchemy import UpdateBase, create_engine, event, select
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import Session, sessionmaker
 from sqlalchemy.schema import CreateSchema
 
 from amends import outbox
-from tests.sdk.outbox.databases import QUICK, OutboxDatabase, texts
+from amends.outbox.tables import OUTBOX
+from tests.sdk.outbox.databases import QUICK, OutboxDatabase, publish_text, texts
 from tests.support.barrier.drivers import other_drivers, url_for_case
 from tests.support.engines import closed
 
@@ -87,3 +88,22 @@ async def test_schema_translate_map_moves_every_statement(postgres_database, cas
         event.listen(TenantSession, "do_orm_execute", lambda state: state.update_execution_options(**moved))
     await check_delivery(database, sessions_of(database, TenantSession, bind=engine))
     await database.close()
+
+
+def test_session_listener_that_moves_only_inserts_moves_the_event():
+    moved = {"schema_translate_map": {None: "tenant"}}
+    engine = create_engine("sqlite://")
+    with engine.begin() as connection:
+        connection.exec_driver_sql("ATTACH ':memory:' AS tenant")
+    outbox.TABLES.create_all(engine.execution_options(**moved))
+
+    def move(state):
+        if state.is_insert:
+            state.update_execution_options(**moved, compiled_cache=None)  # A statement cannot carry this option.
+
+    with Session(engine) as session:
+        event.listen(session, "do_orm_execute", move)
+        publish_text(session, "a", "one")
+        session.commit()
+        assert session.scalars(select(OUTBOX.c.key), execution_options=moved).all() == ["a"]
+    engine.dispose()
