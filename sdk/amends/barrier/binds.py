@@ -9,8 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 from weakref import WeakKeyDictionary, WeakSet
 
-from sqlalchemy import event
-from sqlalchemy.exc import DBAPIError
+from sqlalchemy import event, exc
 from sqlalchemy.orm import Session
 
 from amends._shared import engine_events
@@ -20,6 +19,18 @@ if TYPE_CHECKING:
 
     from sqlalchemy import Connection, Delete, Engine, RootTransaction, Update
     from sqlalchemy.orm import SessionTransaction
+
+_WRAPPERS = (
+    exc.DataError,
+    exc.IntegrityError,
+    exc.InternalError,
+    exc.NotSupportedError,
+    exc.OperationalError,
+    exc.ProgrammingError,
+    exc.DatabaseError,
+    exc.InterfaceError,
+)
+"""Each wraps the DB-API error of the same name. Subclasses come first."""
 
 
 def bind_for(session: Session, write: Update | Delete, error: type[Exception]) -> Engine | Connection:
@@ -100,15 +111,16 @@ class CommitOrder:
 def _commit_early(connection: Connection) -> None:
     """Commit through the driver, but raise SQLAlchemy's errors. The session's own commit then finds nothing to do."""
     dialect = connection.dialect
-    driver_error = dialect.loaded_dbapi.Error
     try:
         connection.connection.commit()
-    except driver_error as error:
+    except dialect.loaded_dbapi.Error as error:
         is_lost = dialect.is_disconnect(error, connection.connection, None)
         if is_lost:
             connection.invalidate(error)
-        wrapped = DBAPIError.instance(None, None, error, driver_error, connection_invalidated=is_lost, dialect=dialect)
-        raise wrapped from error
+
+        names = {base.__name__ for base in type(error).__mro__}
+        wrapper = next((known for known in _WRAPPERS if known.__name__ in names), exc.DBAPIError)
+        raise wrapper(None, None, error, connection_invalidated=is_lost) from error
 
 
 def roll_back_driver(connection: Connection) -> None:
