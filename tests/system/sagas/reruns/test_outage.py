@@ -57,12 +57,19 @@ async def latest_end(client, saga_id):
     return await latest_end(client, end.rerun_saga_id) if isinstance(end, Compensated) and end.rerun_saga_id else end
 
 
+async def left_nothing_behind(client, order_id):
+    end = await latest_end(client, order_id)
+    return isinstance(end, Compensated) and not end.unproven
+
+
 async def try_again(client, order_id):
     """Follow the recipe for trying again."""
+    if not await left_nothing_behind(client, order_id):
+        return
+
     with suppress(PastPointOfNoReturnError):
         await client.abort(order_id, "the customer tries again")
-        end = await latest_end(client, order_id)
-        if isinstance(end, Compensated) and not end.unproven:
+        if await left_nothing_behind(client, order_id):
             await client.run(IMPATIENT, Order(SECRET), saga_id=f"{order_id}~try-2")
 
 
@@ -90,10 +97,10 @@ async def test_each_wanted_order_is_paid_once_after_an_outage(node, tmp_path):
         for order_id in CANCELLED:
             await client.abort(order_id, "cancelled")
         await try_again(client, TIMED_OUT[10])
-        await try_again(client, TIMED_OUT[11])
+        await try_again(client, UNPROVEN[10])
         preview = await rerun(node.address, "--dry-run", exit_code=1)
-        assert "7 left out: aborted" in preview
-        assert "193 sagas: 95 would start, 0 already rerun, 98 refused" in preview
+        assert "6 left out: aborted" in preview
+        assert "194 sagas: 96 would start, 0 already rerun, 98 refused" in preview
         assert "--allow-unproven" in preview
 
         # Customers also try again as the command starts, as their rerun starts, and after it has committed.
