@@ -265,6 +265,7 @@ class Job:
     """
 
     def __init__(self, run: PacedRun, *, verb: str, reason: str) -> None:
+        self.run = run
         self.progress = run.progress
         self.verb = verb
         self.reason = reason

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections import Counter
+from collections import Counter, defaultdict
 from copy import deepcopy
 from datetime import timedelta
 from typing import NamedTuple
@@ -67,7 +67,7 @@ class BulkRerun(PacedRun):
 
     Attributes:
         causes: The number of selected sagas by cause.
-        left_out: The number of sagas that match the filters but are not selected, by what they are.
+        left_out: The ids of the sagas that match the filters but are not selected, by what they are.
         versions: The number of reruns that would start, by definition and version.
         version_warnings: Why one of those versions may be the wrong one.
         warnings: Why selected sagas may not be wanted.
@@ -86,7 +86,7 @@ class BulkRerun(PacedRun):
         self._checks: dict[str, RerunSagaResponse | CoordinatorError] = {}
         self._holders: dict[str, _Holder] = {}
         self.causes = Counter[Cause]()
-        self.left_out = Counter[str]()
+        self.left_out = defaultdict[str, list[str]](list)
         self.versions = Counter[tuple[str, str]]()
         self.version_warnings: list[str] = []
         self.warnings: set[str] = set()
@@ -140,7 +140,7 @@ class BulkRerun(PacedRun):
         candidates: list[Saga] = []
         for saga in sagas:
             if kind := _kind_to_leave_out(saga, filters):
-                self.left_out[kind] += 1
+                self.left_out[kind].append(saga.saga_id)
             else:
                 candidates.append(saga)
 
@@ -155,7 +155,7 @@ class BulkRerun(PacedRun):
             self.problems[saga.saga_id] = check
             self.unproven_count += saga.unproven
         elif check.left_out:
-            self.left_out[check.left_out] += 1
+            self.left_out[check.left_out].append(saga.saga_id)
             return
         elif check.started:
             require_chosen_version(self._command, check)

@@ -11,7 +11,7 @@ from amends._client.filters import NO_STEP, Kind, filter_names, option_name
 from amends._operator.bulk import DEFAULT_RATE_PER_S
 from amends._operator.errors import USAGE, CommandError
 from amends._operator.reruns import BulkRerun, require_chosen_version, why_unwanted
-from amends._shared.formats import cut
+from amends._shared.formats import cut, some_of
 from amends._shared.inputs import clean
 from amends.cli.bulk import apply_and_report
 from amends.cli.connection import DEFAULT_COORDINATOR, Coordinator, call, connect
@@ -19,6 +19,7 @@ from amends.cli.options import Reason, login_name, trimmed, with_filters
 from amends.v1.operator_service_pb2 import RerunSagaRequest
 from amends.v1.saga_service_pb2 import GetSagaRequest, ListSagasRequest
 
+SHOWN_IDS = 50
 VERSION_ADVICE = "Choose another version with --use-version. `amends definition list` shows them."
 UNPROVEN_ADVICE = "Check with the participant that no effect of an unproven saga remains. Then add --allow-unproven."
 
@@ -145,8 +146,9 @@ async def _rerun_matching(
         for cause, count in run.causes.most_common():
             place = "" if cause.step == NO_STEP else f" at {cut(cause.step)}"
             typer.echo(f"{count:>5} of {cut(cause.definition)}, {cut(cause.reason)}{place}")
-        for kind, count in run.left_out.items():
-            typer.echo(f"{count:>5} left out: {cut(kind)}")
+        for kind, saga_ids in run.left_out.items():
+            names = some_of([cut(saga_id, 128) for saga_id in saga_ids], SHOWN_IDS)
+            typer.echo(f"{len(saga_ids):>5} left out: {cut(kind)} ({names})")
         for (definition, version), count in run.versions.items():
             typer.echo(f"{count:>5} with {_version_name(definition, version)}")
         _warn(sorted(run.warnings), run.version_warnings)

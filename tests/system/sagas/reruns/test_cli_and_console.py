@@ -64,7 +64,7 @@ async def test_filters_select_by_failure_and_need_confirmation(client, cli, monk
     assert start_times == sorted(start_times)
 
 
-async def test_filters_leave_out_aborted_sagas_children_and_reruns(client, cli):
+async def test_filters_leave_out_aborted_sagas_children_and_reruns(client, cli, browser):
     await abort(client, "cancelled")
     await roll_back(client, "o-1")
     await cli("rerun", "o-1")
@@ -73,9 +73,12 @@ async def test_filters_leave_out_aborted_sagas_children_and_reruns(client, cli):
     parent.pivot("child", ORDER(parent.input))
     await roll_back(client, "p", saga=parent)
     provider.is_down = False
+    left_out = {"aborted or terminated sagas": "cancelled", "child sagas": "p~child", "reruns": "o-1~re-run"}
+    form = await browser.get("/reruns/new?since=1h")
     output = await cli("rerun", "--since", "1h", "--yes")
-    for kind in ("aborted or terminated sagas", "child sagas", "reruns"):
-        assert f"1 left out: {kind}" in output
+    for kind, saga_id in left_out.items():
+        assert f"1 left out: {kind} ({saga_id})" in output
+        assert link(form, saga_id) == f"/sagas/{saga_id}"
     assert "2 sagas: 1 started, 1 already rerun, 0 refused" in output
     await charged("p~re-run~child")
 
