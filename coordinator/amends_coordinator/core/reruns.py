@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 UNPROVEN = (
     "it is unproven, so one of its effects may remain and would be applied twice; "
-    "once you have checked that none remains, allow unproven sagas"
+    "once you have checked that none remains, allow unproven sagas, in the CLI with --allow-unproven"
 )
 
 

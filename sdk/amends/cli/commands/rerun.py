@@ -21,7 +21,6 @@ from amends.v1.saga_service_pb2 import GetSagaRequest, ListSagasRequest
 
 SHOWN_IDS = 50
 VERSION_ADVICE = "Choose another version with --use-version. `amends definition list` shows them."
-UNPROVEN_ADVICE = "Check with the participant that no effect of an unproven saga remains. Then add --allow-unproven."
 
 
 @with_filters
@@ -95,12 +94,7 @@ def _rerun_one(coordinator: str, command: RerunSagaRequest) -> None:
     check = deepcopy(command)
     check.validate_only = True
     check.check_version = True
-    try:
-        response = call(coordinator, lambda api: api.operator.RerunSaga, check)
-    except CommandError as error:
-        if saga.unproven and not command.allow_unproven:
-            raise CommandError(str(error), UNPROVEN_ADVICE) from error
-        raise
+    response = call(coordinator, lambda api: api.operator.RerunSaga, check)
 
     require_chosen_version(command, response)
     if response.started:
@@ -157,6 +151,4 @@ async def _rerun_matching(
         await apply_and_report(run, noun="sagas", applied=applied, skipped="already rerun", refusal_limit=None)
     if run.aborted_count:
         typer.echo(f"{run.aborted_count} left out: sagas that were aborted meanwhile")
-    if run.unproven_count and not command.allow_unproven:
-        typer.echo(UNPROVEN_ADVICE, err=True)
     return bool(run.progress.refused)

@@ -40,6 +40,17 @@ async def test_given_up_follows_a_saga_to_its_latest_rerun(client, cli):
     assert provider.charged == ["o~re-run~re-run"]
 
 
+async def test_allow_unproven_is_not_advised_if_it_would_be_refused_too(client, cli):
+    parent = Saga("parent", input=Order)
+    parent.pivot("child", IMPATIENT(parent.input))
+    provider.answers_503 = True
+    await roll_back(client, "p", saga=parent)
+    await cli("rerun", "p", "--allow-unproven")
+
+    assert (await client.get("p~child")).unproven
+    assert "--allow-unproven" not in await cli("rerun", "p~child", exit_code=1)
+
+
 async def test_unproven_sagas_need_an_explicit_option(client, cli, browser):
     provider.answers_503 = True
     await roll_back(client, "o-1", "o-2", "o-3", saga=IMPATIENT)
