@@ -35,6 +35,11 @@ class Causes:
         return step.guard == "rolling" and "rollout" in self._kinds
 
     @property
+    def can_repeat_requests(self):
+        """Whether a client can resend a request that has taken effect."""
+        return self.is_interrupted or "lose_api_replies" in self._kinds
+
+    @property
     def can_purge(self):
         return self._scenario.retention_s is not None
 

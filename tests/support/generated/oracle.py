@@ -252,14 +252,14 @@ class Oracle:
         return step.is_timer and self._committed and self._condition_holds(step) and not is_cut_short
 
     def _check_ignored_signals(self, step):
-        """A client's retry after an outage may count twice, and a restore may lose a count."""
+        """A client's retry after an outage or a lost reply may count twice, and a restore may lose a count."""
         summary = self._summary
         if summary.purged:
             return
         count = dict(summary.ignored_counts).get(step.name, 0)
         seen = [seen_count for name, seen_count in self._evidence.ignored_counts if name == step.name]
         is_short = 0 in seen or count < len(seen)
-        is_retried = self._causes.is_interrupted and step.pending_s
+        is_retried = self._causes.can_repeat_requests and step.pending_s
         if (is_short and self._evidence.pause is None) or (count > len(step.pending_s) and not is_retried):
             yield "wrong-ignored-count", f"step {step.name} counts {count} signals, and its senders saw {seen}"
 

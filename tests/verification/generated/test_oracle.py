@@ -118,6 +118,14 @@ def test_wait_and_its_timeout_count_ignored_signals(count, seen, message, expect
     assert rules((wait,), summary, "", ignored_counts=[("w", each) for each in seen]) == expected
 
 
+@pytest.mark.parametrize(
+    ("incidents", "expected"), [((Incident("lose_api_replies"),), []), ((), ["wrong-ignored-count"])]
+)
+def test_resent_signal_may_count_twice(incidents, expected):
+    wait = replace(SILENT, pending_s=(0,))
+    assert rules((wait,), COMMITTED._replace(ignored_counts=(("c", 2),)), "", incidents=incidents) == expected
+
+
 def test_lost_saga():
     assert rules((A,), None, "+a") == ["lost-saga"]
 
