@@ -24,6 +24,28 @@ class Order:
     number: int = 1
 
 
+def declare(kind, engine):
+    if kind == "barrier":
+        from amends import barrier
+
+        barrier.TABLES.create_all(engine)
+        service = Service("late.Shop", barrier=sessionmaker(engine))
+
+        @service.transaction
+        def sell(order: Order, session: Session) -> None:
+            session.execute(text("SELECT 1"))
+
+    else:
+        service = Service("late.Shop", barrier=False)
+
+        @service.step
+        def sell(order: Order) -> None:
+            with httpx.Client(transport=httpx.MockTransport(lambda _: httpx.Response(200))) as api:
+                send(api, "POST", "http://127.0.0.1/orders")
+
+    return service, sell
+
+
 def main(kind, folder):
     engine = create_engine(f"sqlite:///{folder}/shop.db")
     paused_thread = threading.local()
@@ -47,24 +69,7 @@ def main(kind, folder):
     for name, target in events.items():
         event.listen(target, name, pause_at(name))
 
-    if kind == "barrier":
-        from amends import barrier
-
-        barrier.TABLES.create_all(engine)
-        service = Service("late.Shop", barrier=sessionmaker(engine))
-
-        @service.transaction
-        def sell(order: Order, session: Session) -> None:
-            session.execute(text("SELECT 1"))
-
-    else:
-        service = Service("late.Shop", barrier=False)
-
-        @service.step
-        def sell(order: Order) -> None:
-            with httpx.Client(transport=httpx.MockTransport(lambda _: httpx.Response(200))) as api:
-                send(api, "POST", "http://127.0.0.1/orders")
-
+    service, sell = declare(kind, engine)
     sale = Saga("sale", input=Order)
     sale.pivot("sell", sell(sale.input))
     with ThreadPoolExecutor(len(events)) as threads:
