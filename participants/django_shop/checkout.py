@@ -22,8 +22,8 @@ class Cart:
     country: str
 
 
+# The payment steps commit no database write before a request. Nothing would undo one if the API rejected the request.
 shop = Service("django_shop.Shop", barrier=amends.django.Database())
-# These steps commit no database write before a request. Nothing would undo one if the API rejected the request.
 payments = Service("django_shop.Payments", barrier=False, ignore_database_writes=True)
 api = httpx.Client(base_url=settings.PAYMENT_API, trust_env=False)
 

@@ -130,7 +130,7 @@ async def test_operator_follows_a_waiter_to_its_holder(page, site):
     await expect(page.get_by_text("Stops waiting")).to_be_visible()
     await expect(page.get_by_role("row", name="free")).to_contain_text("Free")
     await shows_markup_as_text(page)
-    await follow(page, "holder")
+    await page.get_by_role("table").get_by_role("link", name="holder", exact=True).click()
     await expect(page.get_by_role("row", name="This saga")).to_contain_text(value)
     await follow(page, "Queue")
     await expect(page.locator("tbody td:nth-child(2)")).to_have_text(["holder", "waiter"])

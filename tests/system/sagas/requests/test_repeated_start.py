@@ -159,10 +159,8 @@ async def check_other_input_type(coordinator: InProcessCoordinator) -> None:
 
 async def check_commands(coordinator: InProcessCoordinator) -> None:
     """S8, S10: aborts get their usual result. Run-now and terminate are refused."""
-    operator, before = (
-        OperatorClient(coordinator),
-        [await coordinator.client.get(saga_id) for saga_id in ("good", "bad")],
-    )
+    operator = OperatorClient(coordinator)
+    good, bad = [await coordinator.client.get(saga_id) for saga_id in ("good", "bad")]
     with pytest.raises(PastPointOfNoReturnError):
         await coordinator.client.abort("good")
     assert (await coordinator.client.abort("bad")).state == saga_pb2.Saga.STATE_COMPENSATED
@@ -171,4 +169,7 @@ async def check_commands(coordinator: InProcessCoordinator) -> None:
         run_now = operator_service_pb2.RunSagaNowRequest(saga_id=saga_id)
         for call in (operator.stub.TerminateSaga(terminate), operator.stub.RunSagaNow(run_now)):
             assert (await refused(call)).reason == "SAGA_NOT_RUNNING"
-    assert [await coordinator.client.get(saga_id) for saga_id in ("good", "bad")] == before
+
+    bad.abort_requested = True  # S15
+    bad.write_count += 1
+    assert [await coordinator.client.get(saga_id) for saga_id in ("good", "bad")] == [good, bad]
