@@ -116,7 +116,7 @@ def add_queue_facts(connection: Connection, found: dict[SagaId, StoredSaga | Unr
             readable[saga_id] = replace(readable[saga_id], saga=waiter, blocking_saga_id=chain_ends.get(saga_id))
 
     stuck = [stored.saga for stored in readable.values() if stored.saga.attention_required]
-    may_block = [each.id for each in stuck if each.plan.lock_names or each.links is not None]
+    may_block = [saga.id for saga in stuck if saga.plan.lock_names or saga.links is not None]
     for saga_id, count in waiter_counts(connection, may_block).items():
         readable[saga_id] = replace(readable[saga_id], lock_waiter_count=count)
     found.update(readable)
