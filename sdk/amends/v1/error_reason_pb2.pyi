@@ -138,6 +138,10 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     """
     ERROR_REASON_RERUN_REFUSED: _ErrorReason.ValueType  # 39
     """FAILED_PRECONDITION: The saga cannot be run again, and the message says why. Example: it is `unproven`."""
+    ERROR_REASON_CHILD_REFUSED: _ErrorReason.ValueType  # 40
+    """FAILED_PRECONDITION: A saga function's child would nest too deeply, exceed the limit on descendants, or take locks
+    while an ancestor that waits for it has some. The step was not recorded. Example: endless recursion.
+    """
     ERROR_REASON_UNAUTHENTICATED: _ErrorReason.ValueType  # 50
     """UNAUTHENTICATED: The token or client certificate is missing, invalid, expired or revoked. Send valid credentials."""
     ERROR_REASON_PERMISSION_DENIED: _ErrorReason.ValueType  # 51
@@ -268,6 +272,10 @@ Nothing was stored. Upgrade or stop the node that the message names, then send t
 """
 ERROR_REASON_RERUN_REFUSED: ErrorReason.ValueType  # 39
 """FAILED_PRECONDITION: The saga cannot be run again, and the message says why. Example: it is `unproven`."""
+ERROR_REASON_CHILD_REFUSED: ErrorReason.ValueType  # 40
+"""FAILED_PRECONDITION: A saga function's child would nest too deeply, exceed the limit on descendants, or take locks
+while an ancestor that waits for it has some. The step was not recorded. Example: endless recursion.
+"""
 ERROR_REASON_UNAUTHENTICATED: ErrorReason.ValueType  # 50
 """UNAUTHENTICATED: The token or client certificate is missing, invalid, expired or revoked. Send valid credentials."""
 ERROR_REASON_PERMISSION_DENIED: ErrorReason.ValueType  # 51

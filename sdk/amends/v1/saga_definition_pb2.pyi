@@ -113,6 +113,12 @@ class _CompensationFailurePolicyEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrap
     """
     COMPENSATION_FAILURE_POLICY_HALT_FORMAT_7: _CompensationFailurePolicy.ValueType  # 6
     """`HALT` in such a definition. Registration sets this value for the same reason."""
+    COMPENSATION_FAILURE_POLICY_CONTINUE_FORMAT_8: _CompensationFailurePolicy.ValueType  # 7
+    """`CONTINUE` in a definition that needs a coordinator of 0.6.0 or later, such as a `function` or its ancestor.
+    Registration sets this value, so that an older coordinator refuses the definition.
+    """
+    COMPENSATION_FAILURE_POLICY_HALT_FORMAT_8: _CompensationFailurePolicy.ValueType  # 8
+    """`HALT` in such a definition. Registration sets this value for the same reason."""
 
 class CompensationFailurePolicy(_CompensationFailurePolicy, metaclass=_CompensationFailurePolicyEnumTypeWrapper):
     """What happens to the compensations of earlier steps when a compensation is parked."""
@@ -134,6 +140,12 @@ COMPENSATION_FAILURE_POLICY_CONTINUE_FORMAT_7: CompensationFailurePolicy.ValueTy
 so that a coordinator before 0.5.0 refuses the definition.
 """
 COMPENSATION_FAILURE_POLICY_HALT_FORMAT_7: CompensationFailurePolicy.ValueType  # 6
+"""`HALT` in such a definition. Registration sets this value for the same reason."""
+COMPENSATION_FAILURE_POLICY_CONTINUE_FORMAT_8: CompensationFailurePolicy.ValueType  # 7
+"""`CONTINUE` in a definition that needs a coordinator of 0.6.0 or later, such as a `function` or its ancestor.
+Registration sets this value, so that an older coordinator refuses the definition.
+"""
+COMPENSATION_FAILURE_POLICY_HALT_FORMAT_8: CompensationFailurePolicy.ValueType  # 8
 """`HALT` in such a definition. Registration sets this value for the same reason."""
 Global___CompensationFailurePolicy: _TypeAlias = CompensationFailurePolicy  # noqa: Y015
 
@@ -229,6 +241,7 @@ class SagaDefinition(_message.Message):
     EXPLICIT_TIMEOUT_FIELD_NUMBER: _builtins.int
     LOCKS_FIELD_NUMBER: _builtins.int
     LOCK_TIMEOUT_FIELD_NUMBER: _builtins.int
+    FUNCTION_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Set by the client: `[a-z][a-z0-9_-]{0,63}`, for example "order". Required."""
     version: _builtins.str
@@ -248,6 +261,12 @@ class SagaDefinition(_message.Message):
     """Output only: `timeout` was given, although it equals the default. Set only if the saga waits for a child, because a
     default timeout begins again while a child runs. A definition that is sent back unchanged, with its `version`, keeps
     this value.
+    """
+    function: _builtins.bool
+    """The saga is a function that a participant runs; see `SagaService.EndRun`. The first step, "amends_run", is a
+    read-only call that launches a run, and its retry policy also covers failed runs. Each other step declares a signal,
+    with only a name of at most 48 characters and `Signal.message_type`. `timeout` is required. `output` and
+    `on_compensated` are not allowed, because the function supplies them. Default: false.
     """
     @_builtins.property
     def steps(self) -> _containers.RepeatedCompositeFieldContainer[Global___Step]:
@@ -321,10 +340,11 @@ class SagaDefinition(_message.Message):
         explicit_timeout: _builtins.bool = ...,
         locks: _abc.Iterable[Global___Lock] | None = ...,
         lock_timeout: _duration_pb2.Duration | None = ...,
+        function: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "descriptors", b"descriptors", "lock_timeout", b"lock_timeout", "on_dead_letter", b"on_dead_letter", "output", b"output", "timeout", b"timeout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["built_by", b"built_by", "compensation_failure_policy", b"compensation_failure_policy", "create_time", b"create_time", "descriptors", b"descriptors", "explicit_timeout", b"explicit_timeout", "input_type", b"input_type", "lock_timeout", b"lock_timeout", "locks", b"locks", "name", b"name", "on_compensated", b"on_compensated", "on_dead_letter", b"on_dead_letter", "output", b"output", "output_type", b"output_type", "steps", b"steps", "timeout", b"timeout", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["built_by", b"built_by", "compensation_failure_policy", b"compensation_failure_policy", "create_time", b"create_time", "descriptors", b"descriptors", "explicit_timeout", b"explicit_timeout", "function", b"function", "input_type", b"input_type", "lock_timeout", b"lock_timeout", "locks", b"locks", "name", b"name", "on_compensated", b"on_compensated", "on_dead_letter", b"on_dead_letter", "output", b"output", "output_type", b"output_type", "steps", b"steps", "timeout", b"timeout", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

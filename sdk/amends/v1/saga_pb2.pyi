@@ -261,6 +261,10 @@ class Saga(_message.Message):
     RERUN_SAGA_ID_FIELD_NUMBER: _builtins.int
     GIVEN_UP_FIELD_NUMBER: _builtins.int
     BLOCKING_SAGA_ID_FIELD_NUMBER: _builtins.int
+    FUNCTION_FIELD_NUMBER: _builtins.int
+    SUSPENDED_FIELD_NUMBER: _builtins.int
+    PIVOT_OPEN_FIELD_NUMBER: _builtins.int
+    ABORT_PENDING_FIELD_NUMBER: _builtins.int
     saga_id: _builtins.str
     """The id chosen by the client, or a generated UUIDv7."""
     definition_name: _builtins.str
@@ -336,6 +340,17 @@ class Saga(_message.Message):
     the two. Of several holders, it is the oldest that needs an operator, or else the oldest. Empty if the search
     meets no holder within 1,000 sagas. The sagas of a list may share that limit.
     """
+    function: _builtins.bool
+    """Whether its definition is a `function`. The intent "amends_run" then has one attempt for each launch, and its
+    response is the output. The Nth wait for a signal is the step "{signal}-{N}". A signal that arrives before its wait
+    is the step "{signal}-queued-{N}": it succeeds when a wait takes its payload, and is dropped if none does.
+    """
+    suspended: _builtins.bool
+    """Whether a saga function has no run, because it waits for a sleep, a signal or a slow step. Unset in lists."""
+    pivot_open: _builtins.bool
+    """Whether a saga function's pivot has no outcome yet. Its rejection would clear `point_of_no_return_passed`."""
+    abort_pending: _builtins.bool
+    """Whether an abort is stored, and waits for the outcome of that pivot."""
     @_builtins.property
     def input(self) -> _any_pb2.Any:
         """The saga's input. Unset once `purged`. In `GetSaga`, `ListSagas`, `WatchSaga` and operator responses, any payload
@@ -472,10 +487,14 @@ class Saga(_message.Message):
         rerun_saga_id: _builtins.str = ...,
         given_up: _builtins.bool = ...,
         blocking_saga_id: _builtins.str = ...,
+        function: _builtins.bool = ...,
+        suspended: _builtins.bool = ...,
+        pivot_open: _builtins.bool = ...,
+        abort_pending: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "deadline_time", b"deadline_time", "due_time", b"due_time", "end_time", b"end_time", "failure", b"failure", "idle_timeout", b"idle_timeout", "input", b"input", "lock_time", b"lock_time", "output", b"output", "pause_time", b"pause_time", "progress_time", b"progress_time", "sleep_end_time", b"sleep_end_time", "update_time", b"update_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort_requested", b"abort_requested", "ancestor_definition_names", b"ancestor_definition_names", "attention_required", b"attention_required", "blocking_saga_id", b"blocking_saga_id", "client_driven", b"client_driven", "compensations_owed", b"compensations_owed", "create_time", b"create_time", "dead_letters", b"dead_letters", "deadline_time", b"deadline_time", "definition_name", b"definition_name", "definition_version", b"definition_version", "due_time", b"due_time", "end_time", b"end_time", "failed_steps", b"failed_steps", "failure", b"failure", "given_up", b"given_up", "idle_timeout", b"idle_timeout", "input", b"input", "intents", b"intents", "labels", b"labels", "lock_time", b"lock_time", "locks", b"locks", "metadata", b"metadata", "node", b"node", "omitted_dead_letter_count", b"omitted_dead_letter_count", "omitted_intent_count", b"omitted_intent_count", "original_saga_id", b"original_saga_id", "output", b"output", "parent_saga_id", b"parent_saga_id", "parent_step", b"parent_step", "pause_time", b"pause_time", "point_of_no_return_passed", b"point_of_no_return_passed", "progress_time", b"progress_time", "purged", b"purged", "rerun_saga_id", b"rerun_saga_id", "saga_id", b"saga_id", "sleep_end_time", b"sleep_end_time", "state", b"state", "step_count", b"step_count", "succeeded_step_count", b"succeeded_step_count", "trace_id", b"trace_id", "traceparent", b"traceparent", "unproven", b"unproven", "update_time", b"update_time", "waits_for", b"waits_for", "write_count", b"write_count"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort_pending", b"abort_pending", "abort_requested", b"abort_requested", "ancestor_definition_names", b"ancestor_definition_names", "attention_required", b"attention_required", "blocking_saga_id", b"blocking_saga_id", "client_driven", b"client_driven", "compensations_owed", b"compensations_owed", "create_time", b"create_time", "dead_letters", b"dead_letters", "deadline_time", b"deadline_time", "definition_name", b"definition_name", "definition_version", b"definition_version", "due_time", b"due_time", "end_time", b"end_time", "failed_steps", b"failed_steps", "failure", b"failure", "function", b"function", "given_up", b"given_up", "idle_timeout", b"idle_timeout", "input", b"input", "intents", b"intents", "labels", b"labels", "lock_time", b"lock_time", "locks", b"locks", "metadata", b"metadata", "node", b"node", "omitted_dead_letter_count", b"omitted_dead_letter_count", "omitted_intent_count", b"omitted_intent_count", "original_saga_id", b"original_saga_id", "output", b"output", "parent_saga_id", b"parent_saga_id", "parent_step", b"parent_step", "pause_time", b"pause_time", "pivot_open", b"pivot_open", "point_of_no_return_passed", b"point_of_no_return_passed", "progress_time", b"progress_time", "purged", b"purged", "rerun_saga_id", b"rerun_saga_id", "saga_id", b"saga_id", "sleep_end_time", b"sleep_end_time", "state", b"state", "step_count", b"step_count", "succeeded_step_count", b"succeeded_step_count", "suspended", b"suspended", "trace_id", b"trace_id", "traceparent", b"traceparent", "unproven", b"unproven", "update_time", b"update_time", "waits_for", b"waits_for", "write_count", b"write_count"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -763,8 +782,8 @@ class Intent(_message.Message):
     method's service. Empty if none is named and zero or several participants serve it.
     """
     template_version: _builtins.str
-    """Client-driven sagas only: `GetSagaDefinition` with the name "client::step" and this version returns the step's
-    options and descriptors.
+    """Set if a client or a saga function added the call: `GetSagaDefinition` with the name "client::step" and this
+    version returns the step's options and descriptors.
     """
     child_saga_id: _builtins.str
     """The id of the child saga that the latest attempt starts or waits for, if the call is a saga. `method` is then

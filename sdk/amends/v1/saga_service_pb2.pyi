@@ -1060,6 +1060,7 @@ class ExecuteStepRequest(_message.Message):
     DESCRIPTORS_FIELD_NUMBER: _builtins.int
     ON_COMPENSATED_FIELD_NUMBER: _builtins.int
     WAIT_TIMEOUT_FIELD_NUMBER: _builtins.int
+    FUNCTION_FIELD_NUMBER: _builtins.int
     saga_id: _builtins.str
     """The saga's id. Required."""
     driver: _builtins.int
@@ -1070,6 +1071,12 @@ class ExecuteStepRequest(_message.Message):
     """Full name of the method, "package.Service/Method". Required."""
     on_compensated: _builtins.bool
     """Only records the step. It runs if the saga ends `COMPENSATED`, after earlier such steps. The response has no intent."""
+    function: _builtins.bool
+    """Required from the run of a saga function, and not allowed otherwise. The step may then also be a pivot or
+    retriable, and its calls may be whole child sagas. A step that passes the point of no return fails with
+    `STEPS_OPEN` while another has no outcome, and so does any step beside a pivot. Once that point is final, a pivot or
+    a compensatable step fails with `PAST_POINT_OF_NO_RETURN`. A child past a limit fails with `CHILD_REFUSED`.
+    """
     @_builtins.property
     def request(self) -> _any_pb2.Any:
         """The request. Required."""
@@ -1101,10 +1108,11 @@ class ExecuteStepRequest(_message.Message):
         descriptors: _descriptor_pb2.FileDescriptorSet | None = ...,
         on_compensated: _builtins.bool = ...,
         wait_timeout: _duration_pb2.Duration | None = ...,
+        function: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["descriptors", b"descriptors", "options", b"options", "request", b"request", "wait_timeout", b"wait_timeout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["descriptors", b"descriptors", "driver", b"driver", "method", b"method", "on_compensated", b"on_compensated", "options", b"options", "request", b"request", "saga_id", b"saga_id", "step", b"step", "wait_timeout", b"wait_timeout"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["descriptors", b"descriptors", "driver", b"driver", "function", b"function", "method", b"method", "on_compensated", b"on_compensated", "options", b"options", "request", b"request", "saga_id", b"saga_id", "step", b"step", "wait_timeout", b"wait_timeout"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1119,6 +1127,9 @@ class ExecuteStepResponse(_message.Message):
     INTENT_FIELD_NUMBER: _builtins.int
     REJECTION_FIELD_NUMBER: _builtins.int
     SAGA_FAILURE_FIELD_NUMBER: _builtins.int
+    OUTCOME_NUMBER_FIELD_NUMBER: _builtins.int
+    outcome_number: _builtins.int
+    """As in `HistoryStep`. Only for a saga function."""
     @_builtins.property
     def intent(self) -> _saga_pb2.Intent:
         """The action's intent. While the saga runs, `STATE_PENDING`, `STATE_UNKNOWN` (a lookup is running) and `STATE_PARKED`
@@ -1139,10 +1150,11 @@ class ExecuteStepResponse(_message.Message):
         intent: _saga_pb2.Intent | None = ...,
         rejection: _saga_pb2.Failure | None = ...,
         saga_failure: _saga_pb2.Failure | None = ...,
+        outcome_number: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["intent", b"intent", "rejection", b"rejection", "saga_failure", b"saga_failure"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["intent", b"intent", "rejection", b"rejection", "saga_failure", b"saga_failure"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["intent", b"intent", "outcome_number", b"outcome_number", "rejection", b"rejection", "saga_failure", b"saga_failure"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1451,3 +1463,262 @@ class KeepSagaAliveResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___KeepSagaAliveResponse: _TypeAlias = KeepSagaAliveResponse  # noqa: Y015
+
+@_typing.final
+class GetSagaHistoryRequest(_message.Message):
+    """Request of `GetSagaHistory`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SAGA_ID_FIELD_NUMBER: _builtins.int
+    DRIVER_FIELD_NUMBER: _builtins.int
+    saga_id: _builtins.str
+    """The saga's id. Required."""
+    driver: _builtins.int
+    """The number of the run that asks, which gets unmasked payloads or `DRIVER_REPLACED`. 0: the caller only inspects."""
+    def __init__(
+        self,
+        *,
+        saga_id: _builtins.str = ...,
+        driver: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["driver", b"driver", "saga_id", b"saga_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetSagaHistoryRequest: _TypeAlias = GetSagaHistoryRequest  # noqa: Y015
+
+@_typing.final
+class GetSagaHistoryResponse(_message.Message):
+    """Response of `GetSagaHistory`. It is never shortened, so it may be as large as the saga."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STEPS_FIELD_NUMBER: _builtins.int
+    INPUT_FIELD_NUMBER: _builtins.int
+    MASKED_FIELD_NUMBER: _builtins.int
+    masked: _builtins.bool
+    """Whether redaction has cleared a field of any of these payloads."""
+    @_builtins.property
+    def steps(self) -> _containers.RepeatedCompositeFieldContainer[Global___HistoryStep]:
+        """The steps, in the order in which they were recorded."""
+
+    @_builtins.property
+    def input(self) -> _any_pb2.Any:
+        """The saga's input. Set only without `driver`, because a run gets it from its launch."""
+
+    def __init__(
+        self,
+        *,
+        steps: _abc.Iterable[Global___HistoryStep] | None = ...,
+        input: _any_pb2.Any | None = ...,
+        masked: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["input", b"input"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["input", b"input", "masked", b"masked", "steps", b"steps"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetSagaHistoryResponse: _TypeAlias = GetSagaHistoryResponse  # noqa: Y015
+
+@_typing.final
+class HistoryStep(_message.Message):
+    """A step that a saga function has asked for."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
+    ON_COMPENSATED_FIELD_NUMBER: _builtins.int
+    METHOD_FIELD_NUMBER: _builtins.int
+    REQUEST_FIELD_NUMBER: _builtins.int
+    TEMPLATE_VERSION_FIELD_NUMBER: _builtins.int
+    OUTCOME_NUMBER_FIELD_NUMBER: _builtins.int
+    RESPONSE_FIELD_NUMBER: _builtins.int
+    REJECTION_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """The step's name."""
+    kind: _saga_definition_pb2.StepKind.ValueType
+    """The kind with which it was recorded. A sleep and a wait for a signal are `STEP_KIND_WAIT`."""
+    on_compensated: _builtins.bool
+    """Whether it runs only after a rollback. It then has no outcome."""
+    method: _builtins.str
+    """As in `Intent`. Empty for a wait."""
+    template_version: _builtins.str
+    """As in `Intent`."""
+    outcome_number: _builtins.int
+    """The place of its outcome among those of all steps, from 1 and without gaps. Every run must see the outcomes in this
+    order. 0: it has none. A wait gets one only between runs.
+    """
+    @_builtins.property
+    def request(self) -> _any_pb2.Any:
+        """The request that the run sent, serialized deterministically. Unset for a wait."""
+
+    @_builtins.property
+    def response(self) -> _any_pb2.Any:
+        """The response or the signal, if any."""
+
+    @_builtins.property
+    def rejection(self) -> _saga_pb2.Failure:
+        """Set if the step was rejected, an operator found that it did not happen, or no signal arrived in time."""
+
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        kind: _saga_definition_pb2.StepKind.ValueType = ...,
+        on_compensated: _builtins.bool = ...,
+        method: _builtins.str = ...,
+        request: _any_pb2.Any | None = ...,
+        template_version: _builtins.str = ...,
+        outcome_number: _builtins.int = ...,
+        response: _any_pb2.Any | None = ...,
+        rejection: _saga_pb2.Failure | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["rejection", b"rejection", "request", b"request", "response", b"response"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "method", b"method", "name", b"name", "on_compensated", b"on_compensated", "outcome_number", b"outcome_number", "rejection", b"rejection", "request", b"request", "response", b"response", "template_version", b"template_version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HistoryStep: _TypeAlias = HistoryStep  # noqa: Y015
+
+@_typing.final
+class EndRunRequest(_message.Message):
+    """Request of `EndRun`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SAGA_ID_FIELD_NUMBER: _builtins.int
+    DRIVER_FIELD_NUMBER: _builtins.int
+    OUTPUT_FIELD_NUMBER: _builtins.int
+    REJECTION_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    SUSPENSION_FIELD_NUMBER: _builtins.int
+    saga_id: _builtins.str
+    """The saga's id. Required."""
+    driver: _builtins.int
+    """Number of the driver. Required."""
+    @_builtins.property
+    def output(self) -> _any_pb2.Any:
+        """The function returned this, and the saga commits. Without an `output_type`, it is `google.protobuf.Empty`."""
+
+    @_builtins.property
+    def rejection(self) -> _saga_pb2.Failure:
+        """The function rolls the saga back, with this `reason`, `message`, `metadata` and optionally the rejected `step`.
+        Past the point of no return, this fails the run instead.
+        """
+
+    @_builtins.property
+    def error(self) -> _saga_pb2.Failure:
+        """The run failed with this `reason` and `message`. It is launched again, or its launch is parked."""
+
+    @_builtins.property
+    def suspension(self) -> Global___Suspension:
+        """The function cannot go on yet. The next outcome of a step or a wait launches another run."""
+
+    def __init__(
+        self,
+        *,
+        saga_id: _builtins.str = ...,
+        driver: _builtins.int = ...,
+        output: _any_pb2.Any | None = ...,
+        rejection: _saga_pb2.Failure | None = ...,
+        error: _saga_pb2.Failure | None = ...,
+        suspension: Global___Suspension | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["ending", b"ending", "error", b"error", "output", b"output", "rejection", b"rejection", "suspension", b"suspension"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["driver", b"driver", "ending", b"ending", "error", b"error", "output", b"output", "rejection", b"rejection", "saga_id", b"saga_id", "suspension", b"suspension"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_ending: _TypeAlias = _typing.Literal["output", "rejection", "error", "suspension"]  # noqa: Y015
+    _WhichOneofArgType_ending: _TypeAlias = _typing.Literal["ending", b"ending"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_ending) -> _WhichOneofReturnType_ending | None: ...
+
+Global___EndRunRequest: _TypeAlias = EndRunRequest  # noqa: Y015
+
+@_typing.final
+class EndRunResponse(_message.Message):
+    """Response of `EndRun`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___EndRunResponse: _TypeAlias = EndRunResponse  # noqa: Y015
+
+@_typing.final
+class Suspension(_message.Message):
+    """What a saga function waits for, besides its steps that have no outcome."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OUTCOME_COUNT_FIELD_NUMBER: _builtins.int
+    WAITS_FIELD_NUMBER: _builtins.int
+    outcome_count: _builtins.int
+    """The number of outcomes that the run has seen. If the saga has more, another run is launched at once."""
+    @_builtins.property
+    def waits(self) -> _containers.RepeatedCompositeFieldContainer[Global___Wait]:
+        """All its waits, at most 2,000. One that an earlier run began keeps its end, or is dropped if it is not listed. A new
+        one does not begin while the call of a method is pending.
+        """
+
+    def __init__(
+        self,
+        *,
+        outcome_count: _builtins.int = ...,
+        waits: _abc.Iterable[Global___Wait] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["outcome_count", b"outcome_count", "waits", b"waits"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Suspension: _TypeAlias = Suspension  # noqa: Y015
+
+@_typing.final
+class Wait(_message.Message):
+    """A sleep of a saga function, or its wait for a signal."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STEP_FIELD_NUMBER: _builtins.int
+    TIMEOUT_FIELD_NUMBER: _builtins.int
+    END_TIME_FIELD_NUMBER: _builtins.int
+    step: _builtins.str
+    """The name of a sleep, or "{signal}-{N}" for the Nth wait for a signal, from 1. Required."""
+    @_builtins.property
+    def timeout(self) -> _duration_pb2.Duration:
+        """This long after it begins. Zero or less ends at once."""
+
+    @_builtins.property
+    def end_time(self) -> _timestamp_pb2.Timestamp:
+        """At this time. Only for a sleep."""
+
+    def __init__(
+        self,
+        *,
+        step: _builtins.str = ...,
+        timeout: _duration_pb2.Duration | None = ...,
+        end_time: _timestamp_pb2.Timestamp | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["end", b"end", "end_time", b"end_time", "timeout", b"timeout"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["end", b"end", "end_time", b"end_time", "step", b"step", "timeout", b"timeout"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_end: _TypeAlias = _typing.Literal["timeout", "end_time"]  # noqa: Y015
+    _WhichOneofArgType_end: _TypeAlias = _typing.Literal["end", b"end"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_end) -> _WhichOneofReturnType_end | None: ...
+
+Global___Wait: _TypeAlias = Wait  # noqa: Y015

@@ -120,6 +120,16 @@ class SagaServiceStub(object):
                 request_serializer=amends_dot_v1_dot_saga__service__pb2.KeepSagaAliveRequest.SerializeToString,
                 response_deserializer=amends_dot_v1_dot_saga__service__pb2.KeepSagaAliveResponse.FromString,
                 _registered_method=True)
+        self.GetSagaHistory = channel.unary_unary(
+                '/amends.v1.SagaService/GetSagaHistory',
+                request_serializer=amends_dot_v1_dot_saga__service__pb2.GetSagaHistoryRequest.SerializeToString,
+                response_deserializer=amends_dot_v1_dot_saga__service__pb2.GetSagaHistoryResponse.FromString,
+                _registered_method=True)
+        self.EndRun = channel.unary_unary(
+                '/amends.v1.SagaService/EndRun',
+                request_serializer=amends_dot_v1_dot_saga__service__pb2.EndRunRequest.SerializeToString,
+                response_deserializer=amends_dot_v1_dot_saga__service__pb2.EndRunResponse.FromString,
+                _registered_method=True)
 
 
 class SagaServiceServicer(object):
@@ -199,7 +209,8 @@ class SagaServiceServicer(object):
         """Requests a rollback. Accepted while the saga is `RUNNING` before its point of no return; it then ends `COMPENSATED`
         or `COMPENSATION_FAILED`. Also accepted during or after the rollback, and no filter then reruns the saga.
         Otherwise fails with `PAST_POINT_OF_NO_RETURN`. If the saga has reruns, the latest one decides, and is aborted too.
-        Safe to retry.
+        While a saga function's pivot has no outcome, the abort is stored and fails with `SAGA_BUSY`. It takes effect if
+        that pivot is rejected. Safe to retry.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -208,7 +219,8 @@ class SagaServiceServicer(object):
     def SignalSaga(self, request, context):
         """Delivers the signal of a step and returns once it is durable. The signal may arrive before the step starts. Safe to
         retry: an equal payload returns OK in any state until the saga is purged, and so does one that `Signal.until`
-        ignores. Fails with `SIGNAL_CONFLICT`, `SIGNAL_NOT_EXPECTED` or `BUILDER_UNAVAILABLE`.
+        ignores. Fails with `SIGNAL_CONFLICT`, `SIGNAL_NOT_EXPECTED` or `BUILDER_UNAVAILABLE`. A saga function queues
+        different signals of one name, until that fails with `TOO_MANY_STEPS`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -259,6 +271,23 @@ class SagaServiceServicer(object):
 
     def KeepSagaAlive(self, request, context):
         """Restarts the idle timeout and returns the saga, in any state. Fails with `DRIVER_REPLACED`. Safe to retry.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetSagaHistory(self, request, context):
+        """Returns the steps that the runs of a saga function have recorded. The run with driver number 1 has none to read.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def EndRun(self, request, context):
+        """Ends a run of a saga function. A run begins with a launch, whose attempt number is its driver number. It repeats
+        its history, and adds steps with `ExecuteStep`. It fails if it sends no request for 10 s while no call is pending.
+        Fails with `SAGA_NOT_RUNNING`, `STEPS_OPEN`, `STEP_NAME_IN_USE` or `TOO_MANY_STEPS`. Safe to retry: every request
+        of a run that has ended fails with `DRIVER_REPLACED`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -351,6 +380,16 @@ def add_SagaServiceServicer_to_server(servicer, server):
                     servicer.KeepSagaAlive,
                     request_deserializer=amends_dot_v1_dot_saga__service__pb2.KeepSagaAliveRequest.FromString,
                     response_serializer=amends_dot_v1_dot_saga__service__pb2.KeepSagaAliveResponse.SerializeToString,
+            ),
+            'GetSagaHistory': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetSagaHistory,
+                    request_deserializer=amends_dot_v1_dot_saga__service__pb2.GetSagaHistoryRequest.FromString,
+                    response_serializer=amends_dot_v1_dot_saga__service__pb2.GetSagaHistoryResponse.SerializeToString,
+            ),
+            'EndRun': grpc.unary_unary_rpc_method_handler(
+                    servicer.EndRun,
+                    request_deserializer=amends_dot_v1_dot_saga__service__pb2.EndRunRequest.FromString,
+                    response_serializer=amends_dot_v1_dot_saga__service__pb2.EndRunResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -813,6 +852,60 @@ class SagaService(object):
             '/amends.v1.SagaService/KeepSagaAlive',
             amends_dot_v1_dot_saga__service__pb2.KeepSagaAliveRequest.SerializeToString,
             amends_dot_v1_dot_saga__service__pb2.KeepSagaAliveResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetSagaHistory(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/amends.v1.SagaService/GetSagaHistory',
+            amends_dot_v1_dot_saga__service__pb2.GetSagaHistoryRequest.SerializeToString,
+            amends_dot_v1_dot_saga__service__pb2.GetSagaHistoryResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def EndRun(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/amends.v1.SagaService/EndRun',
+            amends_dot_v1_dot_saga__service__pb2.EndRunRequest.SerializeToString,
+            amends_dot_v1_dot_saga__service__pb2.EndRunResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -48,12 +48,14 @@ class SagaServiceStub:
     """Requests a rollback. Accepted while the saga is `RUNNING` before its point of no return; it then ends `COMPENSATED`
     or `COMPENSATION_FAILED`. Also accepted during or after the rollback, and no filter then reruns the saga.
     Otherwise fails with `PAST_POINT_OF_NO_RETURN`. If the saga has reruns, the latest one decides, and is aborted too.
-    Safe to retry.
+    While a saga function's pivot has no outcome, the abort is stored and fails with `SAGA_BUSY`. It takes effect if
+    that pivot is rejected. Safe to retry.
     """
     SignalSaga: _aio.UnaryUnaryMultiCallable[_saga_service_pb2.SignalSagaRequest, _saga_service_pb2.SignalSagaResponse]
     """Delivers the signal of a step and returns once it is durable. The signal may arrive before the step starts. Safe to
     retry: an equal payload returns OK in any state until the saga is purged, and so does one that `Signal.until`
-    ignores. Fails with `SIGNAL_CONFLICT`, `SIGNAL_NOT_EXPECTED` or `BUILDER_UNAVAILABLE`.
+    ignores. Fails with `SIGNAL_CONFLICT`, `SIGNAL_NOT_EXPECTED` or `BUILDER_UNAVAILABLE`. A saga function queues
+    different signals of one name, until that fails with `TOO_MANY_STEPS`.
     """
     OpenSaga: _aio.UnaryUnaryMultiCallable[_saga_service_pb2.OpenSagaRequest, _saga_service_pb2.OpenSagaResponse]
     """Opens a client-driven saga, whose client adds up to 2,000 steps and then commits or aborts. Fails with
@@ -80,6 +82,14 @@ class SagaServiceStub:
     """
     KeepSagaAlive: _aio.UnaryUnaryMultiCallable[_saga_service_pb2.KeepSagaAliveRequest, _saga_service_pb2.KeepSagaAliveResponse]
     """Restarts the idle timeout and returns the saga, in any state. Fails with `DRIVER_REPLACED`. Safe to retry."""
+    GetSagaHistory: _aio.UnaryUnaryMultiCallable[_saga_service_pb2.GetSagaHistoryRequest, _saga_service_pb2.GetSagaHistoryResponse]
+    """Returns the steps that the runs of a saga function have recorded. The run with driver number 1 has none to read."""
+    EndRun: _aio.UnaryUnaryMultiCallable[_saga_service_pb2.EndRunRequest, _saga_service_pb2.EndRunResponse]
+    """Ends a run of a saga function. A run begins with a launch, whose attempt number is its driver number. It repeats
+    its history, and adds steps with `ExecuteStep`. It fails if it sends no request for 10 s while no call is pending.
+    Fails with `SAGA_NOT_RUNNING`, `STEPS_OPEN`, `STEP_NAME_IN_USE` or `TOO_MANY_STEPS`. Safe to retry: every request
+    of a run that has ended fails with `DRIVER_REPLACED`.
+    """
 
 class SagaServiceServicer(metaclass=_abc_1.ABCMeta):
     """Registers definitions, and starts, inspects and aborts sagas."""
@@ -175,7 +185,8 @@ class SagaServiceServicer(metaclass=_abc_1.ABCMeta):
         """Requests a rollback. Accepted while the saga is `RUNNING` before its point of no return; it then ends `COMPENSATED`
         or `COMPENSATION_FAILED`. Also accepted during or after the rollback, and no filter then reruns the saga.
         Otherwise fails with `PAST_POINT_OF_NO_RETURN`. If the saga has reruns, the latest one decides, and is aborted too.
-        Safe to retry.
+        While a saga function's pivot has no outcome, the abort is stored and fails with `SAGA_BUSY`. It takes effect if
+        that pivot is rejected. Safe to retry.
         """
 
     @_abc_1.abstractmethod
@@ -186,7 +197,8 @@ class SagaServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _abc.Awaitable[_saga_service_pb2.SignalSagaResponse]:
         """Delivers the signal of a step and returns once it is durable. The signal may arrive before the step starts. Safe to
         retry: an equal payload returns OK in any state until the saga is purged, and so does one that `Signal.until`
-        ignores. Fails with `SIGNAL_CONFLICT`, `SIGNAL_NOT_EXPECTED` or `BUILDER_UNAVAILABLE`.
+        ignores. Fails with `SIGNAL_CONFLICT`, `SIGNAL_NOT_EXPECTED` or `BUILDER_UNAVAILABLE`. A saga function queues
+        different signals of one name, until that fails with `TOO_MANY_STEPS`.
         """
 
     @_abc_1.abstractmethod
@@ -249,5 +261,25 @@ class SagaServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _aio.ServicerContext[_saga_service_pb2.KeepSagaAliveRequest, _abc.Awaitable[_saga_service_pb2.KeepSagaAliveResponse]],
     ) -> _abc.Awaitable[_saga_service_pb2.KeepSagaAliveResponse]:
         """Restarts the idle timeout and returns the saga, in any state. Fails with `DRIVER_REPLACED`. Safe to retry."""
+
+    @_abc_1.abstractmethod
+    def GetSagaHistory(
+        self,
+        request: _saga_service_pb2.GetSagaHistoryRequest,
+        context: _aio.ServicerContext[_saga_service_pb2.GetSagaHistoryRequest, _abc.Awaitable[_saga_service_pb2.GetSagaHistoryResponse]],
+    ) -> _abc.Awaitable[_saga_service_pb2.GetSagaHistoryResponse]:
+        """Returns the steps that the runs of a saga function have recorded. The run with driver number 1 has none to read."""
+
+    @_abc_1.abstractmethod
+    def EndRun(
+        self,
+        request: _saga_service_pb2.EndRunRequest,
+        context: _aio.ServicerContext[_saga_service_pb2.EndRunRequest, _abc.Awaitable[_saga_service_pb2.EndRunResponse]],
+    ) -> _abc.Awaitable[_saga_service_pb2.EndRunResponse]:
+        """Ends a run of a saga function. A run begins with a launch, whose attempt number is its driver number. It repeats
+        its history, and adds steps with `ExecuteStep`. It fails if it sends no request for 10 s while no call is pending.
+        Fails with `SAGA_NOT_RUNNING`, `STEPS_OPEN`, `STEP_NAME_IN_USE` or `TOO_MANY_STEPS`. Safe to retry: every request
+        of a run that has ended fails with `DRIVER_REPLACED`.
+        """
 
 def add_SagaServiceServicer_to_server(servicer: SagaServiceServicer, server: _aio.Server) -> None: ...

@@ -59,6 +59,8 @@ class _MethodEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Method.ValueTy
     """`ReportStep`."""
     METHOD_COMMIT_SAGA: _Method.ValueType  # 5
     """`CommitSaga`."""
+    METHOD_END_RUN: _Method.ValueType  # 6
+    """`EndRun`."""
 
 class Method(_Method, metaclass=_MethodEnumTypeWrapper):
     """The method of `amends.v1.SagaService` that a `Start` calls."""
@@ -75,6 +77,8 @@ METHOD_REPORT_STEP: Method.ValueType  # 4
 """`ReportStep`."""
 METHOD_COMMIT_SAGA: Method.ValueType  # 5
 """`CommitSaga`."""
+METHOD_END_RUN: Method.ValueType  # 6
+"""`EndRun`."""
 Global___Method: _TypeAlias = Method  # noqa: Y015
 
 @_typing.final

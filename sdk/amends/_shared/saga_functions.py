@@ -1,0 +1,36 @@
+"""The step names and error reasons that the coordinator and the runs of saga functions share."""
+
+from __future__ import annotations
+
+LAUNCH_STEP = "amends_run"
+"""The first step of a saga function's definition. Each attempt of its call begins a run."""
+
+MAX_SIGNAL_NAME_LENGTH = 48
+"""Leaves room for the suffixes below in a step's name."""
+
+RUN_IDLE_TIMEOUT_S = 10
+
+FUNCTION_RAISED = "FUNCTION_RAISED"
+FUNCTION_SILENT = "FUNCTION_SILENT"
+HISTORY_MISMATCH = "HISTORY_MISMATCH"
+STEP_CANCELLED = "STEP_CANCELLED"
+
+
+def wait_step(signal: str, number: int) -> str:
+    """Return the step of a function's `number`th wait for a signal. No name that a user gives has a hyphen."""
+    return f"{signal}-{number}"
+
+
+def queued_step(signal: str, number: int) -> str:
+    """Return the step that keeps a signal until a wait takes it."""
+    return f"{signal}-queued-{number}"
+
+
+def is_queued_step(step: str) -> bool:
+    return "-queued-" in step
+
+
+def signal_of(step: str) -> str:
+    """Return the signal of a `wait_step` or a `queued_step`, or "" for any other step."""
+    signal, hyphen, _ = step.partition("-")
+    return signal if hyphen else ""
