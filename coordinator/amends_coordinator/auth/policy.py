@@ -10,7 +10,7 @@ from google.protobuf.message import Message
 from amends.v1.saga_definition_pb2 import Call, Step
 from amends_coordinator.auth.errors import PermissionDeniedError
 from amends_coordinator.auth.principals import Role
-from amends_coordinator.core.model.client import TEMPLATE_NAME
+from amends_coordinator.core.model.client import LAUNCH, TEMPLATE_NAME
 from amends_coordinator.definitions.client_driven import EFFECT_METHOD
 from amends_coordinator.definitions.errors import quote
 from amends_coordinator.definitions.protobuf.fields import is_map
@@ -72,6 +72,13 @@ def require_plans(principal: Principal | None, plans: Sequence[Plan], possible_s
         for service in sorted(_services(plan)):
             principal.require("calls", service)
         require_participants(principal, plan, (step.participant for step in plan.by_name.values()), possible_services)
+
+
+def require_worker(principal: Principal | None, function: Plan) -> None:
+    """Authorize a request of a run. A caller that may only start a saga function must not decide its outcome."""
+    if principal is not None and not principal.is_operator:
+        principal.require("definitions", function.name)
+        principal.require("calls", function.by_name[LAUNCH].action.method.partition("/")[0])
 
 
 def require_participants(
@@ -215,6 +222,8 @@ _BY_SERVICE = {
         "ReportStep": DRIVE_SAGA,
         "CommitSaga": DRIVE_SAGA,
         "KeepSagaAlive": CHANGE_SAGA,
+        "GetSagaHistory": Policy(_VIEWERS, Role.INITIATOR, results=True),  # see `require_worker`
+        "EndRun": CHANGE_SAGA,
     },
     "amends.v1.RegistryService": {
         "RegisterParticipant": Policy(_OPERATORS, Role.PARTICIPANT, _register_participant),
@@ -249,7 +258,7 @@ POLICIES: Mapping[str, Policy] = {
 WITHOUT_PAYLOADS = frozenset({
     "RegisterParticipant", "DeregisterParticipant", "ListParticipants", "ListIncompatibilities", "PlaceHold",
     "ReleaseHold", "ListHolds", "ListAuditEntries", "ListNodes", "GetSagaStatistics", "GetQueueStatistics", "GetCaller",
-    "RerunSaga", "ServerReflectionInfo",
+    "RerunSaga", "EndRun", "ServerReflectionInfo",
 })  # fmt: skip
 """The methods that have nothing to reveal. Any other gets an audit entry when an operator asks it to."""
 

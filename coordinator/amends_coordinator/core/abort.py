@@ -58,7 +58,7 @@ def accept_abort(saga: Saga, failure: Failure) -> Saga | None:
         saga.state,
         abort_requested=saga.abort_requested,
         point_of_no_return_passed=saga.point_of_no_return_passed,
-        is_client_driven=saga.client is not None,
+        is_client_driven=saga.is_opened,
     )
     if verdict is AbortVerdict.MARK:
         return replace(saga, failure=saga.failure or failure, **abort_changes(failure.time))

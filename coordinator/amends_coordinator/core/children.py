@@ -6,6 +6,9 @@ then waits, with its attempt open. The child stays due until a command has writt
 
 Each saga may have fan-outs of at most `room` children, and divides that number among them. A call that is a saga
 therefore runs at most the first saga's `room` times, which keeps the total within `MAX_DESCENDANTS`.
+
+A saga function may have `room` children. It cannot tell how many will follow, so each gets a smaller share than the one
+before, and all shares add up to less than the whole. A first child may always have one child, down to `MAX_DEPTH`.
 """
 
 from __future__ import annotations
@@ -21,9 +24,10 @@ from amends_coordinator.core.index.progress import Timer
 from amends_coordinator.core.index.view import SagaView
 from amends_coordinator.core.lost_outcomes import child_with_lost_outcome, lost_outcome_letter
 from amends_coordinator.core.model.answer import AttemptResult
+from amends_coordinator.core.model.client import ClientPlan
 from amends_coordinator.core.model.ids import Instant, declared_name
 from amends_coordinator.core.model.links import LOST_OUTCOME, ChildFacts, Links, Parent, derived_id
-from amends_coordinator.core.model.plan import MAX_DESCENDANTS
+from amends_coordinator.core.model.plan import MAX_DEPTH, MAX_DESCENDANTS
 from amends_coordinator.core.model.saga import LINK_FORMAT, IndexedDeadLetters, idempotency_key
 from amends_coordinator.core.model.states import (
     ACTION,
@@ -43,6 +47,9 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.ids import DeadLetterId, DefinitionVersion, SagaId
     from amends_coordinator.core.model.plan import ChildPlan, StepPlan
     from amends_coordinator.core.model.saga import DeadLetter, Failure, Intent, Saga
+
+SHARE_DIVISOR = 14
+"""The Nth child of a saga function gets 1 / (N * this) of its room. A family then stays within `MAX_DESCENDANTS`."""
 
 MAX_UNDO_KEYS = 8
 """Keeps a header short. The nearest compensations come first."""
@@ -198,20 +205,60 @@ def plan_of(saga: Saga, call: Intent) -> ChildPlan:
 def room_of(saga: Saga) -> int:
     """Return the most items that a fan-out of children may have in this saga."""
     parent = saga.links and saga.links.parent
-    return parent.room if parent else MAX_DESCENDANTS // saga.plan.child_call_count
+    if parent:
+        return parent.room
+    return MAX_DESCENDANTS if saga.plan.is_function else MAX_DESCENDANTS // saga.plan.child_call_count
+
+
+def _room_of_child(saga: Saga, step: StepPlan) -> int:
+    if isinstance(saga.plan, ClientPlan):
+        number = _child_number(saga.plan, step)
+        declared_count = saga.plan.added[step.name].template.child_call_count
+        share = room_of(saga) // (SHARE_DIVISOR * number * declared_count)
+        return max(1, share) if number == 1 else share
+    group = saga.intent(declared_name(step.name), ACTION) if step.item_of else None
+    return room_of(saga) // (group.item_count if group else 1)
+
+
+def _child_number(plan: ClientPlan, step: StepPlan) -> int:
+    """Return a step's place among a function's steps with a child, from 1."""
+    position = plan.added[step.name].position
+    return sum(1 for added in plan.added.values() if added.template.child_call_count and added.position <= position)
+
+
+def _is_under_locks(saga: Saga) -> bool:
+    parent = saga.links and saga.links.parent
+    return bool(saga.plan.lock_names or (parent and parent.has_locks))
+
+
+def check_added_child(saga: Saga, step: StepPlan) -> None:
+    """Refuse a function's new step if it breaks a limit that registration checks for declared children."""
+    assert isinstance(saga.plan, ClientPlan)
+    for call in (step.action, step.compensation):
+        if call is None or call.child is None:
+            continue
+        if len(saga.ancestors) + call.child.depth > MAX_DEPTH:
+            problem = f"child sagas would nest more than {MAX_DEPTH} generations deep; look for endless recursion"
+        elif _child_number(saga.plan, step) > room_of(saga):
+            problem = f"the limit on descendants leaves this saga room for {room_of(saga)} children; nest less deeply"
+        elif call.child.takes_locks and not call.child.detached and _is_under_locks(saga):
+            problem = "it takes locks while a saga that waits for it has some, which can deadlock; lock in only one"
+        else:
+            continue
+        message = f"step {step.name} cannot start {call.child.definition.name}: {problem}"
+        raise CommandRefusedError(Refusal.CHILD_REFUSED, message)
 
 
 def parent_link(saga: Saga, call: Intent) -> Parent:
     """Return what the child of a call stores about its parent."""
-    step = saga.plan.by_name[call.step]
-    group = saga.intent(declared_name(call.step), ACTION) if step.item_of else None
-    item_count = group.item_count if group else 1
+    child = plan_of(saga, call)
     return Parent(
         saga_id=saga.id,
         step=call.step,
         direction=call.direction,
-        is_awaited=not plan_of(saga, call).detached,
-        room=room_of(saga) // item_count,
+        is_awaited=not child.detached,
+        room=_room_of_child(saga, saga.plan.by_name[call.step]),
+        has_locks=child.has_function and not child.detached and _is_under_locks(saga),
     )
 
 
@@ -293,7 +340,7 @@ def _needs_operator(saga: Saga, letter: DeadLetter) -> str:
 
 def result_of(child: Saga) -> AttemptResult:
     """Describe a child as the result of its parent's call. The outcome of an unfinished child is unknown."""
-    may_abort = guards.abort_applies(child) and not child.abort_requested
+    may_abort = (guards.abort_applies(child) and not child.abort_requested) or guards.may_defer_abort(child)
     facts = ChildFacts(id=child.id, unproven=child.unproven and child.state.ended, may_abort=may_abort)
     if child.state is SagaState.COMMITTED:
         return AttemptResult(outcome=Outcome.SUCCEEDED, status_code="OK", response=child.output or b"", child=facts)

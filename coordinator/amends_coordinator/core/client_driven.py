@@ -26,10 +26,12 @@ from amends_coordinator.core.forward import deadline_of
 from amends_coordinator.core.index.progress import DEADLINE, EFFECT, RETRY
 from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.client import (
+    LAUNCH,
     MAX_STEPS,
     AddStep,
     ClientPlan,
     Commit,
+    EndRun,
     KeepAlive,
     Report,
     Resume,
@@ -63,17 +65,19 @@ IDLE_TIMEOUT = "IDLE_TIMEOUT"
 IDLE_RECHECK_US = 250_000
 """How often an expired idle timeout is checked while the ledger is not known to have been reachable."""
 
+_UNCOUNTED_ROLES = frozenset({StepRole.ON_COMPENSATED, StepRole.QUEUED_SIGNAL})
+
 
 def apply_request(draft: Draft, request: ClientRequest) -> None:
     """Apply a client's request, or raise `CommandRefusedError`."""
-    session = _session(draft)
+    session = session_of(draft)
     if not isinstance(request, Resume | Report):
         require_driver(draft.saga, request.driver)
     match request:
         case Resume():
             if request.token != session.token and not draft.saga.state.ended:
                 draft.change(client=replace(session, driver=session.driver + 1, token=request.token))
-        case AddStep():
+        case AddStep() if not request.by_run:
             _add_step(draft, request)
         case Report():
             _report(draft, request)
@@ -81,6 +85,8 @@ def apply_request(draft: Draft, request: ClientRequest) -> None:
             _commit(draft, request)
         case KeepAlive():
             pass
+        case AddStep() | EndRun():
+            raise not_a_function(draft.saga)
     restart_idle_timeout(draft)
 
 
@@ -88,11 +94,18 @@ def require_driver(saga: Saga, driver: int) -> None:
     """Raise `CommandRefusedError` unless `driver` is the saga's current driver number."""
     if saga.client is None:
         raise CommandRefusedError(Refusal.NOT_CLIENT_DRIVEN, f"saga {saga.id} runs a definition and has no driver")
-    if not guards.is_current_driver(saga.client, driver):
+    if saga.plan.is_function:
+        if not guards.is_live_run(saga.client, saga.intent(LAUNCH, ACTION), driver):
+            raise CommandRefusedError(Refusal.DRIVER_REPLACED, f"run {driver} of saga {saga.id} has ended")
+    elif not guards.is_current_driver(saga.client, driver):
         raise CommandRefusedError(
             Refusal.DRIVER_REPLACED,
             f"driver {driver} does not drive saga {saga.id}; another client has opened or resumed it",
         )
+
+
+def not_a_function(saga: Saga) -> CommandRefusedError:
+    return CommandRefusedError(Refusal.NOT_CLIENT_DRIVEN, f"saga {saga.id} is not a saga function, so it has no runs")
 
 
 def announced_effect(saga: Saga, name: StepName) -> StepPlan:
@@ -125,7 +138,7 @@ def not_open(saga: Saga) -> CommandRefusedError:
 def restart_idle_timeout(draft: Draft) -> None:
     """Count the idle timeout from now, if the saga has one."""
     session = draft.saga.client
-    if session is not None and guards.abort_applies(draft.saga):
+    if session is not None and guards.needs_driver(draft.saga):
         draft.change(client=replace(session, active_time=draft.at.now, node=draft.at.node))
 
 
@@ -138,7 +151,7 @@ def adopt_session(draft: Draft, handover_time: Instant | None) -> None:
     now = draft.at.now
     if session is None or (session.node == draft.at.node and session.active_time <= now):
         return
-    if not guards.abort_applies(draft.saga):
+    if not guards.needs_driver(draft.saga):
         return
     since = now if handover_time is None else guards.idle_since_handover(session, handover_time, now)
     draft.change(client=replace(session, active_time=since, node=draft.at.node))
@@ -151,7 +164,7 @@ def adopt_session(draft: Draft, handover_time: Instant | None) -> None:
 def apply_timeouts(draft: Draft) -> None:
     """Roll back if the client is idle, and give up effects that were not reported in time."""
     if is_idle(draft):
-        message = f"the client sent no request for {_session(draft).idle_timeout_us / 1e6:g} s"
+        message = f"the client sent no request for {session_of(draft).idle_timeout_us / 1e6:g} s"
         roll_back(draft, Failure(step=None, reason=IDLE_TIMEOUT, status_code="", message=message, time=draft.at.now))
     if EFFECT not in draft.index.timers.lists:
         return
@@ -234,13 +247,20 @@ def is_abandoned(action: Intent) -> bool:
     return not guards.has_outcome(action) and action.attempts[-1].end_time is not None
 
 
+def has_live_run(saga: Saga, launch: Intent | None) -> bool:
+    """Whether the latest launch of a saga function may have begun a run that has not ended."""
+    return saga.client is not None and launch is not None and guards.is_live_run(saga.client, launch, launch.attempt)
+
+
 def _idle_deadline(draft: Draft) -> Instant | None:
-    if not guards.abort_applies(draft.saga):
+    if not guards.needs_driver(draft.saga):
+        return None
+    if draft.plan.is_function and not has_live_run(draft.saga, draft.intent(LAUNCH, ACTION)):
         return None
     timers = draft.index.timers.lists
     if timers and guards.client_awaits_call(draft.rows(timers.get(DEADLINE, ()), timers.get(RETRY, ()))):
         return None
-    session = _session(draft)
+    session = session_of(draft)
     uptime = draft.at.ledger_uptime
     since = session.active_time if uptime is None else max(session.active_time, uptime.since)
     return Instant(since + session.idle_timeout_us)
@@ -248,13 +268,13 @@ def _idle_deadline(draft: Draft) -> Instant | None:
 
 def _add_step(draft: Draft, request: AddStep) -> None:
     step = request.step
-    added = _plan(draft).added
+    added = plan_of(draft).added
     known = added.find(step.name)
     if known is None or step.role is StepRole.EFFECT:
-        _require_open(draft)
+        require_open(draft)
     if known is not None:
-        if not _is_repeat(known, step):
-            raise _name_in_use(draft, step.name)
+        if not is_repeat(known, step):
+            raise name_in_use(draft, step.name)
         if step.role is StepRole.EFFECT:
             _announce_again(draft, draft.plan.by_name[step.name], request)
         return
@@ -264,8 +284,8 @@ def _add_step(draft: Draft, request: AddStep) -> None:
             f"saga {draft.saga.id} has reached the limit of {MAX_STEPS} steps; commit or abort it",
         )
     if step.role is StepRole.EFFECT and not step.effect_timeout_us:
-        step = replace(step, effect_timeout_us=_session(draft).idle_timeout_us)
-    _append(draft, step)
+        step = replace(step, effect_timeout_us=session_of(draft).idle_timeout_us)
+    append(draft, step)
     step_plan = draft.plan.by_name[step.name]
     if step.role is StepRole.EFFECT:
         _begin_effect(draft, new_intent(draft, step_plan, ACTION), request)
@@ -273,18 +293,21 @@ def _add_step(draft: Draft, request: AddStep) -> None:
         draft.announce(new_intent(draft, step_plan, ACTION), deadline_of(draft, step_plan, ACTION))
 
 
-def _append(draft: Draft, step: AddedStep) -> None:
-    plan = _plan(draft)
-    session = _session(draft)
+def append(draft: Draft, step: AddedStep) -> None:
+    plan = plan_of(draft)
+    session = session_of(draft)
     settled = plan.names(plan.frontier & draft.index.settled)
     draft.add_step(plan, replace(step, position=len(plan.added), settled=settled))
-    draft.change(client=replace(session, step_count=len(draft.plan.steps)))
+    if step.role not in _UNCOUNTED_ROLES:
+        draft.change(client=replace(session, step_count=session.step_count + 1))
 
 
-def _is_repeat(known: AddedStep, step: AddedStep) -> bool:
+def is_repeat(known: AddedStep, step: AddedStep) -> bool:
     """Whether a step repeats a known one. Timeouts and descriptors may change when the client is redeployed."""
+    if (known.name, known.role) != (step.name, step.role):
+        return False
     participants = {version.template.by_name[version.template_step].participant for version in (known, step)}
-    if (known.name, known.role) != (step.name, step.role) or len(participants) > 1:
+    if len(participants) > 1:
         return False
     old, stored = _defining_call(known)
     new, sent = _defining_call(step)
@@ -307,29 +330,39 @@ def _defining_call(step: AddedStep) -> tuple[CallPlan, bytes]:
 
 
 def _commit(draft: Draft, request: Commit) -> None:
-    plan = _plan(draft)
+    plan = plan_of(draft)
     steps = request.steps
     accepted = [plan.added[step.name] for step in plan.commit_steps]
-    if _session(draft).committing and len(accepted) == len(steps) and all(map(_is_repeat, accepted, steps)):
+    if session_of(draft).committing and len(accepted) == len(steps) and all(map(is_repeat, accepted, steps)):
         return  # the client repeats the commit that was accepted
-    _require_open(draft)
-    if unsettled := plan.names(plan.frontier & ~draft.index.settled):
-        raise CommandRefusedError(
-            Refusal.STEPS_OPEN,
-            f"saga {draft.saga.id} cannot commit until these steps have an outcome: {', '.join(unsettled)}",
-        )
+    require_open(draft)
+    require_outcomes(draft)
     if draft.dead_letters.open_count and (letter := _open_late_report(draft)) is not None:
         _roll_back_for(draft, letter.step, "LATE_REPORT", letter.last_error)
         return
     for step in steps:
         if step.name in plan.added:
-            raise _name_in_use(draft, step.name)
-        _append(draft, step)
+            raise name_in_use(draft, step.name)
+        append(draft, step)
     rejected_count = sum(
         1 for intent in draft.intents if intent.state is IntentState.REJECTED and intent.direction is ACTION
     )
-    session = replace(_session(draft), committing=True, rejected_count=rejected_count)
+    session = replace(session_of(draft), committing=True, rejected_count=rejected_count)
     draft.change(client=session, point_of_no_return_passed=True, unproven=draft.saga.unproven or request.unproven)
+
+
+def unsettled_steps(draft: Draft) -> tuple[StepName, ...]:
+    """Return the calls and effects that have no outcome."""
+    plan = plan_of(draft)
+    return plan.names(plan.frontier & ~draft.index.settled)
+
+
+def require_outcomes(draft: Draft) -> None:
+    if unsettled := unsettled_steps(draft):
+        raise CommandRefusedError(
+            Refusal.STEPS_OPEN,
+            f"saga {draft.saga.id} cannot commit until these steps have an outcome: {', '.join(unsettled)}",
+        )
 
 
 def _open_late_report(draft: Draft) -> DeadLetter | None:
@@ -438,7 +471,7 @@ def _abandon_effect(draft: Draft, action: Intent, message: str) -> None:
 
 
 def _replace_driver(draft: Draft) -> None:
-    session = _session(draft)
+    session = session_of(draft)
     draft.change(client=replace(session, driver=session.driver + 1))
 
 
@@ -452,12 +485,12 @@ def _roll_back_for(draft: Draft, step: StepName | None, reason: str, message: st
         roll_back(draft, Failure(step=step, reason=reason, status_code="", message=message, time=draft.at.now))
 
 
-def _require_open(draft: Draft) -> None:
+def require_open(draft: Draft) -> None:
     if not guards.accepts_steps(draft.saga, draft.at.now):
         raise not_open(draft.saga)
 
 
-def _name_in_use(draft: Draft, name: StepName) -> CommandRefusedError:
+def name_in_use(draft: Draft, name: StepName) -> CommandRefusedError:
     return CommandRefusedError(
         Refusal.STEP_NAME_IN_USE,
         f"saga {draft.saga.id} already has a step {name} with a different method or request; repeat the original"
@@ -465,13 +498,13 @@ def _name_in_use(draft: Draft, name: StepName) -> CommandRefusedError:
     )
 
 
-def _session(draft: Draft) -> ClientSession:
+def session_of(draft: Draft) -> ClientSession:
     if draft.saga.client is None:
         raise IllegalTransitionError(f"saga {draft.saga.id} has no client session")
     return draft.saga.client
 
 
-def _plan(draft: Draft) -> ClientPlan:
+def plan_of(draft: Draft) -> ClientPlan:
     if not isinstance(draft.plan, ClientPlan):
         raise IllegalTransitionError(f"saga {draft.saga.id} has a fixed plan")
     return draft.plan

@@ -15,6 +15,8 @@ from amends_coordinator.core.client_driven import restart_idle_timeout
 from amends_coordinator.core.commands import (
     Command,
     CommandRefusedError,
+    DeferAbort,
+    Delivery,
     Refusal,
     ReportChildren,
     RequestLookup,
@@ -26,9 +28,11 @@ from amends_coordinator.core.commands import (
 )
 from amends_coordinator.core.draft import INFORMATIONAL, Draft
 from amends_coordinator.core.flow import record_signal, stop_flow
+from amends_coordinator.core.functions import runs, steps, waits
 from amends_coordinator.core.ignored_signals import count_ignored_signal, is_ignored
 from amends_coordinator.core.lost_outcomes import awaits_operator
 from amends_coordinator.core.model.answer import AttemptResult
+from amends_coordinator.core.model.client import LAUNCH
 from amends_coordinator.core.model.ids import declared_name
 from amends_coordinator.core.model.plan import SignalPlan, SleepPlan
 from amends_coordinator.core.model.saga import Failure, IndexedDeadLetters, Intent, Saga
@@ -79,7 +83,7 @@ def decide_command(saga: Saga, command: Command) -> Decision:
         CommandRefusedError: The saga's state does not allow the command.
     """
     draft = Draft(saga, command.at)
-    if isinstance(command, Signal) and is_ignored(saga.plan.by_name[command.step], command.payload):
+    if isinstance(command, Signal) and is_ignored(saga.plan, command.step, command.payload):
         return count_ignored_signal(draft, saga.plan.by_name[command.step])
 
     if awaits_operator(draft):
@@ -91,17 +95,36 @@ def decide_command(saga: Saga, command: Command) -> Decision:
             _request_lookup(draft, _open_letter(draft, command.letter))
         case ResolveDeadLetter():
             _resolve(draft, _open_letter(draft, command.letter), command)
-        case Signal() | ReportChildren():
-            is_news = record_signal(draft, command) if isinstance(command, Signal) else _apply_reports(draft, command)
-            if not is_news:
+        case Signal() | ReportChildren() | DeferAbort():
+            if not _deliver(draft, command):
                 return Draft(saga, command.at).finished(saga.due_time)  # This does not even restart the timeout.
         case RunNow():
             _run_now(draft)
         case Terminate():
             _terminate(draft, command)
-    restart_idle_timeout(draft)  # the client may have been waiting for the operator
+
+    _resume_driver(draft)
     draft.mark_progress()
     return replace(draft.finished(command.at.now), instructions=())
+
+
+def _resume_driver(draft: Draft) -> None:
+    """Let a function or a client go on, which may have been waiting for the command."""
+    if draft.plan.is_function:
+        steps.record_outcomes(draft)
+    else:
+        restart_idle_timeout(draft)
+
+
+def _deliver(draft: Draft, command: Delivery) -> bool:
+    """Return whether the command was news."""
+    match command:
+        case Signal():
+            return waits.store_signal(draft, command) if draft.plan.is_function else record_signal(draft, command)
+        case ReportChildren():
+            return _apply_reports(draft, command)
+        case DeferAbort():
+            return steps.defer_abort(draft, command.message)
 
 
 def _apply_reports(draft: Draft, command: ReportChildren) -> bool:
@@ -110,7 +133,8 @@ def _apply_reports(draft: Draft, command: ReportChildren) -> bool:
     for report in command.reports:
         before = draft.intent(report.step, report.direction)
         failure = children.apply_report(draft, report)
-        if failure is not None and draft.saga.state is SagaState.RUNNING:
+        # A saga function decides for itself what follows a rejection.
+        if failure is not None and draft.saga.state is SagaState.RUNNING and not draft.plan.is_function:
             roll_back(draft, failure)
         if draft.intent(report.step, report.direction) is not before:
             is_news = True
@@ -255,9 +279,25 @@ def _resolve(draft: Draft, letter: DeadLetter, command: ResolveDeadLetter) -> No
                 " and resolve it as UNDONE_BY_HAND",
             )
         _record_resolution(draft, parked, command)
+    elif draft.plan.is_function and step.name == LAUNCH:
+        _resolve_launch(draft, step, parked, command)
     else:
         _resolve_action(draft, step, parked, command)
     _resume_rollback(draft)
+
+
+def _resolve_launch(draft: Draft, step: StepPlan, parked: Intent, command: ResolveDeadLetter) -> None:
+    """Commit a saga whose function cannot be fixed, with the operator's response as its output."""
+    if command.resolution is not Resolution.HAPPENED:
+        raise CommandRefusedError(
+            Refusal.RESOLUTION_REFUSED,
+            "fix the function and retry the dead letter, or abort the saga;"
+            " HAPPENED commits it without the function's remaining steps",
+        )
+    if command.response is None and step.response_read:
+        raise CommandRefusedError(Refusal.RESPONSE_REQUIRED, "the response is required, and becomes the saga's output")
+    _record_resolution(draft, parked, command)
+    runs.commit(draft)
 
 
 def _resolve_action(draft: Draft, step: StepPlan, parked: Intent, command: ResolveDeadLetter) -> None:
@@ -344,8 +384,11 @@ def _terminate_forward(draft: Draft, step: StepPlan) -> None:
     if action is None:
         _park_terminated(draft, new_intent(draft, step, Direction.ACTION))
         return
-    is_in_wait = action.state is IntentState.WAITING and isinstance(step.form, SignalPlan | SleepPlan)
-    if action.state is IntentState.QUEUED or is_in_wait:
+    if draft.plan.is_function and not action.method:
+        return  # no wait of a function ends while its launch is parked
+
+    can_wait = draft.plan.is_function or isinstance(step.form, SignalPlan | SleepPlan)
+    if action.state is IntentState.QUEUED or (action.state is IntentState.WAITING and can_wait):
         _park_terminated(draft, action)
     elif action.state in (IntentState.PENDING, IntentState.UNKNOWN):
         _stop_lookup(draft, step)

@@ -35,6 +35,7 @@ class Refusal(FastStrEnum):
     STEP_NOT_ANNOUNCED = "the saga has no such effect"
     NOT_CLIENT_DRIVEN = "the saga runs a definition"
     RERUN_REFUSED = "the saga cannot be run again"
+    CHILD_REFUSED = "the saga function may not start this child"
 
 
 class CommandRefusedError(Exception):
@@ -103,6 +104,14 @@ class Signal:
     is_paused: bool = False
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DeferAbort:
+    """Store an abort that the ledger has refused, if the saga is a function whose pivot has no outcome."""
+
+    at: EventContext
+    message: str
+
+
 class ChildReport(NamedTuple):
     """A child's status, as `children.result_of` describes it, for the call that started it."""
 
@@ -119,4 +128,7 @@ class ReportChildren:
     reports: tuple[ChildReport, ...]
 
 
-Command: TypeAlias = Signal | ReportChildren | RetryDeadLetter | RequestLookup | ResolveDeadLetter | RunNow | Terminate
+Delivery: TypeAlias = Signal | ReportChildren | DeferAbort
+"""The commands that change nothing when they are repeated."""
+
+Command: TypeAlias = Delivery | RetryDeadLetter | RequestLookup | ResolveDeadLetter | RunNow | Terminate

@@ -9,8 +9,9 @@ from typing import TYPE_CHECKING, TypedDict, Unpack
 
 from msgspec.structs import replace
 
-from amends_coordinator.core.guards import REFUSALS
+from amends_coordinator.core.guards import REFUSALS, is_suspended
 from amends_coordinator.core.index.view import SagaView
+from amends_coordinator.core.model.client import LAUNCH
 from amends_coordinator.core.model.decision import Decision, Records
 from amends_coordinator.core.model.ids import DeadLetterId, Instant, Metadata, SagaId, StepName, item_name
 from amends_coordinator.core.model.instructions import CALL_OF, Instruction, Park
@@ -56,6 +57,9 @@ if TYPE_CHECKING:
 INFORMATIONAL = frozenset({DeadLetterReason.ABORT_TOO_LATE, DeadLetterReason.TIMED_OUT, DeadLetterReason.LATE_REPORT})
 """Dead letters that block no call."""
 
+_NOT_RUNNING = frozenset({IntentState.QUEUED, IntentState.DROPPED})
+"""The states of an early signal, and of a wait that its function has cancelled."""
+
 _ATTEMPTS_KEPT = FIRST_ATTEMPTS_KEPT + LAST_ATTEMPTS_KEPT
 
 
@@ -81,6 +85,7 @@ class IntentChanges(TypedDict, total=False):
     key_forced: bool
     resolution: Resolution | None
     resolved_by: str
+    outcome_number: int
 
 
 class SagaChanges(TypedDict, total=False):
@@ -89,6 +94,7 @@ class SagaChanges(TypedDict, total=False):
     state: SagaState
     failure: Failure | None
     point_of_no_return_passed: bool
+    abort_requested: bool
     unproven: bool
     compensations_owed: int
     deadline_time: Instant
@@ -128,6 +134,10 @@ class Draft(SagaView):
         """All pending intents. A rule that runs for every event uses `index` instead."""
         candidates = [*self._stored.pending | self._changed]
         return [intent for intent in self.in_order(candidates) if intent.state is PENDING]
+
+    @property
+    def changed_intents(self) -> list[Intent]:
+        return list(self._changed.values())
 
     @property
     def has_pending(self) -> bool:
@@ -323,12 +333,12 @@ class Draft(SagaView):
             return None
         index = self.index
         times = list[Instant]()
-        unfinished = index.created & ~index.done
+        unfinished = index.created & ~(index.done | index.settled)
         for position in ascending(unfinished):
             action = self._row((self.plan.step_at(position).name, ACTION))
             if action.step in self.plan.sleeps and action.wait_end_time is not None:
                 times.append(action.wait_end_time)
-            elif action.state is not IntentState.QUEUED:  # a step with an early signal has not started
+            elif action.state not in _NOT_RUNNING and not (action.step == LAUNCH and is_suspended(self.saga, action)):
                 return None
         return min(times, default=None)
 

@@ -91,7 +91,7 @@ def _advance_step(draft: Draft, step: StepPlan) -> Failure | None:
 
 def stop_flow(draft: Draft) -> None:
     """Drop all waits for a rollback. Undo-only steps are owed even if the saga never had its first decision (S4)."""
-    if not draft.plan.has_flow:
+    if not (draft.plan.has_flow or draft.plan.is_function):
         return
     for step in draft.plan.steps:
         if isinstance(step.form, UndoOnlyPlan) and (queued := _queued(draft, step)) is not None:
@@ -213,7 +213,7 @@ def _length_us(draft: Draft, sleep: SleepPlan) -> int:
     return max(0, length_us)
 
 
-def _start_timer(draft: Draft, action: Intent, duration_us: int) -> Instant:
+def start_timer(draft: Draft, action: Intent, duration_us: int) -> Instant:
     """Return a wait's `wait_end_time`. It is stored if the wait is new, or if a clock that was ahead set it."""
     latest = Instant(draft.at.now + duration_us)
     if action.wait_end_time is not None and action.wait_end_time <= latest:
@@ -226,7 +226,7 @@ def _advance_sleep(draft: Draft, sleep: SleepPlan, action: Intent) -> None:
     length_us = _length_us(draft, sleep)
     if sleep.is_until and length_us and action.wait_end_time != draft.at.now + length_us:
         action = replace(action, next_attempt_time=None)  # a time from the data does not move with a clock or a restore
-    end_time = _start_timer(draft, action, length_us)
+    end_time = start_timer(draft, action, length_us)
     if guards.sleep_has_ended(end_time, draft.at.now):
         draft.move(action, IntentMove.COMPLETE)
 
@@ -241,7 +241,7 @@ def _advance_wait(draft: Draft, step: StepPlan, signal: SignalPlan, action: Inte
         # By default a wait has its saga's timeout, so it also waits for the release or the operator, and starts over.
         if action.wait_end_time is not None:
             draft.put(action, next_attempt_time=None)
-    elif _start_timer(draft, action, signal.timeout_us) <= draft.at.now:
+    elif start_timer(draft, action, signal.timeout_us) <= draft.at.now:
         wanted = "matching signal" if action.ignored_signal_count else "signal"
         message = with_ignored_signals(f"no {wanted} arrived within the step's timeout", [action])
         if not signal.continues_on_timeout:

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from amends_coordinator.core.model.answer import AttemptResult
-    from amends_coordinator.core.model.client import AddStep, ClientSession, Report
+    from amends_coordinator.core.model.client import AddStep, ClientSession, FunctionState, Report, Suspension
     from amends_coordinator.core.model.events import AttemptEnded, EventContext
     from amends_coordinator.core.model.ids import Instant, SagaId
     from amends_coordinator.core.model.links import ChildFacts, Parent
@@ -312,6 +312,47 @@ def may_waive_compensation(resolution: Resolution) -> bool:
 def is_current_driver(session: ClientSession, driver: int) -> bool:
     """Whether a client may add steps and commit. A resume replaces the former driver."""
     return driver == session.driver
+
+
+def needs_driver(saga: Saga) -> bool:
+    """Whether the idle timeout can apply. A saga function must still return after its point of no return."""
+    return abort_applies(saga) or (saga.state is RUNNING and saga.plan.is_function)
+
+
+def is_live_run(session: ClientSession, launch: Intent | None, driver: int) -> bool:
+    """Whether a run may drive its saga function: it is that of the latest launch, and has not ended."""
+    if launch is None or launch.state not in (IntentState.PENDING, IntentState.WAITING):
+        return False
+    return session.driver <= driver == launch.attempt
+
+
+def is_suspended(saga: Saga, launch: Intent | None) -> bool:
+    """Whether a saga function has no run, and the next outcome launches one."""
+    if launch is None or saga.client is None:
+        return False
+    return launch.state is IntentState.WAITING and saga.client.driver > launch.attempt
+
+
+def missed_outcome(state: FunctionState, suspension: Suspension) -> bool:
+    """Whether an outcome came while its run was ending, so that nothing else would launch the next run (L1)."""
+    return suspension.outcome_count != state.outcome_count
+
+
+def pivot_is_open(saga: Saga) -> bool:
+    """Whether a saga function's pivot has no outcome. Nothing else may start meanwhile (S6)."""
+    state = saga.function
+    return state is not None and state.pivot is not None
+
+
+def may_defer_abort(saga: Saga) -> bool:
+    """Whether an abort must be stored, because the open pivot decides whether it is accepted (S10)."""
+    state = saga.function
+    return state is not None and state.pivot is not None and state.abort_message is None
+
+
+def abort_awaited_pivot(abort_message: str | None) -> bool:
+    """Whether a rejected pivot rolls its saga back, before the function can add another step (S10)."""
+    return abort_message is not None
 
 
 def accepts_steps(saga: Saga, now: Instant) -> bool:

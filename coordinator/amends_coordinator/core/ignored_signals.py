@@ -21,15 +21,19 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from amends_coordinator.core.draft import Draft
-    from amends_coordinator.core.model.plan import StepPlan
+    from amends_coordinator.core.model.ids import StepName
+    from amends_coordinator.core.model.plan import Plan, StepPlan
     from amends_coordinator.core.model.saga import Intent
 
 MAX_IGNORED_SIGNALS = 10
 """The count stops here, which bounds the writes that a sender can cause. Texts say "ten or more"."""
 
 
-def is_ignored(step: StepPlan, payload: bytes) -> bool:
-    return isinstance(step.form, SignalPlan) and step.form.ignores(payload)
+def is_ignored(plan: Plan, step: StepName, payload: bytes) -> bool:
+    if plan.is_function:
+        return False
+    form = plan.by_name[step].form
+    return isinstance(form, SignalPlan) and form.ignores(payload)
 
 
 def count_ignored_signal(draft: Draft, step: StepPlan) -> Decision:
@@ -49,7 +53,7 @@ def count_ignored_signal(draft: Draft, step: StepPlan) -> Decision:
 def with_ignored_signals(message: str, intents: Iterable[Intent]) -> str:
     """Add to a timeout's message how many signals each wait that is under way has ignored."""
     for wait in intents:
-        if wait.state is IntentState.WAITING and (count := wait.ignored_signal_count):
+        if wait.state is IntentState.WAITING and not wait.method and (count := wait.ignored_signal_count):
             number = "ten or more" if count == MAX_IGNORED_SIGNALS else count
             noun = "signal" if count == 1 else "signals"
             message += f"; step {wait.step} ignored {number} {noun} that did not match until="

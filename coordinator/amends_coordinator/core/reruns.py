@@ -15,6 +15,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from amends_coordinator.core.commands import CommandRefusedError, Refusal
+from amends_coordinator.core.model.client import FunctionPlan
 from amends_coordinator.core.model.links import Original, derived_id
 from amends_coordinator.core.model.plan import SignalPlan, UndoOnlyPlan
 from amends_coordinator.core.model.states import SagaState
@@ -46,7 +47,7 @@ def is_rerun_of(found: Saga, original: Saga) -> bool:
 
 
 def may_have_rerun(saga: Saga) -> bool:
-    return saga.state is SagaState.COMPENSATED and saga.client is None
+    return saga.state is SagaState.COMPENSATED and not saga.is_opened
 
 
 def is_awaited(saga: Saga) -> bool:
@@ -71,7 +72,7 @@ def refusal(original: Saga, problem: str) -> CommandRefusedError:
 def saga_problem(saga: Saga, *, is_purged: bool) -> str:
     """Return why the state of a saga that no parent awaits rules out a rerun, or ""."""
     parent = None if saga.links is None else saga.links.parent
-    if saga.client is not None:
+    if saga.is_opened:
         problem = "it is client-driven, so only its client knows its steps"
     elif parent is not None and not parent.step:
         problem = f"it calls the dead letter handler of saga {parent.saga_id}"
@@ -91,7 +92,8 @@ def saga_problem(saga: Saga, *, is_purged: bool) -> str:
 def family_problem(plans: Iterable[Plan]) -> str:
     """Return why the sagas of a definition need more than their input, or "". `plans` includes its descendants."""
     for plan in plans:
-        for step in plan.steps:
+        declared = plan.declared if isinstance(plan, FunctionPlan) else plan
+        for step in declared.steps:
             place = f"step {step.name} of {plan.name} (version {plan.version})"
             if isinstance(step.declared.form, UndoOnlyPlan):
                 return f"{place} is undo_only, and a rerun would not repeat the work that it undoes"

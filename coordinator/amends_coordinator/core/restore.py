@@ -9,7 +9,8 @@ for an operator instead of rolling back, because the restore itself would be the
 
 * An action's outcome was unknown at the backup, and it cannot be repeated or looked up.
 * A client-driven saga is open, and its client may have committed and gone. A later request does not disprove that,
-  because any process can attach or resume. Until a commit or an abort, a timeout only opens a dead letter.
+  because any process can attach or resume. Until a commit or an abort, a timeout only opens a dead letter. The same
+  holds for a saga function, although it is launched again.
 """
 
 from __future__ import annotations
@@ -36,6 +37,11 @@ CLIENT_MISSING = (
     " check the participants' records, then resume and commit the saga, or abort it"
 )
 
+FUNCTION_OVERDUE = (
+    "the saga has timed out since the ledger was restored, and it may have committed after the backup;"
+    " check the participants' records, then let its function finish, or abort it"
+)
+
 
 def must_pause(saga: Saga) -> bool:
     """Whether a restored saga can still make a call. A compensated one can when an operator retries a dead letter."""
@@ -54,7 +60,7 @@ def resume_paused(saga: Saga, paused_time: Instant, at: EventContext) -> Decisio
     draft.change(deadline_time=Instant(saga.deadline_time + lost_us))
     draft.change(unproven=with_doubt(saga).unproven)
     draft.require_format(RECOVERY_FORMAT)
-    if saga.client is not None and guards.abort_applies(saga):
+    if saga.client is not None and (guards.abort_applies(saga) or guards.pivot_is_open(saga)):
         draft.change(client=replace(saga.client, restored=True))
     restart_idle_timeout(draft)
     for stored in saga.intents:
@@ -93,6 +99,17 @@ def report_missing_client(draft: Draft) -> None:
     is_late = not letters and draft.at.now >= draft.saga.deadline_time
     if (is_late or is_idle(draft)) and not any(map(guards.letter_is_open, letters)):
         draft.open_dead_letter(None, None, DeadLetterReason.OUTCOME_UNKNOWN, CLIENT_MISSING)
+
+
+def watch_function(draft: Draft) -> None:
+    """Report the timeout of a restored saga function, and begin it again so that the function can still finish."""
+    if not guards.awaits_client(draft.saga):
+        if not guards.pivot_is_open(draft.saga):
+            stop_awaiting_client(draft)
+    elif draft.at.now >= draft.saga.deadline_time:
+        draft.restart_timeout()
+        if not any(map(guards.letter_is_open, _missing_client_letters(draft))):
+            draft.open_dead_letter(None, None, DeadLetterReason.OUTCOME_UNKNOWN, FUNCTION_OVERDUE)
 
 
 def reports_missing_client(letter: DeadLetter) -> bool:

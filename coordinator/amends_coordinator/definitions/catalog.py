@@ -15,6 +15,7 @@ from amends_coordinator.definitions.compiled import (
     compile_definition,
     parse_definition,
 )
+from amends_coordinator.definitions.functions import FunctionDefinition
 from amends_coordinator.definitions.protobuf.descriptors import set_digest
 from amends_coordinator.definitions.protobuf.schema import Schema
 
@@ -95,6 +96,8 @@ class Catalog:
         definition = compile_definition(stored, ledger_name=self._ledger_name, schema=schema)
         if stored.name.startswith(CLIENT_PREFIX) and stored.name != TEMPLATE_NAME:
             return ClientDefinition(stored, schema, ledger_name=self._ledger_name, compile_template=self.compiled)
+        if definition.plan.is_function:
+            return FunctionDefinition(definition, self.compiled)
         return definition
 
     def _schema(self, descriptors: FileDescriptorSet) -> Schema:

@@ -151,6 +151,13 @@ def canonical_request(
 ) -> bytes:
     """Reserialize a call's request so that equal requests have equal bytes. Raises `PayloadError` if it is invalid."""
     kind, parse = definition.request_parser(*call)
+    return canonical_payload(kind, parse, payload, path=path, may_be_renamed=may_be_renamed)
+
+
+def canonical_payload(
+    kind: Descriptor, parse: Callable[[bytes], Message], payload: AnyMessage, *, path: str, may_be_renamed: bool
+) -> bytes:
+    """Check a payload's type and reserialize it, or raise `PayloadError`."""
     wanted = kind.full_name
     if not has_type(kind, payload.TypeName(), payload.value, may_be_renamed=may_be_renamed):
         raise PayloadError(f"expected {wanted}, got {quote(payload.type_url)}", path=path)
@@ -222,7 +229,7 @@ class ClientDefinition(CompiledDefinition):
     def for_saga(self, saga: Saga) -> CompiledDefinition:
         plan = saga.plan
         assert isinstance(plan, ClientPlan)
-        view = object.__new__(ClientDefinition)  # every decision makes a view, and `copy.copy` takes five times as long
+        view = object.__new__(type(self))  # every decision makes a view, and `copy.copy` takes five times as long
         view.__dict__ = self.__dict__.copy()
         view.plan = plan
         view._added = plan.added

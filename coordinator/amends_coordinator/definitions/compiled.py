@@ -153,6 +153,11 @@ class CompiledDefinition:
         """Return the definition with the steps that were added to this version of a saga."""
         return self
 
+    @property
+    def declared(self) -> CompiledDefinition:
+        """The definition whose steps name the signals. A saga function has other steps than those."""
+        return self
+
     def schema_of(self, step: str) -> Schema:
         """Return the schema that has a step's types."""
         return self.schema
@@ -489,7 +494,7 @@ def _requests(
 
 def _output_builder(definition: pb.SagaDefinition, schema: Schema, scope: BindingScope) -> Builder | None:
     """A waived step has no response. Its output fields stay empty, so that it cannot block the commit."""
-    if not definition.output_type:
+    if definition.function or not definition.output_type:
         return None
     target: Descriptor = schema.message(definition.output_type)
     steps = frozenset(StepName(step.name) for step in definition.steps)

@@ -9,7 +9,14 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
-from amends._shared.child_sagas import descendants, has_default_timeout, needs_format_7
+from amends._shared.child_sagas import (
+    descendants,
+    generations,
+    has_default_timeout,
+    has_function,
+    needs_format_7,
+    needs_format_8,
+)
 from amends._shared.step_forms import Form, form_of, time_source
 from amends.v1 import annotations_pb2, code_changes_pb2
 from amends.v1 import saga_definition_pb2 as pb
@@ -33,10 +40,11 @@ from amends_coordinator.core.model.plan import (
 from amends_coordinator.core.model.states import FailurePolicy, Guarantee, OnUnknown, StepKind
 from amends_coordinator.definitions.bindings.flow import FlowReaders, response_test
 from amends_coordinator.definitions.bindings.rejections import condition_header, rejection_reader
-from amends_coordinator.definitions.payloads.repeats import is_repeat, with_default_marks
+from amends_coordinator.definitions.payloads.repeats import is_repeat, is_repeated_signal, with_default_marks
 from amends_coordinator.definitions.protobuf.schema import Schema
 from amends_coordinator.definitions.validation.codes import code_name
 from amends_coordinator.definitions.validation.durations import CALL_TIMEOUT_US, LONG_BUDGET, REFUSAL_COUNT
+from amends_coordinator.definitions.validation.locks import awaited_with_locks
 from amends_coordinator.definitions.validation.registration import dead_letter_saga, failure_policy_of
 from amends_coordinator.definitions.validation.step_calls import annotation_of
 
@@ -75,6 +83,8 @@ def plan_of(definition: pb.SagaDefinition, schema: Schema | None = None) -> Plan
         lock_names=tuple(dict.fromkeys(lock.name for lock in definition.locks)),
         lock_timeout_us=definition.lock_timeout.ToMicroseconds(),
         needs_lock_format=needs_format_7(definition),
+        needs_function_format=needs_format_8(definition),
+        is_function=definition.function,
     )
 
 
@@ -89,6 +99,8 @@ def as_stored(resolved: pb.SagaDefinition, created_time: Instant | None = None) 
 
 
 def _steps_whose_response_is_read(definition: pb.SagaDefinition) -> Iterator[str]:
+    if definition.function and definition.output_type:
+        yield definition.steps[0].name  # the response of the launch is the output
     templates = [definition.output]
     for step in (*definition.steps, *definition.on_compensated):
         yield from (source.step_response.step for source in (step.when, step.for_each, time_source(step)))
@@ -138,6 +150,7 @@ def _with_flow(plan: StepPlan, step: pb.Step, flow: FlowReaders, schema: Schema)
                 timeout_us=signal.timeout.ToMicroseconds(),
                 rejects=response_test(signal.rejected_if, message) if signal.HasField("rejected_if") else None,
                 is_done=response_test(signal.until, message) if signal.HasField("until") else None,
+                is_repeat=partial(is_repeated_signal, message),
                 single_answer=signal.single_answer,
                 continues_on_timeout=signal.continue_on_timeout,
             )
@@ -212,12 +225,18 @@ def _call_plan(
             timeout_us=call.saga.timeout.ToMicroseconds(),
             detached=call.detached,
             forwards_input=call.request.forwards_message,
+            depth=generations(call.saga),
+            takes_locks=bool(call.saga.locks) or any(awaited_with_locks(call.saga)),
+            has_function=has_function(call.saga),
         )
+        input_type = schema.signature(call).input_type
         return CallPlan(
             method=f"{CHILD_PREFIX}{call.saga.name}",
             timeout_us=CALL_TIMEOUT_US,
             retry=_CHILD_RETRY,
             needs_response=needs_response,
+            is_repeat=partial(is_repeat, input_type),
+            with_default_marks=partial(with_default_marks, input_type),
             child=child,
         )
     already_done = _names(call.already_done_codes)

@@ -116,7 +116,7 @@ class PayloadBuilder:
         if link is None or link.direction is not ACTION:
             return False
         parent = await self._context.ledger.load_steps(link.saga_id, ())
-        if parent is None:
+        if parent is None or parent.saga.plan.is_function:  # a function builds the output itself
             return False
         compiled = await self._compiled(parent.saga)
         return compiled is not None and any(path[0].name in fields for path in compiled.response_reads(link.step))

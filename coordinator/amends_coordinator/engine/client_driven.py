@@ -262,7 +262,7 @@ class ClientRunner:
         at = self._context.event_context()
         if not isinstance(request, Resume | Report):
             require_driver(outline, request.driver)
-        if session is None or not guards.abort_applies(outline):
+        if session is None or not guards.needs_driver(outline):
             return isinstance(request, KeepAlive)
         # The ledger must name this node, or the previous one could take the saga back and find it idle.
         is_complete = isinstance(request, KeepAlive) and session.node == at.node and not session.restored

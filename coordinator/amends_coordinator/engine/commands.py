@@ -20,6 +20,8 @@ from amends_coordinator.core.client_driven import require_driver
 from amends_coordinator.core.command_rules import decide_command, needs_lookup_first
 from amends_coordinator.core.commands import (
     CommandRefusedError,
+    DeferAbort,
+    Delivery,
     Refusal,
     ReportChildren,
     RequestLookup,
@@ -29,7 +31,7 @@ from amends_coordinator.core.commands import (
     Signal,
     Terminate,
 )
-from amends_coordinator.core.guards import is_own_child
+from amends_coordinator.core.guards import is_own_child, pivot_is_open
 from amends_coordinator.core.ignored_signals import is_ignored
 from amends_coordinator.core.model.saga import Failure
 from amends_coordinator.core.model.states import Direction, IntentState, Resolution, StepKind
@@ -61,6 +63,9 @@ MAX_CONFLICTS = 20
 LOOKUP_POLL_INTERVAL_S = 0.05
 HOLD_RETRY_DELAY_S = 0.2
 
+PIVOT_POLL_DELAYS_S = (0.05, 0.1, 0.2, 0.4, 0.8, 1.0)
+"""An abort waits this long in all for the pivot of a saga function. It must answer within the client's deadline."""
+
 LOOKUP_MARGIN_S = 3.0
 """Added to the lookup's timeout for adopting the saga, connecting and writing the result."""
 
@@ -86,6 +91,18 @@ class CommandRunner:
         self._shielded = ShieldedTasks()
 
     async def abort(self, saga_id: SagaId, actor: Actor, *, driver: int = 0) -> StoredSaga | None:
+        for delay_s in (*PIVOT_POLL_DELAYS_S, 0):
+            stored = await self.abort_or_defer(saga_id, actor, driver=driver)
+            if stored is None or not pivot_is_open(stored.saga):
+                return stored
+            await asyncio.sleep(delay_s)
+        raise SagaBusyError(
+            f"the abort of saga {saga_id} is stored, and waits for the outcome of a pivot. The saga rolls back if that"
+            " pivot is rejected, and goes on if it succeeds; try again to learn which"
+        )
+
+    async def abort_or_defer(self, saga_id: SagaId, actor: Actor, *, driver: int = 0) -> StoredSaga | None:
+        """Like `abort`, but return a saga function with an open pivot as soon as it has stored the abort."""
         now = self._context.clock.now()
         cause = abort_failure(clean_text(actor.reason), now)
         details = {"driver": driver} if driver else {}
@@ -99,6 +116,14 @@ class CommandRunner:
         if not answer.accepted:
             if driver:
                 require_driver(answer.stored.saga, driver)
+            if latest.saga.plan.is_function:
+                deferral = replace(request, saga_id=latest.saga.id, details={"awaits_pivot": True})
+                command = DeferAbort(at=self._context.event_context(), message=cause.message)
+                latest = await self._execute(deferral, lambda: command) or latest
+                if pivot_is_open(latest.saga):
+                    return latest
+                if not latest.saga.point_of_no_return_passed:  # the pivot was rejected after the ledger's refusal
+                    return await self.abort_or_defer(saga_id, actor)
             origin = "" if latest.saga.id == saga_id else f"saga {saga_id} was rerun as {latest.saga.id}: "
             raise CommandRefusedError(Refusal.PAST_POINT_OF_NO_RETURN, origin + _refused_abort(latest.saga))
         if latest.paused_time is not None and latest.saga.plan.child_call_count:
@@ -115,7 +140,7 @@ class CommandRunner:
                 child = await self._context.ledger.load_steps(call.child_id, ())
                 if child is not None and is_own_child(child.saga, parent_link(stored.saga, call)):
                     with suppress(CommandRefusedError):
-                        await self.abort(call.child_id, parent_actor(saga_id))
+                        await self.abort_or_defer(call.child_id, parent_actor(saga_id))
 
     async def retry(self, letter_id: DeadLetterId, actor: Actor, *, forced: bool) -> StoredSaga:
         request = await self._letter_request(letter_id, "RetryDeadLetter", actor, {"forced": forced})
@@ -159,7 +184,7 @@ class CommandRunner:
         request = CommandRequest(method=SIGNAL_METHOD, saga_id=saga_id, actor=actor, details={"step": step})
         signal = partial(Signal, step=step, payload=payload, arrival_time=arrival_time or self._context.clock.now())
         stored = await self._execute(request, lambda: signal(at=self._context.event_context()))
-        if stored is not None and is_ignored(stored.saga.plan.by_name[step], payload):
+        if stored is not None and is_ignored(stored.saga.plan, step, payload):
             self._context.telemetry.signal_ignored(stored.saga, step)
         return stored
 
@@ -246,9 +271,11 @@ class CommandRunner:
             if isinstance(command, Signal) and is_paused:
                 command = replace(command, is_paused=True)
             decision = decide_command(with_doubt(stored.saga) if is_paused else stored.saga, command)
-            if isinstance(command, Signal | ReportChildren) and not decision.changed:
+            if isinstance(command, Delivery) and not decision.changed:
                 return stored
-            only_counts = isinstance(command, Signal) and decision.records.intents[0].signal is None
+            if decision.records.steps:
+                self._context.size_limits.check_added_steps(decision.saga, decision.records.steps)
+            only_counts = isinstance(command, Signal) and is_ignored(stored.saga.plan, command.step, command.payload)
             if only_counts:
                 request = replace(request, details={**request.details, "ignored": True})
 
@@ -358,12 +385,15 @@ def _require_saga(request: CommandRequest, stored: StoredSaga | None) -> StoredS
 
 
 def _write(decision: Decision, seen_version: int, audit: AuditEntry | None) -> Write:
+    # The ledger cannot merge the signal of a function, whose step depends on the saga's version.
+    is_signal = audit is not None and audit.verb == SIGNAL_METHOD and not decision.saga.plan.is_function
     return Write(
         saga=decision.saga,
         seen_version=seen_version,
         intents=decision.records.intents,
         dead_letters=decision.records.dead_letters,
-        is_signal=audit is not None and audit.verb == SIGNAL_METHOD and not decision.records.dead_letters,
+        steps=decision.records.steps,
+        is_signal=is_signal and not decision.records.dead_letters,
     )
 
 

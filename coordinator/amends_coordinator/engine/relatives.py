@@ -118,10 +118,10 @@ class Relatives:
             stored = (await self._runner.start(request)).stored
         if not guards.is_own_child(stored.saga, link):
             return AttemptResult(outcome=Outcome.REJECTED, message=f"an unrelated saga has the id {call.child_id}")
-        if aborter and guards.abort_applies(stored.saga):
+        if aborter and (guards.abort_applies(stored.saga) or guards.may_defer_abort(stored.saga)):
             aborter = dataclasses.replace(aborter, reason=with_ignored_signals(aborter.reason, stored.saga.intents))
             try:
-                stored = await self._commands.abort(call.child_id, aborter) or stored
+                stored = await self._commands.abort_or_defer(call.child_id, aborter) or stored
             except CommandRefusedError:
                 stored = await self._context.ledger.load_outline(call.child_id) or stored
         try:

@@ -90,9 +90,9 @@ class DefinitionNotFoundError(ApiError):
 class NodeTooOldError(ApiError):
     """A running node could not read what a request would store, so the request waits for the end of the upgrade."""
 
-    def __init__(self, what_needs: str, node_ids: Sequence[str]) -> None:
+    def __init__(self, what_needs: str, node_ids: Sequence[str], release: str = "0.5.0") -> None:
         super().__init__(
-            f"{what_needs} amends 0.5.0 on every node; first upgrade or stop each older node: {listing(node_ids)}"
+            f"{what_needs} amends {release} on every node; first upgrade or stop each older node: {listing(node_ids)}"
         )
 
 
@@ -295,6 +295,7 @@ REFUSALS: Mapping[Refusal, Rule] = {
     Refusal.TOO_MANY_STEPS: Rule(_PRECONDITION, ErrorReason.ERROR_REASON_TOO_MANY_STEPS, _refused_command),
     Refusal.STEP_NOT_ANNOUNCED: Rule(_PRECONDITION, ErrorReason.ERROR_REASON_STEP_NOT_ANNOUNCED, _refused_command),
     Refusal.NOT_CLIENT_DRIVEN: Rule(_PRECONDITION, ErrorReason.ERROR_REASON_NOT_CLIENT_DRIVEN, _refused_command),
+    Refusal.CHILD_REFUSED: Rule(_PRECONDITION, ErrorReason.ERROR_REASON_CHILD_REFUSED, _refused_command),
     Refusal.RERUN_REFUSED: Rule(_PRECONDITION, ErrorReason.ERROR_REASON_RERUN_REFUSED, _refused_command),
 }
 

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING
 
 from cachetools import LRUCache
 
-from amends._shared.child_sagas import needs_format_7
+from amends._shared.child_sagas import needs_format_7, needs_format_8
 from amends_coordinator.core.model.ids import DefinitionVersion
-from amends_coordinator.core.model.saga import LOCK_FORMAT
+from amends_coordinator.core.model.saga import FUNCTION_FORMAT, LOCK_FORMAT
 from amends_coordinator.definitions.compiled import parse_definition
 from amends_coordinator.definitions.errors import DescriptorError
 from amends_coordinator.engine.commands import ShieldedTasks
@@ -29,6 +29,11 @@ if TYPE_CHECKING:
     from amends_coordinator.ports.ledger import Ledger, StoredSaga
 
 CAPACITY = 1_000
+
+_NEW_OPTIONS = {
+    LOCK_FORMAT: ("locks or a wait with until", "0.5.0"),
+    FUNCTION_FORMAT: ("saga functions", "0.6.0"),
+}
 
 
 class KnownDefinitions:
@@ -100,8 +105,11 @@ class KnownDefinitions:
         if self._check_plan is not None:
             for plan in self.plans(definition):
                 self._check_plan(plan)
-        if needs_format_7(parse_definition(definition)):
-            await self._refuse_beside_older_nodes(definition)
+        parsed = parse_definition(definition)
+        if needs_format_8(parsed):
+            await self._refuse_beside_older_nodes(definition, FUNCTION_FORMAT)
+        elif needs_format_7(parsed):
+            await self._refuse_beside_older_nodes(definition, LOCK_FORMAT)
 
         async def store() -> StoredDefinition:
             try:
@@ -114,7 +122,7 @@ class KnownDefinitions:
         self._cache[stored.name, stored.version] = stored
         return stored
 
-    async def _refuse_beside_older_nodes(self, definition: StoredDefinition) -> None:
+    async def _refuse_beside_older_nodes(self, definition: StoredDefinition, saga_format: int) -> None:
         """Tell the user now, because requests that reach an older node would fail later.
 
         An older node can still join afterwards. Safety rests on the saga's format, so this check needs no transaction.
@@ -122,12 +130,12 @@ class KnownDefinitions:
         """
         if await self._ledger.get_definition(definition.name, definition.version) is not None:
             return
-        if node_ids := await older_nodes(self._ledger):
-            what_needs = f"saga definition {definition.name} uses locks or a wait with until, which need"
-            raise NodeTooOldError(what_needs, node_ids)
+        if node_ids := await older_nodes(self._ledger, saga_format):
+            options, release = _NEW_OPTIONS[saga_format]
+            raise NodeTooOldError(f"saga definition {definition.name} uses {options}, which need", node_ids, release)
 
 
-async def older_nodes(ledger: Ledger) -> list[str]:
-    """Return the running nodes that cannot read a saga with `LOCK_FORMAT`."""
+async def older_nodes(ledger: Ledger, saga_format: int = LOCK_FORMAT) -> list[str]:
+    """Return the running nodes that cannot read a saga of this format."""
     nodes = await ledger.list_nodes()
-    return [node.node_id for node in nodes if not node.fenced and node.format < LOCK_FORMAT]
+    return [node.node_id for node in nodes if not node.fenced and node.format < saga_format]

@@ -10,11 +10,12 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from amends._shared.child_sagas import descendants
 from amends._shared.payloads.marks import add_marks, has_sdk_fields
+from amends._shared.saga_functions import is_queued_step
 from amends.v1 import operator_service_pb2, registry_service_pb2, saga_definition_pb2, saga_pb2
 from amends_coordinator.auth.caller import current_caller
 from amends_coordinator.auth.redaction import redact, redacted
 from amends_coordinator.core import given_up, guards
-from amends_coordinator.core.model.client import ClientPlan
+from amends_coordinator.core.model.client import DECLARED_ROLES, LAUNCH, ClientPlan
 from amends_coordinator.core.model.ids import StepName
 from amends_coordinator.core.model.plan import SignalPlan, SleepPlan
 from amends_coordinator.core.model.saga import idempotency_key
@@ -42,6 +43,7 @@ if TYPE_CHECKING:
 
     from google.protobuf.duration_pb2 import Duration
 
+    from amends_coordinator.core.model.client import ClientSession
     from amends_coordinator.core.model.ids import Instant
     from amends_coordinator.core.model.links import Links
     from amends_coordinator.core.model.plan import StoredDefinition
@@ -116,10 +118,9 @@ def write_summary(
     message.node = stored.owner or ""
     message.traceparent = saga.traceparent
     if saga.client is not None:
-        message.client_driven = True
-        _write_time(message.idle_timeout, saga.client.idle_timeout_us)
-    elif stored.purged is None:
-        _write_any(message.input, definition.input_type, saga.input, definition.schema)
+        _write_session(message, saga, saga.client)
+    if stored.purged is None and (saga.client is None or plan.is_function):
+        write_any(message.input, definition.input_type, saga.input, definition.schema)
     if stored.purged is not None:
         message.purged = True
     if stored.waits_for is not None or plan.lock_names:
@@ -135,7 +136,18 @@ def write_summary(
         message.given_up = bool(given_up.judge(saga))
     _write_times(message, stored)
     if saga.output is not None and definition.output_type is not None:
-        _write_any(message.output, definition.output_type, saga.output, definition.schema, result_of=plan.name)
+        write_any(message.output, definition.output_type, saga.output, definition.schema, result_of=plan.name)
+
+
+def _write_session(message: saga_pb2.Saga, saga: Saga, session: ClientSession) -> None:
+    if session.function is None:
+        message.client_driven = True
+        _write_time(message.idle_timeout, session.idle_timeout_us)
+        return
+    message.function = True
+    message.suspended = guards.is_suspended(saga, saga.intent(LAUNCH, Direction.ACTION))
+    message.pivot_open = session.function.pivot is not None
+    message.abort_pending = session.function.abort_message is not None
 
 
 def _write_links(message: saga_pb2.Saga, links: Links) -> None:
@@ -244,6 +256,8 @@ def _done_count(saga: Saga, steps_done: frozenset[StepName] | None) -> int:
     names = saga.steps_done if steps_done is None else steps_done
     if saga.plan.fan_outs:
         names = names.intersection(saga.plan.by_name)  # a fan-out counts once
+    elif saga.plan.is_function:
+        names = frozenset(name for name in names if name != LAUNCH and not is_queued_step(name))
     if not names:
         return 0
     return len(names) - sum(1 for step in saga.plan.on_compensated if step.name in names)
@@ -264,7 +278,7 @@ def write_with_dead_letters(message: saga_pb2.Saga, stored: StoredSaga, definiti
         if letter.report is not None and letter.step is not None:
             type_name = definition.request_type(letter.step, Direction.COMPENSATION)
             schema = definition.schema_of(letter.step)
-            _write_any(message.dead_letters[-1].compensation_request, type_name, letter.report, schema)
+            write_any(message.dead_letters[-1].compensation_request, type_name, letter.report, schema)
 
 
 def definition_message(stored: StoredDefinition) -> saga_definition_pb2.SagaDefinition:
@@ -335,7 +349,7 @@ def intent_message(
         child_saga_id=intent.child_id,
         waits_for=intent.waits_for,
     )
-    if isinstance(stored.saga.plan, ClientPlan):
+    if isinstance(stored.saga.plan, ClientPlan) and stored.saga.plan.added[intent.step].role not in DECLARED_ROLES:
         message.template_version = stored.saga.plan.added[intent.step].template.version
     else:
         form = stored.saga.plan.by_name[intent.step].form
@@ -346,7 +360,7 @@ def intent_message(
             message.ignored_signal_count = intent.ignored_signal_count
     if (intent.attempt or intent.waits_for) and not intent.by_client:  # otherwise the request was not built
         request_type = definition.request_type(intent.step, intent.direction)
-        _write_any(message.request, request_type, intent.request, definition.schema_of(intent.step))
+        write_any(message.request, request_type, intent.request, definition.schema_of(intent.step))
     _write_response(message, stored, intent, definition)
     return message
 
@@ -374,7 +388,7 @@ def _write_response(
     if intent.response is not None:
         response_type = definition.response_type(intent.step, intent.direction)
         schema = definition.schema_of(intent.step)
-        _write_any(message.response, response_type, intent.response, schema, result_of=stored.saga.plan.name)
+        write_any(message.response, response_type, intent.response, schema, result_of=stored.saga.plan.name)
 
 
 def shown_payload(stored: StoredSaga, definition: CompiledDefinition, name: str) -> tuple[AnyMessage, bytes] | None:
@@ -385,7 +399,7 @@ def shown_payload(stored: StoredSaga, definition: CompiledDefinition, name: str)
     call, _, part = name.rpartition("/")
     step, _, direction = call.partition("/")
     intent = saga.intent(StepName(step), _DIRECTIONS_BY_NAME[direction]) if direction in _DIRECTIONS_BY_NAME else None
-    if name == "input" and saga.client is None and stored.purged is None:
+    if name == "input" and not saga.is_opened and stored.purged is None:
         type_name = definition.input_type
         value = saga.input
         result_of = ""
@@ -409,7 +423,16 @@ def shown_payload(stored: StoredSaga, definition: CompiledDefinition, name: str)
 
 
 def rejection_message(action: Intent) -> saga_pb2.Failure | None:
-    """Describe why a client's step was rejected, or return None if it was not."""
+    """Describe why a client's step was rejected, or return None if it was not.
+
+    A saga function also learns in this way that no signal has arrived, or that an operator has skipped a step.
+    """
+    if action.state is IntentState.TIMED_OUT:
+        message = "no signal arrived within the wait's timeout"
+        return saga_pb2.Failure(step=action.step, reason="SIGNAL_TIMED_OUT", message=message)
+    if action.outcome_number and action.resolution is Resolution.DID_NOT_HAPPEN:
+        message = f"{action.resolved_by} found that it did not happen"
+        return saga_pb2.Failure(step=action.step, reason="RESOLVED_DID_NOT_HAPPEN", message=message)
     if action.state is not IntentState.REJECTED:
         return None
     reason = "BINDING_FAILED"
@@ -521,8 +544,17 @@ def failure_message(failure: Failure) -> saga_pb2.Failure:
     )
 
 
-def _write_any(field: AnyMessage, type_name: str, value: bytes, schema: Schema, *, result_of: str = "") -> None:
+def write_any(field: AnyMessage, type_name: str, value: bytes, schema: Schema, *, result_of: str = "") -> None:
     field.value = _shown(field, type_name, value, schema, result_of)
+
+
+def is_masked(type_name: str, value: bytes, schema: Schema) -> bool:
+    """Whether `write_any` would clear a field of a payload that is no result."""
+    if not current_caller.get().masked:
+        return False
+    if has_sdk_fields(value):
+        value, _ = detached(value, schema.message(type_name))
+    return redacted(type_name, value, schema) != value
 
 
 def _shown(field: AnyMessage, type_name: str, value: bytes, schema: Schema, result_of: str) -> bytes:

@@ -50,6 +50,21 @@ def needs_format_7(definition: SagaDefinition) -> bool:
     )
 
 
+def has_function(definition: SagaDefinition) -> bool:
+    """Whether a definition or a descendant is a saga function."""
+    return any(member.function for member in (definition, *descendants(definition)))
+
+
+def needs_format_8(definition: SagaDefinition) -> bool:
+    """Whether a definition or a descendant has an option that a coordinator before 0.6.0 cannot run."""
+    return has_function(definition)
+
+
+def generations(definition: SagaDefinition) -> int:
+    """Return how deeply a definition nests. One without children has one generation."""
+    return 1 + max((generations(call.saga) for _, call in child_calls(definition)), default=0)
+
+
 def is_reference(child: SagaDefinition) -> bool:
     """Whether a child only names a registered definition."""
     return bool(child.name) and all(field.name in ("name", "version") for field, _ in child.ListFields())

@@ -120,7 +120,7 @@ def restart_timers(monkeypatch):
     def restarted(draft, action, duration_us):
         return draft.put(action, next_attempt_time=draft.at.now + duration_us).next_attempt_time
 
-    monkeypatch.setattr(flow, "_start_timer", restarted)
+    monkeypatch.setattr(flow, "start_timer", restarted)
 
 
 def ignore_late_aborts(monkeypatch):

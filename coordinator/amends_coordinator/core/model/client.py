@@ -1,16 +1,16 @@
-"""The session, steps and requests of a client-driven saga."""
+"""The session, steps and requests of a client-driven saga, which may be a saga function."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field, fields, replace
 from functools import cached_property
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING, Self, TypeAlias
 
 from msgspec import Struct
 
-from amends_coordinator.core.model.ids import Instant, NodeId, StepName
+from amends_coordinator.core.model.ids import Instant, Metadata, NodeId, StepName
 from amends_coordinator.core.model.layered_map import FlatMap, GrowingMap
-from amends_coordinator.core.model.plan import Plan, StepGraph, StepPlan
+from amends_coordinator.core.model.plan import LONGEST_SLEEP_US, NO_CALL, Plan, SleepPlan, StepGraph, StepPlan
 from amends_coordinator.core.model.states import FastStrEnum, Outcome, StepKind
 from amends_coordinator.core.model.step_sets import StepSet, ascending
 
@@ -29,14 +29,46 @@ TEMPLATE_STEP = StepName("step")
 MAX_STEPS = 2_000
 """Keeps a compensated saga, without its payloads, within one default gRPC message. Commit steps do not count."""
 
+LAUNCH = StepName("amends_run")
+"""The call that begins each run of a saga function. `amends._shared.saga_functions` has these names for the SDK."""
+
+RUN_IDLE_TIMEOUT_US = 10_000_000
+
 _CACHED_INSTANCES = 32
+
+
+def queued_step(signal: StepName, number: int) -> StepName:
+    """Return the step that keeps a function's `number`th signal of a name until a wait takes it."""
+    return StepName(f"{signal}-queued-{number}")
+
+
+def signal_of(step: StepName) -> StepName:
+    """Return the signal that a function's step waits for or keeps, or "". No name that a user gives has a hyphen."""
+    signal, hyphen, _ = step.partition("-")
+    return StepName(signal if hyphen else "")
+
+
+class FunctionState(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """What a saga function adds to its session. See `core.functions`.
+
+    Attributes:
+        outcome_count: The highest `Intent.outcome_number`.
+        waits: The open sleeps and waits for a signal, oldest first.
+        pivot: The pivot that has no outcome yet.
+        abort_message: The reason of an abort that waits for that outcome.
+    """
+
+    outcome_count: int = 0
+    waits: tuple[StepName, ...] = ()
+    pivot: StepName | None = None
+    abort_message: str | None = None
 
 
 class ClientSession(Struct, frozen=True, kw_only=True):
     """The part of the saga row that only client-driven sagas have.
 
     Attributes:
-        driver: The number of the client that may add steps.
+        driver: The number of the client that may add steps. In a saga function, all runs below it have ended.
         token: Identifies the `OpenSaga` request that received this number.
         active_time: When the idle timeout last restarted, by the clock of `node`.
         committing: A commit was accepted, so the client is no longer needed.
@@ -54,15 +86,29 @@ class ClientSession(Struct, frozen=True, kw_only=True):
     step_count: int = 0
     rejected_count: int = 0
     restored: bool = False
+    function: FunctionState | None = None
 
 
 class StepRole(FastStrEnum):
-    """How a client added a step."""
+    """How a client added a step. Only saga functions have the roles from `LAUNCH` on."""
 
     CALL = "CALL"
     EFFECT = "EFFECT"
     COMMIT = "COMMIT"
     ON_COMPENSATED = "ON_COMPENSATED"
+    LAUNCH = "LAUNCH"
+    FORWARD = "FORWARD"  # a call that is never rejected, because the point of no return is final
+    SLEEP = "SLEEP"
+    SLEEP_UNTIL = "SLEEP_UNTIL"
+    SIGNAL = "SIGNAL"
+    QUEUED_SIGNAL = "QUEUED_SIGNAL"
+
+
+SLEEP_ROLES = frozenset({StepRole.SLEEP, StepRole.SLEEP_UNTIL})
+DECLARED_ROLES = SLEEP_ROLES | {StepRole.LAUNCH, StepRole.SIGNAL, StepRole.QUEUED_SIGNAL}
+"""The steps whose template is the definition of their saga function. No step depends on them."""
+
+_NAMED_ROLES = DECLARED_ROLES | {StepRole.COMMIT}
 
 
 class AddedStep(Struct, frozen=True, kw_only=True):
@@ -90,7 +136,14 @@ class AddedStep(Struct, frozen=True, kw_only=True):
     @property
     def template_step(self) -> StepName:
         """The step's name in its template. The steps of a commit keep their names, because they read each other."""
-        return self.name if self.role is StepRole.COMMIT else TEMPLATE_STEP
+        if self.role not in _NAMED_ROLES:
+            return TEMPLATE_STEP
+        return signal_of(self.name) or self.name
+
+    @property
+    def wait_us(self) -> int:
+        """A wait's length, 0 if it has no end, or the instant of `SLEEP_UNTIL`. `effect_timeout_us` stores it."""
+        return self.effect_timeout_us
 
     def to_plan(self) -> StepPlan:
         """Return the step's plan. Sagas usually repeat their step names, so they share these plans."""
@@ -105,8 +158,12 @@ class AddedStep(Struct, frozen=True, kw_only=True):
 
     def _instantiate(self) -> StepPlan:
         """An effect is an action without a method, whose response is the report."""
+        if self.role in SLEEP_ROLES:
+            form = SleepPlan(duration_us=self.wait_us) if self.role is StepRole.SLEEP else SleepPlan(is_until=True)
+            return StepPlan(name=self.name, kind=StepKind.READ_ONLY, after=(), action=NO_CALL, form=form)
+
         step = self.template.by_name[self.template_step]
-        if self.role is StepRole.CALL:
+        if self.role in (StepRole.CALL, StepRole.FORWARD):
             return replace(step, name=self.name, response_read=True)
         step = replace(step, name=self.name)
         if self.role is not StepRole.EFFECT or step.compensation is None:
@@ -188,7 +245,7 @@ class ClientPlan(Plan):
         # This inlines `step_at`, because it runs for every step that a client adds.
         return tuple([self.placed[position][0].name for position in ascending(steps)])
 
-    def extended(self, new: Iterable[AddedStep]) -> ClientPlan:
+    def extended(self, new: Iterable[AddedStep]) -> Self:
         """Return the plan with more steps, given in the order of their positions."""
         added: dict[StepName, AddedStep] = {}
         index: dict[StepName, StepPlan] = {}
@@ -214,7 +271,7 @@ class ClientPlan(Plan):
                 steps.append(step)
                 if added_step.role is StepRole.COMMIT:
                     commit_steps += (step,)
-                else:
+                elif added_step.role not in DECLARED_ROLES:
                     frontier |= 1 << position
             for name in added_step.settled:
                 settled_position = positions[name] if name in positions else self.index.position(name)
@@ -226,7 +283,7 @@ class ClientPlan(Plan):
             placed[position] = (step, ancestors)
             position += 1
         by_name = self.index.updated(index)
-        plan = object.__new__(ClientPlan)  # `replace` is slow, and would drop every cached property
+        plan = object.__new__(type(self))  # `replace` is slow, and would drop every cached property
         attributes = vars(plan)
         attributes.update(
             vars(self),
@@ -246,10 +303,55 @@ class ClientPlan(Plan):
         return replace(plan, commit_steps=commit_steps, on_compensated=on_compensated)
 
 
+@dataclass(frozen=True, kw_only=True)
+class FunctionPlan(ClientPlan):
+    """The plan of a saga function. Its first step is the launch, which the ledger does not store as an added step.
+
+    Attributes:
+        declared: The plan of its definition, whose steps are the launch and the signals.
+    """
+
+    declared: Plan
+    forward_calls: frozenset[StepName] = frozenset({LAUNCH})
+    sleep_steps: frozenset[StepName] = frozenset()
+
+    @classmethod
+    def of(cls, declared: Plan) -> FunctionPlan:
+        """Return the plan of a saga that has no steps of its own yet."""
+        header = {attribute.name: getattr(declared, attribute.name) for attribute in fields(declared)}
+        header["steps"] = ()
+        launch = AddedStep(name=LAUNCH, role=StepRole.LAUNCH, template=declared)
+        return cls(**header, declared=declared, has_timed_step=True).extended([launch])
+
+    @cached_property
+    def sleeps(self) -> frozenset[StepName]:
+        return self.sleep_steps
+
+    @cached_property
+    def longest_timeout_us(self) -> int:
+        return self.timeout_us + LONGEST_SLEEP_US
+
+    @cached_property
+    def forward_only(self) -> frozenset[StepName]:
+        return self.forward_calls | self.on_compensated_names
+
+    def extended(self, new: Iterable[AddedStep]) -> Self:
+        steps = tuple(new)
+        plan = super().extended(steps)
+        if all(step.role is StepRole.CALL and not step.template.child_call_count for step in steps):
+            return plan
+        return replace(
+            plan,
+            forward_calls=self.forward_calls.union(step.name for step in steps if step.role is StepRole.FORWARD),
+            sleep_steps=self.sleep_steps.union(step.name for step in steps if step.role in SLEEP_ROLES),
+            child_call_count=self.child_call_count + sum(step.template.child_call_count for step in steps),
+        )
+
+
 _NO_STEPS = StepGraph({}, 0, 0)
 
 _KEPT_BY_CALLS = frozenset(
-    {declared.name for declared in fields(ClientPlan)}
+    {declared.name for declared in fields(FunctionPlan)}
     | {"by_name", "has_flow", "has_timers", "fan_outs", "sleeps", "forward_only", "graph"}
 )
 """The fields of a `ClientPlan`, and the cached properties that are still valid after a call or an effect is added."""
@@ -273,6 +375,8 @@ class AddStep(Struct, frozen=True):
     driver: int
     step: AddedStep
     request_id: str = ""
+    by_run: bool = False
+    """Whether the run of a saga function sent it. Such a step may be a pivot, retriable or a child saga."""
 
     @property
     def announcement(self) -> str:
@@ -302,4 +406,44 @@ class Commit(Struct, frozen=True):
     """Whether the client only assumes that the saga has the intended steps."""
 
 
-ClientRequest: TypeAlias = Resume | KeepAlive | AddStep | Report | Commit
+class RunOutput(Struct, frozen=True):
+    """The function has returned."""
+
+    value: bytes
+
+
+class RunRejection(Struct, frozen=True):
+    """The function asks for a rollback. `step` is the one whose rejection it has not caught, or ""."""
+
+    reason: str
+    message: str = ""
+    step: StepName = StepName("")
+    metadata: Metadata = ()
+
+
+class RunError(Struct, frozen=True):
+    """The run has failed."""
+
+    reason: str
+    message: str = ""
+
+
+class Suspension(Struct, frozen=True):
+    """The function has seen `outcome_count` outcomes, and needs another."""
+
+    outcome_count: int
+    waits: tuple[AddedStep, ...] = ()
+
+
+RunEnding: TypeAlias = RunOutput | RunRejection | RunError | Suspension | None
+"""None hands the function over to another worker."""
+
+
+class EndRun(Struct, frozen=True):
+    """End a run of a saga function."""
+
+    driver: int
+    ending: RunEnding
+
+
+ClientRequest: TypeAlias = Resume | KeepAlive | AddStep | Report | Commit | EndRun

@@ -25,6 +25,7 @@ class Parent(Struct, frozen=True, kw_only=True):
         step: Empty if the saga calls the parent's dead letter handler.
         is_awaited: The parent waits for the outcome.
         room: The most items that one of the saga's own fan-outs of children may have.
+        has_locks: An ancestor that waits for the saga has locks. Set only if a saga function needs to know.
     """
 
     saga_id: SagaId
@@ -32,6 +33,7 @@ class Parent(Struct, frozen=True, kw_only=True):
     direction: Direction = ACTION
     is_awaited: bool = False
     room: int = 0
+    has_locks: bool = False
 
 
 class Original(Struct, frozen=True, kw_only=True):

@@ -37,6 +37,9 @@ MAX_ITEMS = 1_000
 MAX_DESCENDANTS = 100_000
 """The most sagas that one saga, its children and theirs may start. See `core.children`."""
 
+MAX_DEPTH = 8
+"""The most generations below a saga that a client started."""
+
 LONGEST_SLEEP_US = 366 * 86_400_000_000
 """Limits a sleep from data past the point of no return, where the saga's timeout does not."""
 
@@ -85,6 +88,9 @@ class ChildPlan:
         forwards_input: The request is a message that the saga holds, so its Python constructor has already run.
         timeout_us: The child's own timeout.
         writing_steps: The child's steps that call a method with an effect. A fan-out's first item stands for it.
+        depth: The generations that its definition declares, including the child itself.
+        takes_locks: The child has locks, or waits for a declared descendant that has some.
+        has_function: The child or a descendant is a saga function.
     """
 
     definition: StoredDefinition
@@ -92,6 +98,9 @@ class ChildPlan:
     timeout_us: int = 0
     detached: bool = False
     forwards_input: bool = False
+    depth: int = 1
+    takes_locks: bool = False
+    has_function: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -188,11 +197,12 @@ class ForEachPlan:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SignalPlan:
-    """A wait for a signal. `rejects` and `is_done` test the signal's payload."""
+    """A wait for a signal. `rejects` and `is_done` test the signal's payload, and `is_repeat` compares two."""
 
     timeout_us: int
     rejects: Callable[[bytes], bool] | None = field(default=None, compare=False)
     is_done: Callable[[bytes], bool] | None = field(default=None, compare=False)
+    is_repeat: Callable[[bytes, bytes], bool] = field(default=operator.eq, compare=False)
     single_answer: bool = False
     continues_on_timeout: bool = False
 
@@ -448,6 +458,9 @@ class Plan:
     """How long the saga waits for its locks."""
     needs_lock_format: bool = False
     """Whether this definition or one below it has an option of `LOCK_FORMAT`."""
+    needs_function_format: bool = False
+    """Likewise for `FUNCTION_FORMAT`."""
+    is_function: bool = False
     source: StoredDefinition | None = field(default=None, compare=False, repr=False)
     """Set on a step template, so that it can be compiled again without a ledger read."""
 

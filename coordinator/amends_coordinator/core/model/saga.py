@@ -28,7 +28,7 @@ from amends_coordinator.core.model.states import (
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
 
-    from amends_coordinator.core.model.client import ClientSession
+    from amends_coordinator.core.model.client import ClientSession, FunctionState
     from amends_coordinator.core.model.links import Links
     from amends_coordinator.core.model.locks import Blocker
     from amends_coordinator.core.model.plan import Plan
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 FIRST_ATTEMPTS_KEPT = 5
 LAST_ATTEMPTS_KEPT = 20
 
-FORMAT = 7
+FORMAT = 8
 """The newest `Saga.format` that this release can run. Nodes claim and read only formats that they know.
 
 A saga has format 1 until it needs a rule that older nodes lack. Require a newer format only for an option that those
@@ -63,6 +63,9 @@ LOCK_FORMAT = 7
 
 An older node would run a saga that waits for its locks, and would drop a rerun's `Links.original`.
 """
+
+FUNCTION_FORMAT = 8
+"""Adds saga functions, and their ancestors."""
 
 NONE_LEFT_OUT: Mapping[str, int] = MappingProxyType({})
 NO_LABELS: Mapping[str, str] = MappingProxyType({})
@@ -151,6 +154,7 @@ class Intent(Struct, frozen=True, kw_only=True):
         error_metadata: The last error's metadata. Only client-driven sagas keep it, to repeat it to the client.
         unsent_us: How long no attempt could be sent since the participant last answered.
         key_forced: An operator forced a retry after the key's idempotency window.
+        outcome_number: The place of the action's outcome in the history of a saga function, from 1.
     """
 
     step: StepName
@@ -176,6 +180,7 @@ class Intent(Struct, frozen=True, kw_only=True):
     key_forced: bool = False
     resolution: Resolution | None = None
     resolved_by: str = ""
+    outcome_number: int = 0
     created_time: Instant
     updated_time: Instant
 
@@ -467,6 +472,15 @@ class Saga(Struct, frozen=True, kw_only=True, weakref=True):
         return size + len(self.output) if self.output else size
 
     @property
+    def function(self) -> FunctionState | None:
+        return None if self.client is None else self.client.function
+
+    @property
+    def is_opened(self) -> bool:
+        """Whether a client opened the saga, which then has no input and cannot be rerun."""
+        return self.client is not None and self.client.function is None
+
+    @property
     def ancestors(self) -> tuple[str, ...]:
         """See `Links.ancestors`."""
         return () if self.links is None else self.links.ancestors
@@ -488,8 +502,8 @@ class Saga(Struct, frozen=True, kw_only=True, weakref=True):
         `progress_time` stores it, so that a sleeping saga does not count as stalled. No column marks such a saga, but
         only its `progress_time` can be later than its `updated_time`. The SQL ledger makes the same comparison.
         """
-        if self.progress_time > self.updated_time and self.state is RUNNING and self.plan.sleeps:
-            return self.progress_time
+        if self.progress_time > self.updated_time and self.state is RUNNING:
+            return self.progress_time if self.plan.sleeps or self.plan.is_function else None
         return None
 
     @property

@@ -131,6 +131,12 @@ def is_repeat(kind: Descriptor, stored: bytes, sent: bytes) -> bool:
     return stored_without_defaults == sent_without_defaults
 
 
+def is_repeated_signal(kind: Descriptor, stored: bytes, sent: bytes) -> bool:
+    """Like `is_repeat`, but a builder may have made both from one JSON payload, each with another generated id."""
+    digest = sent_digest(kind, sent)
+    return (bool(digest) and digest == sent_digest(kind, stored)) or is_repeat(kind, stored, sent)
+
+
 def _drop_defaults(message: Any, other: Message) -> bool:
     """Clear the declared fields that `other` omits. Return False if it omits a field that differs from its default."""
     marks = marks_of(message)

@@ -94,6 +94,9 @@ def _check_step_options(step: pb.Step, path: str, violations: ViolationList) -> 
         if writes and step.kind == pb.STEP_KIND_READ_ONLY:
             problem = f"this step is read-only, so no rollback would undo step {quote(writes[0])} of its child saga"
             violations.add(f"{path}.kind", f"{problem}; give it a compensation, or make it a pivot or retriable")
+        if step.action.saga.function and step.kind == pb.STEP_KIND_READ_ONLY:
+            problem = "a saga function may have effects, so this step cannot be read-only"
+            violations.add(f"{path}.kind", f"{problem}; give it a compensation, or make it a pivot or retriable")
         if step.compensation.by_key:
             violations.add(f"{path}.compensation.by_key", "no participant sees the key of a child; bind the request")
     if not (step.action.method or step.compensation.method):

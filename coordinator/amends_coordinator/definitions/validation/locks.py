@@ -47,7 +47,7 @@ def check_locks(definition: pb.SagaDefinition, input_type: Descriptor | None, vi
         problem = _field_problem(input_type, lock.input) if input_type is not None and lock.input else ""
         if problem:
             violations.add(f"locks[{index}].input", problem)
-    for child_name in _awaited_with_locks(definition):
+    for child_name in awaited_with_locks(definition):
         problem = f"this saga would wait for {quote(child_name)} while both have locks, which can deadlock"
         violations.add("locks", f"{problem}; declare all the locks on one of them")
 
@@ -69,11 +69,11 @@ def _field_problem(input_type: Descriptor, path: str) -> str:
     return ""
 
 
-def _awaited_with_locks(definition: pb.SagaDefinition) -> Iterator[str]:
+def awaited_with_locks(definition: pb.SagaDefinition) -> Iterator[str]:
     for _, call in child_calls(definition):
         if call.detached:
             continue
         if call.saga.locks:
             yield call.saga.name
         else:
-            yield from _awaited_with_locks(call.saga)
+            yield from awaited_with_locks(call.saga)

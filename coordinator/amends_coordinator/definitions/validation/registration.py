@@ -24,6 +24,7 @@ from amends._shared.child_sagas import (
     default_timeout_us,
     has_default_timeout,
     needs_format_7,
+    needs_format_8,
 )
 from amends._shared.payloads.rules import is_repeated
 from amends._shared.step_forms import Form, form_of
@@ -70,6 +71,7 @@ from amends_coordinator.definitions.validation.durations import (
     fill_retry,
 )
 from amends_coordinator.definitions.validation.flow import check_flow_sources, check_form, fill_flow
+from amends_coordinator.definitions.validation.functions import check_function
 from amends_coordinator.definitions.validation.locks import check_locks
 from amends_coordinator.definitions.validation.step_calls import CallResolver, fill_options
 from amends_coordinator.definitions.validation.step_order import check_names, fill_order
@@ -270,6 +272,7 @@ class _Resolution:
         """Check and fill in everything but the descriptors and the version."""
         definition = self._definition
         self._check_header()
+        check_function(definition, self._violations)
         order = fill_order(definition, self._violations)
         rule = DurationRule(path="timeout", default_us=default_timeout_us(definition), longest_us=LONGEST_SAGA_US)
         rule.fill(definition.timeout, self._violations, given=definition.HasField("timeout"))
@@ -284,7 +287,8 @@ class _Resolution:
             fill_flow(step, definition, path, self._violations, forward_only=order.is_forward_only(index))
             fill_options(step, path, self._violations)
             check_chosen(step, self._input, path, self._violations)
-            self._fill_budgets(step, LONG_BUDGET if order.is_forward_only(index) else SHORT_BUDGET, path)
+            must_succeed = definition.function or order.is_forward_only(index)
+            self._fill_budgets(step, LONG_BUDGET if must_succeed else SHORT_BUDGET, path)
         for index, step in enumerate(definition.on_compensated):
             path = f"on_compensated[{index}]"
             check_form(step, path, self._violations)
@@ -454,6 +458,8 @@ class _Resolution:
                 self._violations.add("output", "output requires output_type; set both or neither")
             return
         target = self._message(definition.output_type, "output_type")
+        if definition.function:
+            return
         if not definition.HasField("output"):
             self._violations.add("output", f"required with output_type; bind the fields of {definition.output_type}")
         elif target is not None:
@@ -479,7 +485,9 @@ class _Resolution:
 def _mark_policy(definition: pb.SagaDefinition) -> None:
     """Give a definition that an older node would run incompletely a policy that such a node cannot read."""
     policy = f"COMPENSATION_FAILURE_POLICY_{failure_policy_of(definition)}"
-    if needs_format_7(definition):
+    if needs_format_8(definition):
+        policy += "_FORMAT_8"
+    elif needs_format_7(definition):
         policy += "_FORMAT_7"
     elif definition.built_by or definition.HasField("on_dead_letter"):
         policy += "_EXTENDED"

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING
 from amends_coordinator.core import guards
 from amends_coordinator.core.children import waits_for_children
 from amends_coordinator.core.index.view import SagaView
+from amends_coordinator.core.model.client import LAUNCH
 from amends_coordinator.core.model.events import Delivered, Event, Woken
 from amends_coordinator.core.model.instructions import Call, CancelCall, Deliver, IgnoreLateAnswer, WakeAt
 from amends_coordinator.engine.execution.active_calls import ActiveCall, ActiveCalls
@@ -200,6 +201,8 @@ class Executor:
             self._timer.time = None
             if decision.saga.state is not before.state:
                 self._submissions.stop_lingering()
+            elif before.plan.is_function:
+                self._submissions.follow_run(decision.saga)
         self._apply_instructions(decision.instructions)
 
     def _apply_instructions(self, instructions: tuple[Instruction, ...]) -> None:
@@ -216,7 +219,8 @@ class Executor:
                 self._tasks.spawn(self._deliver(), "delivers")
             elif isinstance(instruction, IgnoreLateAnswer):
                 intent = self.stored.saga.intent(instruction.step, instruction.direction)
-                if intent is None or not intent.is_child:  # a child's report may come before its answer
+                # A child's report, or the first request of a run, may come before the answer.
+                if intent is None or not (intent.is_child or intent.step == LAUNCH):
                     self._context.telemetry.late_answer(self.stored.saga)
 
     async def _deliver(self) -> None:

@@ -8,13 +8,17 @@ from typing import TYPE_CHECKING, Protocol
 
 from msgspec import Struct
 
+from amends_coordinator.core.client_driven import has_live_run
 from amends_coordinator.core.commands import CommandRefusedError
+from amends_coordinator.core.model.client import LAUNCH
 from amends_coordinator.core.model.events import ClientRequested
+from amends_coordinator.core.model.states import ACTION
 from amends_coordinator.ports.ledger import LedgerUnavailableError
 
 if TYPE_CHECKING:
     from amends_coordinator.core.model.client import ClientRequest
     from amends_coordinator.core.model.events import Event
+    from amends_coordinator.core.model.saga import Saga
     from amends_coordinator.engine.execution.context import ExecutionContext
     from amends_coordinator.engine.memory.pools import Share
     from amends_coordinator.ports.ledger import StoredSaga
@@ -67,6 +71,13 @@ class Submissions:
         is_kept = self._context.idle_sagas.keep(self._share, partial(self._release, executor))
         self.evicted = not is_kept
         return is_kept
+
+    def follow_run(self, saga: Saga) -> None:
+        """Expect a request of a saga function only while it has a run."""
+        if has_live_run(saga, saga.intent(LAUNCH, ACTION)):
+            self.expects_request = True
+        else:
+            self.stop_lingering()
 
     def stop_lingering(self) -> None:
         if self.expects_request:

@@ -23,7 +23,7 @@ from amends_coordinator.core.guards import has_outcome
 from amends_coordinator.core.model.client import AddStep, Commit, KeepAlive, Report, Resume, StepRole
 from amends_coordinator.core.model.ids import SagaId, StepName
 from amends_coordinator.core.model.plan import StoredDefinition
-from amends_coordinator.core.model.states import ACTION, Direction, Outcome, StepKind
+from amends_coordinator.core.model.states import ACTION, Direction, IntentState, Outcome, StepKind
 from amends_coordinator.core.text import clean_text
 from amends_coordinator.definitions.client_driven import (
     RequestedSteps,
@@ -41,6 +41,7 @@ from amends_coordinator.grpc_api import mapping
 from amends_coordinator.grpc_api.errors import SagaIdInUseError
 from amends_coordinator.grpc_api.handlers import parse_request
 from amends_coordinator.grpc_api.message_budget import release_request
+from amends_coordinator.grpc_api.servicers.runs import RunService
 from amends_coordinator.grpc_api.trace_context import trace_context
 from amends_coordinator.grpc_api.validation import NAME, Checks
 from amends_coordinator.ports.engine import StartRequest
@@ -168,6 +169,9 @@ class ClientDrivenService:
         self._ledger_name = dependencies.settings.ledger_name
         self._limit_bytes = dependencies.settings.payload_limit_bytes
         self._propagators = dependencies.settings.propagators
+        self._runs = RunService(dependencies, reader)
+        self.GetSagaHistory = self._runs.GetSagaHistory
+        self.EndRun = self._runs.EndRun
 
     async def OpenSaga(self, request: pb.OpenSagaRequest, context: Origin) -> pb.OpenSagaResponse | bytes:
         checks = Checks()
@@ -194,7 +198,7 @@ class ClientDrivenService:
         token = request.request_id or self._sagas.new_token()
         stored = await self._sagas.open(start, token=token, idle_timeout_us=idle_timeout_us)
         require_start(caller.principal, stored.saga.plan.name)  # another caller may just have created it
-        session = stored.saga.client
+        session = stored.saga.client if stored.saga.is_opened else None
         if session is None or (request.name and stored.saga.plan.name != start.definition.name):
             raise SagaIdInUseError(stored.saga.id, "definition" if session is None else "name")
         if stored.purged is None and start.metadata not in ((), stored.saga.metadata):
@@ -218,14 +222,18 @@ class ClientDrivenService:
         step = request.options
         saga_id = _driven_saga(checks, request.saga_id, request.driver)
         name = _step_name(checks, request.step)
-        self._check_step(checks, step, "options.", readable=name)
-        if step.kind in _COMMIT_KINDS and not request.on_compensated:
+        by_run = request.function
+        self._check_step(checks, step, "options.", readable=name, by_run=by_run)
+        if step.kind in _COMMIT_KINDS and not (request.on_compensated or by_run):
             checks.fault("options.kind", "must be compensatable or read-only; pass other steps to CommitSaga")
         if not request.HasField("request"):
             checks.fault("request", "is required: an Any of the method's request type")
         checks.size("request", len(request.request.value), limit_bytes=self._limit_bytes)
         wait_s = checks.wait_seconds("wait_timeout", request.wait_timeout if request.HasField("wait_timeout") else None)
         checks.raise_if_any()
+        if by_run and current_caller.get().principal is not None:
+            await self._runs.authorized(saga_id)
+
         step.name = name
         step.action.method = request.method
         step.action.request.literals.CopyFrom(request.request)
@@ -234,18 +242,21 @@ class ClientDrivenService:
         driver = request.driver
         del request, step  # The step may wait for long, so this frame keeps no copy of it. `pop` empties the list.
         if role is StepRole.ON_COMPENSATED:
-            stored = await self._sagas.submit(saga_id, AddStep(driver, added.pop()))
+            stored = await self._sagas.submit(saga_id, AddStep(driver, added.pop(), by_run=by_run))
             return pb.ExecuteStepResponse(saga_failure=_saga_failure(stored.saga))
+
         stored = await self._sagas.submit_and_wait(
             saga_id,
-            AddStep(driver, added.pop()),
-            until=lambda saga: saga.failure is not None or has_outcome(saga.intent(name, ACTION)),
+            AddStep(driver, added.pop(), by_run=by_run),
+            until=partial(_answers_step, name),
             timeout_s=wait_s,
             on_stored=release_request,
         )
+        action = _action(stored.saga, name)
         return pb.ExecuteStepResponse(
             intent=await self._intent(stored, name, context),
-            rejection=mapping.rejection_message(_action(stored.saga, name)),
+            rejection=mapping.rejection_message(action),
+            outcome_number=action.outcome_number,
             saga_failure=_saga_failure(stored.saga),
         )
 
@@ -346,13 +357,15 @@ class ClientDrivenService:
             if step.kind not in _COMMIT_KINDS:
                 checks.fault(f"steps[{index}].kind", "must be pivot or retriable; run other steps before the commit")
 
-    def _check_step(self, checks: Checks, step: definition_pb.Step, prefix: str, *, readable: str | None) -> None:
+    def _check_step(
+        self, checks: Checks, step: definition_pb.Step, prefix: str, *, readable: str | None, by_run: bool = False
+    ) -> None:
         """Check what template validation cannot. Bindings may read only the step `readable`, unless it is None."""
         for field, _ in step.ListFields():
             if field.name not in _STEP_FIELDS:
                 checks.fault(f"{prefix}{field.name}", "is not supported in a client-driven saga")
         for direction, call in calls_of(step):
-            if call.HasField("saga"):
+            if call.HasField("saga") and not by_run:
                 checks.fault(f"{prefix}{direction.lower()}.saga", "is not supported in a client-driven saga")
             if not call.HasField("request"):
                 continue
@@ -386,6 +399,14 @@ def _driven_saga(checks: Checks, saga_id: str, driver: int) -> SagaId:
 
 def _step_name(checks: Checks, name: str) -> StepName:
     return StepName(checks.text("step", name, STEP_NAME, example="reserve_1"))
+
+
+def _answers_step(step: StepName, saga: Saga) -> bool:
+    """Whether `ExecuteStep` returns. The run of a saga function does not stay alive to wait for an operator."""
+    action = saga.intent(step, ACTION)
+    if saga.failure is not None or has_outcome(action):
+        return True
+    return saga.plan.is_function and action is not None and action.state is IntentState.PARKED
 
 
 def _action(saga: Saga, step: StepName) -> Intent:

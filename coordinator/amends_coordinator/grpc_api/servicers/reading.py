@@ -210,17 +210,22 @@ class SagaReader:
             except UnknownSagaError:
                 raise SagaNotFoundError(saga_id) from None
 
-    async def with_results(self, stored: StoredSaga, rest: Message, context: Context | None) -> bytes:
-        """Serialize `rest` with a saga in its first field. `GetSagaPayload` masks results, so all of them are kept.
-
-        While the saga runs, its client may also need the requests, to compare them with its own.
-        """
+    async def whole(self, stored: StoredSaga) -> tuple[StoredSaga, CompiledDefinition]:
+        """Reserve the memory for a response with all of a saga's payloads, and load those that an outline lacks."""
         definition = await self._definitions.of(stored)
         reservation = await self._budget.reserve(_whole_bytes(stored))
         if stored.omitted_bytes:
             stored = _require_saga(stored.saga.id, await self._ledger.load(stored.saga.id))
             definition = definition.for_saga(stored.saga)
         reservation.start_sending()
+        return stored, definition
+
+    async def with_results(self, stored: StoredSaga, rest: Message, context: Context | None) -> bytes:
+        """Serialize `rest` with a saga in its first field. `GetSagaPayload` masks results, so all of them are kept.
+
+        While the saga runs, its client may also need the requests, to compare them with its own.
+        """
+        stored, definition = await self.whole(stored)
         return SagaEncoder(stored, definition, ledger_name=self._ledger_name).encode(
             WHOLE_BYTES if context is None else self._limit_bytes(context),
             payload_limit_bytes=WHOLE_BYTES if stored.saga.state is RUNNING else self._saga_limit_bytes,
@@ -272,7 +277,7 @@ async def _authorize_whole_response(saga: Saga, definition: CompiledDefinition, 
     if principal is None or not caller.masked:
         return
     if principal.is_granted("definitions", saga.plan.name):
-        if saga.client is not None:  # it may drive the saga, which returns the same response
+        if saga.is_opened:  # it may drive the saga, which returns the same response
             return
         call = saga.plan.by_name[step].action
         if call.child is not None:  # it may start the child, which returns the same output

@@ -128,7 +128,8 @@ class RerunHandler:
         original_plans = self._definitions.plans(written)
         if problem := reruns.family_problem(original_plans + self._definitions.plans(chosen)):
             raise reruns.refusal(original, problem)
-        if any(plan.on_compensated for plan in original_plans):
+        # Only the history of a function shows its children and its `on_compensated` steps.
+        if any(plan.on_compensated or plan.is_function for plan in original_plans):
             await self._check_descendants(original)
         if node_ids := await older_nodes(self._ledger):
             raise NodeTooOldError("a rerun needs", node_ids)
@@ -165,6 +166,10 @@ class RerunHandler:
             stored = await self._ledger.load_outline(child_ids.pop())
             if stored is None:  # its input was refused
                 continue
+            definition = await self._definitions.get(stored.saga.plan.name, stored.saga.plan.version)
+            if problem := reruns.family_problem(self._definitions.plans(definition)):
+                raise reruns.refusal(original, problem)
+
             latest = await latest_run(self._ledger, stored)
             if latest.saga.attention_required or not latest.saga.finished:
                 raise reruns.refusal(original, f"its descendant {latest.saga.id} has unfinished work")

@@ -87,6 +87,8 @@ class SagaService:
         self.ReportStep = client_driven.ReportStep
         self.CommitSaga = client_driven.CommitSaga
         self.KeepSagaAlive = client_driven.KeepSagaAlive
+        self.GetSagaHistory = client_driven.GetSagaHistory
+        self.EndRun = client_driven.EndRun
 
     async def RegisterSagaDefinition(
         self, request: pb.RegisterSagaDefinitionRequest, context: Context
@@ -166,7 +168,8 @@ class SagaService:
             stored = await signal(payload=payload)
         if stored is None:
             raise SagaNotFoundError(saga_id)
-        saga = show_as_bytes(saga_with_dead_letters(stored, definition), definition)
+        with_steps = await self._definitions.of(stored)
+        saga = show_as_bytes(saga_with_dead_letters(stored, with_steps), with_steps)
         return pb.SignalSagaResponse(saga=saga, ignored=definition.ignores_signal(request.step, payload))
 
     async def _signal_to_store(
@@ -176,9 +179,10 @@ class SagaService:
         stored = await self._ledger.load_steps(saga_id, [StepName(request.step)])
         if stored is None:
             raise SagaNotFoundError(saga_id)
-        definition = await self._definitions.of(stored)
+        definition = (await self._definitions.of(stored)).declared
         action = stored.saga.intent(StepName(request.step), ACTION)
-        earlier = None if action is None else action.signal
+        # The core finds the repeats of a function's signals.
+        earlier = None if action is None or definition.plan.is_function else action.signal
         is_own_class = definition.name in request.declaring_definitions  # the sender's constructor has run
         unbuilt = request.step in definition.payload_builders and not is_own_class
         try:
@@ -213,7 +217,7 @@ class SagaService:
             default = await self._definitions.get(definition.name, "")
         except DefinitionNotFoundError:
             return False
-        return self._definitions.compiled(default).signal_type(request.step) == sent_type
+        return self._definitions.compiled(default).declared.signal_type(request.step) == sent_type
 
     async def _registrant(self, candidate: StoredDefinition, context: Context, *, make_default: bool) -> Registrant:
         """Decide whether the caller may change the default version.

@@ -64,6 +64,7 @@ CLIENT_DRIVEN_METHODS: dict[int, tuple[str, type[Message]]] = {
     pb.METHOD_ANNOUNCE_STEP: ("AnnounceStep", api.AnnounceStepRequest),
     pb.METHOD_REPORT_STEP: ("ReportStep", api.ReportStepRequest),
     pb.METHOD_COMMIT_SAGA: ("CommitSaga", api.CommitSagaRequest),
+    pb.METHOD_END_RUN: ("EndRun", api.EndRunRequest),
 }
 
 Admit: TypeAlias = "Callable[[str, bytes, Context], Awaitable[None]]"

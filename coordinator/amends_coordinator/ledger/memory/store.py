@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from amends._shared.repair import LOCK_CHAIN_LIMIT
 from amends_coordinator.core import guards
-from amends_coordinator.core.model.client import AddedStep, ClientPlan
+from amends_coordinator.core.model.client import AddedStep, ClientPlan, FunctionPlan
 from amends_coordinator.core.model.ids import DefinitionVersion, Instant, NodeId, SagaId
 from amends_coordinator.core.model.locks import Blocker, LockId
 from amends_coordinator.core.model.plan import StoredDefinition
@@ -252,10 +252,10 @@ class MemoryAccess:
         return self._node
 
     def _readable(self, stored: StoredSaga) -> StoredSaga:
-        plan = stored.saga.plan
-        if isinstance(plan, ClientPlan):
-            return stored
-        saga = replace(stored.saga, plan=self._plan(plan.name, plan.version))
+        saga = stored.saga
+        plan = saga.plan
+        if not isinstance(plan, ClientPlan):
+            saga = replace(saga, plan=self._plan(plan.name, plan.version))
         if not (plan.lock_names or saga.attention_required):
             return replace(stored, saga=saga)
         record = self.store.records[saga.id]
@@ -324,7 +324,9 @@ def purged(record: Record) -> StoredSaga:
     failure = None if saga.failure is None else replace(saga.failure, message="", metadata=())
     letters = tuple(replace(letter, last_error="", report=None) for letter in saga.dead_letters)
     plan = saga.plan
-    if isinstance(plan, ClientPlan):
+    if isinstance(plan, FunctionPlan):
+        plan = FunctionPlan.of(plan.declared)
+    elif isinstance(plan, ClientPlan):
         plan = ClientPlan(plan.name, plan.version, (), plan.timeout_us, plan.failure_policy)
     emptied = replace(
         saga,

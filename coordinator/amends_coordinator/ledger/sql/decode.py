@@ -47,7 +47,7 @@ from amends_coordinator.core.model.states import (
     SagaState,
 )
 from amends_coordinator.ledger.sql.instants import InstantType, text_to_instant
-from amends_coordinator.ledger.sql.schema import WAITS_FOR_KEY
+from amends_coordinator.ledger.sql.schema import OUTCOME_NUMBER_KEY, WAITS_FOR_KEY
 from amends_coordinator.logger import get_logger
 from amends_coordinator.ports.ledger import InputHash, InstanceRow, ParticipantRow, StoredSaga
 from amends_coordinator.ports.ledger.deployments import Deployment
@@ -165,6 +165,7 @@ def _failure(row: RowMapping) -> Failure | None:
 def _intent(row: RowMapping) -> Intent:
     metadata = dict(_metadata(row["error_metadata"]))
     waits_for = metadata.pop(WAITS_FOR_KEY, "")
+    outcome_number = int(metadata.pop(OUTCOME_NUMBER_KEY, 0))
     return Intent(
         step=StepName(row["step"]),
         direction=Direction(row["direction"]),
@@ -190,6 +191,7 @@ def _intent(row: RowMapping) -> Intent:
         key_forced=row["key_forced"],
         resolution=None if row["resolution"] is None else Resolution(row["resolution"]),
         resolved_by=row["resolved_by"] or "",
+        outcome_number=outcome_number,
         created_time=row["created_time"],
         updated_time=row["updated_time"],
     )

@@ -374,6 +374,9 @@ intent = Table(
 WAITS_FOR_KEY = "\nwaits_for"
 """The entry of `intent.error_metadata` that holds `Intent.waits_for`. A participant's keys have no newline."""
 
+OUTCOME_NUMBER_KEY = "\noutcome_number"
+"""Likewise for `Intent.outcome_number`."""
+
 dead_letter = Table(
     "dead_letter",
     metadata,

@@ -12,7 +12,7 @@ from cachetools import LRUCache
 from msgspec.structs import replace
 from sqlalchemy import Select, and_, bindparam, case, false, func, literal, select, text, true, tuple_
 
-from amends_coordinator.core.model.client import TEMPLATE_NAME, ClientPlan, StepRole
+from amends_coordinator.core.model.client import DECLARED_ROLES, TEMPLATE_NAME, ClientPlan, FunctionPlan, StepRole
 from amends_coordinator.core.model.ids import DefinitionVersion, SagaId, StepName
 from amends_coordinator.core.model.saga import FORMAT, ON_HOLD, STEP_DONE
 from amends_coordinator.core.model.states import Direction, IntentState, Outcome, SagaState
@@ -214,7 +214,7 @@ def _saga(
         return of_later_format(saga_id, row["format"])
     try:
         plan = plans.get(connection, row["definition_name"], row["definition_version"])
-        templates = [plans.get(connection, TEMPLATE_NAME, step["template"]) for step in steps]
+        templates = [_template(connection, plans, plan, step) for step in steps]
     except UnreadableSagaError as error:
         return error
     try:
@@ -239,6 +239,12 @@ def _saga(
     if omitted_bytes := children.omitted_bytes:
         return replace(stored, omitted_bytes=omitted_bytes, omitted_intents=children.omitted_intents)
     return stored
+
+
+def _template(connection: Connection, plans: PlanCache, plan: Plan, step: RowMapping) -> Plan:
+    if isinstance(plan, FunctionPlan) and step["role"] in DECLARED_ROLES:
+        return plan.declared
+    return plans.get(connection, TEMPLATE_NAME, step["template"])
 
 
 def _by_saga(

@@ -18,6 +18,7 @@ from cachetools import LRUCache, cached
 from sqlalchemy import and_, bindparam, func, insert, select, update
 
 from amends_coordinator.core.abort import AbortVerdict, abort_changes, judge_abort
+from amends_coordinator.core.model.client import ClientSession
 from amends_coordinator.core.model.ids import DeadLetterId, Instant
 from amends_coordinator.core.model.links import Links, Original
 from amends_coordinator.core.model.saga import ACCEPTS_SIGNAL
@@ -97,6 +98,8 @@ def _store(connection: Connection, dialect: SqlDialect, write: Write) -> None:
     for kind in (encode.INTENTS, encode.DEAD_LETTERS):
         if rows[kind]:
             connection.execute(_upsert(dialect, kind), rows[kind])
+    for step in rows[encode.STEPS]:  # a signal that arrives before its function waits for it
+        connection.execute(insert(schema.saga_step), step)
     for check in rows[encode.LOCK_CHECKS]:  # a command can end a saga, or roll a waiter back
         connection.execute(dialect.insert_new(schema.lock_check), check)
 
@@ -178,8 +181,16 @@ def _abort_verdict(row: RowMapping) -> AbortVerdict:
         SagaState(row["state"]),
         abort_requested=row["abort_requested"],
         point_of_no_return_passed=row["point_of_no_return_passed"],
-        is_client_driven=row["client_session"] is not None,
+        is_client_driven=_is_opened(row["client_session"]),
     )
+
+
+def _is_opened(session: str | None) -> bool:
+    """See `Saga.is_opened`. An unreadable saga can still be aborted."""
+    try:
+        return session is not None and msgspec.json.decode(session, type=ClientSession).function is None
+    except msgspec.DecodeError:
+        return False
 
 
 def _stopping_changes(row: RowMapping, failure: Failure) -> dict[str, object]:

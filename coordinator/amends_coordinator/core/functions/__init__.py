@@ -1,0 +1,18 @@
+"""Decides saga functions, which are client-driven sagas whose driver the coordinator calls.
+
+A function starts from a definition. Each attempt of its *launch* begins a *run* at a worker. The run repeats the
+recorded steps, its *history*, and then adds steps as a client does. The launch's intent holds the state of the runs:
+
+| The launch is | Meaning |
+|-|-|
+| `PENDING` | A run is about to begin |
+| `WAITING` | A run is live or, once it has ended, the function is *suspended* until a step or a wait has an outcome |
+| `PARKED` | Too many runs in a row have failed, or the saga was terminated |
+| `SUCCEEDED`, `RESOLVED` | The function has returned, and the response is its output |
+
+A function may act on whichever outcome comes first. So the outcomes are numbered, and every run sees them in that
+order. A wait ends only while the function is suspended, because a live run would not learn of it.
+
+`launches` moves the launch, `steps` admits calls and settles pivots, and `waits` has the sleeps and signals. `runs`
+holds the entry points that combine them.
+"""

@@ -1,0 +1,109 @@
+"""Moves the launch of a saga function, and keeps the function's state."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from amends_coordinator.core import guards
+from amends_coordinator.core.budget import backoff_us, charge
+from amends_coordinator.core.client_driven import session_of
+from amends_coordinator.core.model.answer import AttemptResult
+from amends_coordinator.core.model.client import LAUNCH
+from amends_coordinator.core.model.instructions import CancelCall
+from amends_coordinator.core.model.states import ACTION, DeadLetterReason, Outcome
+from amends_coordinator.core.settle import action_of, apply_charge, reason_to_park, schedule_retry
+from amends_coordinator.core.transitions import IntentMove
+
+if TYPE_CHECKING:
+    from amends_coordinator.core.draft import Draft
+    from amends_coordinator.core.model.client import FunctionState
+    from amends_coordinator.core.model.saga import Intent
+
+_LAUNCHED = AttemptResult(outcome=Outcome.SUCCEEDED, status_code="OK", response=b"")
+
+
+def state_of(draft: Draft) -> FunctionState:
+    state = session_of(draft).function
+    assert state is not None
+    return state
+
+
+def change_state(draft: Draft, **changes: object) -> None:
+    state = replace(state_of(draft), **changes)
+    draft.change(client=replace(session_of(draft), function=state))
+
+
+def launch_of(draft: Draft) -> Intent:
+    return action_of(draft, draft.plan.by_name[LAUNCH])
+
+
+def is_suspended(draft: Draft) -> bool:
+    return guards.is_suspended(draft.saga, draft.intent(LAUNCH, ACTION))
+
+
+def settle_launch(draft: Draft, launch: Intent, answer: AttemptResult) -> None:
+    """Apply the answer to a launch. A launch is never rejected."""
+    if answer.outcome is Outcome.SUCCEEDED:
+        begin_run(draft, launch)
+        return
+
+    # The attempts of earlier launches must not lengthen the backoff.
+    launch = draft.close_attempt(launch, answer)
+    own_attempt = launch.attempt - session_of(draft).driver + 1
+    charged = charge(replace(launch, attempt=own_attempt), draft.plan.by_name[LAUNCH].action.retry, answer, draft.at)
+    launch = apply_charge(draft, launch, answer, charged)
+    if charged.spent:
+        draft.park(launch, reason_to_park(answer))
+    else:
+        schedule_retry(draft, launch, charged.delay_us)
+
+
+def begin_run(draft: Draft, launch: Intent) -> None:
+    """Note that a pending launch has begun its run. The next launch gets a new budget."""
+    if launch.in_flight:
+        launch = draft.close_attempt(launch, _LAUNCHED)
+    draft.move(
+        launch, IntentMove.WAIT, unsettled=False, spent_us=0, spent_attempts=0, unsent_us=0, last_error="", last_code=""
+    )
+
+
+def close_run(draft: Draft) -> None:
+    """Refuse all further requests of the live run. The answer to its launch may still be on its way."""
+    draft.change(client=replace(session_of(draft), driver=launch_of(draft).attempt + 1))
+    draft.instruct(CancelCall(LAUNCH, ACTION))
+
+
+def launch_again(draft: Draft, delay_us: int = 0) -> None:
+    schedule_retry(draft, draft.move(launch_of(draft), IntentMove.CALL_AGAIN), delay_us)
+
+
+def fail_run(draft: Draft, reason: str, message: str) -> None:
+    """Retry or park the launch of a closed run. Its `refusals` counts the runs that have failed in a row."""
+    launch = launch_of(draft)
+    *earlier, last = launch.attempts
+    attempts = (*earlier, replace(last, reason=reason))
+    launch = draft.put(launch, attempts=attempts, refusals=launch.refusals + 1, last_error=message)
+
+    retry = draft.plan.by_name[LAUNCH].action.retry
+    if launch.refusals >= retry.maximum_refusals or 0 < retry.maximum_attempts <= launch.refusals:
+        draft.park(launch, DeadLetterReason.REFUSED)
+    else:
+        launch_again(draft, backoff_us(retry, launch.refusals, draft.at.fraction))
+
+
+def forget_failed_runs(draft: Draft) -> None:
+    """Count failures from zero again, because a run has got past the end of its history."""
+    launch = launch_of(draft)
+    if launch.refusals:
+        draft.put(launch, refusals=0)
+
+
+def number_outcome(draft: Draft, action: Intent) -> None:
+    """Give an outcome its place in the history, and wake a suspended function."""
+    number = state_of(draft).outcome_count + 1
+    draft.put(action, outcome_number=number)
+    change_state(draft, outcome_count=number)
+    if is_suspended(draft):
+        launch_again(draft)

@@ -1,0 +1,136 @@
+"""Decides the requests of a saga function's runs, and what happens between them."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from amends_coordinator.core import client_driven, guards
+from amends_coordinator.core.backward import roll_back
+from amends_coordinator.core.commands import CommandRefusedError, Refusal
+from amends_coordinator.core.flow import stop_flow
+from amends_coordinator.core.forward import deadline_of
+from amends_coordinator.core.functions import launches, steps, waits
+from amends_coordinator.core.model.client import (
+    LAUNCH,
+    RUN_IDLE_TIMEOUT_US,
+    AddStep,
+    ClientSession,
+    EndRun,
+    FunctionState,
+    KeepAlive,
+    RunError,
+    RunOutput,
+    RunRejection,
+    Suspension,
+)
+from amends_coordinator.core.model.saga import STEP_DONE, Failure
+from amends_coordinator.core.model.states import ACTION, PENDING
+from amends_coordinator.core.settle import new_intent
+from amends_coordinator.core.transitions import IntentMove
+
+if TYPE_CHECKING:
+    from amends_coordinator.core.draft import Draft
+    from amends_coordinator.core.model.client import ClientRequest, RunEnding
+    from amends_coordinator.core.model.ids import NodeId
+    from amends_coordinator.core.model.saga import Saga
+
+FUNCTION_RAISED = "FUNCTION_RAISED"
+FUNCTION_SILENT = "FUNCTION_SILENT"
+
+
+def with_session(new: Saga, node: NodeId) -> Saga:
+    """Prepare a new saga whose plan is a `FunctionPlan`."""
+    session = ClientSession(
+        token="", idle_timeout_us=RUN_IDLE_TIMEOUT_US, active_time=new.created_time, node=node, function=FunctionState()
+    )
+    return replace(new, client=session)
+
+
+def advance(draft: Draft) -> None:
+    """Launch a running function, end one of its waits, or give up a silent run."""
+    if draft.intent(LAUNCH, ACTION) is None:
+        step = draft.plan.by_name[LAUNCH]
+        draft.announce(new_intent(draft, step, ACTION), deadline_of(draft, step, ACTION))
+    elif launches.is_suspended(draft):
+        waits.end_first_wait(draft)
+    elif client_driven.is_idle(draft):
+        _end_run(draft, RunError(FUNCTION_SILENT, "the run sent no request for 10 s; its process may have died"))
+
+
+def apply_request(draft: Draft, request: ClientRequest) -> None:
+    """Apply a run's request, or raise `CommandRefusedError`."""
+    if not isinstance(request, EndRun | KeepAlive | AddStep) or (isinstance(request, AddStep) and not request.by_run):
+        message = f"saga {draft.saga.id} is a saga function, which only its own runs drive"
+        raise CommandRefusedError(Refusal.NOT_CLIENT_DRIVEN, message)
+    client_driven.require_driver(draft.saga, request.driver)
+
+    # The request proves that the launch has arrived, even if its answer is late or lost.
+    launch = launches.launch_of(draft)
+    if launch.state is PENDING:
+        launches.begin_run(draft, launch)
+
+    if isinstance(request, AddStep):
+        steps.add_call(draft, request.step)
+    elif isinstance(request, EndRun):
+        _end_run(draft, request.ending)
+    client_driven.restart_idle_timeout(draft)
+
+
+def _end_run(draft: Draft, ending: RunEnding) -> None:
+    launches.close_run(draft)
+    match ending:
+        case RunOutput():
+            draft.move(launches.launch_of(draft), IntentMove.COMPLETE, response=ending.value)
+            commit(draft)
+        case RunRejection():
+            _reject(draft, ending)
+        case RunError():
+            launches.fail_run(draft, ending.reason, ending.message)
+        case Suspension():
+            _suspend(draft, ending)
+        case None:
+            launches.launch_again(draft)
+
+
+def commit(draft: Draft) -> None:
+    """Let a saga commit whose launch now holds the output, or raise `CommandRefusedError`."""
+    steps.require_open(draft)
+    client_driven.require_outcomes(draft)
+    stop_flow(draft)
+
+    session = client_driven.session_of(draft)
+    done_count = sum(1 for action in draft.actions if action.outcome_number and action.state in STEP_DONE)
+    session = replace(session, committing=True, rejected_count=session.step_count - done_count)
+    draft.change(client=session, point_of_no_return_passed=True)
+
+
+def _reject(draft: Draft, rejection: RunRejection) -> None:
+    steps.require_open(draft)
+    if not guards.abort_applies(draft.saga):
+        message = f"the function cannot roll back past its point of no return: {rejection.reason}"
+        launches.fail_run(draft, FUNCTION_RAISED, message)
+        return
+
+    # `core.given_up` reads the status code. A function's own rejection is a decision, like a participant's.
+    action = draft.intent(rejection.step, ACTION)
+    failure = Failure(
+        step=None if action is None else action.step,
+        reason=rejection.reason,
+        status_code="FAILED_PRECONDITION" if action is None else action.last_code,
+        message=rejection.message,
+        metadata=rejection.metadata,
+        time=draft.at.now,
+    )
+    roll_back(draft, failure)
+
+
+def _suspend(draft: Draft, suspension: Suspension) -> None:
+    if guards.missed_outcome(launches.state_of(draft), suspension):
+        launches.launch_again(draft)
+    elif suspension.waits or client_driven.unsettled_steps(draft):
+        launches.forget_failed_runs(draft)
+        waits.replace_waits(draft, suspension.waits)
+    else:
+        launches.fail_run(draft, FUNCTION_SILENT, "the run ended without a step or a wait that could launch another")

@@ -1,0 +1,120 @@
+"""Admits the calls of a saga function, and settles its pivots.
+
+Recording a pivot passes the point of no return, and the pivot is *open* until it has an outcome. Its success makes that
+point final. Its rejection takes the point back, so the function may try again. An abort cannot be decided meanwhile. It
+is stored, because the next attempt would otherwise charge a customer who has cancelled.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from amends_coordinator.core import children, client_driven, guards
+from amends_coordinator.core.abort import abort_failure
+from amends_coordinator.core.backward import roll_back
+from amends_coordinator.core.commands import CommandRefusedError, Refusal
+from amends_coordinator.core.forward import deadline_of
+from amends_coordinator.core.functions.launches import change_state, forget_failed_runs, number_outcome, state_of
+from amends_coordinator.core.model.client import LAUNCH, MAX_STEPS, StepRole
+from amends_coordinator.core.model.states import ACTION, RUNNING, StepKind
+from amends_coordinator.core.settle import new_intent
+
+if TYPE_CHECKING:
+    from amends_coordinator.core.draft import Draft
+    from amends_coordinator.core.model.client import AddedStep
+    from amends_coordinator.core.model.saga import Intent
+
+
+def add_call(draft: Draft, step: AddedStep) -> None:
+    """Record a run's call or `on_compensated` step, unless it repeats a recorded one."""
+    known = client_driven.plan_of(draft).added.find(step.name)
+    if known is not None:
+        as_requested = replace(known, role=StepRole.CALL) if known.role is StepRole.FORWARD else known
+        if not client_driven.is_repeat(as_requested, step):
+            raise client_driven.name_in_use(draft, step.name)
+        return
+
+    require_open(draft)
+    require_room(draft)
+    if step.role is StepRole.CALL:
+        step = _admit(draft, step)
+    client_driven.append(draft, step)
+    forget_failed_runs(draft)
+
+    step_plan = draft.plan.by_name[step.name]
+    if step.template.child_call_count:
+        children.check_added_child(draft.saga, step_plan)
+    if step.role is not StepRole.ON_COMPENSATED:
+        draft.announce(new_intent(draft, step_plan, ACTION), deadline_of(draft, step_plan, ACTION))
+
+
+def require_open(draft: Draft) -> None:
+    """Refuse a new step, a commit or a rejection while a pivot is open, and after an abort or the timeout."""
+    if guards.pivot_is_open(draft.saga):
+        message = f"saga {draft.saga.id} cannot go on until its pivot {state_of(draft).pivot} has an outcome"
+        raise CommandRefusedError(Refusal.STEPS_OPEN, message)
+    if not draft.saga.point_of_no_return_passed:
+        client_driven.require_open(draft)
+
+
+def require_room(draft: Draft, queued_count: int = 0) -> None:
+    """Refuse a step past the limit. Queued signals count only against another signal, so they block no step."""
+    count = client_driven.session_of(draft).step_count + len(draft.plan.on_compensated)
+    if count + queued_count >= MAX_STEPS:
+        raise CommandRefusedError(
+            Refusal.TOO_MANY_STEPS,
+            f"saga {draft.saga.id} has reached the limit of {MAX_STEPS} steps, waits and signals;"
+            " divide the work among several sagas",
+        )
+
+
+def _admit(draft: Draft, step: AddedStep) -> AddedStep:
+    """Return a new call with the role that it has at this point of the saga."""
+    kind = step.template.by_name[step.template_step].kind
+    if draft.saga.point_of_no_return_passed:
+        if kind in (StepKind.PIVOT, StepKind.COMPENSATABLE):
+            message = f"step {step.name} follows the point of no return, so it must be retriable or read-only"
+            raise CommandRefusedError(Refusal.PAST_POINT_OF_NO_RETURN, message)
+        return replace(step, role=StepRole.FORWARD)
+
+    # A running step could still end unknown, and need the rollback that these two kinds rule out.
+    if kind in (StepKind.PIVOT, StepKind.RETRIABLE):
+        client_driven.require_outcomes(draft)
+        draft.change(point_of_no_return_passed=True)
+    if kind is StepKind.PIVOT:
+        change_state(draft, pivot=step.name)
+    return replace(step, role=StepRole.FORWARD) if kind is StepKind.RETRIABLE else step
+
+
+def record_outcomes(draft: Draft) -> None:
+    """Add the calls that this decision has settled to the history."""
+    for intent in draft.changed_intents:
+        is_new = intent.direction is ACTION and guards.has_outcome(intent) and not intent.outcome_number
+        if is_new and intent.method and intent.step != LAUNCH:
+            if intent.step == state_of(draft).pivot:
+                _settle_pivot(draft, intent)
+            if draft.saga.state is RUNNING:
+                number_outcome(draft, intent)
+
+
+def _settle_pivot(draft: Draft, pivot: Intent) -> None:
+    abort_message = state_of(draft).abort_message
+    change_state(draft, pivot=None, abort_message=None)
+    if guards.is_known_to_have_happened(pivot):
+        return
+
+    draft.change(point_of_no_return_passed=False)
+    if guards.abort_awaited_pivot(abort_message):
+        draft.change(abort_requested=True)
+        if draft.saga.state is RUNNING:  # an operator's resolution has begun the rollback already
+            roll_back(draft, abort_failure(abort_message or "", draft.at.now))
+
+
+def defer_abort(draft: Draft, message: str) -> bool:
+    """Store an abort until the open pivot has an outcome. Return False if none is open, or one abort is stored."""
+    if not guards.may_defer_abort(draft.saga):
+        return False
+    change_state(draft, abort_message=message)
+    return True

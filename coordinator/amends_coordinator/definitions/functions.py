@@ -1,0 +1,61 @@
+"""The compiled definition of a saga function, which declares its launch and its signals. Its runs add the rest."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from amends_coordinator.core.model.client import DECLARED_ROLES, LAUNCH, FunctionPlan
+from amends_coordinator.core.model.states import ACTION
+from amends_coordinator.definitions.client_driven import ClientDefinition
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from amends_coordinator.core.model.ids import StepName
+    from amends_coordinator.core.model.plan import StoredDefinition
+    from amends_coordinator.core.model.saga import Saga
+    from amends_coordinator.core.model.states import Direction
+    from amends_coordinator.definitions.compiled import CompiledDefinition
+
+
+class FunctionDefinition(ClientDefinition):
+    """The stored response of its launch is the saga's output, not the answer of the launch's method."""
+
+    def __init__(
+        self, declared: CompiledDefinition, compile_template: Callable[[StoredDefinition], CompiledDefinition]
+    ) -> None:
+        vars(self).update(vars(declared))
+        plan = FunctionPlan.of(declared.plan)
+        self.plan = plan
+        self._added = plan.added
+        self._declared = declared
+        self._compile = compile_template
+
+    @property
+    def declared(self) -> CompiledDefinition:
+        return self._declared
+
+    def bind(self, saga: Saga, step: StepName, direction: Direction, *, is_large: bool = False) -> bytes:
+        if step == LAUNCH:
+            return self._declared.bind(saga, step, direction, is_large=is_large)
+        return super().bind(saga, step, direction, is_large=is_large)
+
+    def output(self, saga: Saga) -> bytes | None:
+        launch = saga.intent(LAUNCH, ACTION)
+        return launch.response if launch and self.output_type else None
+
+    def response_type(self, step: StepName, direction: Direction) -> str:
+        if step == LAUNCH and self.output_type:
+            return self.output_type
+        return super().response_type(step, direction)
+
+    def parser(self, step: StepName, direction: Direction) -> Callable[[bytes], bool]:
+        if step == LAUNCH and self.output_type:
+            return self.parser_of(self.output_type)
+        return super().parser(step, direction)
+
+    def _template(self, step: StepName) -> tuple[CompiledDefinition, StepName]:
+        added = self._added[step]
+        if added.role in DECLARED_ROLES:
+            return self._declared, added.template_step
+        return super()._template(step)

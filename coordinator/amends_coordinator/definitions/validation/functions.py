@@ -1,0 +1,43 @@
+"""Validates the shape of a saga function's definition: one launch, followed by its signals."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from amends._shared.saga_functions import LAUNCH_STEP, MAX_SIGNAL_NAME_LENGTH
+from amends.v1 import saga_definition_pb2 as pb
+
+if TYPE_CHECKING:
+    from google.protobuf.message import Message
+
+    from amends_coordinator.definitions.errors import ViolationList
+
+_STEP_FIELDS = ("name", "kind", "after", "after_none")
+
+
+def check_function(definition: pb.SagaDefinition, violations: ViolationList) -> None:
+    """Check a definition before its defaults are filled in. A resolved one passes too."""
+    if not (definition.function and definition.steps):
+        return
+    if not definition.HasField("timeout"):
+        violations.add("timeout", "required for a saga function")
+    if definition.HasField("output") or definition.on_compensated:
+        violations.add("function", "a saga function supplies its output and on_compensated steps when it runs")
+
+    launch, *signals = definition.steps
+    if launch.name != LAUNCH_STEP or launch.kind != pb.STEP_KIND_READ_ONLY or not launch.action.method:
+        violations.add("steps[0]", f"a saga function begins with {LAUNCH_STEP}, a read-only call of a method")
+    _allow_only(launch, (*_STEP_FIELDS, "action", "participant", "guarantee"), "steps[0]", violations)
+
+    for index, step in enumerate(signals, start=1):
+        path = f"steps[{index}]"
+        _allow_only(step, (*_STEP_FIELDS, "signal"), path, violations)
+        _allow_only(step.signal, ("message_type", "timeout"), f"{path}.signal", violations)
+        if len(step.name) > MAX_SIGNAL_NAME_LENGTH:
+            violations.add(f"{path}.name", f"a function's signal has at most {MAX_SIGNAL_NAME_LENGTH} characters")
+
+
+def _allow_only(message: Message, names: tuple[str, ...], path: str, violations: ViolationList) -> None:
+    for field, _ in message.ListFields():
+        if field.name not in names:
+            violations.add(f"{path}.{field.name}", "not allowed: a saga function declares only its launch and signals")

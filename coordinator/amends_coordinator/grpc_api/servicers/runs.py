@@ -1,0 +1,211 @@
+"""The methods of `amends.v1.SagaService` that only saga functions have."""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING
+
+from amends._shared.metadata import fit_metadata
+from amends._shared.waits import LONGEST_SAGA_US
+from amends.v1 import saga_definition_pb2 as definition_pb
+from amends.v1 import saga_service_pb2 as pb
+from amends_coordinator.auth.caller import current_caller
+from amends_coordinator.auth.policy import require_worker
+from amends_coordinator.core.client_driven import not_a_function, require_driver
+from amends_coordinator.core.model.client import (
+    DECLARED_ROLES,
+    LAUNCH,
+    MAX_STEPS,
+    AddedStep,
+    EndRun,
+    FunctionPlan,
+    RunError,
+    RunOutput,
+    RunRejection,
+    StepRole,
+    Suspension,
+    signal_of,
+)
+from amends_coordinator.core.model.ids import StepName
+from amends_coordinator.core.model.states import ACTION
+from amends_coordinator.core.text import TEXT_LIMIT_BYTES, clean_text
+from amends_coordinator.definitions.client_driven import canonical_payload
+from amends_coordinator.definitions.errors import quote
+from amends_coordinator.definitions.protobuf.descriptors import message_class
+from amends_coordinator.definitions.validation.durations import readable
+from amends_coordinator.grpc_api import mapping
+from amends_coordinator.grpc_api.errors import SagaNotFoundError
+from amends_coordinator.grpc_api.validation import Checks
+
+if TYPE_CHECKING:
+    from google.protobuf.any_pb2 import Any as AnyMessage
+
+    from amends.v1.saga_pb2 import Failure
+    from amends_coordinator.core.model.client import RunEnding
+    from amends_coordinator.core.model.ids import SagaId
+    from amends_coordinator.core.model.saga import Saga
+    from amends_coordinator.definitions.compiled import CompiledDefinition
+    from amends_coordinator.definitions.protobuf.schema import Schema
+    from amends_coordinator.grpc_api.dependencies import ApiDependencies
+    from amends_coordinator.grpc_api.servicers.reading import SagaReader
+    from amends_coordinator.ports.ledger import StoredSaga
+
+_WAIT_STEP = re.compile(r"[a-z][a-z0-9_]{0,63}(-[1-9][0-9]{0,8})?")
+
+
+class RunService:
+    """See saga_service.proto for each method's contract."""
+
+    def __init__(self, dependencies: ApiDependencies, reader: SagaReader) -> None:
+        self._sagas = dependencies.runner.clients
+        self._ledger = dependencies.ledger
+        self._definitions = dependencies.definitions
+        self._reader = reader
+        self._clock = dependencies.clock
+        self._limit_bytes = dependencies.settings.payload_limit_bytes
+
+    async def authorized(self, saga_id: SagaId) -> StoredSaga:
+        """Return any version of a saga function, if the caller may be its worker."""
+        stored = await self._sagas.with_step(saga_id, LAUNCH)
+        require_worker(current_caller.get().principal, _plan_of(stored.saga))
+        return stored
+
+    async def GetSagaHistory(self, request: pb.GetSagaHistoryRequest, _: object) -> bytes:
+        checks = Checks()
+        saga_id = checks.saga_id("saga_id", request.saga_id)
+        checks.raise_if_any()
+
+        # Any version that has the run's launch also has the steps of all earlier runs, so one from memory will do.
+        stored = await self.authorized(saga_id) if request.driver else None
+        launch = None if stored is None else stored.saga.intent(LAUNCH, ACTION)
+        if launch is None or launch.attempt != request.driver:
+            stored = await self._ledger.load_outline(saga_id)
+        if stored is None:
+            raise SagaNotFoundError(saga_id)
+        if request.driver:
+            require_driver(stored.saga, request.driver)
+
+        stored, definition = await self._reader.whole(stored)
+        return _History(stored.saga, definition, for_run=bool(request.driver)).encode()
+
+    async def EndRun(self, request: pb.EndRunRequest, _: object) -> pb.EndRunResponse:
+        checks = Checks()
+        saga_id = checks.saga_id("saga_id", request.saga_id)
+        checks.size("output", len(request.output.value), limit_bytes=self._limit_bytes)
+        if len(request.suspension.waits) > MAX_STEPS:
+            checks.fault("suspension.waits", f"a saga function has at most {MAX_STEPS} steps and waits")
+        checks.raise_if_any()
+
+        definition = await self._definitions.of(await self.authorized(saga_id))
+        ending = self._ending(checks, request, definition)
+        checks.raise_if_any()
+        await self._sagas.submit(saga_id, EndRun(request.driver, ending))
+        return pb.EndRunResponse()
+
+    def _ending(self, checks: Checks, request: pb.EndRunRequest, definition: CompiledDefinition) -> RunEnding:
+        match request.WhichOneof("ending"):
+            case "output":
+                return RunOutput(_output(definition, request.output))
+            case "rejection":
+                return _rejection(request.rejection)
+            case "error":
+                return RunError(clean_text(request.error.reason), clean_text(request.error.message))
+            case "suspension":
+                waits = [self._wait(checks, wait, definition.declared) for wait in request.suspension.waits]
+                return Suspension(request.suspension.outcome_count, tuple(waits))
+            case _:
+                return None
+
+    def _wait(self, checks: Checks, wait: pb.Wait, declared: CompiledDefinition) -> AddedStep:
+        path = "suspension.waits"
+        name = StepName(checks.text(path, wait.step, _WAIT_STEP, example="approval-1"))
+        signal = signal_of(name)
+        if signal and declared.signal_type(signal) is None:
+            checks.fault(path, f"the saga started from a version of {declared.name} without the signal {quote(signal)}")
+
+        role = StepRole.SIGNAL if signal else StepRole.SLEEP
+        longest_us = LONGEST_SAGA_US
+        wait_us = 0
+        if wait.HasField("timeout"):
+            wait_us = max(1, wait.timeout.seconds * 1_000_000 + wait.timeout.nanos // 1_000)
+        elif wait.HasField("end_time") and not signal:
+            role = StepRole.SLEEP_UNTIL
+            longest_us += self._clock.now()
+            wait_us = max(1, wait.end_time.seconds * 1_000_000 + wait.end_time.nanos // 1_000)
+        elif wait.HasField("end_time") or not signal:
+            checks.fault(path, f"{quote(name)}: a sleep needs an end, and only a sleep may have an end_time")
+
+        if wait_us > longest_us:
+            checks.fault(path, f"{quote(name)} would wait beyond the limit of {readable(LONGEST_SAGA_US)}")
+        return AddedStep(name=name, role=role, template=declared.plan, effect_timeout_us=wait_us)
+
+
+def _plan_of(saga: Saga) -> FunctionPlan:
+    if not isinstance(saga.plan, FunctionPlan):
+        raise not_a_function(saga)
+    return saga.plan
+
+
+def _rejection(cause: Failure) -> RunRejection:
+    metadata = {clean_text(key): clean_text(value) for key, value in cause.metadata.items()}
+    return RunRejection(
+        reason=clean_text(cause.reason) or "REJECTED",
+        message=clean_text(cause.message),
+        step=StepName(cause.step),
+        metadata=tuple(fit_metadata(metadata, TEXT_LIMIT_BYTES).items()),
+    )
+
+
+def _output(definition: CompiledDefinition, output: AnyMessage) -> bytes:
+    """Check an output against the version that the saga started from. A later version may have added one."""
+    if definition.output_type is None:
+        return b""
+    kind = definition.schema.message(definition.output_type)
+    return canonical_payload(kind, message_class(kind).FromString, output, path="output", may_be_renamed=True)
+
+
+class _History:
+    """Builds a `GetSagaHistoryResponse`. A run gets whole payloads, because a masked one would be a wrong value."""
+
+    def __init__(self, saga: Saga, definition: CompiledDefinition, *, for_run: bool) -> None:
+        self._saga = saga
+        self._definition = definition
+        self._for_run = for_run
+        self._response = pb.GetSagaHistoryResponse()
+
+    def encode(self) -> bytes:
+        for step in _plan_of(self._saga).added.values():
+            if step.role not in (StepRole.LAUNCH, StepRole.QUEUED_SIGNAL):
+                self._add(step)
+        if not self._for_run:
+            self._write(self._response.input, self._definition.input_type, self._saga.input, self._definition.schema)
+        return self._response.SerializeToString()
+
+    def _add(self, step: AddedStep) -> None:
+        definition = self._definition
+        schema = definition.schema_of(step.name)
+        message = self._response.steps.add(name=step.name, kind=definition_pb.STEP_KIND_WAIT)
+        if step.role not in DECLARED_ROLES:
+            step_plan = self._saga.plan.by_name[step.name]
+            message.kind = definition_pb.StepKind.Value(f"STEP_KIND_{step_plan.kind}")
+            message.on_compensated = step.role is StepRole.ON_COMPENSATED
+            message.method = step_plan.action.method
+            message.template_version = step.template.version
+            if self._write(message.request, definition.request_type(step.name, ACTION), step.request, schema):
+                message.request.value = step.request  # with its marks, as the run sent it
+
+        action = self._saga.intent(step.name, ACTION)
+        if action is None or not action.outcome_number:
+            return
+        message.outcome_number = action.outcome_number
+        if (rejection := mapping.rejection_message(action)) is not None:
+            message.rejection.CopyFrom(rejection)
+        elif action.response is not None:
+            self._write(message.response, definition.response_type(step.name, ACTION), action.response, schema)
+
+    def _write(self, field: AnyMessage, type_name: str, value: bytes, schema: Schema) -> bool:
+        """Write a payload, and return whether it is whole."""
+        mapping.write_any(field, type_name, value, schema, result_of=self._saga.plan.name if self._for_run else "")
+        is_masked = not self._for_run and mapping.is_masked(type_name, value, schema)
+        self._response.masked |= is_masked
+        return not is_masked
