@@ -52,6 +52,7 @@ Most programs need only these names:
     Rejected                 Raised by a step that did nothing. The saga rolls back.
     current_step             Gives a step its idempotency key.
     Saga                     Lists the steps: `step`, then `pivot`, then `retriable`.
+    RunningSaga              Adds the steps of a `@service.saga` function, which may loop and branch.
     embedded, embedded_sync  Run the coordinator and the services in this process, and return a client.
     Committed, Compensated, CompensationFailed
                              The results of `client.run`.
@@ -83,10 +84,12 @@ if TYPE_CHECKING:
     from amends._definition.options import Codes, CompensationFailurePolicy, Guarantee, OnUnknown, Retry
     from amends._definition.payloads.value_types import OffsetDatetime
     from amends._definition.saga import Saga
+    from amends._definition.saga_functions import SagaFunction
     from amends._definition.steps import ForEach, Step
     from amends._definition.templates import nested
     from amends._embedded.api import embedded, embedded_address, embedded_sync
     from amends.errors import (
+        AbortPendingError,
         AmendsError,
         ClientClosedError,
         CoordinatorError,
@@ -149,10 +152,13 @@ if TYPE_CHECKING:
         WiringFault,
         current_step,
     )
+    from amends.participant._runs.blocking import SyncRunningSaga
+    from amends.participant._runs.running_saga import RunningSaga
     from amends.results import Committed, Compensated, CompensationFailed, DeadLetterNotice, OpenDeadLetter, SagaFailure
 
 __all__ = [
     "KEY_NAMESPACE",
+    "AbortPendingError",
     "AmendsError",
     "Announcer",
     "AttachedSaga",
@@ -205,12 +211,14 @@ __all__ = [
     "Rejected",
     "RequireCaller",
     "Retry",
+    "RunningSaga",
     "Saga",
     "SagaClient",
     "SagaCompensated",
     "SagaCompensationFailed",
     "SagaEffect",
     "SagaFailure",
+    "SagaFunction",
     "SagaHandle",
     "SagaIdInUseError",
     "SagaNotFoundError",
@@ -229,6 +237,7 @@ __all__ = [
     "SyncAttachedSaga",
     "SyncOpenSaga",
     "SyncRequireCaller",
+    "SyncRunningSaga",
     "SyncSagaClient",
     "SyncSagaHandle",
     "SyncStepInterceptor",
@@ -267,14 +276,15 @@ HOMES = (
     "_definition.conditions",
     "_definition.templates",
     "_definition.methods",
-    "_definition.functions",
     "_definition.steps",
     "_definition.saga",
+    "_definition.functions",
     "_client.handle",
     "_client.step_requests",
     "_client.open_saga",
     "_client.client",
     "participant",
+    "participant._runs.blocking",
     "_client.sync_client",
     "_embedded.api",
 )

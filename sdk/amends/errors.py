@@ -178,6 +178,13 @@ class OverloadedError(CoordinatorUnavailableError):
     """The caller stayed over one of its limits for `unavailable_timeout`. Slow down, or raise the limit."""
 
 
+class AbortPendingError(CoordinatorUnavailableError):
+    """The abort is stored, but a saga function's pivot has no outcome yet. Wait for the saga, or repeat the abort.
+
+    The saga rolls back if that pivot is rejected. If it succeeds, the abort has no effect.
+    """
+
+
 class UnauthenticatedError(CoordinatorError):
     """The credentials are missing, invalid or expired. Pass valid `Credentials`."""
 
@@ -235,7 +242,7 @@ class NoStepResponseError(AmendsError):
 
 
 class StepRejected(AmendsError):
-    """A step of a client-driven saga was rejected and had no effect. Catch this to continue with other steps.
+    """A step of a saga function or a client-driven saga was rejected, and had no effect. Catch this to continue.
 
     Attributes:
         step: The step's name.

@@ -441,6 +441,7 @@ class SagaClient:
         Raises:
             PastPointOfNoReturnError: The saga, or its latest rerun, can no longer roll back. Nothing changed.
             SagaNotFoundError: No saga has this id.
+            AbortPendingError: A saga function's pivot had no outcome within `unavailable_timeout`. The abort is stored.
             CoordinatorUnavailableError: The abort may or may not have been accepted. Retry it.
         """
         return await abort_saga(self._connection(), saga_id_text(saga_id), reason)

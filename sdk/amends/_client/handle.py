@@ -266,13 +266,15 @@ class SagaHandle(Generic[Out]):
         return known
 
     def _response_class(self, step: Step[Any, Any] | str) -> type:
+        if not isinstance(self._saga, SagaName) and self._saga.is_function:
+            raise errors.DefinitionError("a saga function declares no steps: pass the step's name and response class")
         step = self._step(step)
         if step.is_sleep:
             return NoneType
         return step.options.signal_class or step.action.call.method.response
 
     def _child_definition(self, step: Step[Any, Any] | str, name: str, *, compensation: bool) -> Saga[Any, Any] | None:
-        if isinstance(self._saga, SagaName) and not isinstance(step, Step):
+        if (isinstance(self._saga, SagaName) or self._saga.is_function) and not isinstance(step, Step):
             return None
         step = self._step(step, once_compensated=True)
         if (child := child_of(step, compensation=compensation)) is None:
@@ -335,8 +337,8 @@ def _response_of(waited: WaitSagaResponse, declared: type[Res]) -> Res:
 
 
 def actions_of(saga: Saga[Any, Any] | SagaName | str) -> Iterator[str]:
-    """Yield the methods of a saga's actions, and of the children that it waits for, unless it is known only by name."""
-    if isinstance(saga, SagaName | str):
+    """Yield the methods of a saga's actions, and of the children that it waits for, as far as they are declared."""
+    if isinstance(saga, SagaName | str) or saga.is_function:
         return
     for step in saga.steps:
         if child := child_of(step):
@@ -390,7 +392,17 @@ def _dead_letter(letter: saga_pb2.DeadLetter) -> OpenDeadLetter:
 
 async def abort_saga(transport: Transport, saga_id: str, reason: str) -> saga_pb2.Saga:
     request = build_request(AbortSagaRequest, saga_id=saga_id, reason=reason)
-    return (await transport.call(transport.sagas.AbortSaga, request, doing=f"aborting saga {saga_id!r}")).saga
+    try:
+        return (await transport.call(transport.sagas.AbortSaga, request, doing=f"aborting saga {saga_id!r}")).saga
+    except errors.CoordinatorUnavailableError as error:
+        if error.reason != "SAGA_BUSY" or not (await transport.get(saga_id)).abort_pending:
+            raise
+        raise errors.AbortPendingError(
+            f"the abort of saga {saga_id!r} is stored, and waits for the outcome of a pivot",
+            reason=error.reason,
+            status_code=error.status_code,
+            what_to_do="The saga rolls back only if that pivot is rejected. Wait for the saga, or repeat the abort.",
+        ) from None
 
 
 async def signal_saga(

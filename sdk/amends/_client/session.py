@@ -42,12 +42,13 @@ class Session:
         idle_s: The saga's idle timeout, once it is open.
     """
 
-    def __init__(self, transport: Transport, request: OpenSagaRequest) -> None:
+    def __init__(self, transport: Transport, request: OpenSagaRequest, *, driver: int = 0) -> None:
+        """The run of a saga function passes its `driver` number, and does not open the saga."""
         self.transport = transport
         self.rpcs = transport.sagas
         self.saga_id = request.saga_id
         self._open_request = request
-        self._driver = 0
+        self._driver = driver
         self._outage_limit_s = transport.timeouts.unavailable_s
         self._heartbeat: asyncio.TimerHandle | asyncio.Task[None] | None = None
         self._detached: set[asyncio.Task[Any]] = set()
@@ -121,8 +122,10 @@ class Session:
         request: Any,
         doing: str,
         descriptors: DescriptorSet | None = None,
+        *,
+        poll_s: float = LONG_POLL_S,
     ) -> tuple[Response, float]:
-        """Like `send`, but also return when the successful attempt began."""
+        """Like `send`, but also return when the successful attempt began. `poll_s` limits the wait for a step."""
         transport = self.transport
         doing = f"{doing} saga {self.saga_id!r}"
         outage = None
@@ -135,7 +138,7 @@ class Session:
             attempt = DrivenAttempt(descriptors, outage is not None, self.now())
             timeout_s = transport.timeouts.call_s
             if is_long_poll:
-                wait_s = PROBE_WAIT_S if outage else LONG_POLL_S
+                wait_s = PROBE_WAIT_S if outage else poll_s
                 request.wait_timeout.seconds, request.wait_timeout.nanos = divmod(round(wait_s * 1e9), 1_000_000_000)
                 timeout_s += wait_s
             try:

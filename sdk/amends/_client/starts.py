@@ -59,6 +59,7 @@ _CLIENT_DRIVEN: dict[type, tuple[pb.Method.ValueType, type[Message]]] = {
     api.AnnounceStepRequest: (pb.METHOD_ANNOUNCE_STEP, api.AnnounceStepResponse),
     api.ReportStepRequest: (pb.METHOD_REPORT_STEP, api.ReportStepResponse),
     api.CommitSagaRequest: (pb.METHOD_COMMIT_SAGA, api.CommitSagaResponse),
+    api.EndRunRequest: (pb.METHOD_END_RUN, api.EndRunResponse),
 }
 
 

@@ -11,6 +11,7 @@ from datetime import timedelta
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Generic, TypedDict, TypeVar, Unpack, cast, overload
 
+from google.protobuf import any_pb2
 from google.protobuf.descriptor import FileDescriptor
 from google.protobuf.empty_pb2 import Empty
 
@@ -126,6 +127,14 @@ class Fragment(Saga[Empty, None]):
         return Prepared(steps, _descriptor_set(files))
 
 
+_ADD_STEP: Mapping[StepKind, Callable[..., Any]] = {
+    StepKind.COMPENSATABLE: Fragment.step,
+    StepKind.READ_ONLY: Fragment.read_only,
+    StepKind.PIVOT: Fragment.pivot,
+    StepKind.RETRIABLE: Fragment.retriable,
+}
+
+
 @lru_cache(maxsize=256)
 def _descriptor_set(files: frozenset[FileDescriptor]) -> DescriptorSet:
     return DescriptorSet.of(descriptor_set(files).SerializeToString(deterministic=True))
@@ -156,12 +165,14 @@ class StepRequests:
         compensation: Compensation[Res] | None,
         lookup: MethodOrCall[Any, Res] | None,
         options: CallOptions,
+        *,
+        kind: StepKind = StepKind.COMPENSATABLE,
     ) -> Prepared[ExecuteStepRequest]:
         action, request = _method_and_request(name, method, request)
-        message = to_repeatable(action.request, request, f"the request of step {name!r}", sends_descriptors=True)
-        step = _reused_step(name, action, compensation, lookup, options) if self.reuses_steps else None
-        step = step or self.step(name, action, compensation, lookup, options)
-        built = ExecuteStepRequest(step=name, method=action.full_name, request=pack(message, "request"))
+        packed = packed_request(name, action, request)
+        step = _reused_step(name, action, compensation, lookup, options, kind) if self.reuses_steps else None
+        step = step or self.step(name, action, compensation, lookup, options, kind)
+        built = ExecuteStepRequest(step=name, method=action.full_name, request=packed)
         built.options.CopyFrom(step.message)
         if step.message.name != name:
             _rename(built.options, name)
@@ -174,18 +185,20 @@ class StepRequests:
         compensation: Compensation[Any] | None,
         lookup: MethodOrCall[Any, Any] | None,
         options: Mapping[str, Any],
+        kind: StepKind = StepKind.COMPENSATABLE,
     ) -> Prepared[Step]:
         """Build the `options` of an `ExecuteStepRequest`."""
         fragment = Fragment(self.scope)
         given = dict(options)
-        add = fragment.read_only if given.pop("read_only", False) else fragment.step
+        add = _ADD_STEP[StepKind.READ_ONLY if given.pop("read_only", False) else kind]
         sides = _pop_side_calls(given, compensation, lookup)
-        step = add(name, as_call(action, f"step {name!r}"), **given)
+        step = add(fragment, name, as_call(action, f"step {name!r}"), **given)
         sides.add_to(step)
         if step.kind is StepKind.COMPENSATABLE and not can_be_undone(step):
+            last_resort = "use pivot() or retriable()" if self.scope.is_function else "run the step in commit()"
             raise DefinitionError(
                 f"step {name!r} can't be undone: pass compensation= or read_only=True, declare a compensation for "
-                f"{action.full_name}, or run the step in commit()"
+                f"{action.full_name}, or {last_resort}"
             )
         built = self.build(fragment)
         return Prepared(built.message[0], built.descriptors)
@@ -222,11 +235,10 @@ class StepRequests:
         built = self.build(fragment)
         step = built.message[0]
         step.action.request.ClearField("literals")
-        message = to_repeatable(call.method.request, call.template.literals, "the request", sends_descriptors=True)
         request = ExecuteStepRequest(
             step=name,
             method=call.method.full_name,
-            request=pack(message, "request"),
+            request=packed_request(name, call.method, call.template.literals),
             options=step,
             on_compensated=True,
         )
@@ -250,8 +262,18 @@ class StepRequests:
         return fragment.build()
 
 
+def packed_request(step: str, action: Method[..., Any, Any], request: object) -> any_pb2.Any:
+    message = to_repeatable(action.request, request, f"the request of step {step!r}", sends_descriptors=True)
+    return pack(message, "request")
+
+
 def _reused_step(
-    name: str, action: Method[..., Any, Any], compensation: object, lookup: object, options: Mapping[str, object]
+    name: str,
+    action: Method[..., Any, Any],
+    compensation: object,
+    lookup: object,
+    options: Mapping[str, object],
+    kind: StepKind,
 ) -> Prepared[Step] | None:
     """Return a step from the cache if its arguments are immutable, and hold neither literals nor references."""
     compensation_method = getattr(compensation, "method", compensation)
@@ -264,14 +286,16 @@ def _reused_step(
         return None
     try:
         check_identifier("step", name, "_")
-        return _cached_step(action, compensation_method, lookup_method, **options)
+        return _cached_step(action, compensation_method, lookup_method, kind, **options)
     except DefinitionError:
         return None  # the caller builds the step again, so that the error has the step's own name
 
 
 @lru_cache(maxsize=1_024, typed=True)
-def _cached_step(action: Method[..., Any, Any], compensation: Any, lookup: Any, /, **options: object) -> Prepared[Step]:
-    return StepRequests("saga").step("step", action, compensation, lookup, options)
+def _cached_step(
+    action: Method[..., Any, Any], compensation: Any, lookup: Any, kind: StepKind, /, **options: object
+) -> Prepared[Step]:
+    return StepRequests("saga").step("step", action, compensation, lookup, options, kind)
 
 
 def _rename(step: Step, name: str) -> None:
@@ -283,21 +307,11 @@ def _rename(step: Step, name: str) -> None:
                 source.step = name
 
 
-class SagaReferences:
-    """The members of `OpenSaga` and `SyncOpenSaga` that need no coordinator."""
+class RollbackReferences:
+    """The references of a saga whose steps are added at run time."""
 
     def __init__(self, scope: Scope) -> None:
         self._scope = scope
-
-    if not TYPE_CHECKING:  # A type checker must still report every unknown attribute.
-
-        def __getattr__(self, name: str) -> object:
-            if name in ("sleep", "wait_for", "wait_for_first"):
-                raise UnknownFieldError(
-                    f"a client-driven saga has no {name}(), because no coordinator can resume its code: declare the"
-                    " saga with amends.Saga, or use asyncio.sleep for a short pause that need not survive a crash"
-                )
-            return object.__getattribute__(self, name)
 
     @property
     def failure(self) -> FailureReference:
@@ -313,6 +327,20 @@ class SagaReferences:
     def action_key_uuid(self) -> str:
         """A reference to `action_key` as a UUID string."""
         return saga_reference(self._scope, "ACTION_KEY_UUID")
+
+
+class SagaReferences(RollbackReferences):
+    """The members of `OpenSaga` and `SyncOpenSaga` that need no coordinator."""
+
+    if not TYPE_CHECKING:  # A type checker must still report every unknown attribute.
+
+        def __getattr__(self, name: str) -> object:
+            if name in ("sleep", "wait_for", "wait_for_first"):
+                raise UnknownFieldError(
+                    f"a client-driven saga has no {name}(), because no coordinator can resume its code: declare the"
+                    " saga with amends.Saga, or use asyncio.sleep for a short pause that need not survive a crash"
+                )
+            return object.__getattribute__(self, name)
 
     @overload
     def defer(

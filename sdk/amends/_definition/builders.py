@@ -7,6 +7,7 @@ coordinator calls it before it stores a JSON payload. Without `built_by`, it ask
 from __future__ import annotations
 
 import logging
+from abc import ABC, abstractmethod
 from copy import deepcopy
 from functools import cache, partial
 from types import FunctionType, MethodType
@@ -21,7 +22,22 @@ from amends.errors import DefinitionError
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
+    from google.protobuf.descriptor import ServiceDescriptor
+
 log = logging.getLogger("amends.definition")
+
+
+class BaseService(ABC):
+    """What a saga needs of the `Service` in its `built_by`. That class's module imports the saga's."""
+
+    name: str
+
+    @abstractmethod
+    def builds(self, *classes: type) -> None: ...
+
+    @property
+    @abstractmethod
+    def descriptor(self) -> ServiceDescriptor: ...
 
 
 def builder_of(payload_class: type) -> Callable[[object], object]:

@@ -87,13 +87,13 @@ class ChildCalls(Generic[In, Out]):
 def check_child(parent: Scope, child: Child, where: str, options: Mapping[str, object], *, may_detach: bool) -> None:
     """Reject a child that cannot run here, or for which one of `options` is set."""
     name = child.saga.name
-    if parent.runs_once:
+    if parent.runs_once and not parent.is_function:
         raise DefinitionError(
             f"{where} is the saga {name!r}, but a client-driven saga cannot have children: declare the parent with"
             " amends.Saga, or start that saga with client.run()"
         )
     for member, path in child.scope.family().items():
-        if member.saga == parent.saga:
+        if member.saga == parent.saga and not parent.is_function:
             cycle = " -> ".join((parent.saga, *path))
             raise DefinitionError(f"{where}: a saga cannot contain itself ({cycle})")
     if child.detached and not may_detach:

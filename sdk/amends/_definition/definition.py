@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from google.protobuf.descriptor import FileDescriptor
     from google.protobuf.message import Message
 
-    from amends._definition.functions import Service
+    from amends._definition.builders import BaseService
     from amends._definition.options import Retry
     from amends._definition.steps import Step, StepCall
     from amends._definition.templates import Template
@@ -40,10 +40,11 @@ class SagaSpec(NamedTuple):
     policy: saga_definition_pb2.CompensationFailurePolicy.ValueType | None
     steps: Sequence[Step[Any, Any]]
     steps_once_compensated: Sequence[Step[Any, Any]]
-    built_by: Service | None
+    built_by: BaseService | None
     handler: Step[Any, Any] | None
     locks: Sequence[saga_definition_pb2.Lock]
     lock_timeout: timedelta | None
+    is_function: bool = False
 
 
 def build_definition(saga: SagaSpec) -> saga_definition_pb2.SagaDefinition:
@@ -65,9 +66,11 @@ def build_definition(saga: SagaSpec) -> saga_definition_pb2.SagaDefinition:
         lock_timeout=duration_message(saga.lock_timeout),
         on_compensated=_steps(saga.steps_once_compensated, inline_marks=False),
         compensation_failure_policy=saga.policy or saga_definition_pb2.COMPENSATION_FAILURE_POLICY_UNSPECIFIED,
+        function=saga.is_function,
     )
-    if saga.output_type is not None and saga.output_template is not None:
+    if saga.output_type is not None:
         definition.output_type = saga.output_type.DESCRIPTOR.full_name
+    if saga.output_template is not None:
         definition.output.CopyFrom(saga.output_template.to_proto())
     files = [
         descriptor_of(payload_type).file
@@ -103,7 +106,7 @@ def build_handler(step: Step[Any, Any]) -> saga_definition_pb2.Step:
 def _missing(saga: SagaSpec) -> Iterator[str]:
     if not saga.steps:
         yield "it has no step; add one with step(), read_only(), pivot() or retriable()"
-    if saga.output_type is not None and saga.output_template is None:
+    if saga.output_type is not None and saga.output_template is None and not saga.is_function:
         name = saga.output_type.DESCRIPTOR.name
         yield f"its output is not bound; call output({name})(...), or remove output="
     if saga.lock_timeout is not None and not saga.locks:

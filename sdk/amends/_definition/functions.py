@@ -5,20 +5,29 @@ from __future__ import annotations
 import inspect
 import re
 import sys
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping, Sequence
 from copy import copy
 from functools import partial
 from itertools import product
 from types import MethodType, NoneType
 from typing import TYPE_CHECKING, Any, Generic, Literal, NamedTuple, ParamSpec, Protocol, Self, TypeVar, cast, overload
 
-from amends._definition.builders import builder_of, built_class
+from amends._definition.builders import BaseService, builder_of, built_class
 from amends._definition.descriptors import descriptor_of, descriptor_set
 from amends._definition.methods import Call, Method, declarations
-from amends._definition.options import Guarantee, Limit, check_duration, check_type, declared_limits
+from amends._definition.options import (
+    CompensationFailurePolicy,
+    Guarantee,
+    Limit,
+    Retry,
+    check_duration,
+    check_type,
+    declared_limits,
+)
 from amends._definition.payloads import codec_of, message_class
 from amends._definition.payloads.classes import type_hints, without_none
 from amends._definition.proto_files import DerivedService, camel_case, new_file, proto_sources, register_service
+from amends._definition.saga_functions import SagaDecorator, SagaFunction
 from amends._definition.templates import template_of
 from amends._definition.unused_calls import note_described
 from amends._inference import database_writes
@@ -95,7 +104,7 @@ class BarrierDatabase:
     using: str | None
 
 
-class Service:
+class Service(BaseService):
     """A gRPC service made of Python functions. It needs no proto file.
 
         theatre = Service("theatre.BoxOffice", barrier=sessions)
@@ -310,6 +319,107 @@ class Service:
             return partial(self.transaction, concurrency=concurrency, rate=rate, aliases=aliases)
         return self._add(function, concurrency, rate, aliases, is_transaction=True)
 
+    def saga(  # noqa: PLR0913 - each option is given by name
+        self,
+        *,
+        timeout: timedelta,
+        signals: Mapping[str, type] | None = None,
+        name: str | None = None,
+        retry: Retry | None = None,
+        concurrency: int | None = None,
+        lock_timeout: timedelta | None = None,
+        compensation_failure_policy: CompensationFailurePolicy | None = None,
+        built_by: Service | None = None,
+        participant: str = "",
+        aliases: Collection[str] = (),
+    ) -> SagaDecorator:
+        """Declare a saga that is an ordinary function, with loops and branches, and that survives a crash.
+
+            @shop.saga(timeout=timedelta(days=14), signals={"approved": Approval})
+            async def renew(saga: RunningSaga, bill: Bill) -> Receipt:
+                await saga.call("seat", reserve(bill.seat))
+                if bill.cents > 100_000:
+                    await saga.wait_for("approved", Approval)
+                return await saga.pivot("pay", charge(bill))
+
+        The result is a `SagaFunction`. A plain `def` takes a `SyncRunningSaga`. Serve it with `embedded` or
+        `ParticipantServer`, which also register its definition. `renew` takes the method name `RunRenew`.
+
+        After each wait or crash, the function runs again from the top, and its recorded steps return their outcomes.
+        It must ask for the same steps with the same requests, or the run fails with `HISTORY_MISMATCH`. So do all I/O
+        in steps, and read clocks and random values in read-only steps.
+
+        Returning commits the saga. `Rejected` or an uncaught `StepRejected` rolls it back, but only before the point of
+        no return. Any other exception fails the run with `FUNCTION_RAISED`, and 10 s without a step fails it with
+        `FUNCTION_SILENT`. A failed run is retried, and then opens a dead letter. That has the exception's type, and
+        the log has its text.
+
+        Args:
+            timeout: As for `Saga`. It includes the waits, and the time that a dead letter is open.
+            signals: The class of each signal that the function waits for, by a name of at most 48 characters.
+            name: The saga's name. Default: the function's. To change the steps while sagas run, keep the old function,
+                and declare a new one below it with the same `name`. A server registers the last one, which becomes the
+                default version if it is new. To go back to an earlier one, use `amends definition apply`.
+            retry: The delays between failed runs. `maximum_refusal_count` failures in a row open the dead letter.
+                Default: 10 failures, 1 s to 60 s apart.
+            concurrency: The most live runs in one process. A waiting saga has none. Further runs wait at the
+                coordinator. The service's own limits count only steps. Default: 1,000, or 100 for a plain `def`.
+            lock_timeout: As for `Saga`.
+            compensation_failure_policy: As for `Saga`.
+            built_by: As for `Saga`.
+            participant: The participant that runs the function, if several serve this service.
+            aliases: Former names of the function, for the sagas that started before a rename.
+
+        Raises:
+            DefinitionError: An annotation is missing, an option is invalid, or the method name is taken.
+        """
+        if cast("object", timeout) is None:
+            raise DefinitionError("a saga function needs a timeout: pass a timedelta that allows for all its waits")
+        check_type("signals", signals, Mapping)
+        check_type("retry", retry, Retry)
+        declared_limits(self.name, concurrency, None)
+
+        def declare(function: Callable[..., Any]) -> SagaFunction[Any, Any]:
+            parameters, result, is_method = _signature(function, 2)
+            if is_method:
+                raise DefinitionError(f"the saga function {function.__name__} cannot be a method, but its steps can")
+            saga = SagaFunction[Any, Any](
+                function,
+                parameters,
+                result,
+                name=function.__name__ if name is None else name,
+                signals=signals or {},
+                concurrency=concurrency,
+                timeout=timeout,
+                lock_timeout=lock_timeout,
+                compensation_failure_policy=compensation_failure_policy,
+                built_by=built_by,
+            )
+            saga.declare_steps(self._add_launch(saga, aliases), retry, participant)
+            return saga
+
+        return declare
+
+    @property
+    def saga_functions(self) -> tuple[SagaFunction[Any, Any], ...]:
+        """The sagas that `saga` has declared, in order."""
+        return tuple(step.launched for step in self.steps if step.launched is not None)
+
+    def _add_launch(self, saga: SagaFunction[Any, Any], aliases: Collection[str]) -> FunctionStep[Any, Any]:
+        def launch(request: object) -> None:
+            """Gives the method its name and types. The dispatcher starts a run instead of calling this."""
+
+        name = saga.function.__name__
+        launch.__name__ = f"run_{name}"
+        launch.__annotations__ = {"request": saga.input_class, "return": None}
+        vars(launch)["launches"] = saga.function
+        former_names = [f"run_{alias}" for alias in _checked_aliases(name, aliases, _FUNCTION_NAME, example="renew")]
+
+        step = self._add(launch, None, None, former_names, is_transaction=False)
+        step.launched = saga
+        step.limits = ()
+        return step
+
     def _add(
         self,
         function: Callable[..., Any],
@@ -461,6 +571,7 @@ class FunctionStep(Generic[Req, Res]):
         self.compensation_function: Callable[..., object] | None = None
         self.lookup_function: Callable[[Req], object] | None = None
         self.limits: tuple[Limit, ...] = ()
+        self.launched: SagaFunction[Any, Any] | None = None  # set if each call starts a run of this saga
         # All three names derive from the action, so renaming the other two functions breaks no running saga.
         self.rpc = camel_case(self.name)
         self.compensation_rpc = COMPENSATE + self.rpc
@@ -712,7 +823,7 @@ def check_barrier(what: str, given: object) -> None:
 
 def _is_interactive(function: Any) -> bool:
     """Return whether a REPL or a notebook has defined a function, and so may define it again."""
-    inner = inspect.unwrap(function)
+    inner = inspect.unwrap(getattr(function, "launches", function))
     has_file = not hasattr(inner, "__globals__") or "__file__" in inner.__globals__
     if payload_class := built_class(inner):  # A builder is defined again with its class.
         inner = payload_class

@@ -32,6 +32,8 @@ class Scope:
     changes: int = 0
     runs_once: bool = False
     """The builder belongs to one client-driven saga, so its literals serve no other saga."""
+    is_function: bool = False
+    """That saga is a run of a saga function, which may call any saga, including itself."""
     children: tuple[Scope, ...] = ()
     """The sagas that this one calls."""
     missing_ok: tuple[str, ...] = ()

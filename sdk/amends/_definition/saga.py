@@ -10,12 +10,11 @@ from weakref import WeakValueDictionary
 
 from google.protobuf.message import Message
 
-from amends._definition.builders import warn_of_skipped_code
+from amends._definition.builders import BaseService, warn_of_skipped_code
 from amends._definition.children import NO_INPUT, ChildCalls
 from amends._definition.conditions import Condition, data_source, response_condition
 from amends._definition.definition import SagaSpec, build_definition, duration_message
 from amends._definition.descriptors import descriptor_of
-from amends._definition.functions import Service
 from amends._definition.locks import LockValue, declared_locks
 from amends._definition.methods import Child, check_call, declarations
 from amends._definition.options import CompensationFailurePolicy, Retry, check_duration, check_identifier, check_type
@@ -110,6 +109,8 @@ class Saga(Generic[In, Out]):
     Calling a saga describes a call that runs it as a child: `order.pivot("ship", shipment(order.input.parcel))`.
     """
 
+    is_function = False
+
     @overload
     def __init__(
         self: Saga[InMessage, None],
@@ -119,7 +120,7 @@ class Saga(Generic[In, Out]):
         output: None = None,
         timeout: timedelta | None = None,
         compensation_failure_policy: CompensationFailurePolicy | None = None,
-        built_by: Service | None = None,
+        built_by: BaseService | None = None,
         lock_timeout: timedelta | None = None,
     ) -> None: ...
 
@@ -132,7 +133,7 @@ class Saga(Generic[In, Out]):
         output: type[OutMessage],
         timeout: timedelta | None = None,
         compensation_failure_policy: CompensationFailurePolicy | None = None,
-        built_by: Service | None = None,
+        built_by: BaseService | None = None,
         lock_timeout: timedelta | None = None,
     ) -> None: ...
 
@@ -144,7 +145,7 @@ class Saga(Generic[In, Out]):
         output: type | None = None,
         timeout: timedelta | None = None,
         compensation_failure_policy: CompensationFailurePolicy | None = None,
-        built_by: Service | None = None,
+        built_by: BaseService | None = None,
         lock_timeout: timedelta | None = None,
     ) -> None:
         """Create a saga with no steps.
@@ -157,7 +158,7 @@ class Saga(Generic[In, Out]):
                 return, it goes on and opens a dead letter instead. At most 366 days. Default: 1 h, plus the timeouts of
                 the children that it waits for one after another. Only the default waits for a child that runs longer.
             compensation_failure_policy: Default: `CONTINUE`.
-            built_by: The service that runs the constructor of the input's class, and of each signal's class, on a
+            built_by: The `Service` that runs the constructor of the input's class, and of each signal's class, on a
                 payload that is sent as JSON. Its validators and default factories then run as in plain Python. They
                 refuse a payload by raising `ValueError`, and must have no side effects. While the service is down, a
                 JSON start fails with `BUILDER_UNAVAILABLE`.
@@ -169,7 +170,8 @@ class Saga(Generic[In, Out]):
         check_duration(f"saga {name!r}: timeout", timeout)
         if lock_timeout != timedelta(0):
             check_duration(f"saga {name!r}: lock_timeout", lock_timeout)
-        check_type(f"saga {name!r}: built_by", built_by, Service)
+        if not isinstance(cast("object", built_by), BaseService | None):
+            raise DefinitionError(f"saga {name!r}: built_by must be of type Service, got {built_by!r}")
         self.name = name
         # The classes as declared, then the protobuf classes that carry them.
         self.input_class = input
@@ -188,7 +190,7 @@ class Saga(Generic[In, Out]):
         self._handler: Step[Any, Any] | None = None
         self._scope = Scope(name)
         self._built: _CachedDefinition | None = None
-        if type(self) is Saga:  # The steps of a client-driven saga are built with a subclass.
+        if type(self) is Saga or self.is_function:  # Another subclass builds the steps of a client-driven saga.
             declared_outputs.setdefault(name, set()).add(self.output_type)
             declared_sagas[name] = self
 
@@ -278,7 +280,7 @@ class Saga(Generic[In, Out]):
                 start fails for `None`, for "", and for over 100 values. Without a field, the name alone is the lock.
         """
         check_identifier("lock", name)
-        if self._steps:
+        if self._steps and not self.is_function:
             raise DefinitionError(f"lock {name!r} covers the whole saga, so add it before the first step")
         self._locks += declared_locks(self._scope, name, values)
         self._scope.changes += 1
@@ -539,6 +541,7 @@ class Saga(Generic[In, Out]):
 
         Every rollback runs it, even one that precedes the first call. See `step` for the arguments.
         """
+        self._check_open()
         if any(not step.options.form.undo_only for step in self.steps):
             raise DefinitionError(f"the undo-only step {name!r} must be added before all other steps")
         form = saga_definition_pb2.Step(undo_only=True)
@@ -799,6 +802,7 @@ class Saga(Generic[In, Out]):
         *,
         sides: SideCalls | None = None,
     ) -> Step[Any, Any]:
+        self._check_open()
         step = checked_step(
             self._scope, self._steps, new, action, after=after, options=options, rejected_if=rejected_if, reads=reads
         )
@@ -819,6 +823,9 @@ class Saga(Generic[In, Out]):
         self._steps.append(step)
         self._scope.changes += 1
         return step
+
+    def _check_open(self) -> None:
+        """Raise `DefinitionError` if this kind of saga takes no declared steps."""
 
     def _declare_payload(self, payload_class: type) -> None:
         if self.built_by is None:

@@ -75,10 +75,7 @@ class Wait(NamedTuple):
 def wait_form(message: Descriptor, where: str, wait: Wait) -> pb.Step:
     """Return the fields that make a step a wait for a signal."""
     check_duration(f"{where}: timeout", wait.timeout)
-    if wait.on_timeout not in ("fail", "continue"):
-        raise DefinitionError(f'{where}: on_timeout must be "fail" or "continue", got {wait.on_timeout!r}')
-    if wait.on_timeout == "continue" and wait.timeout is None:
-        raise DefinitionError(f'{where}: on_timeout="continue" needs a timeout that is shorter than the saga\'s')
+    check_on_timeout(where, wait.on_timeout, wait.timeout)
     if wait.single_answer:
         try:
             answer_fields(message)
@@ -95,6 +92,13 @@ def wait_form(message: Descriptor, where: str, wait: Wait) -> pb.Step:
     if wait.rejected_if is not None:
         signal.rejected_if.CopyFrom(response_condition(wait.rejected_if, message, f"{where}: rejected_if"))
     return pb.Step(signal=signal)
+
+
+def check_on_timeout(where: str, on_timeout: str, timeout: timedelta | None) -> None:
+    if on_timeout not in ("fail", "continue"):
+        raise DefinitionError(f'{where}: on_timeout must be "fail" or "continue", got {on_timeout!r}')
+    if on_timeout == "continue" and timeout is None:
+        raise DefinitionError(f'{where}: on_timeout="continue" needs a timeout that is shorter than the saga\'s')
 
 
 def check_timers(steps: Sequence[Step[Any, Any]], input_type: Descriptor, timeout: timedelta | None) -> None:

@@ -1,7 +1,8 @@
 """Starts and stops the coordinator and the participant of one process.
 
 Start: the participant, the coordinator, the client, the outbox relay. The participant comes first, so that resumed
-sagas find it. Stop: the relay, the engine's calls in flight, the participant, the API, the ledger, the client.
+sagas find it. Stop: the relay, the runs of saga functions, the engine's calls in flight, the participant, the API, the
+ledger, the client.
 """
 
 from __future__ import annotations
@@ -184,6 +185,8 @@ class Node:
             await _either(serving, ready)
             if not ready.is_set():
                 serving.result()
+            stack.push_async_callback(self._server.hand_over_runs)
+            await self._server.register_definitions()
             self._sockets.take_link()
             keeping = asyncio.create_task(self._sockets.keep_link(), name="amends-socket-link")
             stack.push_async_callback(_cancel, keeping)

@@ -29,6 +29,7 @@ class LocalServer(ParticipantServer):
     request = RegisterParticipantRequest()
     direct: DirectCalls | None = None
     _drain_fraction = 0.0  # no step arrives on the socket
+    _registers_definitions = False  # the coordinator starts after this server
 
     async def start(self) -> None:
         await super().start()
@@ -39,6 +40,17 @@ class LocalServer(ParticipantServer):
         if self.direct is not None:
             await self.direct.close(self._stop_grace_s)
         await super().stop()
+
+    async def register_definitions(self) -> None:
+        """Let the saga functions be started by name."""
+        if self._running is not None and self._running.worker is not None:
+            self._running.worker.register()
+            await self.announced()
+
+    async def hand_over_runs(self) -> None:
+        """End the runs of saga functions while the coordinator can still record that."""
+        if self._running is not None and self._running.worker is not None:
+            await self._running.worker.hand_over()
 
     def _listen(self, server: grpc.aio.Server) -> int:
         try:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Hashable, Mapping
+from collections.abc import Awaitable, Callable, Hashable, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -101,12 +101,14 @@ class ServedCall(NamedTuple):
         method: "package.Service/Method".
         request: the serialized request, as received.
         threaded: whether the handler is sync and so needs a `SyncGuard`.
+        launch: starts a run of a saga function, if this server can.
     """
 
     participant: str
     method: str
     request: bytes
     threaded: bool
+    launch: Callable[..., Awaitable[None]] | None = None
 
 
 class RemoteWrites(Protocol):

@@ -173,17 +173,17 @@ def refusal_in(error: BaseException) -> BaseException:
     A group counts only if all its members are refusals, since any other failed task may have had an effect. The first
     `Rejected` takes precedence.
     """
-    leaves = list(_leaves(error))
+    leaves = list(leaves_of(error))
     refusals = [leaf for leaf in leaves if isinstance(leaf, NotDone)]
     if len(refusals) < len(leaves):
         return error
     return next((refusal for refusal in refusals if isinstance(refusal, Rejected)), refusals[0])
 
 
-def _leaves(error: BaseException) -> Iterator[BaseException]:
+def leaves_of(error: BaseException) -> Iterator[BaseException]:
     if not isinstance(error, BaseExceptionGroup):
         yield error
         return
     group = cast("BaseExceptionGroup[BaseException]", error)
     for exception in group.exceptions:
-        yield from _leaves(exception)
+        yield from leaves_of(exception)

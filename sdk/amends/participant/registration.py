@@ -32,7 +32,8 @@ from amends.errors import CredentialsError
 from amends.participant import _arguments as arguments
 from amends.participant._code_check import log_incompatibilities
 from amends.participant._dispatch.exception_reports import DEV_INSTANCES
-from amends.participant._dispatch.services import files_of, read_servicer
+from amends.participant._dispatch.functions import NEEDS_WORKER
+from amends.participant._dispatch.services import files_of, read_servicer, saga_functions_of
 from amends.participant._wire import CHECKED_SUFFIX, error_reason
 from amends.participant.errors import DescriptorConflictError, InvalidParticipantError, NotStartedError
 from amends.v1.registry_service_pb2 import DeregisterParticipantRequest, ParticipantInstance, RegisterParticipantRequest
@@ -99,11 +100,10 @@ class Announcer:
         self._credentials = credentials
         self._has_capacity = capacity is not None
         capacity = 0 if capacity is None else arguments.integer("capacity", capacity, 0, arguments.MAX_CAPACITY)
-        known = {
-            served.name: served.descriptor
-            for servicer in arguments.items(servicers)
-            for served in read_servicer(servicer)
-        }
+        served = [service for servicer in arguments.items(servicers) for service in read_servicer(servicer)]
+        if functions := saga_functions_of(served):
+            raise InvalidParticipantError(NEEDS_WORKER.format(functions[0].name))
+        known = {service.name: service.descriptor for service in served}
         named = arguments.items(services)
         if descriptors is None:
             known |= {service: _find_service(service) for service in named}

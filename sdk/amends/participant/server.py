@@ -2,7 +2,7 @@
 
 Shutdown order matters: health reports NOT_SERVING, lease renewal stops, new steps are turned away (see `draining`), the
 port closes, and running calls finish or are cancelled after the grace period. The instance is deregistered last, so
-that no reply in transit is cut off.
+that no reply in transit is cut off. The runs of saga functions are handed over while new steps are turned away.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from typing import Any, Protocol, Self
 
 import grpc
 
+from amends._client.transport import BUSY_LIMIT_S, Timeouts, Transport
 from amends._connection.channel import AnyCredentials
 from amends._definition.payloads.declarations import payload_classes
 from amends._shared.shutdown_guard import ShutdownGuard
@@ -32,8 +33,15 @@ from amends.participant._dispatch.concurrency import CallsInFlight, HandlerThrea
 from amends.participant._dispatch.draining import DrainingStepCalls
 from amends.participant._dispatch.error_masking import ErrorMaskingInterceptor
 from amends.participant._dispatch.health import Health
-from amends.participant._dispatch.services import ServedService, check_streams, descriptors_of, read_servicer
+from amends.participant._dispatch.services import (
+    ServedService,
+    check_streams,
+    descriptors_of,
+    read_servicer,
+    saga_functions_of,
+)
 from amends.participant._dry_import import stop_dry_import
+from amends.participant._runs.worker import Worker
 from amends.participant.errors import CannotListenError, InvalidParticipantError, NotStartedError
 from amends.participant.registration import Registration
 from amends.v1.registry_service_pb2 import ParticipantInstance, RegisterParticipantRequest
@@ -74,6 +82,7 @@ class _Running:
     registration: _Registered
     in_flight: CallsInFlight
     threads: HandlerThreads
+    worker: Worker | None
     stop_requested: asyncio.Event
 
 
@@ -113,7 +122,8 @@ class ParticipantServer:
             which have no handler. They see a rejection as an abort. `current_step()` is not available in them, so use
             `StepContext.from_metadata`. Let `/grpc.health.` calls through. `RESOURCE_EXHAUSTED` is no failure: the call
             reached a limit, and waits at the coordinator. Their exceptions are reported like a handler's.
-        credentials: The `Credentials` for registering with the coordinator. None means plaintext and anonymous.
+        credentials: The `Credentials` for registering with the coordinator, and for the steps of saga functions. None
+            means plaintext and anonymous.
         server_credentials: Serves TLS, for example with `Credentials.for_server()`. None means plaintext.
         call_streams: Whether a coordinator may batch its calls on a stream. Turn it off if a proxy must see each call.
         exception_details: Whether spans get the message and stack of a handler's exception, which may hold secrets.
@@ -124,6 +134,7 @@ class ParticipantServer:
     """
 
     _drain_fraction = 0.5  # of `stop_grace_s`
+    _registers_definitions = True
 
     def __init__(  # noqa: PLR0913 - all but two are settings with a default
         self,
@@ -232,8 +243,10 @@ class ParticipantServer:
         Raises:
             DescriptorConflictError: Another participant registered an incompatible version of a type.
         """
-        registration = self._started().registration
-        await registration.wait_for(registration.accepted)
+        running = self._started()
+        await running.registration.wait_for(running.registration.accepted)
+        if running.worker is not None:
+            await running.registration.wait_for(running.worker.registered)
 
     async def stop(self) -> None:
         """Let running calls finish within the grace period, then deregister. Safe to repeat."""
@@ -273,6 +286,7 @@ class ParticipantServer:
         server.add_generic_rpc_handlers((served, streams))
         health.add_to(server)
         port = self._listen(server)
+        worker = self._new_worker(calls)
         with outside_trace():  # every handler inherits this context
             await server.start()
         files = descriptors_of(self._services.values())
@@ -284,6 +298,8 @@ class ParticipantServer:
             instance=ParticipantInstance(address=arguments.with_port(self._advertise, port), capacity=self._capacity),
         )
         registration = self._register(request, port)
+        if worker is not None and self._registers_definitions:
+            worker.register()
         calls.streaming_instance_id = registration.instance_id if self._call_streams else None
         return _Running(
             server=server,
@@ -295,8 +311,16 @@ class ParticipantServer:
             registration=registration,
             in_flight=in_flight,
             threads=threads,
+            worker=worker,
             stop_requested=asyncio.Event(),
         )
+
+    def _new_worker(self, calls: DrainingStepCalls) -> Worker | None:
+        functions = saga_functions_of(self._services.values())
+        if not functions:
+            return None
+        transport = Transport(self._coordinator, Timeouts(busy_s=BUSY_LIMIT_S), credentials=self._credentials)
+        return Worker(functions, transport, calls)
 
     def _register(self, request: RegisterParticipantRequest, port: int) -> _Registered:
         services = ", ".join(request.services)
@@ -321,7 +345,11 @@ class ParticipantServer:
 
         now = asyncio.get_running_loop().time
         began_s = now()
-        await running.calls.drain(began_s + self._stop_grace_s * self._drain_fraction)
+        draining = running.calls.drain(began_s + self._stop_grace_s * self._drain_fraction)
+        if running.worker is None:
+            await draining
+        else:
+            await asyncio.gather(draining, running.worker.hand_over())
         running.streams.drain()
         await running.server.stop(max(0.0, began_s + self._stop_grace_s - now()))
         running.guard.cancel()

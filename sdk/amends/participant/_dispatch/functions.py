@@ -44,21 +44,24 @@ from amends._shared.payloads.marks import (
     python_messages,
     with_accepted_request,
 )
+from amends._shared.saga_functions import LAUNCH_STEP
 from amends.errors import UnreadablePayloadError, WrongMessageError
 from amends.participant._dispatch.declared_barriers import DeclaredBarrier, declared_barrier, fail, is_async, marked
 from amends.participant._dispatch.stored_responses import StoredResponses, relies_on_row
 from amends.participant.context import Direction, StepKind, current_step_or_none
-from amends.participant.errors import InvalidParticipantError, Rejected
+from amends.participant.errors import InvalidParticipantError, Rejected, WiringFault
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
     from amends._definition.options import Limit
+    from amends._definition.saga_functions import SagaFunction
     from amends.participant._dispatch.declared_barriers import Behaviour
     from amends.participant._dispatch.handler_contexts import HandlerContext
 
 REMEMBERED_REQUESTS = 256
 REMEMBERED_BYTES = 8 << 20
+NEEDS_WORKER = "your own gRPC server cannot run the saga function {!r}: serve it with ParticipantServer or embedded"
 
 
 def service_handler(service: Service | object) -> grpc.GenericRpcHandler:
@@ -165,6 +168,10 @@ class ServiceHandler(grpc.ServiceRpcHandler):
 
 def _behaviours(step: FunctionStep[Any, Any], declared: DeclaredBarrier | None) -> Iterator[tuple[str, Behaviour]]:
     """Yield each handler of a step, with the prefix of its method's name."""
+    if step.launched is not None:
+        yield "", _launcher(step.launched)
+        return
+
     needs_row = cache(partial(relies_on_row, step)) if declared is None else lambda: declared.has_database
     calls = _Calls(step, needs_row)
     codec = codec_of(step.response)
@@ -190,6 +197,22 @@ def _behaviours(step: FunctionStep[Any, Any], declared: DeclaredBarrier | None) 
     for prefix, behaviour in behaviours.items():
         is_covered = step.is_transaction and not (prefix == LOOKUP and step.lookup_function)
         yield prefix, behaviour if declared is None else declared.enforced(behaviour, is_covered=is_covered)
+
+
+def _launcher(saga: SagaFunction[Any, Any]) -> Behaviour:
+    async def launch(message: Message, _context: HandlerContext) -> Message:
+        step = current_step_or_none()
+        if step is None or step.step != LAUNCH_STEP:
+            raise WiringFault(f"only a coordinator calls this method: start the saga {saga.name!r} instead")
+        served = step.state.served
+        if served is None or served.launch is None:
+            raise WiringFault(NEEDS_WORKER.format(saga.name))
+
+        request = _decode(saga.input_class, marked(message, step), Reading.ACTION)
+        await served.launch(saga, request, step)
+        return Empty()
+
+    return launch
 
 
 class _Invocation(NamedTuple):

@@ -8,7 +8,7 @@ import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import cast
+from typing import Any, cast
 
 import grpc
 from google.protobuf import descriptor_pb2, descriptor_pool
@@ -16,6 +16,7 @@ from google.protobuf.descriptor import FileDescriptor, MethodDescriptor, Service
 
 from amends._definition.descriptors import unknown_methods
 from amends._definition.functions import FunctionStep, MethodStep, Service
+from amends._definition.saga_functions import SagaFunction
 from amends._inference import database_writes
 from amends._shared.grpc_handlers import Register, generic_handlers
 from amends.participant._dispatch.functions import ServiceHandler, service_handler, services_in
@@ -28,6 +29,7 @@ class ServedService:
 
     descriptor: ServiceDescriptor
     handlers: grpc.GenericRpcHandler
+    saga_functions: tuple[SagaFunction[Any, Any], ...] = ()
 
     @property
     def name(self) -> str:
@@ -83,10 +85,15 @@ def function_services(services: Iterable[Service], servicer: object = None) -> l
     """Return services with a servicer's handlers. To only describe them, leave it out: it may need a database."""
     handlers = ServiceHandler("", {}) if servicer is None else service_handler(servicer)
     return [
-        ServedService(descriptor=descriptor, handlers=handlers)
+        ServedService(descriptor=descriptor, handlers=handlers, saga_functions=service.saga_functions)
         for service in services
         for descriptor in service.descriptors
     ]
+
+
+def saga_functions_of(services: Iterable[ServedService]) -> list[SagaFunction[Any, Any]]:
+    """Return each saga function once, although a service is listed under each of its aliases."""
+    return list(dict.fromkeys(function for service in services for function in service.saga_functions))
 
 
 def descriptors_of(services: Iterable[ServedService]) -> descriptor_pb2.FileDescriptorSet:

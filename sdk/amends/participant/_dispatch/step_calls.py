@@ -35,6 +35,7 @@ import grpc
 from amends._inference.database_writes import EarlierAttempts
 from amends._shared import engine_events
 from amends._shared.headers import REPLAY
+from amends._shared.saga_functions import LAUNCH_STEP
 from amends._shared.saga_waits import around_saga_wait
 from amends.participant import _arguments as arguments
 from amends.participant import _wire as wire
@@ -115,6 +116,7 @@ class StepCalls:
         self._slow_methods: set[str] = set()
         self._guarded_methods: set[str] = set()
         self.streaming_instance_id: str | None = None  # set if the server accepts call streams
+        self.launch: Callable[..., Awaitable[None]] | None = None  # set if it runs saga functions
         engine_events.attach()
 
     @cached_property
@@ -173,7 +175,9 @@ class StepCalls:
                 "the coordinator and this participant have different protos"
             )
         if step is not None:
-            step.state.served = ServedCall(self.participant, call.method.name, call.request.sent, call.method.sync)
+            step.state.served = ServedCall(
+                self.participant, call.method.name, call.request.sent, call.method.sync, self.launch
+            )
         return step
 
     async def _run_retry(self, run: _Run, call: Call, step: StepContext) -> Verdict:
@@ -215,7 +219,7 @@ class StepCalls:
         return verdict
 
     def _keep_for_retry(self, step: StepContext, verdict: Verdict, context: HandlerContext, *, is_lost: bool) -> None:
-        if _may_have_stopped_early(context):
+        if step.step == LAUNCH_STEP or _may_have_stopped_early(context):  # Each attempt of a launch starts a run.
             return
         if isinstance(verdict, wire.Refusal):
             verdict = replace(verdict, trailers=(*(context.trailing_metadata() or ()), *verdict.trailers))
@@ -250,6 +254,8 @@ class StepCalls:
             return wire.rejected(rejection, participant=self.participant)
         except TryLater as later:
             return wire.try_later(later)
+        except LimitReachedError as reached:  # from the launch of a saga function
+            return wire.full(reached.name, reached.delay_s, reached.rate, participant=self.participant)
         except WiringFault as fault:
             log.warning("the handler of %s reported a wiring fault: %s%s", call.method.name, fault, _log_suffix(step))
             return wire.status(fault.code, fault.message)

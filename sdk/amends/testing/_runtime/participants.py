@@ -15,8 +15,9 @@ from amends.participant._arguments import check_name
 from amends.participant._dispatch.aio_server import ServedCalls
 from amends.participant._dispatch.concurrency import CallsInFlight, HandlerThreads
 from amends.participant._dispatch.error_masking import ErrorMaskingInterceptor
-from amends.participant._dispatch.services import descriptors_of, read_servicer
+from amends.participant._dispatch.services import descriptors_of, read_servicer, saga_functions_of
 from amends.participant._dispatch.step_calls import StepCalls
+from amends.participant._runs.worker import Worker
 from amends.participant.server import add_service, check_interceptors, require_services
 from amends.testing._runtime.daemon_pool import DaemonPool
 from amends.testing._runtime.in_process import InProcessServer
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
 
     import grpc
 
+    from amends._client.transport import Transport
     from amends.participant._dispatch.services import ServedService
 
 
@@ -45,6 +47,7 @@ class Participant:
         name: The participant's name.
         servicers: The user's servicer instances.
         begin: Awaited before a handler runs.
+        connect: Opens a connection to the coordinator, for the runs of saga functions.
         interceptors: The user's interceptors, as for `ParticipantServer`.
         second_replica: The servicers of another process of this participant, which only a race calls.
 
@@ -58,10 +61,14 @@ class Participant:
         servicers: Sequence[object],
         *,
         begin: Callable[[], Awaitable[None]],
+        connect: Callable[[], Transport],
         interceptors: Sequence[grpc.aio.ServerInterceptor] = (),
         second_replica: Sequence[object] | None = None,
     ) -> None:
         self.name = name
+        self.workers: list[Worker] = []
+        """One for each process that has served saga functions."""
+        self._connect = connect
         self._interceptors = interceptors
         self._given = [(servicer, service) for servicer in servicers for service in read_servicer(servicer)]
         self._services = [service for _, service in self._given]
@@ -112,6 +119,14 @@ class Participant:
     async def die(self) -> None:
         """Simulate a crash: cancel all calls and wait until their resources are released."""
         await self._server.end_all()
+        for worker in self.workers:
+            await worker.drop_runs()
+
+    async def register_definitions(self) -> None:
+        """Let the saga functions be started by name."""
+        for worker in self.workers[-1:]:
+            worker.register()
+            await worker.registered.wait()
 
     def restart(self, servicers: Sequence[object] | None = None) -> None:
         """Simulate a new process with these servicers, or with the previous ones if None."""
@@ -126,6 +141,8 @@ class Participant:
 
     def _begin_process(self, services: Sequence[ServedService]) -> ServedCalls:
         calls = StepCalls(self.name, capacity=0, in_flight=CallsInFlight(), threads=THREADS, virtual_time=True)
+        if functions := saga_functions_of(services):
+            self.workers.append(Worker(functions, self._connect(), calls))
         return ServedCalls(calls, services=services, threads=self._threads)
 
     def _serve(self, details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler[Any, Any] | None:

@@ -22,7 +22,7 @@ from google.protobuf.message import Message
 
 from amends._client.client import SagaClient
 from amends._client.notices import blocked_child
-from amends._client.transport import Transport
+from amends._client.transport import BUSY_LIMIT_S, Timeouts, Transport
 from amends._definition.saga import Saga, missing_ok_steps
 from amends._shared.missing_responses import condition_warnings
 from amends.errors import AmendsError
@@ -168,12 +168,16 @@ class Rehearsal:
         self._settings = {**SETTINGS, **(settings or {})}
         interceptors = interceptors or {}
         second_replicas = second_replicas or {}
+        self._api_server = InProcessServer("coordinator", self._serve, begin=_no_wait)
+        self.channel: grpc.aio.Channel = CoordinatorChannel(self._api_server)
+        """A channel to the coordinator, for stubs of its public services."""
         begin_call = partial(begin_handler, loop.turn)
         self._participants = {
             name: Participant(
                 name,
                 servicers,
                 begin=begin_call,
+                connect=self._connect,
                 interceptors=interceptors.get(name, ()),
                 second_replica=second_replicas.get(name),
             )
@@ -197,15 +201,14 @@ class Rehearsal:
         self._replacing: asyncio.Task[None] | None = None
         self._tasks: dict[asyncio.Task[Any], None] = {}
         self._changed = asyncio.Event()
-        self._api_server = InProcessServer("coordinator", self._serve, begin=_no_wait)
-        self.channel: grpc.aio.Channel = CoordinatorChannel(self._api_server)
-        """A channel to the coordinator, for stubs of its public services."""
         self.client: SagaClient = RehearsedClient(self.channel, new_saga_id=self._ids.saga_id, warn=self._warn)
         """A client of the coordinator. It retries while a killed coordinator is being replaced."""
 
     async def __aenter__(self) -> Self:
         await self.client.__aenter__()
         await self._start()
+        for participant in self._participants.values():
+            await participant.register_definitions()
         return self
 
     async def __aexit__(
@@ -224,7 +227,13 @@ class Rehearsal:
             self.warnings.append(text)
             _log.warning(text)
 
+    def _connect(self) -> Transport:
+        return Transport(TARGET, Timeouts(busy_s=BUSY_LIMIT_S), channel=self.channel, batching=True)
+
     async def _close(self) -> None:
+        for participant in self._participants.values():
+            for worker in participant.workers:
+                await worker.close()
         await self.client.close()
         if self._replacing is not None:
             self._replacing.cancel()

@@ -1,0 +1,156 @@
+"""Runs a blocking saga function in its own thread. One task asks for the steps on its behalf."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Awaitable, Callable
+from concurrent.futures import Future
+from contextlib import suppress
+from datetime import datetime, timedelta
+from functools import partial
+from typing import Any, Literal, TypeAlias, Unpack, overload
+
+from amends._client.step_requests import ActionOptions, CallOptions, DeferOptions
+from amends._definition.methods import Call, Compensation, MethodOrCall
+from amends._definition.waits import OnTimeout
+from amends._shared.threads import in_new_thread
+from amends.errors import DefinitionError
+from amends.participant._dispatch import django_connections
+from amends.participant._runs.branches import current_branches
+from amends.participant._runs.run import Run
+from amends.participant._runs.running_saga import Res, RunMembers, RunningSaga
+
+_Job: TypeAlias = "tuple[Callable[[], Awaitable[Any]], Future[Any]]"
+
+
+class FunctionThread:
+    """The thread of one run. It belongs to no pool, so a function never takes a thread that a step needs."""
+
+    def __init__(self, run: Run) -> None:
+        self._run = run
+        self._loop = asyncio.get_running_loop()
+        self._jobs: asyncio.Queue[_Job | None] = asyncio.Queue()
+        self._thread_id = 0
+        self._is_abandoned = False
+
+    async def serve(self, function: Callable[[], object]) -> object:
+        """Return the function's result. After a cancellation, wait for the thread, whose next step raises."""
+        result = in_new_thread(partial(self._work, function), name="amends-function")
+        result.add_done_callback(self._on_done)
+        try:
+            await self._run_jobs()
+        except asyncio.CancelledError:
+            await self._run_jobs()  # A second cancellation leaves a stuck thread behind.
+        finally:
+            self._is_abandoned = True
+            while not self._jobs.empty():
+                self._accept(self._jobs.get_nowait())
+        return result.result()
+
+    def call(self, step: Callable[[], Awaitable[Res]]) -> Res:
+        """Run a step on the event loop, and block until it ends."""
+        if threading.get_ident() != self._thread_id:
+            error = DefinitionError("only the function's own thread can add steps: for parallel steps, use `async def`")
+            self._loop.call_soon_threadsafe(self._run.fail, error)
+            raise asyncio.CancelledError
+
+        reply: Future[Res] = Future()
+        self._loop.call_soon_threadsafe(self._accept, (step, reply))
+        return reply.result()
+
+    def _work(self, function: Callable[[], object]) -> object:
+        self._thread_id = threading.get_ident()
+        current_branches.set(None)  # A blocking client creates tasks in this context, and they are not the run's.
+        try:
+            return function()
+        finally:
+            django_connections.close_own()
+
+    def _on_done(self, _result: object) -> None:
+        with suppress(RuntimeError):  # The loop has closed.
+            self._loop.call_soon_threadsafe(self._accept, None)
+
+    def _accept(self, job: _Job | None) -> None:
+        if not self._is_abandoned:
+            self._jobs.put_nowait(job)
+        elif job is not None:
+            _, reply = job
+            reply.set_exception(asyncio.CancelledError())
+
+    async def _run_jobs(self) -> None:
+        while (job := await self._jobs.get()) is not None:
+            step, reply = job
+            try:
+                reply.set_result(await step())
+            except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - the thread raises it
+                reply.set_exception(error)
+
+
+class SyncRunningSaga(RunMembers):
+    """A blocking `RunningSaga`, for a saga function that is a plain `def`.
+
+    Each run has its own thread, and only that thread can add steps. When a run ends, its current or next step raises
+    `asyncio.CancelledError`, which `except Exception` does not catch.
+    """
+
+    def __init__(self, run: Run, saga: RunningSaga, thread: FunctionThread) -> None:
+        super().__init__(run)
+        self._saga = saga
+        self._thread = thread
+
+    def call(
+        self,
+        name: str,
+        call: Call[Any, Res],
+        *,
+        compensation: Compensation[Res] | None = None,
+        lookup: MethodOrCall[Any, Res] | None = None,
+        **options: Unpack[CallOptions],
+    ) -> Res:
+        """See `RunningSaga.call`."""
+        return self._thread.call(
+            lambda: self._saga.call(name, call, compensation=compensation, lookup=lookup, **options)
+        )
+
+    def pivot(
+        self,
+        name: str,
+        call: Call[Any, Res],
+        *,
+        lookup: MethodOrCall[Any, Res] | None = None,
+        **options: Unpack[DeferOptions],
+    ) -> Res:
+        """See `RunningSaga.pivot`."""
+        return self._thread.call(lambda: self._saga.pivot(name, call, lookup=lookup, **options))
+
+    def retriable(
+        self,
+        name: str,
+        call: Call[Any, Res],
+        *,
+        lookup: MethodOrCall[Any, Res] | None = None,
+        **options: Unpack[ActionOptions],
+    ) -> Res:
+        """See `RunningSaga.retriable`."""
+        return self._thread.call(lambda: self._saga.retriable(name, call, lookup=lookup, **options))
+
+    def on_compensated(self, name: str, call: Call[Any, Any], **options: Unpack[ActionOptions]) -> None:
+        """See `RunningSaga.on_compensated`."""
+        self._thread.call(lambda: self._saga.on_compensated(name, call, **options))
+
+    def sleep(self, name: str, duration: timedelta | None = None, *, until: datetime | None = None) -> None:
+        """See `RunningSaga.sleep`."""
+        self._thread.call(lambda: self._saga.sleep(name, duration, until=until))
+
+    @overload
+    def wait_for(
+        self, name: str, message: type[Res], *, timeout: timedelta | None = None, on_timeout: Literal["fail"] = "fail"
+    ) -> Res: ...
+    @overload
+    def wait_for(self, name: str, message: type[Res], *, timeout: timedelta, on_timeout: OnTimeout) -> Res | None: ...
+    def wait_for(
+        self, name: str, message: type[Res], *, timeout: Any = None, on_timeout: OnTimeout = "fail"
+    ) -> Res | None:
+        """See `RunningSaga.wait_for`."""
+        return self._thread.call(lambda: self._saga.wait_for(name, message, timeout=timeout, on_timeout=on_timeout))

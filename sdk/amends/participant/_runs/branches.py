@@ -1,0 +1,155 @@
+"""Follows the tasks of one run, to tell when the function can go no further by itself.
+
+asyncio reports new tasks only to a loop's task factory. So a factory is installed while any run is live, and it passes
+the tasks of other code on to the previous one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import weakref
+from collections.abc import Callable, Coroutine
+from contextvars import Context, ContextVar, copy_context
+from typing import Any, TypeVar
+
+from amends.participant._wire import log
+
+T = TypeVar("T")
+
+QUIET_TURNS = 8
+"""Turns of the event loop without a change. `gather`, `wait` and `TaskGroup` pass a result on in at most three."""
+CANCEL_ROUNDS = 10
+CANCEL_ROUND_S = 1.0
+
+current_branches: ContextVar[Branches | None] = ContextVar("amends_branches", default=None)
+
+
+class Branches:
+    """The live tasks of one run. It must be closed.
+
+    Attributes:
+        changed: Set when anything happens in the run. `settle` clears it.
+        unawaited: The step of each coroutine that `RunningSaga` has returned, until something runs it.
+    """
+
+    def __init__(self) -> None:
+        self.unawaited: dict[weakref.ref[Any], str] = {}
+        self._tasks: dict[_Branch, None] = {}
+        self._awaited: dict[object, asyncio.Future[Any]] = {}  # by task
+        self.changed = asyncio.Event()
+        self._factory = _TaskFactory.acquire()
+
+    def start(self, main: Coroutine[Any, Any, None], name: str) -> None:
+        context = copy_context()
+        context.run(current_branches.set, self)
+        self.add(main, name=name, context=context)
+
+    def add(self, work: Any, **options: Any) -> asyncio.Task[Any]:
+        task = _Branch(work, **options)
+        self._tasks[task] = None
+        task.add_done_callback(self._remove)
+        task.waiters.clear()  # That callback is not a wait.
+
+        self.unawaited.pop(weakref.ref(work), None)
+        self.changed.set()
+        return task
+
+    def _remove(self, task: _Branch) -> None:
+        del self._tasks[task]
+        self.changed.set()
+
+    async def wait(self, outcome: asyncio.Future[T]) -> T:
+        """Block the current task on a step."""
+        task = asyncio.current_task()
+        self._awaited[task] = outcome
+        try:
+            return await outcome
+        finally:
+            del self._awaited[task]
+            self.changed.set()
+
+    def _is_blocked(self, task: _Branch) -> bool:
+        return task.done() or (task in self._awaited and not self._awaited[task].done())
+
+    @property
+    def are_blocked(self) -> bool:
+        """Whether each task awaits a step. It is then certain that only an outcome can move the function."""
+        return all(map(self._is_blocked, self._tasks))
+
+    @property
+    def are_busy(self) -> bool:
+        """Whether a task awaits neither a step nor another task. It may await a thread, a timer or a lock."""
+        waiters = {waiter for task in self._tasks for waiter in task.waiters.values()}
+        return not all(task in waiters or self._is_blocked(task) for task in self._tasks)
+
+    async def settle(self) -> None:
+        """Let the function run until it is quiet. This counts turns, so the load of the loop does not matter."""
+        quiet_turns = 0
+        while quiet_turns < QUIET_TURNS and not self.are_blocked:
+            self.changed.clear()
+            await asyncio.sleep(0)
+            quiet_turns = 0 if self.changed.is_set() else quiet_turns + 1
+        self.changed.clear()
+
+    def cancel(self) -> None:
+        for task in self._tasks:
+            task.cancel()
+
+    async def close(self) -> None:
+        """Wait for the cancelled tasks. A `finally` block may await again, so the cancellation is repeated."""
+        try:
+            for _ in range(CANCEL_ROUNDS):
+                if not self._tasks:
+                    return
+                await asyncio.wait(self._tasks, timeout=CANCEL_ROUND_S)
+                self.cancel()
+            for task in self._tasks:
+                log.warning("%s goes on after its run has ended: let CancelledError propagate", task.get_name())
+        finally:
+            self._factory.release()
+
+
+class _Branch(asyncio.Task[Any]):
+    """A task that knows which tasks wait for it. Every way to wait for a task adds a done callback."""
+
+    def __init__(self, work: Any, **options: Any) -> None:
+        self.waiters: dict[object, object] = {}  # by callback
+        super().__init__(work, **options)
+
+    def add_done_callback(self, fn: Callable[[Any], object], /, *, context: Context | None = None) -> None:
+        self.waiters[fn] = asyncio.current_task(self.get_loop())
+        super().add_done_callback(fn, context=copy_context() if context is None else context)
+
+    def remove_done_callback(self, fn: Callable[[Any], object], /) -> int:
+        self.waiters.pop(fn, None)
+        return super().remove_done_callback(fn)
+
+
+class _TaskFactory:
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._loop = loop
+        self._previous: Any = loop.get_task_factory()
+        self._run_count = 0
+
+    @classmethod
+    def acquire(cls) -> _TaskFactory:
+        loop = asyncio.get_running_loop()
+        installed: object = loop.get_task_factory()
+        factory = installed if isinstance(installed, cls) else cls(loop)
+        factory._run_count += 1  # noqa: SLF001 - same class
+        loop.set_task_factory(factory)
+        return factory
+
+    def release(self) -> None:
+        self._run_count -= 1
+        if not self._run_count and self._loop.get_task_factory() is self:
+            self._loop.set_task_factory(self._previous)
+
+    def __call__(self, loop: asyncio.AbstractEventLoop, work: Any, /, **options: Any) -> Any:
+        context = options.get("context")
+        branches = current_branches.get() if context is None else context.get(current_branches)
+        if branches is not None:
+            return branches.add(work, loop=loop, **options)
+        if self._previous is not None:
+            return self._previous(loop, work, **options)
+        return asyncio.Task(work, loop=loop, **options)

@@ -1,0 +1,65 @@
+"""Converts exceptions to the endings of runs. As for a handler, the text of a function's exception stays in the log."""
+
+from __future__ import annotations
+
+from amends._client.effect import shorten
+from amends._shared.metadata import fit_metadata
+from amends._shared.saga_functions import FUNCTION_RAISED
+from amends.errors import (
+    AmendsError,
+    CoordinatorError,
+    DefinitionError,
+    StepRejected,
+    UnreadableAnswerError,
+    WrongMessageError,
+)
+from amends.participant import _wire as wire
+from amends.participant.errors import Rejected, leaves_of
+from amends.v1.saga_pb2 import Failure
+
+_WITHOUT_PAYLOADS = (CoordinatorError, DefinitionError, UnreadableAnswerError, WrongMessageError)
+"""Their messages name steps, fields and types."""
+
+
+class RunFailedError(AmendsError):
+    """A run cannot go on, and its saga gets this reason and message. The function never sees this error."""
+
+    def __init__(self, reason: str, message: str, cause: BaseException | None = None) -> None:
+        super().__init__(f"{message} [{reason}]")
+        self.failure = Failure(reason=reason, message=shorten(message))
+        self.__cause__ = cause
+
+
+def raised(error: BaseException) -> RunFailedError:
+    """Describe an exception of the user's code."""
+    bugs = (leaf for leaf in leaves_of(error) if not isinstance(leaf, Rejected | StepRejected))
+    name = type(next(bugs, error)).__name__
+    return RunFailedError(FUNCTION_RAISED, f"the function raised {name}; see the participant's log", error)
+
+
+def refused(error: Exception) -> RunFailedError:
+    """Describe why the SDK or the coordinator has refused what the function asked for."""
+    if isinstance(error, RunFailedError):
+        return error
+    if isinstance(error, _WITHOUT_PAYLOADS):
+        return RunFailedError(FUNCTION_RAISED, f"{type(error).__name__}: {error}", error)
+    return raised(error)
+
+
+def rejection_in(error: BaseException) -> Failure | None:
+    """Return the cause of a rollback. A group counts only if it holds nothing but rejections."""
+    leaves = list(leaves_of(error))
+    rejections = [leaf for leaf in leaves if isinstance(leaf, Rejected | StepRejected)]
+    if len(rejections) < len(leaves):
+        return None
+
+    first = rejections[0]
+    failure = Failure(
+        reason=wire.cut_utf8(first.reason, wire.REASON_LIMIT_BYTES).decode(),
+        message=wire.cut_utf8(first.message, wire.TEXT_LIMIT_BYTES).decode(),
+        metadata=fit_metadata(first.metadata, wire.METADATA_LIMIT_BYTES),
+    )
+    if isinstance(first, StepRejected):
+        failure.step = first.step
+        failure.status_code = first.status_code
+    return failure

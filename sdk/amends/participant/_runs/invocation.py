@@ -1,0 +1,28 @@
+"""Calls an async or blocking saga function, and encodes its output."""
+
+from __future__ import annotations
+
+from functools import partial
+from types import NoneType
+from typing import Any
+
+from amends._client.arguments import pack
+from amends._definition.payloads import to_message
+from amends._definition.saga_functions import SagaFunction
+from amends.participant._runs.blocking import FunctionThread, SyncRunningSaga
+from amends.participant._runs.run import Run
+from amends.participant._runs.running_saga import RunningSaga, failing
+from amends.v1.saga_service_pb2 import EndRunRequest
+
+
+async def invoke(function: SagaFunction[Any, Any], run: Run, request: object) -> EndRunRequest:
+    saga = RunningSaga(run, function)
+    if function.is_blocking:
+        thread = FunctionThread(run)
+        output = await thread.serve(partial(function.function, SyncRunningSaga(run, saga, thread), request))
+    else:
+        output = await function.function(saga, request)
+
+    with failing(run):
+        message = to_message(function.output_class or NoneType, output, f"the result of {function.function.__name__}")
+        return EndRunRequest(output=pack(message, "output"))

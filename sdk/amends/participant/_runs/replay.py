@@ -1,0 +1,56 @@
+"""Replays a stored history through a function, without a coordinator and without calling a step."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any, NoReturn, TypeAlias
+
+from amends._client.handle import unpack
+from amends._client.step_requests import Prepared, StepRequests
+from amends._definition.saga_functions import SagaFunction
+from amends.participant._runs.endings import refused
+from amends.participant._runs.invocation import invoke
+from amends.participant._runs.run import Run
+from amends.v1.saga_pb2 import Failure
+from amends.v1.saga_service_pb2 import ExecuteStepRequest, GetSagaHistoryResponse, HistoryStep
+
+Comparison: TypeAlias = Callable[[HistoryStep, Prepared[ExecuteStepRequest]], Awaitable[bool]]
+
+
+class _EndOfHistoryError(Exception):
+    """The run needs an outcome that the history does not have."""
+
+
+class _NoCoordinator:
+    def __init__(self, is_same: Comparison) -> None:
+        self._is_same = is_same
+
+    async def is_same(self, recorded: HistoryStep, asked: Prepared[ExecuteStepRequest]) -> bool:
+        return await self._is_same(recorded, asked)
+
+    async def execute(self, _asked: object, _wait_s: float) -> NoReturn:
+        raise _EndOfHistoryError
+
+    async def keep_alive(self) -> None:
+        """There is no idle timeout."""
+
+
+async def replay(
+    function: SagaFunction[Any, Any], saga_id: str, history: GetSagaHistoryResponse, is_same: Comparison
+) -> Failure | None:
+    """Return the error with which a run would fail, or None if the function reaches the end of the history.
+
+    `is_same` decides about each call whose method or request bytes differ from the recorded ones.
+    """
+    run = Run(saga_id, history.steps, _NoCoordinator(is_same), StepRequests(function.name))
+    try:
+        request: object = unpack(history.input, function.input_class, "the input")
+        await run.drive(partial(invoke, function, run, request))
+    except _EndOfHistoryError:
+        pass
+    except Exception as error:  # noqa: BLE001 - a worker would report it too
+        return refused(error).failure
+    finally:
+        await run.close()
+    return None

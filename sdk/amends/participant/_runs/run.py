@@ -1,0 +1,366 @@
+"""One run of a saga function.
+
+The function only asks for steps, and awaits their outcomes. `Run.drive` does everything else, one thing at a time, and
+lets the function go quiet in between. So the function sees the same sequence of events in every run:
+
+1. Outcomes are delivered in the order of their numbers, whether they come from the history or from a request.
+2. Nothing new is sent until the function has asked for the whole history.
+3. New steps are sent in the order in which they were asked for. One that passes the point of no return runs alone.
+4. The run ends when the function has ended, or when it awaits only waits and slow steps.
+
+A task may also await something that is not a step, such as a thread. It could still ask for a step, so the run gives it
+`RUN_IDLE_TIMEOUT_S` before it suspends or reports a mismatch.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict, deque
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from typing import NoReturn, Protocol, TypeAlias
+
+from amends._client.step_requests import Prepared, StepRequests
+from amends._definition.steps import StepKind
+from amends._shared.saga_functions import (
+    FUNCTION_SILENT,
+    HISTORY_MISMATCH,
+    RUN_IDLE_TIMEOUT_S,
+    STEP_CANCELLED,
+    signal_of,
+)
+from amends.errors import DefinitionError
+from amends.participant._runs.branches import Branches
+from amends.participant._runs.endings import RunFailedError, raised, rejection_in
+from amends.participant._runs.steps import AskedCall, AskedWait
+from amends.v1 import saga_definition_pb2
+from amends.v1.saga_definition_pb2 import STEP_KIND_PIVOT, STEP_KIND_RETRIABLE, STEP_KIND_WAIT
+from amends.v1.saga_service_pb2 import EndRunRequest, ExecuteStepRequest, HistoryStep, Suspension
+
+_Kind: TypeAlias = "saga_definition_pb2.StepKind.ValueType"
+
+STEP_WAIT_S = 5.0
+"""A step without an outcome after this long is slow. A run does not stay in memory for it."""
+CHILD_WAIT_S = 1.0
+NO_WAIT_S = 0.001
+"""Only records or compares a step. Zero would select the coordinator's default."""
+POLL_PAUSE_S = 0.2
+"""The request for a parked step returns at once."""
+MAX_LATE_STEPS = 100
+"""After its run, this many steps of a function raise. The next one blocks, to stop a loop with a bare `except`."""
+
+
+class Coordinator(Protocol):
+    """What a run needs of its coordinator. An exception from any method ends `Run.drive`, which raises it."""
+
+    async def is_same(self, recorded: HistoryStep, asked: Prepared[ExecuteStepRequest], /) -> bool:
+        """Return whether a call repeats a recorded one, although its method or its bytes differ."""
+        ...
+
+    async def execute(self, asked: Prepared[ExecuteStepRequest], wait_s: float, /) -> HistoryStep | None:
+        """Record a step unless it is known. Return its outcome, or None if it has none yet. Safe to repeat."""
+        ...
+
+    async def keep_alive(self) -> None:
+        """Restart the idle timeout if that is due. The run calls this often."""
+
+
+class Run:
+    """The state of one run. Call `drive` once, and then `close`."""
+
+    def __init__(
+        self, saga_id: str, history: Sequence[HistoryStep], coordinator: Coordinator, requests: StepRequests
+    ) -> None:
+        self.saga_id = saga_id
+        self.scope = requests.scope
+        self.scope.is_function = True
+        self.branches = Branches()
+        self._coordinator = coordinator
+        self._requests = requests
+
+        self._positions = {step.name: position for position, step in enumerate(history)}
+        self._unasked = OrderedDict((step.name, step) for step in history)
+        self._outcomes = {step.outcome_number: step for step in history if step.outcome_number}
+        self._recorded_count = len(self._outcomes)
+        self._delivered_count = 0
+        self._is_final = any(map(_is_point_of_no_return, history))
+        self.has_seen_point_of_no_return = False  # unlike `_is_final`, the same in each run at each line
+
+        self._asked: dict[str, AskedCall | AskedWait] = {}
+        self._uncompared: deque[tuple[AskedCall, HistoryStep]] = deque()
+        self._resumed: deque[tuple[AskedCall, HistoryStep]] = deque()  # recorded without an outcome
+        self._unsent: deque[AskedCall] = deque()
+        self._running: dict[AskedCall, asyncio.Task[None]] = {}
+        self._exclusive: AskedCall | None = None  # no other step is sent while it runs
+
+        self._result: EndRunRequest | None = None
+        self._error: Exception | None = None
+        self._is_over = False
+        self._late_step_count = 0
+
+    @property
+    def is_live(self) -> bool:
+        """Whether the function is past its history, and its run has not ended."""
+        return not (self._is_over or self._unasked) and self._delivered_count >= self._recorded_count
+
+    def ask(self, step: AskedCall | AskedWait) -> None:
+        """Take a step from the function."""
+        if step.name in self._asked:
+            raise DefinitionError(f'step {step.name!r} is used twice: in a loop, number it, as in f"{step.name}_{{n}}"')
+        self._asked[step.name] = step
+        self.branches.changed.set()
+
+        recorded = self._unasked.pop(step.name, None)
+        if isinstance(step, AskedWait):
+            if recorded is not None and recorded.kind != STEP_KIND_WAIT:
+                raise _changed(step.name, "is a sleep, but the history has a call")
+        elif recorded is None:
+            self._unsent.append(step)
+        elif recorded.kind == STEP_KIND_WAIT or recorded.on_compensated != step.on_compensated:
+            raise _changed(step.name, "is of another kind than in the history")
+        else:
+            if not step.equals(recorded):
+                self._uncompared.append((step, recorded))
+            if not (recorded.outcome_number or recorded.on_compensated):
+                self._resumed.append((step, recorded))
+
+    def fail(self, error: Exception) -> None:
+        """Make `drive` raise an error, unless the run has already ended."""
+        if not self._is_over:
+            self._is_over = True
+            self._error = error
+            self.branches.changed.set()
+
+    async def check_running(self) -> None:
+        """Cancel the current task if the run has ended, so that no step of a `finally` block counts."""
+        if self._is_over:
+            self._late_step_count += 1
+            if self._late_step_count > MAX_LATE_STEPS:
+                await asyncio.Event().wait()
+            raise asyncio.CancelledError
+
+    async def drive(self, function: Callable[[], Awaitable[EndRunRequest]]) -> EndRunRequest:
+        """Run the function, and return an output, a rejection or a suspension."""
+        self.branches.start(self._invoke(function), f"the function of saga {self.saga_id}")
+        try:
+            while True:
+                await self._coordinator.keep_alive()
+                await self.branches.settle()
+                if self._error is not None:
+                    raise self._error
+                if (ending := await self._advance()) is not None:
+                    return ending
+        finally:
+            self._is_over = True
+            self.branches.cancel()
+            for task in self._running.values():
+                task.cancel()
+
+    async def close(self) -> None:
+        """Wait until the tasks of the run have ended."""
+        await self.branches.close()
+        if self._running:
+            await asyncio.wait(self._running.values())
+
+    async def _invoke(self, function: Callable[[], Awaitable[EndRunRequest]]) -> None:
+        try:
+            self._result = await function()
+        except BaseException as error:  # noqa: BLE001 - `Rejected` is no Exception, and `sys.exit` is a bug like any other
+            if (rejection := rejection_in(error)) is None:
+                self.fail(raised(error))
+            else:
+                self._result = EndRunRequest(rejection=rejection)
+
+    async def _advance(self) -> EndRunRequest | None:
+        """Do the next thing for a quiet function, or wait for a change."""
+        outcome = self._outcomes.get(self._delivered_count + 1)
+        if self._uncompared:
+            await self._compare(*self._uncompared.popleft())
+        elif outcome is not None and outcome.name in self._asked:
+            if not self._may_overtake(outcome) or await self._stays_idle():
+                self._deliver(outcome)
+        elif self._unasked:
+            if self.branches.are_blocked or await self._stays_idle():
+                self._report_unasked()
+        else:
+            return await self._advance_live()
+        return None
+
+    async def _compare(self, step: AskedCall, recorded: HistoryStep) -> None:
+        if not await self._coordinator.is_same(recorded, self._repeated_request(step, recorded)):
+            method = step.call.method.full_name
+            if method == recorded.method:
+                raise _changed(step.name, "has another request than in the history")
+            raise _changed(step.name, f"calls {method}, but the history has another call, of {recorded.method}")
+
+    def _repeated_request(self, step: AskedCall, recorded: HistoryStep) -> Prepared[ExecuteStepRequest]:
+        return step.request(self._requests, is_final=recorded.kind == STEP_KIND_RETRIABLE)
+
+    def _may_overtake(self, outcome: HistoryStep) -> bool:
+        """Whether a busy task may be on its way to a step that an earlier run asked for before this outcome."""
+        if not self._unasked:
+            return False
+        expected = next(iter(self._unasked.values()))
+        is_earlier = self._positions[expected.name] < self._positions[outcome.name]
+        lost_a_race = expected.kind == outcome.kind == STEP_KIND_WAIT and not expected.outcome_number
+        return (is_earlier or lost_a_race) and self.branches.are_busy
+
+    def _deliver(self, outcome: HistoryStep) -> None:
+        del self._outcomes[outcome.outcome_number]
+        self._delivered_count += 1
+        if _is_point_of_no_return(outcome):
+            self._is_final = True
+            self.has_seen_point_of_no_return = True
+
+        step = self._asked[outcome.name]
+        if isinstance(step, AskedCall):
+            step.is_rejected = outcome.HasField("rejection")
+        if not step.outcome.cancelled():
+            step.outcome.set_result(outcome)
+        elif signal_of(step.name) and not outcome.HasField("rejection"):
+            raise _changed(step.name, "has taken a signal, but this run cancelled it")
+
+    def _report_unasked(self) -> NoReturn:
+        new = [name for name in self._asked if name not in self._positions]
+        if new:
+            instead = f"asked for {new[0]!r}"
+        elif self._result is not None:
+            instead = "ended"
+        elif self.branches.are_busy:
+            raise _silent()
+        else:
+            instead = "waited for a later step"
+        raise _changed(next(iter(self._unasked)), f"is in the history, but the function {instead} instead")
+
+    async def _advance_live(self) -> EndRunRequest | None:
+        is_rejecting = self._result is not None and self._result.HasField("rejection")
+        if is_rejecting:
+            self._unsent = deque(step for step in self._unsent if step.on_compensated)
+        else:
+            self._require_awaited()
+        self._send_steps()
+
+        # A rollback deals with running steps itself, but a commit needs all their outcomes.
+        if is_rejecting and self._exclusive is None:
+            return self._result
+        if not all(step.is_slow for step in self._running):
+            await self.branches.changed.wait()
+            return None
+        has_open_steps = bool(self._running or self._outcomes)
+        if self._result is not None and not has_open_steps:
+            self._require_seen_effects()
+            return self._result
+        return await self._suspend(has_open_steps=has_open_steps)
+
+    async def _suspend(self, *, has_open_steps: bool) -> EndRunRequest | None:
+        steps = self._asked.values() if self._result is None else ()
+        waits = [step.wait for step in steps if isinstance(step, AskedWait) and not step.outcome.done()]
+        can_resume = has_open_steps or bool(waits)
+        if (not can_resume or self.branches.are_busy) and not await self._stays_idle():
+            return None
+        if not can_resume:
+            raise _silent()
+        return EndRunRequest(suspension=Suspension(outcome_count=self._delivered_count, waits=waits))
+
+    def _send_steps(self) -> None:
+        while self._resumed:
+            step, recorded = self._resumed.popleft()
+            request = self._repeated_request(step, recorded)
+            self._send(step, request, recorded.kind, is_exclusive=recorded.kind == STEP_KIND_PIVOT)
+
+        while self._unsent and self._exclusive is None:
+            step = self._unsent[0]
+            is_crossing = step.is_irreversible and not self._is_final
+            if is_crossing and (self._running or self._outcomes):
+                return
+            self._unsent.popleft()
+
+            if is_crossing and step.outcome.cancelled():
+                step.is_rejected = True  # It was still waiting for its turn, so it has no effect either.
+                continue
+            if is_crossing:
+                self._require_seen_effects()
+            elif step.kind is StepKind.PIVOT:
+                raise DefinitionError(f"the pivot {step.name!r} follows the point of no return: use call()")
+            if not (step.on_compensated and self._is_final):
+                request = step.request(self._requests, is_final=self._is_final)
+                is_exclusive = is_crossing or step.on_compensated
+                self._send(step, request, request.message.options.kind, is_exclusive=is_exclusive)
+
+    def _send(self, step: AskedCall, request: Prepared[ExecuteStepRequest], kind: _Kind, *, is_exclusive: bool) -> None:
+        """Start a request. The recorded `kind` of a step holds, even if the code has changed since."""
+        if is_exclusive:
+            self._exclusive = step
+        name = f"step {step.name} of saga {self.saga_id}"
+        # Not `create_task`: an eager task factory could finish the task before it is listed.
+        self._running[step] = asyncio.Task(self._execute(step, request, kind), name=name)
+
+    async def _execute(self, step: AskedCall, request: Prepared[ExecuteStepRequest], kind: _Kind) -> None:
+        try:
+            if step.on_compensated:
+                await self._coordinator.execute(request, NO_WAIT_S)
+            else:
+                outcome = await self._poll(step, request)
+                outcome.kind = kind
+                self._outcomes[outcome.outcome_number] = outcome
+        except Exception as error:  # noqa: BLE001 - `drive` raises it
+            self.fail(error)
+
+        del self._running[step]
+        if self._exclusive is step:
+            self._exclusive = None
+        self.branches.changed.set()
+
+    async def _poll(self, step: AskedCall, request: Prepared[ExecuteStepRequest]) -> HistoryStep:
+        # The first retriable step needs only to be recorded before others may run beside it.
+        if self._exclusive is step and step.kind is StepKind.RETRIABLE and self._unsent:
+            await self._coordinator.execute(request, NO_WAIT_S)
+            self._is_final = True
+            self._exclusive = None
+            self.branches.changed.set()
+
+        wait_s = CHILD_WAIT_S if step.call.method.child else STEP_WAIT_S
+        while (outcome := await self._coordinator.execute(request, wait_s)) is None:
+            if not step.is_slow:
+                step.is_slow = True
+                self.branches.changed.set()
+            await asyncio.sleep(POLL_PAUSE_S)
+        return outcome
+
+    def _require_awaited(self) -> None:
+        for coroutine, name in self.branches.unawaited.items():
+            if coroutine() is None:
+                raise DefinitionError(f"step {name!r} was never awaited: write `await` before it")
+
+    def _require_seen_effects(self) -> None:
+        for step in self._asked.values():
+            if isinstance(step, AskedCall) and step.has_unseen_effect and step not in self._unsent:
+                advice = "pass timeout= to the step, or use gather(..., return_exceptions=True)"
+                message = f"the function cancelled step {step.name!r}, which still took effect: {advice}"
+                raise RunFailedError(STEP_CANCELLED, message)
+
+    async def _stays_idle(self) -> bool:
+        """Wait for a change, and return whether none came. A long stall of the event loop counts as one second."""
+        for _ in range(RUN_IDLE_TIMEOUT_S):
+            await self._coordinator.keep_alive()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(1):
+                    await self.branches.changed.wait()
+                return False
+        return not self.branches.changed.is_set()
+
+
+def _is_point_of_no_return(step: HistoryStep) -> bool:
+    if step.kind == STEP_KIND_PIVOT:
+        return bool(step.outcome_number) and not step.HasField("rejection")
+    return step.kind == STEP_KIND_RETRIABLE and not step.on_compensated
+
+
+def _changed(step: str, problem: str) -> RunFailedError:
+    advice = "Restore the code that began this saga, and read clocks and random values only in steps"
+    return RunFailedError(HISTORY_MISMATCH, f"step {step!r} {problem}. {advice}")
+
+
+def _silent() -> RunFailedError:
+    message = f"the function asked for no step for {RUN_IDLE_TIMEOUT_S} s: use saga.sleep(), and do slow work in steps"
+    return RunFailedError(FUNCTION_SILENT, message)

@@ -1,0 +1,254 @@
+"""Starts the runs that a coordinator launches in this process, and sends their requests."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from contextvars import Context
+from functools import partial
+from typing import Any, TypeAlias
+
+from opentelemetry import context as telemetry_context
+
+from amends._client.session import Session
+from amends._client.step_requests import Prepared, StepRequests
+from amends._client.transport import Transport
+from amends._connection.channel import Backoff
+from amends._definition.saga_functions import SagaFunction
+from amends._shared.saga_functions import RUN_IDLE_TIMEOUT_S
+from amends._shared.tracing import untraced
+from amends.errors import (
+    AmendsError,
+    ClientClosedError,
+    CoordinatorUnavailableError,
+    DriverReplacedError,
+    SagaNotFoundError,
+    SagaNotRunningError,
+    StepNameInUseError,
+)
+from amends.participant._dispatch.draining import PAUSE_S
+from amends.participant._dispatch.limiter import MAX_WAIT_S, LimitReachedError
+from amends.participant._dispatch.step_calls import StepCalls
+from amends.participant._runs.endings import refused
+from amends.participant._runs.invocation import invoke
+from amends.participant._runs.run import NO_WAIT_S, Run
+from amends.participant._wire import log
+from amends.participant.context import StepContext
+from amends.v1.saga_service_pb2 import (
+    EndRunRequest,
+    ExecuteStepRequest,
+    ExecuteStepResponse,
+    GetSagaHistoryRequest,
+    HistoryStep,
+    OpenSagaRequest,
+    RegisterSagaDefinitionRequest,
+)
+
+AfterStep: TypeAlias = Callable[[ExecuteStepRequest, ExecuteStepResponse], bool]
+
+KEEP_ALIVE_S = RUN_IDLE_TIMEOUT_S / 4
+HAND_OVER_S = 2.0
+"""A run that cannot be handed over in this time is launched again after its idle timeout."""
+REGISTER_AGAIN_S = 30.0
+"""The delay after a refused definition. A grant may be added, or an upgrade may end."""
+
+_RUN_IS_OVER = (
+    ClientClosedError,
+    CoordinatorUnavailableError,
+    DriverReplacedError,
+    SagaNotFoundError,
+    SagaNotRunningError,
+)
+
+
+class _HandOverError(Exception):
+    """The run ends without a failure, and the coordinator launches another at once."""
+
+
+class Worker:
+    """The live runs of one participant process. It serves the launches of `calls`, and closes `transport`.
+
+    Attributes:
+        registered: Set once the coordinator has accepted or refused each definition.
+        after_step: Sees each new outcome before the function does, and returns whether to end the run. For tests.
+        new_requests: Creates the request builder of a run. For tests.
+    """
+
+    def __init__(self, functions: Iterable[SagaFunction[Any, Any]], transport: Transport, calls: StepCalls) -> None:
+        self.registered = asyncio.Event()
+        self.after_step: AfterStep | None = None
+        self.new_requests: Callable[[str], StepRequests] = StepRequests
+        self._transport = transport
+        self._exceptions = calls.exceptions
+        self._slots = {function: asyncio.Semaphore(function.concurrency) for function in functions}
+        self._tasks: dict[tuple[str, int], asyncio.Task[None]] = {}  # by saga id and driver number
+        self._runs: dict[Run, None] = {}
+        self._registering: asyncio.Task[None] | None = None
+        self._is_stopping = False
+        calls.launch = self.launch
+
+    def register(self) -> None:
+        """Register the last function of each name in the background, so that a start by name finds it."""
+        latest = {function.name: function for function in self._slots}
+        with untraced():
+            self._registering = asyncio.create_task(self._register_all(latest.values()), name="amends-definitions")
+
+    async def launch(self, function: SagaFunction[Any, Any], request: object, step: StepContext) -> None:
+        """Start a run, or raise `LimitReachedError`. The launch then waits at the coordinator."""
+        slots = self._slots[function]
+        try:
+            async with asyncio.timeout(MAX_WAIT_S if slots.locked() else None):
+                await slots.acquire()
+        except TimeoutError:
+            raise LimitReachedError(function.launch.method.full_name, 0.0, None) from None
+
+        key = step.saga_id, step.attempt
+        if self._is_stopping:
+            slots.release()
+            raise LimitReachedError(function.launch.method.full_name, PAUSE_S, None)
+        if key in self._tasks:  # a duplicate
+            slots.release()
+            return
+
+        def forget(_task: object) -> None:
+            del self._tasks[key]
+            slots.release()
+
+        # The run outlives the launch, so it inherits only the trace.
+        context = Context()
+        context.run(telemetry_context.attach, telemetry_context.get_current())
+        session = _RunSession(self._transport, step, self.after_step)
+        work = self._run(function, request, session)
+        self._tasks[key] = asyncio.create_task(work, name=f"run of saga {step.saga_id}", context=context)
+        self._tasks[key].add_done_callback(forget)
+
+    async def hand_over(self) -> None:
+        """Refuse launches, and end each run so that another process continues its saga. Safe to repeat."""
+        self._is_stopping = True
+        for run in self._runs:
+            run.fail(_HandOverError())
+        if self._tasks:
+            await asyncio.wait(self._tasks.values(), timeout=HAND_OVER_S)
+        await self.close()
+
+    async def close(self) -> None:
+        """Drop the runs, and disconnect. Safe to repeat."""
+        self._is_stopping = True
+        await self.drop_runs()
+        await self._transport.close()
+
+    async def drop_runs(self) -> None:
+        """End all tasks without telling the coordinator, as a crash would."""
+        tasks = [task for task in (*self._tasks.values(), self._registering) if task is not None]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def _run(self, function: SagaFunction[Any, Any], request: object, session: _RunSession) -> None:
+        run = None
+        try:
+            run = Run(session.saga_id, await session.history(), session, self.new_requests(function.name))
+            self._runs[run] = None
+            if self._is_stopping:
+                run.fail(_HandOverError())
+            await session.end(await run.drive(partial(invoke, function, run, request)))
+        except _RUN_IS_OVER as error:
+            log.debug("a run has ended: %s", error)
+        except Exception as error:  # noqa: BLE001 - the coordinator must hear of every failure
+            with suppress(AmendsError):  # The idle timeout then fails the run.
+                await session.end(self._ending_for(error, function, session.saga_id))
+        finally:
+            if run is not None:
+                del self._runs[run]
+                await run.close()
+
+    def _ending_for(self, error: Exception, function: SagaFunction[Any, Any], saga_id: str) -> EndRunRequest:
+        if isinstance(error, _HandOverError):
+            return EndRunRequest()
+        failed = refused(error)
+        source = f"the saga function {function.function.__name__}"
+        self._exceptions.log(source, failed.__cause__ or failed, f" (saga {saga_id})")
+        return EndRunRequest(error=failed.failure)
+
+    async def _register_all(self, functions: Iterable[SagaFunction[Any, Any]]) -> None:
+        while functions := [function for function in functions if not await self._register(function)]:
+            self.registered.set()
+            await asyncio.sleep(REGISTER_AGAIN_S)
+        self.registered.set()
+
+    async def _register(self, function: SagaFunction[Any, Any]) -> bool:
+        """Return whether the coordinator has accepted a definition."""
+        rpc = self._transport.sagas.RegisterSagaDefinition
+        backoff = Backoff()
+        while True:
+            try:
+                request = RegisterSagaDefinitionRequest(definition=function.definition())
+                await self._transport.call_once(rpc, request, doing="registering it")
+            except CoordinatorUnavailableError:  # The participant's own registration logs the outage.
+                await asyncio.sleep(backoff.next_s())
+            except AmendsError as error:
+                if not self.registered.is_set():
+                    log.warning("saga %r cannot be started by name yet: %s", function.name, error)
+                return False
+            else:
+                return True
+
+
+class _RunSession:
+    """The `Coordinator` of a live run. Its driver number is the attempt number of its launch."""
+
+    def __init__(self, transport: Transport, launch: StepContext, after_step: AfterStep | None) -> None:
+        self.saga_id = launch.saga_id
+        self._is_first = launch.attempt == 1
+        self._session = Session(transport, OpenSagaRequest(saga_id=launch.saga_id), driver=launch.attempt)
+        self._rpcs = transport.sagas
+        self._after_step = after_step
+        self._active_s = self._session.now()
+
+    async def history(self) -> Sequence[HistoryStep]:
+        if self._is_first:
+            return ()
+        response = await self._session.send(self._rpcs.GetSagaHistory, GetSagaHistoryRequest(), "reading")
+        return response.steps
+
+    async def is_same(self, _recorded: HistoryStep, asked: Prepared[ExecuteStepRequest]) -> bool:
+        try:
+            await self._execute(asked, NO_WAIT_S)
+        except StepNameInUseError:
+            return False
+        return True
+
+    async def execute(self, asked: Prepared[ExecuteStepRequest], wait_s: float) -> HistoryStep | None:
+        response = await self._execute(asked, wait_s)
+        self._active_s = self._session.now()
+        if not response.outcome_number:
+            return None
+        if self._after_step is not None and self._after_step(asked.message, response):
+            raise _HandOverError
+
+        return HistoryStep(
+            name=asked.message.step,
+            outcome_number=response.outcome_number,
+            response=response.intent.response,
+            rejection=response.rejection if response.HasField("rejection") else None,
+        )
+
+    async def keep_alive(self) -> None:
+        if self._session.now() - self._active_s > KEEP_ALIVE_S:
+            saga = await self._session.keep_alive()
+            self._active_s = self._session.now()
+            if saga.HasField("failure"):
+                raise self._session.not_running(saga.failure)
+
+    async def end(self, ending: EndRunRequest) -> None:
+        await self._session.send(self._rpcs.EndRun, ending, "ending a run of")
+
+    async def _execute(self, asked: Prepared[ExecuteStepRequest], wait_s: float) -> ExecuteStepResponse:
+        doing = f"step {asked.message.step!r} of"
+        response, _ = await self._session.send_timed(
+            self._rpcs.ExecuteStep, asked.message, doing, asked.descriptors, poll_s=wait_s
+        )
+        if response.HasField("saga_failure"):
+            raise self._session.not_running(response.saga_failure)
+        return response

@@ -1,0 +1,83 @@
+"""Steps that log their effects, and a harness that serves them beside a test's saga functions."""
+
+import asyncio
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from datetime import timedelta
+from functools import partial, wraps
+
+import pytest
+
+from amends import Rejected, Retry, Service
+from amends.testing import OperatorRequiredError, Rehearsal, run
+
+MINUTE = timedelta(minutes=1)
+HOUR = timedelta(hours=1)
+
+
+@dataclass
+class Item:
+    name: str = "tea"
+    takes_s: float = 0
+    is_refused: bool = False
+
+
+@dataclass
+class Event:
+    id: str
+
+
+class Shop:
+    """Its `saga` decorator parks a function at its first failed run, so that no retry hides a failure."""
+
+    def __init__(self):
+        self.log = []
+        self.service = Service("functions.Shop", barrier=False, timeout=5 * MINUTE)
+        signals = {"go": Event, "stop": Event}
+        self.saga = partial(self.service.saga, timeout=HOUR, signals=signals, retry=Retry(maximum_refusal_count=1))
+
+        async def do(item: Item) -> Item:
+            await asyncio.sleep(item.takes_s)
+            if item.is_refused:
+                raise Rejected("no", reason="DECLINED", metadata={"item": item.name})
+            self.log.append(item.name)
+            return item
+
+        async def undo(item: Item, _response: Item | None) -> None:
+            self.log.append(f"undo {item.name}")
+
+        self.step = self.service.step(do)
+        self.step.compensate(undo)
+
+    def do(self, name, takes_s=0, *, is_refused=False):
+        return self.step(Item(name, takes_s, is_refused))
+
+    @asynccontextmanager
+    async def started(self, function, item=None):
+        async with Rehearsal({"shop": [self.service]}) as self.rehearsal:
+            yield await self.rehearsal.client.start(function, item or Item(), saga_id="s")
+
+    async def end(self, handle):
+        return handle.end(await self.rehearsal.settled(handle.saga_id))
+
+    async def run(self, function, item=None):
+        async with self.started(function, item) as handle:
+            return await self.end(handle)
+
+    async def dead_letter(self, function):
+        with pytest.raises(OperatorRequiredError) as parked:
+            await self.run(function)
+        assert not any(entry.startswith("undo") for entry in self.log)
+        return parked.value.saga.dead_letters[0]
+
+
+def on_virtual_time(test):
+    @wraps(test)
+    def blocking(**arguments):
+        run(partial(test, **arguments))
+
+    return blocking
+
+
+def now_s():
+    return asyncio.get_running_loop().time()
