@@ -172,7 +172,7 @@ class _DryRun:
             counted_from_us = self._now + begin_us if sleep.is_until else 0
             length_us = max(0, sleep.read_us(payloads) - counted_from_us)
         if planned.reads_time and length_us >= LONGEST_SLEEP_US:
-            raise PayloadError(f"step {step.name} would sleep beyond the limit of 366 days")
+            raise PayloadError(f"step {step.name} would sleep beyond the limit of 400 days")
         if plan.is_forward_only(planned.name):
             return 0  # The timeout no longer rolls the saga back.
         earlier_sleeps_us = begin_us if runs and not plan.has_default_timeout else 0

@@ -22,6 +22,7 @@ from amends_coordinator.core.index.progress import NO_ITEMS
 from amends_coordinator.core.lost_outcomes import awaits_operator
 from amends_coordinator.core.model.ids import Instant, item_name
 from amends_coordinator.core.model.plan import (
+    FORMAT_7_SLEEP_US,
     LONGEST_SLEEP_US,
     MAX_ITEMS,
     ForEachPlan,
@@ -32,7 +33,7 @@ from amends_coordinator.core.model.plan import (
     UndoOnlyPlan,
     UnreadableResponseError,
 )
-from amends_coordinator.core.model.saga import ACCEPTS_SIGNAL, LONG_SLEEP_FORMAT, as_item_count
+from amends_coordinator.core.model.saga import ACCEPTS_SIGNAL, FUNCTION_FORMAT, LONG_SLEEP_FORMAT, as_item_count
 from amends_coordinator.core.model.states import ACTION, RUNNING, DeadLetterReason, IntentState
 from amends_coordinator.core.model.step_sets import ascending
 from amends_coordinator.core.outages import items_meet_an_outage
@@ -172,11 +173,11 @@ def _start_wait(draft: Draft, step: StepPlan, action: Intent, delay_us: int) -> 
     is_forward_only = draft.plan.is_forward_only(step.name)
     left_us = LONGEST_SLEEP_US if is_forward_only else draft.saga.deadline_time - draft.at.now
     if step.reads_time and delay_us >= left_us:
-        limit = "the limit of 366 days" if is_forward_only else "the saga's timeout"
+        limit = "the limit of 400 days" if is_forward_only else "the saga's timeout"
         message = f"sleep {step.name} would last {delay_us // 1_000_000} s, which is beyond {limit}"
         return fail_step(draft, step, action, "SLEEP_TOO_LONG", message)
     if step.reads_time and delay_us >= draft.plan.timeout_us:
-        draft.require_format(LONG_SLEEP_FORMAT)
+        draft.require_format(LONG_SLEEP_FORMAT if delay_us < FORMAT_7_SLEEP_US else FUNCTION_FORMAT)
     draft.move(action, IntentMove.WAIT, last_error="")
     deadline = draft.saga.deadline_time
     if delay_us and action.signal is None and is_forward_only and draft.at.now < deadline:

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 LOCK_TIMED_OUT = "LOCK_TIMED_OUT"
 
-GRANTED_TIMEOUT_US = 367 * 86_400_000_000
+GRANTED_TIMEOUT_US = 401 * 86_400_000_000
 """A grant does not know a saga's timeout, so it stores one that is too long. `clamp_deadline` corrects it."""
 
 GRANT_DELAY_US = 1_000_000

@@ -222,7 +222,13 @@ class ClientDefinition(CompiledDefinition):
         self._compile = compile_template
         plan = self.plan
         self.plan = ClientPlan(
-            self.name, self.version, (), plan.timeout_us, plan.failure_policy, on_dead_letter=plan.on_dead_letter
+            self.name,
+            self.version,
+            (),
+            plan.timeout_us,
+            plan.failure_policy,
+            on_dead_letter=plan.on_dead_letter,
+            needs_function_format=plan.needs_function_format,
         )
         self._added = self.plan.added
 

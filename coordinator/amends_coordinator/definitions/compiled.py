@@ -14,6 +14,7 @@ from amends._shared.payloads.marks import may_have_marks
 from amends._shared.payloads.rules import class_rules, payload_form
 from amends._shared.request_hashes import encodings_of
 from amends._shared.step_forms import Form, form_of, time_source
+from amends._shared.waits import timeout_advice
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.core.model.client import TEMPLATE_NAME
 from amends_coordinator.core.model.ids import Metadata, StepName, declared_name
@@ -271,11 +272,11 @@ class CompiledDefinition:
                 raise PayloadError(f"step {name} cannot sleep: {error}", path=path) from error
             if self.plan.is_forward_only(name):
                 if length_us >= LONGEST_SLEEP_US:
-                    problem = f"step {name} would sleep beyond the limit of 366 days"
+                    problem = f"step {name} would sleep beyond the limit of 400 days"
                     raise PayloadError(f"{problem}; send a smaller {path}", path=path)
             elif length_us >= self.plan.timeout_us:
                 problem = f"step {name} would sleep beyond the saga's timeout of {readable(self.plan.timeout_us)}"
-                raise PayloadError(f"{problem}; send a smaller {path}, or raise that timeout", path=path)
+                raise PayloadError(f"{problem}; send a smaller {path}, or {timeout_advice(length_us + 1)}", path=path)
 
     def comparable_input(self, canonical: bytes) -> bytes:
         """Return bytes that are equal for equal inputs, whichever SDK release or tool sent them."""

@@ -14,7 +14,7 @@ from google.protobuf import json_format
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.json_format import MessageToDict
 
-from amends._shared.child_sagas import child_calls
+from amends._shared.child_sagas import awaited_child, child_calls
 from amends._shared.formats import enum_word
 from amends._shared.payloads.rules import field_rule
 from amends._shared.step_forms import Form, form_of, time_source
@@ -32,7 +32,7 @@ from amends_coordinator.definitions.plans import plan_of
 from amends_coordinator.definitions.protobuf.descriptors import message_class
 from amends_coordinator.definitions.protobuf.fields import field_shape, find_path
 from amends_coordinator.definitions.protobuf.schema import Schema
-from amends_coordinator.definitions.validation.durations import readable
+from amends_coordinator.definitions.validation.durations import DAY_US, readable
 from amends_coordinator.definitions.validation.registration import dead_letter_saga
 
 if TYPE_CHECKING:
@@ -419,6 +419,11 @@ def _warnings(resolved: pb.SagaDefinition, plan: Plan, schema: Schema) -> Iterat
                 f"the saga reads {', '.join(fields)}, but no validator checks a payload that is sent as JSON;"
                 f" {DECLARE}",
             )
+
+    for name in _long_sleeps(resolved) if resolved.locks else ():
+        problem = f"the saga holds its locks through the sleep {name}, which may last over a day"
+        yield Violation("locks[0]", f"{problem}; move the locks and the steps that need them into a child saga")
+
     polls = [step for step in resolved.steps if form_of(step) is Form.POLL]
     polled = {binding.step_response.step for step in polls for binding in step.action.request.bindings}
     polled |= {name for step in polls for name in (step.name, step.for_each.step_response.step)}
@@ -428,6 +433,18 @@ def _warnings(resolved: pb.SagaDefinition, plan: Plan, schema: Schema) -> Iterat
             for field, text in (*_step_warnings(step, planned, schema), *_short_windows(step, planned, plan)):
                 if not (field == "action.method" and step.name in polled):
                     yield Violation(f"{path}[{index}].{field}", text)
+
+
+def _long_sleeps(resolved: pb.SagaDefinition) -> Iterator[str]:
+    """Name the sleeps that may last over a day, also in the children that the saga waits for."""
+    plan = plan_of(resolved)
+    for step in resolved.steps:
+        # Only the timeout limits a sleep from data, and only before the point of no return.
+        has_room = plan.timeout_us > DAY_US or step.name in plan.forward_only
+        if step.sleep.ToMicroseconds() > DAY_US or (plan.by_name[StepName(step.name)].reads_time and has_room):
+            yield step.name
+        elif child := awaited_child(step):
+            yield from (f"{step.name}/{name}" for name in _long_sleeps(child))
 
 
 def _step_warnings(step: pb.Step, planned: StepPlan, schema: Schema) -> Iterator[tuple[str, str]]:

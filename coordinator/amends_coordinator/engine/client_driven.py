@@ -21,6 +21,7 @@ from contextlib import nullcontext
 from typing import TYPE_CHECKING, TypeGuard
 
 from cachetools import LRUCache
+from msgspec.structs import replace
 
 from amends_coordinator.core import guards
 from amends_coordinator.core.children import with_links
@@ -30,7 +31,7 @@ from amends_coordinator.core.decide import decide
 from amends_coordinator.core.model.client import AddStep, ClientSession, KeepAlive, Report, Resume, StepRole
 from amends_coordinator.core.model.events import Started
 from amends_coordinator.core.model.ids import Instant
-from amends_coordinator.core.model.saga import Saga
+from amends_coordinator.core.model.saga import FUNCTION_FORMAT, Saga
 from amends_coordinator.engine.hashing import RECIPE, input_hash
 from amends_coordinator.engine.memory.byte_semaphore import ByteSemaphore
 from amends_coordinator.ports.engine import SagaBusyError, StoppingError, UnknownSagaError
@@ -107,6 +108,8 @@ class ClientRunner:
         )
         if plan.on_dead_letter is not None:
             saga = with_links(saga, None)
+        if plan.needs_function_format:
+            saga = replace(saga, format=FUNCTION_FORMAT)
         decision = decide(saga, Started(at))
         new = NewSaga(
             saga=decision.saga,

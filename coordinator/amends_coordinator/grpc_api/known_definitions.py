@@ -32,7 +32,7 @@ CAPACITY = 1_000
 
 _NEW_OPTIONS = {
     LOCK_FORMAT: ("locks or a wait with until", "0.5.0"),
-    FUNCTION_FORMAT: ("saga functions", "0.6.0"),
+    FUNCTION_FORMAT: ("saga functions or timeouts of over 366 days", "0.6.0"),
 }
 
 

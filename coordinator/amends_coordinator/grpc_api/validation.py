@@ -181,7 +181,7 @@ class Checks:
         if abs(timeout.nanos) >= NANOS_PER_SECOND or timeout.seconds * timeout.nanos < 0:
             self.fault(path, _BAD_DURATION)
         elif not 1_000 <= micros <= LONGEST_SAGA_US:
-            self.fault(path, f"must be from 1 ms to 366 days, got {micros / 1e6:g} s")
+            self.fault(path, f"must be from 1 ms to 400 days, got {micros / 1e6:g} s")
         return micros
 
     def address(self, path: str, address: str) -> str:

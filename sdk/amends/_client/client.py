@@ -361,7 +361,7 @@ class SagaClient:
             name: As for `open`.
             idle_timeout: The saga rolls back once no client has been attached for this long. Required with `create`.
             saga_timeout: As for `open`. Required with `create`.
-                Both timeouts are at most 366 days.
+                Both timeouts are at most 400 days.
             wait_timeout: As for `open`.
             labels: As for `start`.
             metadata: As for `start`.

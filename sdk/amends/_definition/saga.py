@@ -155,7 +155,7 @@ class Saga(Generic[In, Out]):
             input: The input's class: a protobuf message, a dataclass, a `TypedDict` or a Pydantic model.
             output: The output's class, if any. Bind its fields with `output()`.
             timeout: The time in which the saga must end. When it expires, the saga rolls back. Past its point of no
-                return, it goes on and opens a dead letter instead. At most 366 days. Default: 1 h, plus the timeouts of
+                return, it goes on and opens a dead letter instead. At most 400 days. Default: 1 h, plus the timeouts of
                 the children that it waits for one after another. Only the default waits for a child that runs longer.
             compensation_failure_policy: Default: `CONTINUE`.
             built_by: The `Service` that runs the constructor of the input's class, and of each signal's class, on a
@@ -163,7 +163,7 @@ class Saga(Generic[In, Out]):
                 refuse a payload by raising `ValueError`, and must have no side effects. While the service is down, a
                 JSON start fails with `BUILDER_UNAVAILABLE`.
             lock_timeout: How long the saga waits for its locks before it rolls back with `LOCK_TIMED_OUT`. With zero it
-                does not wait. `timeout` begins only after this wait. At most 366 days. Default: `timeout`.
+                does not wait. `timeout` begins only after this wait. At most 400 days. Default: `timeout`.
         """
         check_identifier("saga", name)
         check_type("compensation_failure_policy", compensation_failure_policy, CompensationFailurePolicy)
@@ -573,7 +573,7 @@ class Saga(Generic[In, Out]):
             until: In place of `duration`, a reference to a `datetime` or `Timestamp` field. A past time ends the sleep
                 at once, as does a length of zero or less. With either reference, the step fails if the field is unset
                 or the time is beyond the saga's timeout. Past the point of no return, a sleep postpones that timeout
-                and may last up to 366 days.
+                and may last up to 400 days.
             after: As in `step`.
             when: As in `step`.
         """

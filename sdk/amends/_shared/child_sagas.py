@@ -6,7 +6,7 @@ from math import ceil
 from typing import TYPE_CHECKING
 
 from amends._shared.step_forms import MAX_ITEMS
-from amends._shared.waits import DEFAULT_SAGA_TIMEOUT, LONGEST_SAGA_US
+from amends._shared.waits import DEFAULT_SAGA_TIMEOUT, LONGEST_DEFAULT_US
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -57,7 +57,11 @@ def has_function(definition: SagaDefinition) -> bool:
 
 def needs_format_8(definition: SagaDefinition) -> bool:
     """Whether a definition or a descendant has an option that a coordinator before 0.6.0 cannot run."""
-    return has_function(definition)
+    return has_function(definition) or any(
+        timeout.ToMicroseconds() > LONGEST_DEFAULT_US
+        for member in (definition, *descendants(definition))
+        for timeout in (member.timeout, member.lock_timeout)
+    )
 
 
 def generations(definition: SagaDefinition) -> int:
@@ -93,4 +97,4 @@ def default_timeout_us(definition: SagaDefinition) -> int:
             ends_us[step.name] += rounds * child_timeout_us
     base_us = int(DEFAULT_SAGA_TIMEOUT.total_seconds()) * 1_000_000
     longest_chain_us = max(ends_us.values(), default=0)
-    return min(base_us + longest_chain_us, LONGEST_SAGA_US)
+    return min(base_us + longest_chain_us, LONGEST_DEFAULT_US)

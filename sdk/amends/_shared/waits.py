@@ -25,7 +25,9 @@ if TYPE_CHECKING:
     from amends.v1 import saga_definition_pb2 as pb
 
 DEFAULT_SAGA_TIMEOUT = timedelta(hours=1)
-LONGEST_SAGA_US = 366 * 86_400_000_000
+LONGEST_SAGA_US = 400 * 86_400_000_000
+LONGEST_DEFAULT_US = 366 * 86_400_000_000
+"""Caps a default timeout, which is part of a definition's version. Anything longer needs saga format 8."""
 
 # The outcomes of a step. A wait for the first answer has the names of its answers instead of `RESPONDED`.
 TIMED_OUT = "(timed out)"
@@ -34,6 +36,13 @@ RESPONDED = "(responded)"
 
 _MAX_PATHS = 32
 """Bounds the search. Beyond this many paths to one step, the shortest ones count as if they had no conditions."""
+
+
+def timeout_advice(needed_us: int) -> str:
+    """Say what to do about a saga that needs a longer timeout than it has."""
+    if needed_us > LONGEST_SAGA_US:
+        return "divide the wait among several sagas, because a timeout is at most 400 days"
+    return "raise the saga's timeout (at most 400 days)"
 
 
 def answer_fields(message: Descriptor) -> list[FieldDescriptor]:
@@ -163,7 +172,7 @@ class Branches:
         timeout = plain_timedelta(timedelta(microseconds=timeout_us))
         return (
             f"{' and '.join(parts)} {verb} {taken}, so the saga's timeout of"
-            f" {timeout} would expire first; raise the saga's timeout (at most 366 days)"
+            f" {timeout} would expire first; {timeout_advice(path.duration_us + 1)}"
         )
 
     def _responses(self, step: str) -> frozenset[str]:

@@ -279,7 +279,7 @@ class SagaDefinition(_message.Message):
     @_builtins.property
     def timeout(self) -> _duration_pb2.Duration:
         """The time in which the saga must end. When it expires, the saga rolls back, or opens a dead letter if it has passed
-        the point of no return. From 1 ms to 366 days. Unset: 1 h, plus the timeouts of the child sagas that it waits for
+        the point of no return. From 1 ms to 400 days. Unset: 1 h, plus the timeouts of the child sagas that it waits for
         one after another.
         """
 
@@ -318,7 +318,7 @@ class SagaDefinition(_message.Message):
     @_builtins.property
     def lock_timeout(self) -> _duration_pb2.Duration:
         """How long the saga waits for its locks before it rolls back with `LOCK_TIMED_OUT`. Zero: it does not wait. At most
-        366 days. `timeout` begins only after this wait. Allowed only with `locks`. Unset: `timeout`.
+        400 days. `timeout` begins only after this wait. Allowed only with `locks`. Unset: `timeout`.
         """
 
     def __init__(

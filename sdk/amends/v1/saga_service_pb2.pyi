@@ -966,7 +966,7 @@ class OpenSagaRequest(_message.Message):
     """As in `SagaDefinition`."""
     @_builtins.property
     def idle_timeout(self) -> _duration_pb2.Duration:
-        """The saga aborts if the client is idle for longer than this. From 1 ms to 366 days. Required."""
+        """The saga aborts if the client is idle for longer than this. From 1 ms to 400 days. Required."""
 
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:

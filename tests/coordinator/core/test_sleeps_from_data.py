@@ -101,10 +101,29 @@ def test_sleep_past_the_point_of_no_return_may_exceed_the_timeout() -> None:
     assert (saga.deadline_time, saga.format) == (5_099 * SECOND, 6)
 
 
-def test_sleep_beyond_366_days_is_parked_past_the_point_of_no_return() -> None:
+@pytest.mark.parametrize(("days", "saga_format"), [(365, 6), (366, 8), (399, 8)])
+def test_only_a_sleep_that_an_older_node_refuses_needs_format_8(days: int, saga_format: int) -> None:
+    saga = play(
+        saga_of(pivot("pay"), sleep(days * 86_400, is_until=False)),
+        f"""
+        start
+          point of no return passed
+          call pay action #1
+        pay OK
+          pay action SUCCEEDED
+          nap action waits until {days * 86_400:g}s
+        adopt
+          nothing
+        """,
+    )
+    assert saga.format == saga_format
+    assert saga.deadline_time > days * 86_400 * SECOND
+
+
+def test_sleep_beyond_400_days_is_parked_past_the_point_of_no_return() -> None:
     """S6: a retry succeeds once the end is near enough."""
     play(
-        saga_of(pivot("pay"), sleep(366 * 86_400 + 50, is_until=True)),
+        saga_of(pivot("pay"), sleep(400 * 86_400 + 50, is_until=True)),
         """
         start
           point of no return passed

@@ -40,8 +40,11 @@ MAX_DESCENDANTS = 100_000
 MAX_DEPTH = 8
 """The most generations below a saga that a client started."""
 
-LONGEST_SLEEP_US = 366 * 86_400_000_000
+LONGEST_SLEEP_US = 400 * 86_400_000_000
 """Limits a sleep from data past the point of no return, where the saga's timeout does not."""
+
+FORMAT_7_SLEEP_US = 366 * 86_400_000_000
+"""That limit before saga format 8. An older node would shorten the deadline that a longer sleep has postponed."""
 
 CHILD_PREFIX = "saga:"
 """The method of a call that is a child saga is this and the name of its definition."""

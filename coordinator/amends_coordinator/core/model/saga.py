@@ -65,7 +65,7 @@ An older node would run a saga that waits for its locks, and would drop a rerun'
 """
 
 FUNCTION_FORMAT = 8
-"""Adds saga functions, and their ancestors."""
+"""Adds saga functions, timeouts and sleeps of over 366 days, and the ancestors of sagas that declare either."""
 
 NONE_LEFT_OUT: Mapping[str, int] = MappingProxyType({})
 NO_LABELS: Mapping[str, str] = MappingProxyType({})

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from amends._shared.payloads.rules import OFFSET_DATETIME, field_rule, pointless_test
 from amends._shared.step_forms import DEFAULT_CONCURRENCY, MAX_CONCURRENCY, Form, form_of, time_source
+from amends._shared.waits import timeout_advice
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.core.model.plan import MAX_ITEMS
 from amends_coordinator.definitions.bindings.flow import as_binding
@@ -245,6 +246,7 @@ def _fill_timeout(
         timeout = holder.total_timeout
         given = holder.HasField("total_timeout")
     if timeout.seconds > definition.timeout.seconds:
-        violations.add(path, f"the wait is longer than the saga's timeout ({readable(limit_us)}); raise that timeout")
+        advice = timeout_advice(timeout.seconds * 1_000_000)
+        violations.add(path, f"the wait is longer than the saga's timeout ({readable(limit_us)}); {advice}")
     else:
         DurationRule(path=path, default_us=limit_us, longest_us=limit_us).fill(timeout, violations, given=given)

@@ -191,7 +191,7 @@ def works(saga):
 REFUSED = {
     "long sleep": (lambda: parent_of(sleeps, delay=2 * HOUR), "steps[0].action.saga.steps[0]: ", "timeout of child"),
     "sleeps in a row": (lambda: parent_of(sleeps_twice, delay=30 * MINUTE), "step rest", "timeout of child"),
-    "sleep after the pivot": (lambda: parent_of(sleeps_after_pivot, delay=400 * DAY), "366 days"),
+    "sleep after the pivot": (lambda: parent_of(sleeps_after_pivot, delay=400 * DAY), "400 days"),
     "distant date": (lambda: parent_of(sleeps_until, until=datetime(2200, 1, 1, tzinfo=UTC)), "would sleep beyond"),
     "no length": (lambda: parent_of(sleeps, delay=None), "input.delay is not set"),
     "default without a date": (lambda: parent_of(sleeps_until), "input.until is not set"),

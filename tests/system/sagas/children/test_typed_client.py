@@ -328,8 +328,8 @@ async def test_a_sleep_from_data_postpones_the_default_timeout_after_the_pivot(r
     rehearsal.kill()
     assert not (await rehearsal.settled(handle.saga_id)).dead_letters
     assert (depot.counts, (rehearsal.now - began).days) == ({"told Oslo": 1}, 32)
-    with pytest.raises(InvalidRequestError, match="grace would sleep beyond the limit of 366 days"):
-        await rehearsal.client.start(saga, Reminder(began, 367 * DAY))
+    with pytest.raises(InvalidRequestError, match="grace would sleep beyond the limit of 400 days"):
+        await rehearsal.client.start(saga, Reminder(began, 401 * DAY))
 
 
 @dataclass

@@ -111,7 +111,7 @@ async def test_mistakes_are_named_and_create_nothing(client, store):
         "SAGA_NOT_FOUND": {},
         "idle_timeout is required": {"create": True, "timeout": timedelta(days=1)},
         "^saga_timeout is required": {"create": True, "idle_timeout": timedelta(days=1)},
-        "366 days|31622400": {"create": True, **TIMEOUTS, "timeout": timedelta(days=367)},
+        "400 days|34560000": {"create": True, **TIMEOUTS, "timeout": timedelta(days=401)},
         "pass a timedelta": {"create": True, **TIMEOUTS, "idle_timeout": 5},
         "create must be a bool": {"create": "no", **TIMEOUTS},
     }.items():

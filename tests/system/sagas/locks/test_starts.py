@@ -184,7 +184,7 @@ OWNER = Lock(name="owner", input="owner")
         ([Lock(name="card", input="card")], None, r"locks\[0\]\.input.*is redacted"),
         ([OWNER, Lock(name="owner", input="onwer")], None, r"locks\[1\]\.input.*onwer"),
         ([OWNER], Duration(seconds=-1), "lock_timeout"),
-        ([OWNER], Duration(seconds=367 * 86_400), "lock_timeout"),
+        ([OWNER], Duration(seconds=401 * 86_400), "lock_timeout"),
         ([], Duration(seconds=1), "lock_timeout.*has no locks"),
         ([Lock(name=f"lock-{number}") for number in range(101)], None, "at most 100 locks"),
     ],

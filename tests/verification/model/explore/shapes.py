@@ -72,7 +72,7 @@ class Scenario:
             (fan-out over that many items, with room for all but one at a time) or "+" (too many items). With
             "*", the step's calls go to a second participant. With "/", a fan-out runs one item at a time. With
             "^", the condition reads a field that a response lacks. A time from the data may be past ("<"), beyond
-            the timeout ("$"), beyond 366 days (">") or unset ("="). The action may be a child saga ("@") or a detached
+            the timeout ("$"), beyond 400 days (">") or unset ("="). The action may be a child saga ("@") or a detached
             one ("&"), and the compensation may be a child saga ("%"). Only `parents.py` explores those three.
         refusals, rounds: How many rejections, and how many unknown outcomes, exhaust a retry budget.
         needs_response: The compensation's request is built from the action's response.
