@@ -6,10 +6,8 @@ from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial, wraps
 
-import pytest
-
 from amends import Rejected, Retry, Service
-from amends.testing import OperatorRequiredError, Rehearsal, run
+from amends.testing import Rehearsal, run
 
 MINUTE = timedelta(minutes=1)
 HOUR = timedelta(hours=1)
@@ -65,10 +63,11 @@ class Shop:
             return await self.end(handle)
 
     async def dead_letter(self, function):
-        with pytest.raises(OperatorRequiredError) as parked:
-            await self.run(function)
+        async with self.started(function) as handle:
+            await asyncio.sleep(30)
+            (letter,) = (await handle.get()).dead_letters
         assert not any(entry.startswith("undo") for entry in self.log)
-        return parked.value.saga.dead_letters[0]
+        return letter
 
 
 def on_virtual_time(test):

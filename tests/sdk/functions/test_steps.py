@@ -9,6 +9,7 @@ import pytest
 
 from amends import Committed, Rejected, Retry, RunningSaga, Saga, StepRejected, SyncRunningSaga
 from amends._client.transport import Transport
+from amends.participant._runs.worker import Worker
 from tests.sdk.functions.shop import MINUTE, Event, Item, now_s, on_virtual_time
 from typed.v1.typed_pb2 import ChargeRequest
 
@@ -206,3 +207,23 @@ async def test_start_by_name_runs_the_last_function_of_that_name(shop):
     async with shop.started("total", ChargeRequest(reference="new")):
         assert await shop.rehearsal.client.handle(total_v2, "s").result() == Total(reference="new")
         assert (await shop.rehearsal.run(total, ChargeRequest())).output == Total(reference="old")
+
+
+@on_virtual_time
+async def test_duplicate_launch_starts_one_run_and_a_hook_ends_it(shop, monkeypatch):
+    launch = Worker.launch
+
+    async def twice(worker, *arguments):
+        worker.after_step = lambda request, _response: request.step == "a"
+        await launch(worker, *arguments)
+        await launch(worker, *arguments)
+
+    @shop.saga()
+    async def flow(saga: RunningSaga, item: Item) -> None:
+        shop.log.append("run")
+        await saga.call("a", shop.do("a"))
+        await saga.call("b", shop.do("b"))
+
+    monkeypatch.setattr(Worker, "launch", twice)
+    assert isinstance(await shop.run(flow), Committed)
+    assert shop.log == ["run", "a", "run", "b"]

@@ -78,7 +78,7 @@ class Branches:
 
     @property
     def are_busy(self) -> bool:
-        """Whether a task awaits neither a step nor another task. It may await a thread, a timer or a lock."""
+        """Whether a task may await neither a step nor another task, but a thread, a timer or a lock."""
         waiters = {waiter for task in self._tasks for waiter in task.waiters.values()}
         return not all(task in waiters or self._is_blocked(task) for task in self._tasks)
 
@@ -117,7 +117,9 @@ class _Branch(asyncio.Task[Any]):
         super().__init__(work, **options)
 
     def add_done_callback(self, fn: Callable[[Any], object], /, *, context: Context | None = None) -> None:
-        self.waiters[fn] = asyncio.current_task(self.get_loop())
+        # A group adds its callback early, while the body of its `async with` block may still have other work.
+        if not isinstance(getattr(fn, "__self__", None), asyncio.TaskGroup):
+            self.waiters[fn] = asyncio.current_task(self.get_loop())
         super().add_done_callback(fn, context=copy_context() if context is None else context)
 
     def remove_done_callback(self, fn: Callable[[Any], object], /) -> int:

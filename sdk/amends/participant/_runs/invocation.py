@@ -9,6 +9,7 @@ from typing import Any
 from amends._client.arguments import pack
 from amends._definition.payloads import to_message
 from amends._definition.saga_functions import SagaFunction
+from amends.errors import WrongMessageError
 from amends.participant._runs.blocking import FunctionThread, SyncRunningSaga
 from amends.participant._runs.run import Run
 from amends.participant._runs.running_saga import RunningSaga, failing
@@ -23,6 +24,9 @@ async def invoke(function: SagaFunction[Any, Any], run: Run, request: object) ->
     else:
         output = await function.function(saga, request)
 
+    name = function.function.__name__
     with failing(run):
-        message = to_message(function.output_class or NoneType, output, f"the result of {function.function.__name__}")
+        if function.output_class is None and output is not None:
+            raise WrongMessageError(f"{name} must return None, got {type(output).__name__}")
+        message = to_message(function.output_class or NoneType, output, f"the result of {name}")
         return EndRunRequest(output=pack(message, "output"))

@@ -46,6 +46,8 @@ NO_WAIT_S = 0.001
 """Only records or compares a step. Zero would select the coordinator's default."""
 POLL_PAUSE_S = 0.2
 """The request for a parked step returns at once."""
+IDLE_CHECK_S = 1.0
+"""A stall of the event loop counts as at most this much idle time, because the function could not run either."""
 MAX_LATE_STEPS = 100
 """After its run, this many steps of a function raise. The next one blocks, to stop a loop with a bare `except`."""
 
@@ -97,6 +99,7 @@ class Run:
         self._error: Exception | None = None
         self._is_over = False
         self._late_step_count = 0
+        self._idle_s = 0.0
 
     @property
     def is_live(self) -> bool:
@@ -108,6 +111,7 @@ class Run:
         if step.name in self._asked:
             raise DefinitionError(f'step {step.name!r} is used twice: in a loop, number it, as in f"{step.name}_{{n}}"')
         self._asked[step.name] = step
+        self._idle_s = 0.0
         self.branches.changed.set()
 
         recorded = self._unasked.pop(step.name, None)
@@ -208,6 +212,7 @@ class Run:
     def _deliver(self, outcome: HistoryStep) -> None:
         del self._outcomes[outcome.outcome_number]
         self._delivered_count += 1
+        self._idle_s = 0.0
         if _is_point_of_no_return(outcome):
             self._is_final = True
             self.has_seen_point_of_no_return = True
@@ -340,14 +345,17 @@ class Run:
                 raise RunFailedError(STEP_CANCELLED, message)
 
     async def _stays_idle(self) -> bool:
-        """Wait for a change, and return whether none came. A long stall of the event loop counts as one second."""
-        for _ in range(RUN_IDLE_TIMEOUT_S):
-            await self._coordinator.keep_alive()
-            with suppress(TimeoutError):
-                async with asyncio.timeout(1):
-                    await self.branches.changed.wait()
-                return False
-        return not self.branches.changed.is_set()
+        """Return True once the function has had its time to ask for a step. Until then, wait briefly for a change."""
+        if self._idle_s >= RUN_IDLE_TIMEOUT_S:
+            return True
+
+        now = asyncio.get_running_loop().time
+        began_s = now()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(IDLE_CHECK_S):
+                await self.branches.changed.wait()
+        self._idle_s += min(now() - began_s, IDLE_CHECK_S)
+        return False
 
 
 def _is_point_of_no_return(step: HistoryStep) -> bool:

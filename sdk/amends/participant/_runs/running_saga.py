@@ -117,8 +117,8 @@ class RunningSaga(RunMembers):
       `STEP_CANCELLED`. So pass `timeout=` instead of using `asyncio.timeout`, which also never fires around a wait.
     * A wait begins once no method is being called, so it cannot race a step. It can race another wait or a child. A
       cancelled wait takes no signal.
-    * A wait also begins up to 10 s late while a task awaits something else, such as a thread or a semaphore. After
-      that, or in the body of a `TaskGroup`, that task goes on only in the next run.
+    * A wait also begins up to 10 s late while a task awaits something else, such as a thread, a semaphore or the end
+      of a `TaskGroup`. That task could still ask for a step. So combine waits with `gather` or `asyncio.wait`.
     """
 
     def __init__(self, run: Run, function: SagaFunction[Any, Any]) -> None:
@@ -210,7 +210,7 @@ class RunningSaga(RunMembers):
 
         Args:
             name: The step's name.
-            duration: How long to sleep, at most 366 days. Zero or less ends at once.
+            duration: How long to sleep, with the same limit as a saga's timeout. Zero or less ends at once.
             until: In place of `duration`, a time with its time zone. A past time ends the sleep at once.
         """
         _check_name(name)

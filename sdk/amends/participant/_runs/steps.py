@@ -64,7 +64,7 @@ class AskedCall:
         """Compare the bytes. A call that differs may still be the same one, after a rename or an edit of its class."""
         method = self.call.method
         request = packed_request(self.name, method, self.call.template.literals)
-        return recorded.method == method.full_name and recorded.request == request
+        return recorded.method == method.full_name and recorded.request.value == request.value
 
     def request(self, requests: StepRequests, *, is_final: bool) -> Prepared[ExecuteStepRequest]:
         """Build the request. `is_final` says that the step follows the point of no return."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from contextvars import Context
 from functools import partial
@@ -115,12 +115,10 @@ class Worker:
             del self._tasks[key]
             slots.release()
 
-        # The run outlives the launch, so it inherits only the trace.
-        context = Context()
-        context.run(telemetry_context.attach, telemetry_context.get_current())
+        # The run outlives the launch, so it must not inherit the current step.
         session = _RunSession(self._transport, step, self.after_step)
-        work = self._run(function, request, session)
-        self._tasks[key] = asyncio.create_task(work, name=f"run of saga {step.saga_id}", context=context)
+        work = self._run(function, request, session, telemetry_context.get_current())
+        self._tasks[key] = asyncio.create_task(work, name=f"run of saga {step.saga_id}", context=Context())
         self._tasks[key].add_done_callback(forget)
 
     async def hand_over(self) -> None:
@@ -145,14 +143,27 @@ class Worker:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def _run(self, function: SagaFunction[Any, Any], request: object, session: _RunSession) -> None:
+    async def _run(
+        self, function: SagaFunction[Any, Any], request: object, session: _RunSession, trace: telemetry_context.Context
+    ) -> None:
+        # Only the function continues the launch's trace. The coordinator puts each step under the saga's own span.
+        async def traced(run: Run) -> EndRunRequest:
+            telemetry_context.attach(trace)
+            return await invoke(function, run, request)
+
+        with untraced():
+            await self._drive(function, traced, session)
+
+    async def _drive(
+        self, function: SagaFunction[Any, Any], main: Callable[[Run], Awaitable[EndRunRequest]], session: _RunSession
+    ) -> None:
         run = None
         try:
             run = Run(session.saga_id, await session.history(), session, self.new_requests(function.name))
             self._runs[run] = None
             if self._is_stopping:
                 run.fail(_HandOverError())
-            await session.end(await run.drive(partial(invoke, function, run, request)))
+            await session.end(await run.drive(partial(main, run)))
         except _RUN_IS_OVER as error:
             log.debug("a run has ended: %s", error)
         except Exception as error:  # noqa: BLE001 - the coordinator must hear of every failure

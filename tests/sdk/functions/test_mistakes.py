@@ -1,0 +1,169 @@
+"""A mistake in a saga function gets a clear error, and rolls nothing back."""
+
+import asyncio
+import sys
+from datetime import timedelta
+
+import pytest
+
+from amends import Announcer, Committed, DefinitionError, InvalidParticipantError, Rejected, RunningSaga
+from amends.participant._runs.replay import replay
+from amends.v1.saga_service_pb2 import GetSagaHistoryRequest
+from amends.v1.saga_service_pb2_grpc import SagaServiceStub
+from tests.sdk.functions.shop import MINUTE, Event, Item, now_s, on_virtual_time
+
+pytestmark = pytest.mark.virtual_time
+
+
+async def forget_await(saga, shop):
+    saga.sleep("nap", MINUTE)
+    await saga.pivot("pay", shop.do("pay"))
+
+
+async def poll_forever(_saga, _shop):
+    while True:
+        await asyncio.create_task(asyncio.sleep(0.5))
+
+
+MISTAKES = {
+    "'a' is used twice": lambda saga, shop: saga.call("a", shop.do("a")),
+    "is reserved": lambda saga, shop: saga.call("amends_run", shop.do("b")),
+    "invalid step name 'go-1'": lambda saga, _: saga.sleep("go-1", MINUTE),
+    "takes a call such as": lambda saga, _: saga.call("b", Item("secret")),
+    "takes no compensation=": lambda saga, shop: saga.pivot("b", shop.do("b"), compensation=shop.step),
+    "has no signal 'other'": lambda saga, _: saga.wait_for("other", Event),
+    "declared as Event, not Item": lambda saga, _: saga.wait_for("go", Item),
+    "must be of type timedelta": lambda saga, _: saga.sleep("nap", 5),
+    "beyond the limit": lambda saga, _: saga.sleep("nap", timedelta(days=100_000)),
+    "must return None, got Item": lambda saga, shop: saga.call("b", shop.do("secret")),
+    "at most 2000": lambda saga, _: asyncio.gather(*(saga.sleep(f"nap_{n}", MINUTE) for n in range(2001))),
+    "'c' follows the point of no return": lambda saga, shop: asyncio.gather(
+        saga.pivot("b", shop.do("b")), saga.pivot("c", shop.do("c"))
+    ),
+    "'nap' was never awaited": forget_await,
+    "asked for no step for 10 s": poll_forever,
+    "raised SystemExit": lambda *_: sys.exit("secret"),
+}
+
+
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+@pytest.mark.parametrize("message", MISTAKES)
+@on_virtual_time
+async def test_mistake_parks_the_saga_and_cannot_be_caught(shop, message):
+    @shop.saga()
+    async def flow(saga: RunningSaga, item: Item) -> None:
+        await saga.call("a", shop.do("a"))
+        try:
+            return await MISTAKES[message](saga, shop)
+        except Exception as error:
+            raise Rejected("caught") from error
+
+    letter = await shop.dead_letter(flow)
+    assert message in str(letter).replace("\\'", "'")
+    assert "secret" not in str(letter)
+    assert "pay" not in shop.log
+
+
+@on_virtual_time
+async def test_bug_is_logged_with_one_traceback_and_reaches_the_dead_letter_handler(shop, caplog):
+    @shop.saga()
+    async def flow(saga: RunningSaga, item: Item) -> None:
+        raise KeyError(saga.saga_id)
+
+    flow.on_dead_letter(lambda letter: shop.do(letter.saga_id))
+    async with shop.started(flow):
+        second = await shop.rehearsal.client.start(flow, Item(), saga_id="t")
+        await asyncio.sleep(5)
+        (letter,) = (await second.get()).dead_letters
+
+    assert "raised KeyError" in str(letter)
+    assert [bool(record.exc_info) for record in caplog.records if record.name == "amends.participant"] == [True, False]
+    assert sorted(shop.log) == ["s", "t"]
+
+
+@on_virtual_time
+async def test_endless_recursion_parks_the_deepest_saga(shop, caplog):
+    @shop.saga()
+    async def flow(saga: RunningSaga, item: Item) -> None:
+        await saga.pivot("again", flow(item))
+
+    async with shop.started(flow):
+        await asyncio.sleep(5)
+        assert len([saga async for saga in shop.rehearsal.client.list(states=["running"])]) == 9
+    assert "CHILD_REFUSED" in caplog.text
+
+
+EDITS = {
+    "rename": lambda saga, shop: saga.call("b", shop.do("a")),
+    "request": lambda saga, shop: saga.call("a", shop.do("secret")),
+    "remove": lambda *_: asyncio.sleep(0),
+    "sleep": lambda saga, _: saga.sleep("a", MINUTE),
+    "on_compensated": lambda saga, shop: saga.on_compensated("a", shop.do("a")),
+}
+
+
+@pytest.mark.parametrize("edit", EDITS)
+@on_virtual_time
+async def test_edit_is_a_mismatch_at_once_offline_and_live_until_it_is_reverted(shop, edit):
+    versions = [lambda saga, shop: saga.call("a", shop.do("a"))]
+
+    @shop.saga()
+    async def flow(saga: RunningSaga, item: Item) -> None:
+        await versions[-1](saga, shop)
+        await saga.wait_for("go", Event)
+
+    async def is_same(_recorded, _asked):
+        return False
+
+    async with shop.started(flow) as handle:
+        await asyncio.sleep(1)
+        history = await SagaServiceStub(shop.rehearsal.channel).GetSagaHistory(GetSagaHistoryRequest(saga_id="s"))
+        assert await replay(flow, "s", history, is_same) is None
+
+        versions.append(EDITS[edit])
+        failure = await replay(flow, "s", history, is_same)
+        await handle.signal("go", Event("1"))
+        await asyncio.sleep(1)
+        (letter,) = (await handle.get()).dead_letters
+        assert failure.reason == letter.error_reason == "HISTORY_MISMATCH"
+        assert failure.message.startswith("step 'a'")
+        assert "secret" not in str(letter)
+        assert now_s() < 3
+
+        versions.pop()
+        await shop.rehearsal.retry(letter.dead_letter_id)
+        assert isinstance(await shop.end(handle), Committed)
+    assert shop.log == ["a"]
+
+
+async def no_input_type(saga: RunningSaga, item) -> None: ...
+async def no_return_type(saga: RunningSaga, item: Item): ...
+async def no_saga(item: Item) -> None: ...
+def not_async(saga: RunningSaga, item: Item) -> None: ...
+async def valid(saga: RunningSaga, item: Item) -> None: ...
+
+
+@pytest.mark.parametrize("function", [no_input_type, no_return_type, no_saga, not_async])
+def test_wrong_signature_is_refused(shop, function):
+    with pytest.raises(DefinitionError, match="must be annotated as"):
+        shop.saga()(function)
+
+
+@pytest.mark.parametrize(
+    "options", [{"timeout": None}, {"concurrency": 0}, {"signals": {"g" * 49: Event}}, {"signals": {"go": int}}]
+)
+def test_invalid_option_declares_nothing(shop, options):
+    with pytest.raises(DefinitionError):
+        shop.saga(**options)(valid)
+    assert shop.service.saga_functions == ()
+
+
+def test_function_takes_no_declared_steps(shop):
+    with pytest.raises(DefinitionError, match="add its steps inside valid"):
+        shop.saga()(valid).step("a", shop.do("a"))
+
+
+def test_own_grpc_server_is_refused(shop):
+    shop.saga()(valid)
+    with pytest.raises(InvalidParticipantError, match="ParticipantServer or embedded"):
+        Announcer("shop", coordinator="localhost:1", address="localhost:2", servicers=[shop.service])

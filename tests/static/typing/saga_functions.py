@@ -1,0 +1,77 @@
+"""Saga functions. Both checkers must reject each marked line, and accept all others."""
+
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import assert_type
+
+from amends import RunningSaga, Saga, SagaClient, SagaFunction, Service, SyncRunningSaga
+
+DAY = timedelta(days=1)
+shop = Service("billing.Shop")
+
+
+@dataclass
+class Bill:
+    cents: int
+
+
+@dataclass
+class Receipt:
+    id: str
+
+
+@dataclass
+class Card:
+    token: str
+
+
+@shop.step
+def charge(bill: Bill) -> Receipt:
+    return Receipt(str(bill.cents))
+
+
+@shop.step
+def refund(receipt: Receipt) -> None:
+    del receipt
+
+
+@shop.saga(timeout=DAY, signals={"card": Card})
+async def renew(saga: RunningSaga, bill: Bill) -> Receipt:
+    assert_type(await saga.wait_for("card", Card), Card)
+    assert_type(await saga.call("pay", charge(bill), compensation=lambda paid: refund(Receipt(paid.id))), Receipt)
+    assert_type(await saga.pivot("again", renew(bill)), Receipt)
+    assert_type(await saga.retriable("next", renew.detached(bill)), None)
+
+    card = await saga.wait_for("card", Card, timeout=DAY, on_timeout="continue")
+    _ = card.token  # M1 it may be None
+    _ = (await saga.pivot("pay", charge(bill))).cents  # M2 no such field in the response
+    await saga.call("pay", charge(Card("x")))  # M3 the wrong request
+    await saga.pivot("child", renew(Card("x")))  # M4 the wrong input of a child
+    await saga.pivot("pay", charge(bill), read_only=True)  # M5 not an option of a pivot
+    await saga.wait_for("card", Card, on_timeout="continue")  # M6 it needs a timeout
+    await saga.sleep("nap", 5)  # M7 seconds for a timedelta
+    saga.sleep("nap", DAY)  # M8 no await
+    return await saga.wait_for("card", Card)  # M9 the wrong output
+
+
+@shop.saga(timeout=DAY)
+def remind(saga: SyncRunningSaga, bill: Bill) -> None:
+    assert_type(saga.pivot("pay", charge(bill)), Receipt)
+    assert_type(saga.wait_for("card", Card, timeout=DAY, on_timeout="continue"), Card | None)
+    saga.call("pay", charge)  # M10 a step without its request
+
+
+assert_type(remind, SagaFunction[Bill, None])
+ordinary: Saga[Bill, Receipt] = renew
+renew.lock("amount", renew.input.cents)
+shop.saga()  # M11 no timeout
+
+
+async def start(client: SagaClient) -> None:
+    handle = await client.start(renew, Bill(1))
+    assert_type(await handle.result(), Receipt)
+    await handle.signal(renew.signal("card", Card), Card("x"))
+
+    card = renew.signal("card", Card)
+    await handle.signal(card, Bill(1))  # M12 the wrong signal
+    await client.start(renew, Card("x"))  # M13 the wrong input
