@@ -23,6 +23,7 @@ from typing import NoReturn, Protocol, TypeAlias
 from amends._client.step_requests import Prepared, StepRequests
 from amends._definition.steps import StepKind
 from amends._shared.saga_functions import (
+    FUNCTION_RAISED,
     FUNCTION_SILENT,
     HISTORY_MISMATCH,
     RUN_IDLE_TIMEOUT_S,
@@ -96,6 +97,7 @@ class Run:
         self._exclusive: AskedCall | None = None  # no other step is sent while it runs
 
         self._result: EndRunRequest | None = None
+        self._rejection: BaseException | None = None
         self._error: Exception | None = None
         self._is_over = False
         self._late_step_count = 0
@@ -174,6 +176,7 @@ class Run:
                 self.fail(raised(error))
             else:
                 self._result = EndRunRequest(rejection=rejection)
+                self._rejection = error
 
     async def _advance(self) -> EndRunRequest | None:
         """Do the next thing for a quiet function, or wait for a change."""
@@ -238,7 +241,12 @@ class Run:
         raise _changed(next(iter(self._unasked)), f"is in the history, but the function {instead} instead")
 
     async def _advance_live(self) -> EndRunRequest | None:
-        is_rejecting = self._result is not None and self._result.HasField("rejection")
+        is_rejecting = self._rejection is not None
+        if self._result is not None and is_rejecting and self._is_final:
+            # The coordinator would refuse this too, but it has no traceback to log.
+            message = f"the function cannot roll back past its point of no return: {self._result.rejection.reason}"
+            raise RunFailedError(FUNCTION_RAISED, message, self._rejection)
+
         if is_rejecting:
             self._unsent = deque(step for step in self._unsent if step.on_compensated)
         else:

@@ -72,13 +72,15 @@ class Worker:
     Attributes:
         registered: Set once the coordinator has accepted or refused each definition.
         after_step: Sees each new outcome before the function does, and returns whether to end the run. For tests.
-        new_requests: Creates the request builder of a run. For tests.
+        new_run: Creates each run. For tests.
+        on_failure: Gets the saga id and the error of each failed run. For tests.
     """
 
     def __init__(self, functions: Iterable[SagaFunction[Any, Any]], transport: Transport, calls: StepCalls) -> None:
         self.registered = asyncio.Event()
         self.after_step: AfterStep | None = None
-        self.new_requests: Callable[[str], StepRequests] = StepRequests
+        self.new_run: Callable[..., Run] = Run
+        self.on_failure: Callable[[str, Exception], None] | None = None
         self._transport = transport
         self._exceptions = calls.exceptions
         self._slots = {function: asyncio.Semaphore(function.concurrency) for function in functions}
@@ -159,7 +161,7 @@ class Worker:
     ) -> None:
         run = None
         try:
-            run = Run(session.saga_id, await session.history(), session, self.new_requests(function.name))
+            run = self.new_run(session.saga_id, await session.history(), session, StepRequests(function.name))
             self._runs[run] = None
             if self._is_stopping:
                 run.fail(_HandOverError())
@@ -180,6 +182,8 @@ class Worker:
         failed = refused(error)
         source = f"the saga function {function.function.__name__}"
         self._exceptions.log(source, failed.__cause__ or failed, f" (saga {saga_id})")
+        if self.on_failure is not None:
+            self.on_failure(saga_id, failed)
         return EndRunRequest(error=failed.failure)
 
     async def _register_all(self, functions: Iterable[SagaFunction[Any, Any]]) -> None:
