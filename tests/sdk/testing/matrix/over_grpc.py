@@ -22,8 +22,8 @@ if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Awaitable, Sequence
 
     from amends.testing import Result
-    from amends.testing._matrix.case_runner import Script
     from amends.testing._matrix.matrix import AnyMatrix
+    from amends.testing._matrix.script import Script
     from amends.testing._runtime.journal import Happening
     from amends.v1 import saga_pb2
     from amends_coordinator.core.model.answer import AttemptResult
