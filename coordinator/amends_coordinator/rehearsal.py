@@ -23,6 +23,7 @@ from amends_coordinator.calls.reflection import Reflection
 from amends_coordinator.calls.tls import Secrets
 from amends_coordinator.core.guards import awaits_locks
 from amends_coordinator.core.model.answer import AttemptResult
+from amends_coordinator.core.model.client import FunctionPlan, StepRole
 from amends_coordinator.core.model.ids import Instant, NodeId, SagaId
 from amends_coordinator.core.model.plan import SleepPlan
 from amends_coordinator.core.model.states import ACTION, IntentState, Outcome
@@ -350,6 +351,13 @@ def sleeps_ending_before(store: MemoryStore, time: Instant) -> Iterator[tuple[st
     """Yield the definition and the step of each sleep that has ended, and whose `until` is earlier than `time`."""
     for record in store.records.values():
         saga = record.stored.saga
+        if isinstance(saga.plan, FunctionPlan):
+            for intent in saga.intents:
+                step = saga.plan.added.find(intent.step)
+                if step is not None and step.role is StepRole.SLEEP_UNTIL and step.wait_us < time:
+                    yield saga.plan.name, step.name
+            continue
+
         for name in sorted(saga.plan.sleeps):
             sleep = saga.plan.by_name[name].form
             action = saga.intent(name, ACTION)

@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     )
     from amends.testing._runtime.rehearsal import (
         CoordinatorFailedError,
+        FunctionFailedError,
         OperatorRequiredError,
         Orphans,
         Rehearsal,
@@ -62,6 +63,7 @@ __all__ = [
     "FaultCase",
     "FaultMatrix",
     "FaultMatrixFailure",
+    "FunctionFailedError",
     "Happening",
     "Heard",
     "JournalEvent",

@@ -52,7 +52,7 @@ class Shop:
 
     @asynccontextmanager
     async def started(self, function, item=None):
-        async with Rehearsal({"shop": [self.service]}) as self.rehearsal:
+        async with Rehearsal({"shop": [self.service]}, allow_failed_runs=True) as self.rehearsal:
             yield await self.rehearsal.client.start(function, item or Item(), saga_id="s")
 
     async def end(self, handle):

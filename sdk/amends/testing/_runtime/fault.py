@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from amends.participant.context import Direction, StepKind
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
+    from amends.participant._runs.run import Run
     from amends_coordinator.rehearsal import Answer
 
 T = TypeVar("T")
@@ -121,6 +123,14 @@ class Fault(Protocol):
 
         Raise any exception to simulate a crash: nothing is committed and the coordinator gets no reply.
         """
+
+
+class RunFactory(ABC):
+    """Internal: a `Fault` that also creates the runs of saga functions. Each run then ends at its first new outcome."""
+
+    @abstractmethod
+    def new_run(self, saga_id: str, *arguments: Any) -> Run:
+        """Take the arguments of `Run`."""
 
 
 class NoFault:

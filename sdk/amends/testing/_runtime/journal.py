@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, TypeAlias
 
+from amends._shared.saga_functions import LAUNCH_STEP
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
@@ -168,6 +170,8 @@ class Journal:
         """Skip immediate deliveries and unchanged answers, which repeat the previous line."""
         before: Entry | None = None
         for entry in self.entries:
+            if _is_launch_detail(entry.what):
+                continue
             if before is None or before.time_s != entry.time_s or not _follows(before.what, entry.what):
                 yield entry
             before = entry
@@ -178,6 +182,16 @@ def _line(entry: Entry, detail: Callable[[JournalEvent], str] | None, *, several
     saga = f"{what.site.saga_id}  " if several and isinstance(what, SagaEvent) else ""
     suffix = "" if detail is None else detail(what)
     return f"{entry.time_s:12.6f}  {saga}{what}{suffix}"
+
+
+def _is_launch_detail(what: JournalEvent) -> bool:
+    """A saga function has many launches, so one that succeeds shows only its call."""
+    if isinstance(what, Written):
+        changes = {(change.step, change.state) for change in what.site.changes}
+        return not what.site.verb and changes in ({(LAUNCH_STEP, "PENDING")}, {(LAUNCH_STEP, "WAITING")})
+    if isinstance(what, Replied | ResultReceived) and what.site.step == LAUNCH_STEP:
+        return what.answer is None or what.answer.outcome.value == "SUCCEEDED"
+    return False
 
 
 def _follows(before: JournalEvent, what: JournalEvent) -> bool:

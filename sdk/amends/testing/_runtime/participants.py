@@ -29,7 +29,6 @@ if TYPE_CHECKING:
 
     import grpc
 
-    from amends._client.transport import Transport
     from amends.participant._dispatch.services import ServedService
 
 
@@ -47,7 +46,7 @@ class Participant:
         name: The participant's name.
         servicers: The user's servicer instances.
         begin: Awaited before a handler runs.
-        connect: Opens a connection to the coordinator, for the runs of saga functions.
+        new_worker: Creates the worker of a process that serves saga functions.
         interceptors: The user's interceptors, as for `ParticipantServer`.
         second_replica: The servicers of another process of this participant, which only a race calls.
 
@@ -61,14 +60,14 @@ class Participant:
         servicers: Sequence[object],
         *,
         begin: Callable[[], Awaitable[None]],
-        connect: Callable[[], Transport],
+        new_worker: Callable[..., Worker],
         interceptors: Sequence[grpc.aio.ServerInterceptor] = (),
         second_replica: Sequence[object] | None = None,
     ) -> None:
         self.name = name
         self.workers: list[Worker] = []
         """One for each process that has served saga functions."""
-        self._connect = connect
+        self._new_worker = new_worker
         self._interceptors = interceptors
         self._given = [(servicer, service) for servicer in servicers for service in read_servicer(servicer)]
         self._services = [service for _, service in self._given]
@@ -142,7 +141,7 @@ class Participant:
     def _begin_process(self, services: Sequence[ServedService]) -> ServedCalls:
         calls = StepCalls(self.name, capacity=0, in_flight=CallsInFlight(), threads=THREADS, virtual_time=True)
         if functions := saga_functions_of(services):
-            self.workers.append(Worker(functions, self._connect(), calls))
+            self.workers.append(self._new_worker(functions, calls))
         return ServedCalls(calls, services=services, threads=self._threads)
 
     def _serve(self, details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler[Any, Any] | None:

@@ -23,10 +23,13 @@ from google.protobuf.message import Message
 from amends._client.client import SagaClient
 from amends._client.notices import blocked_child
 from amends._client.transport import BUSY_LIMIT_S, Timeouts, Transport
+from amends._definition.options import check_instant
 from amends._definition.saga import Saga, missing_ok_steps
 from amends._shared.missing_responses import condition_warnings
-from amends.errors import AmendsError
-from amends.testing._runtime.fault import NoFault
+from amends._shared.saga_functions import LAUNCH_STEP
+from amends.errors import AmendsError, DefinitionError
+from amends.participant._runs.worker import Worker
+from amends.testing._runtime.fault import NoFault, RunFactory
 from amends.testing._runtime.fault_hooks import JournalingHooks
 from amends.testing._runtime.in_process import CoordinatorChannel, InProcessServer
 from amends.testing._runtime.journal import (
@@ -66,6 +69,8 @@ if TYPE_CHECKING:
 
     from amends._client.client import SagaClient
     from amends._client.start_requests import StoredStart
+    from amends._definition.saga_functions import SagaFunction
+    from amends.participant._dispatch.step_calls import StepCalls
     from amends.results import Committed, Compensated, CompensationFailed
     from amends.testing._runtime.fault import Fault
     from amends_coordinator.rehearsal import MemoryStore
@@ -76,12 +81,14 @@ Out = TypeVar("Out")
 T = TypeVar("T")
 
 BEGIN = datetime(2100, 1, 1, tzinfo=UTC)
-"""The virtual start time of every run, later than any real clock."""
+"""The default and earliest start of virtual time. It is later than any real clock."""
 
 LEASE = timedelta(seconds=15)
 """The delay before a replacement takes over a killed coordinator's sagas."""
 
 LEDGER_NAME = "rehearsal"
+
+FUNCTION_FAILED = "a saga function failed"
 
 SETTINGS: Mapping[str, float] = {
     "lease_ttl_s": LEASE.total_seconds(),
@@ -93,9 +100,8 @@ SETTINGS: Mapping[str, float] = {
 _log = logging.getLogger("amends.testing")
 _MICROSECOND = timedelta(microseconds=1)
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
-_BEGIN_INSTANT = Instant((BEGIN - _EPOCH) // _MICROSECOND)
 _SKIPPED_SLEEP = (
-    "step %r of saga %r did not sleep, because its time is before 1 January 2100 UTC, where virtual time begins;"
+    "step %r of saga %r did not sleep, because its time is before %s UTC, where virtual time begins;"
     " give it a later time, such as Rehearsal.now plus a delay"
 )
 
@@ -135,7 +141,7 @@ class Rehearsal:
     * `ParticipantServer` or embedded mode would refuse a participant, as for an invalid name or too many services;
     * `settings` has an invalid value, or another thread uses `client`;
     * a negated `when=` is also true if the step that it reads has no response (see `not_`); or
-    * a sleep ends at once, because its `until=` is before 2100, where virtual time begins.
+    * a sleep ends at once, because its `until=` is before `start_time`.
 
     Args:
         participants: Servicers by participant name.
@@ -144,6 +150,10 @@ class Rehearsal:
         interceptors: gRPC server interceptors by participant name.
         settings: Overrides of engine settings, for example `{"abort_grace_s": 1}`.
         second_replicas: The servicers of a second process of each participant. Only a matrix's races call them.
+        start_time: Where virtual time begins, with a time zone. The default and the earliest is 1 January 2100 UTC. A
+            step reads the virtual date from `current_step().step_time`, and a test from `now`.
+        allow_failed_runs: Retry and park a saga function that fails, as in production. By default, its first failure
+            cancels the `async with` block, which raises `FunctionFailedError`.
 
     Raises:
         InvalidParticipantError: A servicer cannot be served.
@@ -159,11 +169,22 @@ class Rehearsal:
         interceptors: Mapping[str, Sequence[grpc.aio.ServerInterceptor]] | None = None,
         settings: Mapping[str, float] | None = None,
         second_replicas: Mapping[str, Sequence[object]] | None = None,
+        start_time: datetime = BEGIN,
+        allow_failed_runs: bool = False,
     ) -> None:
         loop = asyncio.get_running_loop()
         if not isinstance(loop, VirtualLoop):
             raise WrongLoopError("a Rehearsal needs virtual time: create it inside amends.testing.run()")
+        check_instant("start_time", start_time)
+        if start_time < BEGIN:
+            raise DefinitionError("start_time must be in 2100 or later, so that no real clock is ahead of it")
+
         self._loop = loop
+        self._start_time = start_time.astimezone(UTC)
+        self._begin = Instant((start_time - _EPOCH) // _MICROSECOND)
+        self._allows_failed_runs = allow_failed_runs
+        self._block_task: asyncio.Task[Any] | None = None
+        self._function_error: FunctionFailedError | None = None
         self._fault: Fault = NoFault() if fault is None else fault
         self._settings = {**SETTINGS, **(settings or {})}
         interceptors = interceptors or {}
@@ -177,7 +198,7 @@ class Rehearsal:
                 name,
                 servicers,
                 begin=begin_call,
-                connect=self._connect,
+                new_worker=self._new_worker,
                 interceptors=interceptors.get(name, ()),
                 second_replica=second_replicas.get(name),
             )
@@ -194,7 +215,7 @@ class Rehearsal:
         self._restarted = restarted
         self._store = MemoryStore()
         self._journal = Journal()
-        self._clock = RehearsedClock(loop.time, begin=_BEGIN_INSTANT, seed=f"{loop.seed} chance")
+        self._clock = RehearsedClock(loop.time, begin=self._begin, seed=f"{loop.seed} chance")
         self._ids = RehearsedIds(f"{loop.seed} ids")
         self._start_count = 0
         self._incarnation: _Incarnation | None = None
@@ -209,14 +230,22 @@ class Rehearsal:
         await self._start()
         for participant in self._participants.values():
             await participant.register_definitions()
+        if not self._allows_failed_runs:
+            self._block_task = asyncio.current_task()
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
+        block_task = self._block_task
+        self._block_task = None
         await self._close()
-        for name, step in sleeps_ending_before(self._store, _BEGIN_INSTANT):
-            self._warn(_SKIPPED_SLEEP % (step, name))
+        if block_task is not None and self._function_error is not None:
+            block_task.uncancel()
+            raise self._function_error
+
+        for name, step in sleeps_ending_before(self._store, self._begin):
+            self._warn(_SKIPPED_SLEEP % (step, name, f"{self._start_time.day} {self._start_time:%B %Y}"))
         failures = [str(entry.what) for entry in self.journal if isinstance(entry.what, CoordinatorFailed)]
         if failures and error is None:
             raise CoordinatorFailedError("\n".join((*failures, self.timeline())))
@@ -227,8 +256,23 @@ class Rehearsal:
             self.warnings.append(text)
             _log.warning(text)
 
-    def _connect(self) -> Transport:
-        return Transport(TARGET, Timeouts(busy_s=BUSY_LIMIT_S), channel=self.channel, batching=True)
+    def _new_worker(self, functions: Sequence[SagaFunction[Any, Any]], calls: StepCalls) -> Worker:
+        transport = Transport(TARGET, Timeouts(busy_s=BUSY_LIMIT_S), channel=self.channel, batching=True)
+        worker = Worker(functions, transport, calls)
+        worker.on_failure = self._run_failed
+        if isinstance(self._fault, RunFactory):
+            worker.new_run = self._fault.new_run
+            worker.after_step = lambda *_: True
+        return worker
+
+    def _run_failed(self, saga_id: str, error: Exception) -> None:
+        """Stop the test. It would otherwise see only a saga that times out, or one that never ends."""
+        text = f"{FUNCTION_FAILED} in saga {saga_id!r}: {error}".replace("; see the participant's log", "")
+        self.note(text)
+        if self._block_task is not None and self._function_error is None:
+            self._function_error = FunctionFailedError(text)
+            self._function_error.__cause__ = error.__cause__
+            self._block_task.cancel()
 
     async def _close(self) -> None:
         for participant in self._participants.values():
@@ -361,7 +405,7 @@ class Rehearsal:
     @property
     def now(self) -> datetime:
         """The virtual time."""
-        return BEGIN + timedelta(seconds=self._loop.time())
+        return self._start_time + timedelta(seconds=self._loop.time())
 
     def timeline(self, *, details: bool = False) -> str:
         """Format the events so far, one per line, with their virtual time in seconds.
@@ -457,6 +501,14 @@ class CoordinatorFailedError(AmendsError):
     """
 
 
+class FunctionFailedError(AmendsError):
+    """A saga function raised an exception, misused a step or did not repeat its history. A crash does not count.
+
+    The function's own exception, if any, is the cause of this error. Fix the function. To test its retries or its dead
+    letter instead, pass `allow_failed_runs=True` to the `Rehearsal`.
+    """
+
+
 class OperatorRequiredError(AmendsError):
     """The saga cannot continue without an operator. Retry or resolve the dead letters in `saga` or its child."""
 
@@ -499,7 +551,9 @@ def is_settled(store: MemoryStore, saga_id: str) -> bool:
     if saga.state.ended or not saga.attention_required:
         return saga.state.ended and saga.due_time is None
     # Past the point of no return, a parked saga's timeout only opens another dead letter.
-    only_timeout_due = saga.point_of_no_return_passed and saga.due_time == saga.deadline_time
+    # Before it, the timeout of a parked function would hide why the function stopped.
+    is_launch_parked = any(intent.step == LAUNCH_STEP and intent.state.value == "PARKED" for intent in saga.intents)
+    only_timeout_due = (saga.point_of_no_return_passed or is_launch_parked) and saga.due_time == saga.deadline_time
     return not any(active) and (saga.due_time is None or only_timeout_due)
 
 
