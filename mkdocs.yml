@@ -58,6 +58,7 @@ nav:
       - tutorial/separate-coordinator.md
   - Write sagas:
       - guides/defining-sagas.md
+      - guides/saga-functions.md
       - guides/retries.md
       - guides/running-sagas.md
       - guides/control-flow.md
@@ -66,6 +67,7 @@ nav:
       - guides/client-driven.md
       - guides/resuming.md
       - guides/recipes.md
+      - guides/schedules.md
       - guides/testing.md
       - guides/races.md
   - Write services:

@@ -8,7 +8,9 @@ from tests.support.docs.terminal import Terminal
 
 USE_THE_REST = """
 import asyncio
-from amends import SagaClient
+import pytest
+from amends import SagaClient, SagaCompensated
+from basket import buy
 from approval import decide, request
 from test_basket import BASKET
 from wrapping import order_wrapping
@@ -21,6 +23,9 @@ async def main():
         await order_wrapping(saga, post)
         await order_wrapping(saga, None)
         await saga.abort()
+        assert (await buy(client, "order-1", ["tea", "cup"])).text == "paid 1000"
+        with pytest.raises(SagaCompensated):
+            await buy(client, "order-2", ["tea", "unicorn"])
         for order, approved in (("yes", True), ("no", False)):
             await request(client, order, "tea")
             await decide(client, order, approved=approved)
@@ -64,13 +69,14 @@ except WaitTimeoutError:
 def terminal(tmp_path_factory):
     with Terminal(tmp_path_factory.mktemp("guide")) as terminal:
         inference = NoInference(terminal)
+        terminal.copy(DOCS / "guides" / "saga-functions.md")
         terminal.store = terminal.follow(DOCS / "guides" / "client-driven.md")["python store.py &"]
         yield terminal
     inference.check()
 
 
 def test_resume_effect_and_matrix_examples(terminal):
-    terminal.follow(DOCS / "guides" / "resuming.md")
+    terminal.copy(DOCS / "guides" / "resuming.md")
     terminal.write("rest.py", USE_THE_REST)
     lines = terminal.run("python rest.py").splitlines()
     assert (*lines[:2], lines[-1]) == ("Committed", "Compensated", "True True True")

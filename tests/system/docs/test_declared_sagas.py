@@ -22,7 +22,7 @@ def test_examples_type_check(terminal):
     terminal.write("mypy.ini", "[mypy]\n")  # Otherwise mypy finds this project's configuration in a parent folder.
     terminal.follow(DEFINING)
     terminal.copy(RETRIES, RUNNING, RECIPES)
-    printed = terminal.run("mypy --strict payment.py book_trips.py book_later.py try_again.py subscribe.py")
+    printed = terminal.run("mypy --strict payment.py book_trips.py book_later.py try_again.py")
     assert printed.startswith("Success")
 
 
@@ -35,12 +35,9 @@ def test_holiday_commits_and_rolls_back(terminal):
     assert rows(terminal, "SELECT cents FROM account") == [(400,)]
 
 
-def test_recipes_charge_once_and_a_subscription_can_be_cancelled(terminal):
+def test_another_try_charges_once(terminal):
     terminal.copy(DEFINING)
     jobs = terminal.follow(RECIPES)
-    assert rows(terminal, "SELECT cents FROM account") == [(5000 - 2000 - 100,)]
+    assert rows(terminal, "SELECT cents FROM account") == [(5000 - 2000,)]
     assert terminal.run("python try_again.py") == jobs["python try_again.py"].output
-    terminal.run("amends saga abort club-1-period-2 --reason cancelled")
-    jobs["amends dev &"].wait_for("club-1-period-2  COMPENSATED")
-    assert "club-1-period-3" not in terminal.run("amends saga list")
     assert rows(terminal, "SELECT count(*) FROM booking") == [(2,)]

@@ -17,11 +17,11 @@ STAND_INS = {
     "load.md": {"notice"},
 }
 """The sagas whose pivot only prints or returns a fixed answer. They illustrate another feature."""
-NEEDS = {"recipes.md": [GUIDES / "defining-sagas.md"], "retries.md": [GUIDES / "defining-sagas.md"]}
+NEEDS = {"retries.md": [GUIDES / "defining-sagas.md"], "schedules.md": [GUIDES / "saga-functions.md"]}
 
 
 def sagas_in(files):
-    return [name for name, text in files.items() if re.search(r"= (amends\.)?Saga\(\"", text)]
+    return [name for name, text in files.items() if re.search(r"= (amends\.)?Saga\(\"|@\w+\.saga\(", text)]
 
 
 PAGES = [page for page in (README, *DOCS.glob("tutorial/*.md"), *GUIDES.glob("*.md")) if sagas_in(named_files(page))]

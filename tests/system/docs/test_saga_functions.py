@@ -1,0 +1,70 @@
+"""Runs the guide to saga functions, and the two forms on the manual's first page."""
+
+import pytest
+
+from tests.support.docs.pages import DOCS
+
+GUIDE = DOCS / "guides" / "saga-functions.md"
+
+RUN_BOTH_FORMS = """
+from amends import embedded_sync
+from store import Item, store
+from two_ways import declared, function
+
+with embedded_sync("sqlite:///sagas.db", services=[store]) as client:
+    for saga in (declared, function):
+        client.run(saga, Item("tea"))
+        print(client.run(saga, Item("unicorn")).reason)
+"""
+
+LEAVE_WAITING = """
+from amends import embedded_sync
+from checkout import Order, checkout, orders
+from store import store
+
+with embedded_sync("sqlite:///sagas.db", services=[store, orders]) as client:
+    handle = client.start(checkout, Order(["tea", "cup"], "expired"), saga_id="order-1")
+    next(saga for saga in handle.watch() if saga.suspended)
+"""
+
+SUCCESSOR = """
+@orders.saga(name="checkout", timeout=timedelta(days=7), signals={"new_card": NewCard})
+async def checkout_v2(saga: RunningSaga, order: Order) -> Note:
+    return await pay(saga, order.card, 1)
+
+checkout_v2.lock("card", checkout_v2.input.card)
+"""
+
+
+def test_both_forms_have_the_same_effects(terminal):
+    terminal.copy(GUIDE, DOCS / "index.md")
+    terminal.write("both.py", RUN_BOTH_FORMS)
+    assert terminal.run("python both.py") == "paid 500\nSOLD_OUT\n" * 2
+
+
+def test_guide_and_its_tests(terminal):
+    terminal.follow(GUIDE)
+    assert " passed" in terminal.run("python -m pytest test_checkout.py")
+
+
+def test_check_finds_a_renamed_step_and_accepts_a_successor(terminal):
+    check = "amends check checkout.py store.py --against sqlite:///sagas.db"
+    assert check in GUIDE.read_text("utf-8")
+    terminal.copy(GUIDE)
+    terminal.write("leave.py", LEAVE_WAITING)
+    terminal.run("python leave.py")
+    original = (terminal.folder / "checkout.py").read_text("utf-8")
+
+    terminal.write("checkout.py", original.replace("reserve_{n}", "hold_{n}"))
+    assert "HISTORY_MISMATCH" in terminal.run(check, status=1)
+
+    terminal.write("checkout.py", original + SUCCESSOR)
+    terminal.run(check)
+    assert terminal.run("python place_order.py").endswith("paid 1000\nCommitted\n")
+
+
+@pytest.mark.timeout(300)
+def test_examples_type_check(terminal):
+    terminal.write("mypy.ini", "[mypy]\n")  # Otherwise mypy finds this project's configuration in a parent folder.
+    terminal.copy(GUIDE, DOCS / "index.md", DOCS / "guides" / "schedules.md")
+    assert terminal.run("mypy --strict place_order.py two_ways.py reports.py subscription.py").startswith("Success")

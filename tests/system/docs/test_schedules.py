@@ -1,0 +1,222 @@
+"""Runs the recipes for schedules and subscriptions on virtual time."""
+
+import asyncio
+import importlib
+import sys
+from contextlib import asynccontextmanager, suppress
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from types import SimpleNamespace
+
+import pytest
+from sqlalchemy import text
+
+from amends import AbortPendingError, Committed, Rejected, Service
+from amends.testing import Rehearsal, monotonic, run
+from tests.support.docs.pages import DOCS, named_files
+
+DAY_S = 86_400
+
+
+@pytest.fixture(scope="module")
+def modules(tmp_path_factory):
+    """Import the pages' files, and free their module names for other tests afterwards."""
+    folder = tmp_path_factory.mktemp("recipes")
+    files = named_files(DOCS / "guides" / "saga-functions.md") | named_files(DOCS / "guides" / "schedules.md")
+    names = ("store", "schedule", "reports", "subscription")
+    with pytest.MonkeyPatch.context() as patch:
+        for name in names:
+            (folder / f"{name}.py").write_text(files[f"{name}.py"], "utf-8")
+            patch.delitem(sys.modules, name, raising=False)
+        patch.syspath_prepend(folder)
+        patch.chdir(folder)
+        yield SimpleNamespace(**{name: importlib.import_module(name) for name in names})
+        for name in names:
+            del sys.modules[name]
+
+
+@pytest.fixture
+def recipe(modules, tmp_path):
+    modules.store.sessions.kw["bind"].dispose()
+    modules.store.open_database(tmp_path / "store.db")
+    with modules.store.sessions.begin() as session:
+        session.execute(text(modules.subscription.SCHEMA))
+        session.execute(text("INSERT INTO subscription VALUES ('club', 'visa', 900, true, 0)"))
+    yield modules
+    modules.store.sessions.kw["bind"].dispose()
+
+
+async def run_for(days, *loops):
+    with suppress(TimeoutError):
+        await asyncio.wait_for(asyncio.gather(*loops), days * DAY_S)
+
+
+def started_ticks(recipe, begin, *, days, catch_up_hours=1, outage_s=0):
+    """Return the day of each tick at 02:30 in Berlin, with the time in UTC at which it started."""
+    started = []
+
+    async def main():
+        begin_s = datetime.fromisoformat(f"{begin}T00:00Z").timestamp()
+        offset_s = begin_s - monotonic()
+
+        def clock():
+            return offset_s + monotonic()
+
+        async def start(tick):
+            if clock() < begin_s + outage_s:
+                raise ConnectionError
+            started.append((tick.day, f"{datetime.fromtimestamp(clock(), UTC):%H:%M}"))
+
+        options = {"zone": "Europe/Berlin", "catch_up": timedelta(hours=catch_up_hours), "clock": clock}
+        await run_for(days, recipe.schedule.run_schedule(start, "30 2 * * *", **options))
+
+    run(main, longest=timedelta(days=4))
+    return started
+
+
+def test_a_daily_tick_starts_once_when_the_clocks_change(recipe):
+    assert started_ticks(recipe, "2025-03-29", days=3) == [(29, "01:30"), (30, "01:00"), (31, "00:30")]
+    assert started_ticks(recipe, "2025-10-25", days=3) == [(25, "00:30"), (26, "00:30"), (27, "01:30")]
+
+
+def test_missed_ticks_within_the_window_start_oldest_first(recipe):
+    assert started_ticks(recipe, "2025-01-10", days=1, catch_up_hours=48) == [(8, "00:00"), (9, "00:00"), (10, "01:30")]
+
+
+def test_a_start_is_retried_until_its_window_ends(recipe, caplog):
+    assert started_ticks(recipe, "2025-01-10", days=2, outage_s=DAY_S + 2 * 3_600) == [(11, "02:00")]
+    assert "skipped the tick 2025-01-10" in caplog.text
+
+
+def test_two_workers_and_a_changed_input_start_each_day_once(recipe, monkeypatch, capsys, caplog):
+    reports = recipe.reports
+
+    async def main():
+        async with Rehearsal({"store": [recipe.store.store]}) as rehearsal:
+            on_virtual_time = partial(reports.run_schedule, clock=lambda: rehearsal.now.timestamp())  # noqa: PLW0108 - `now` changes
+            monkeypatch.setattr(reports, "run_schedule", on_virtual_time)
+            await run_for(1, reports.send_reports(rehearsal.client), reports.send_reports(rehearsal.client))
+
+            monkeypatch.setattr(reports, "Note", lambda words: recipe.store.Note(words.upper()))
+            await run_for(1, reports.send_reports(rehearsal.client))
+
+    run(main)
+    assert capsys.readouterr().out == "Report for 2099-12-31\nReport for 2100-01-01\nREPORT FOR 2100-01-02\n"
+    assert "the tick" not in caplog.text
+
+
+@asynccontextmanager
+async def subscribed(recipe, *services, first=None, months=1, **options):
+    subscription = recipe.subscription
+    async with Rehearsal({"store": [recipe.store.store, subscription.renewals, *services]}, **options) as rehearsal:
+        subscription.client = rehearsal.client
+        await subscription.start(subscription.Period("club", first or rehearsal.now + timedelta(hours=1), months))
+        yield rehearsal
+
+
+async def end_of(recipe, number):
+    handle = recipe.subscription.client.handle(recipe.subscription.renewal, f"club-period-{number}")
+    return await handle.wait()
+
+
+def charge_count(recipe):
+    with recipe.store.sessions() as session:
+        return session.scalar(text("SELECT count(*) FROM entry"))
+
+
+def set_card(recipe, card):
+    recipe.subscription.update("UPDATE subscription SET card = :card RETURNING 1", card=card)
+
+
+@pytest.mark.parametrize(
+    ("months", "dates"), [(1, ["2104-01-31", "2104-02-29", "2104-03-31"]), (12, ["2104-01-31", "2105-01-31"])]
+)
+def test_periods_follow_the_calendar_of_a_leap_year(recipe, months, dates):
+    first = datetime(2104, 1, 31, tzinfo=UTC)
+
+    async def main():
+        async with subscribed(recipe, first=first, months=months, start_time=first) as rehearsal:
+            for number, date in enumerate(dates):
+                assert isinstance(await end_of(recipe, number), Committed)
+                assert str(rehearsal.now.date()) == date
+
+    run(main)
+    assert charge_count(recipe) == len(dates)
+
+
+def test_a_new_card_is_charged_at_once_and_nine_days_of_declines_end_the_chain(recipe):
+    async def main():
+        set_card(recipe, "expired")
+        async with subscribed(recipe) as rehearsal:
+            await asyncio.sleep(4 * DAY_S)
+            set_card(recipe, "visa")
+            await rehearsal.client.signal("club-period-0", "card_updated", recipe.subscription.CardUpdated("e1"))
+            assert isinstance(await end_of(recipe, 0), Committed)
+            assert str(rehearsal.now.date()) == "2100-01-05"
+
+            set_card(recipe, "expired")
+            assert (await end_of(recipe, 1)).reason == "UNPAID"
+            assert str(rehearsal.now.date()) == "2100-02-10"
+
+    run(main)
+    assert charge_count(recipe) == 1
+
+
+def test_cancellation_stops_a_sleeping_saga(recipe):
+    async def main():
+        async with subscribed(recipe):
+            await end_of(recipe, 0)
+            await asyncio.sleep(60)
+            await recipe.subscription.cancel("club")
+            assert (await end_of(recipe, 1)).reason == "ABORTED"
+
+    run(main)
+    assert charge_count(recipe) == 1
+
+
+def test_cancellation_stops_a_saga_that_is_about_to_start(recipe, monkeypatch):
+    async def main():
+        async with subscribed(recipe) as rehearsal:
+            start = rehearsal.client.start
+
+            async def cancel_and_start(*arguments, **options):
+                await recipe.subscription.cancel("club")
+                return await start(*arguments, **options)
+
+            monkeypatch.setattr(rehearsal.client, "start", cancel_and_start)
+            await end_of(recipe, 0)
+            assert (await end_of(recipe, 1)).reason == "CANCELLED"
+
+    run(main)
+    assert charge_count(recipe) == 1
+
+
+@pytest.mark.parametrize("is_declined", [False, True])
+def test_cancellation_during_a_charge_allows_no_other(recipe, monkeypatch, is_declined):
+    provider = Service("demo.SlowProvider", barrier=False, timeout=timedelta(minutes=5))
+    charging = asyncio.Event()
+    may_answer = asyncio.Event()
+    answered = []
+
+    @provider.step
+    async def charge(payment: recipe.store.Payment) -> None:
+        charging.set()
+        await may_answer.wait()
+        answered.append(payment)
+        if is_declined:
+            raise Rejected("declined")
+
+    async def main():
+        async with subscribed(recipe, provider) as rehearsal:
+            await charging.wait()
+            with pytest.raises(AbortPendingError):
+                await recipe.subscription.cancel("club")
+
+            may_answer.set()
+            assert isinstance(await end_of(recipe, 0), Committed) is not is_declined
+            await recipe.subscription.cancel("club")
+            assert [saga.saga_id async for saga in rehearsal.client.list()] == ["club-period-0"]
+
+    monkeypatch.setattr(recipe.subscription, "charge", charge)
+    run(main)
+    assert len(answered) == 1
