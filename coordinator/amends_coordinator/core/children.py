@@ -7,8 +7,8 @@ then waits, with its attempt open. The child stays due until a command has writt
 Each saga may have fan-outs of at most `room` children, and divides that number among them. A call that is a saga
 therefore runs at most the first saga's `room` times, which keeps the total within `MAX_DESCENDANTS`.
 
-A saga function may have `room` children. It cannot tell how many will follow, so each gets a smaller share than the one
-before, and all shares add up to less than the whole. A first child may always have one child, down to `MAX_DEPTH`.
+The `room` of a saga function counts the function and all its descendants. It cannot tell how many children will follow,
+so each gets a smaller share than the one before. A step is refused if the shares would add up to more than the room.
 """
 
 from __future__ import annotations
@@ -44,12 +44,15 @@ from amends_coordinator.core.transitions import IntentMove
 if TYPE_CHECKING:
     from amends_coordinator.core.commands import ChildReport
     from amends_coordinator.core.draft import Draft
-    from amends_coordinator.core.model.ids import DeadLetterId, DefinitionVersion, SagaId
+    from amends_coordinator.core.model.ids import DeadLetterId, DefinitionVersion, SagaId, StepName
     from amends_coordinator.core.model.plan import ChildPlan, StepPlan
     from amends_coordinator.core.model.saga import DeadLetter, Failure, Intent, Saga
 
+FIRST_SHARE_DIVISOR = 4
+"""The first child of a saga function gets 1 / this of its room, which lets a chain of them reach `MAX_DEPTH`."""
+
 SHARE_DIVISOR = 14
-"""The Nth child of a saga function gets 1 / (N * this) of its room. A family then stays within `MAX_DESCENDANTS`."""
+"""The Nth child gets 1 / (N * this), which lets a function without a parent have `MAX_STEPS` children."""
 
 MAX_UNDO_KEYS = 8
 """Keeps a header short. The nearest compensations come first."""
@@ -212,18 +215,20 @@ def room_of(saga: Saga) -> int:
 
 def _room_of_child(saga: Saga, step: StepPlan) -> int:
     if isinstance(saga.plan, ClientPlan):
-        number = _child_number(saga.plan, step)
-        declared_count = saga.plan.added[step.name].template.child_call_count
-        share = room_of(saga) // (SHARE_DIVISOR * number * declared_count)
-        return max(1, share) if number == 1 else share
+        return _shares(saga, saga.plan)[step.name] // saga.plan.added[step.name].template.child_call_count
     group = saga.intent(declared_name(step.name), ACTION) if step.item_of else None
     return room_of(saga) // (group.item_count if group else 1)
 
 
-def _child_number(plan: ClientPlan, step: StepPlan) -> int:
-    """Return a step's place among a function's steps with a child, from 1."""
-    position = plan.added[step.name].position
-    return sum(1 for added in plan.added.values() if added.template.child_call_count and added.position <= position)
+def _shares(saga: Saga, plan: ClientPlan) -> dict[StepName, int]:
+    """Return the most sagas that each step of a function may start. That is at least one for each declared call."""
+    room = room_of(saga)
+    shares: dict[StepName, int] = {}
+    for step in plan.added.values():
+        if call_count := step.template.child_call_count:
+            divisor = SHARE_DIVISOR * (len(shares) + 1) if shares else FIRST_SHARE_DIVISOR
+            shares[step.name] = max(call_count, room // divisor)
+    return shares
 
 
 def _is_under_locks(saga: Saga) -> bool:
@@ -239,8 +244,8 @@ def check_added_child(saga: Saga, step: StepPlan) -> None:
             continue
         if len(saga.ancestors) + call.child.depth > MAX_DEPTH:
             problem = f"child sagas would nest more than {MAX_DEPTH} generations deep; look for endless recursion"
-        elif _child_number(saga.plan, step) > room_of(saga):
-            problem = f"the limit on descendants leaves this saga room for {room_of(saga)} children; nest less deeply"
+        elif sum(_shares(saga, saga.plan).values()) >= room_of(saga):
+            problem = "this saga has used its share of the limit on descendants; start fewer, or nest less deeply"
         elif call.child.takes_locks and not call.child.detached and _is_under_locks(saga):
             problem = "it takes locks while a saga that waits for it has some, which can deadlock; lock in only one"
         else:

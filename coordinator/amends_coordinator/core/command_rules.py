@@ -28,7 +28,7 @@ from amends_coordinator.core.commands import (
 )
 from amends_coordinator.core.draft import INFORMATIONAL, Draft
 from amends_coordinator.core.flow import record_signal, stop_flow
-from amends_coordinator.core.functions import runs, steps, waits
+from amends_coordinator.core.functions import launches, runs, steps, waits
 from amends_coordinator.core.ignored_signals import count_ignored_signal, is_ignored
 from amends_coordinator.core.lost_outcomes import awaits_operator
 from amends_coordinator.core.model.answer import AttemptResult
@@ -168,6 +168,8 @@ def _retry(draft: Draft, letter: DeadLetter, *, forced: bool) -> None:
         draft.close_dead_letter(letter)
         return
     step, parked = _parked_call(draft, letter)
+    if draft.plan.is_function and step.name == LAUNCH:
+        launches.close_run(draft)  # A late request of the last run must not pass for the start of a new one.
     if parked.direction is Direction.COMPENSATION:
         _retry_compensation(draft, step, parked, forced=forced)
     else:

@@ -22,6 +22,7 @@ from msgspec.structs import replace
 from amends_coordinator.core import guards
 from amends_coordinator.core.client_driven import effect_deadline, idle_due_time, is_idle, restart_idle_timeout
 from amends_coordinator.core.draft import Draft
+from amends_coordinator.core.functions.launches import replace_run
 from amends_coordinator.core.lost_outcomes import may_be_undone
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.saga import RECOVERY_FORMAT
@@ -74,6 +75,10 @@ def resume_paused(saga: Saga, paused_time: Instant, at: EventContext) -> Decisio
             end_time = None if last.end_time is None else moved(last.end_time)
             last = replace(last, start_time=moved(last.start_time), end_time=end_time)
             draft.put(intent, attempts=(*earlier, last))
+
+    # A run that has outlived the restore may have seen steps that the ledger has lost, and would not add them again.
+    if saga.plan.is_function:
+        replace_run(draft)
     return draft.finished(None if saga.due_time is None else at.now)
 
 

@@ -8,11 +8,11 @@ from msgspec.structs import replace
 
 from amends_coordinator.core import guards
 from amends_coordinator.core.budget import backoff_us, charge
-from amends_coordinator.core.client_driven import session_of
+from amends_coordinator.core.client_driven import has_live_run, session_of
 from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.client import LAUNCH
 from amends_coordinator.core.model.instructions import CancelCall
-from amends_coordinator.core.model.states import ACTION, DeadLetterReason, Outcome
+from amends_coordinator.core.model.states import ACTION, DeadLetterReason, IntentState, Outcome
 from amends_coordinator.core.settle import action_of, apply_charge, reason_to_park, schedule_retry
 from amends_coordinator.core.transitions import IntentMove
 
@@ -77,6 +77,14 @@ def close_run(draft: Draft) -> None:
 
 def launch_again(draft: Draft, delay_us: int = 0) -> None:
     schedule_retry(draft, draft.move(launch_of(draft), IntentMove.CALL_AGAIN), delay_us)
+
+
+def replace_run(draft: Draft) -> None:
+    """End the live run, if there is one, without a failure. A pending launch is repeated when a node adopts it."""
+    if has_live_run(draft.saga, draft.intent(LAUNCH, ACTION)):
+        close_run(draft)
+        if launch_of(draft).state is IntentState.WAITING:
+            launch_again(draft)
 
 
 def fail_run(draft: Draft, reason: str, message: str) -> None:
