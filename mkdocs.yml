@@ -105,7 +105,6 @@ nav:
   - Concepts:
       - concepts/semantics.md
       - concepts/failure-model.md
-      - concepts/saga-states.md
       - concepts/alternatives.md
       - concepts/glossary.md
   - Reference:
@@ -114,6 +113,8 @@ nav:
       - reference/cli.md
       - reference/api.md
       - reference/definitions.md
+      - reference/calls.md
+      - reference/saga-states.md
       - reference/payloads.md
       - reference/settings.md
       - reference/limits.md

@@ -86,6 +86,11 @@ ROWS = (
         f"{client.MAX_STEPS:,}, plus {step_order.MAX_STEPS:,} in its commit",
         "`TOO_MANY_STEPS`; the saga stays open",
     ),
+    (
+        "Steps, waits and queued signals of a saga function",
+        f"{client.MAX_STEPS:,}",
+        "A signal gets `TOO_MANY_STEPS`; a step fails the run",
+    ),
     ("Locks of a saga, with one for each value in a list", f"{locks.MAX_LOCKS:,}", ""),
     ("Sagas that wait for one lock", "No limit", ""),
     (

@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import pytest
 from sqlalchemy import text
 
-from amends import AbortPendingError, Committed, Rejected, Service
+from amends import Committed, Rejected, Service
 from amends.testing import Rehearsal, monotonic, run
 from tests.support.docs.pages import DOCS, named_files
 
@@ -137,6 +137,7 @@ def test_periods_follow_the_calendar_of_a_leap_year(recipe, months, dates):
     async def main():
         async with subscribed(recipe, first=first, months=months, start_time=first) as rehearsal:
             for number, date in enumerate(dates):
+                await rehearsal.settled(f"club-period-{number}")
                 assert isinstance(await end_of(recipe, number), Committed)
                 assert str(rehearsal.now.date()) == date
 
@@ -209,12 +210,13 @@ def test_cancellation_during_a_charge_allows_no_other(recipe, monkeypatch, is_de
     async def main():
         async with subscribed(recipe, provider) as rehearsal:
             await charging.wait()
-            with pytest.raises(AbortPendingError):
-                await recipe.subscription.cancel("club")
+            cancelling = asyncio.create_task(recipe.subscription.cancel("club"))
+            await asyncio.sleep(10)
+            assert not cancelling.done()
 
             may_answer.set()
             assert isinstance(await end_of(recipe, 0), Committed) is not is_declined
-            await recipe.subscription.cancel("club")
+            await cancelling
             assert [saga.saga_id async for saga in rehearsal.client.list()] == ["club-period-0"]
 
     monkeypatch.setattr(recipe.subscription, "charge", charge)
