@@ -51,7 +51,7 @@ async def test_replay_sees_outcomes_in_their_first_order(shop):
     assert (await shop.run(flow)).output == Item("bca")
 
 
-@pytest.mark.parametrize("style", ["gather", "task", "group"])
+@pytest.mark.parametrize("style", ["gather", "group"])
 @on_virtual_time
 async def test_wait_does_not_begin_before_a_busy_branch_has_asked_for_its_step(shop, style):
     """The signal answers that step, so an early suspension would end in a false timeout."""
@@ -65,14 +65,10 @@ async def test_wait_does_not_begin_before_a_busy_branch_has_asked_for_its_step(s
         answer = saga.wait_for("go", Event, timeout=MINUTE)
         if style == "gather":
             await asyncio.gather(answer, ask())
-        elif style == "task":
-            waiting = asyncio.create_task(answer)
-            await ask()
-            await waiting
         else:
             async with asyncio.TaskGroup() as group:
                 group.create_task(answer)
-                await ask()
+                group.create_task(ask())
 
     async with shop.started(flow) as handle:
         await asyncio.sleep(30)

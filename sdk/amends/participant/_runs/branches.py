@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import weakref
-from collections.abc import Callable, Coroutine
-from contextvars import Context, ContextVar, copy_context
+from collections.abc import Coroutine
+from contextvars import ContextVar, copy_context
 from typing import Any, TypeVar
 
 from amends.participant._wire import log
@@ -34,7 +34,7 @@ class Branches:
 
     def __init__(self) -> None:
         self.unawaited: dict[weakref.ref[Any], str] = {}
-        self._tasks: dict[_Branch, None] = {}
+        self._tasks: dict[asyncio.Task[Any], object] = {}  # each with the task that created it
         self._awaited: dict[object, asyncio.Future[Any]] = {}  # by task
         self.changed = asyncio.Event()
         self._factory = _TaskFactory.acquire()
@@ -45,16 +45,15 @@ class Branches:
         self.add(main, name=name, context=context)
 
     def add(self, work: Any, **options: Any) -> asyncio.Task[Any]:
-        task = _Branch(work, **options)
-        self._tasks[task] = None
+        task: asyncio.Task[Any] = asyncio.Task(work, **options)
+        self._tasks[task] = asyncio.current_task()
         task.add_done_callback(self._remove)
-        task.waiters.clear()  # That callback is not a wait.
 
         self.unawaited.pop(weakref.ref(work), None)
         self.changed.set()
         return task
 
-    def _remove(self, task: _Branch) -> None:
+    def _remove(self, task: asyncio.Task[Any]) -> None:
         del self._tasks[task]
         self.changed.set()
 
@@ -68,7 +67,7 @@ class Branches:
             del self._awaited[task]
             self.changed.set()
 
-    def _is_blocked(self, task: _Branch) -> bool:
+    def _is_blocked(self, task: asyncio.Task[Any]) -> bool:
         return task.done() or (task in self._awaited and not self._awaited[task].done())
 
     @property
@@ -78,9 +77,9 @@ class Branches:
 
     @property
     def are_busy(self) -> bool:
-        """Whether a task may await neither a step nor another task, but a thread, a timer or a lock."""
-        waiters = {waiter for task in self._tasks for waiter in task.waiters.values()}
-        return not all(task in waiters or self._is_blocked(task) for task in self._tasks)
+        """Whether a task awaits no step, and has no live task of its own. It may await a thread, a timer or a lock."""
+        parents = set(self._tasks.values())
+        return not all(task in parents or self._is_blocked(task) for task in self._tasks)
 
     async def settle(self) -> None:
         """Let the function run until it is quiet. This counts turns, so the load of the loop does not matter."""
@@ -107,24 +106,6 @@ class Branches:
                 log.warning("%s goes on after its run has ended: let CancelledError propagate", task.get_name())
         finally:
             self._factory.release()
-
-
-class _Branch(asyncio.Task[Any]):
-    """A task that knows which tasks wait for it. Every way to wait for a task adds a done callback."""
-
-    def __init__(self, work: Any, **options: Any) -> None:
-        self.waiters: dict[object, object] = {}  # by callback
-        super().__init__(work, **options)
-
-    def add_done_callback(self, fn: Callable[[Any], object], /, *, context: Context | None = None) -> None:
-        # A group adds its callback early, while the body of its `async with` block may still have other work.
-        if not isinstance(getattr(fn, "__self__", None), asyncio.TaskGroup):
-            self.waiters[fn] = asyncio.current_task(self.get_loop())
-        super().add_done_callback(fn, context=copy_context() if context is None else context)
-
-    def remove_done_callback(self, fn: Callable[[Any], object], /) -> int:
-        self.waiters.pop(fn, None)
-        return super().remove_done_callback(fn)
 
 
 class _TaskFactory:

@@ -45,7 +45,8 @@ async def replay(
     """
     run = Run(saga_id, history.steps, _NoCoordinator(is_same), StepRequests(function.name))
     try:
-        request: object = unpack(history.input, function.input_class, "the input")
+        input_class: type[object] = function.input_class
+        request = unpack(history.input, input_class, "the input")
         await run.drive(partial(invoke, function, run, request))
     except _EndOfHistoryError:
         pass

@@ -117,8 +117,9 @@ class RunningSaga(RunMembers):
       `STEP_CANCELLED`. So pass `timeout=` instead of using `asyncio.timeout`, which also never fires around a wait.
     * A wait begins once no method is being called, so it cannot race a step. It can race another wait or a child. A
       cancelled wait takes no signal.
-    * A wait also begins up to 10 s late while a task awaits something else, such as a thread, a semaphore or the end
-      of a `TaskGroup`. That task could still ask for a step. So combine waits with `gather` or `asyncio.wait`.
+    * Await only these methods, and tasks that do so. While a task awaits a thread, a timer or a semaphore, a wait
+      begins up to 10 s late. But a task with live tasks of its own is assumed to await those. If they all wait, the
+      run ends, and that task's next step is put off until one of the waits has ended.
     """
 
     def __init__(self, run: Run, function: SagaFunction[Any, Any]) -> None:
