@@ -21,9 +21,9 @@ from cachetools import LRUCache
 from amends_coordinator.calls.fixed_channels import FixedChannels
 from amends_coordinator.calls.reflection import Reflection
 from amends_coordinator.calls.tls import Secrets
-from amends_coordinator.core.guards import awaits_locks
+from amends_coordinator.core.guards import awaits_locks, is_suspended
 from amends_coordinator.core.model.answer import AttemptResult
-from amends_coordinator.core.model.client import FunctionPlan, StepRole
+from amends_coordinator.core.model.client import LAUNCH, FunctionPlan, StepRole
 from amends_coordinator.core.model.ids import Instant, NodeId, SagaId
 from amends_coordinator.core.model.plan import SleepPlan
 from amends_coordinator.core.model.states import ACTION, IntentState, Outcome
@@ -51,6 +51,7 @@ if TYPE_CHECKING:
     from structlog.typing import FilteringBoundLogger
 
     from amends_coordinator.core.model.plan import Plan, StoredDefinition
+    from amends_coordinator.core.model.saga import Saga
     from amends_coordinator.definitions.compiled import CompiledDefinition
 
 __all__ = [
@@ -67,6 +68,7 @@ __all__ = [
     "RehearsedIds",
     "RehearsedParticipant",
     "awaits_locks",
+    "function_goes_on",
     "refused_settings",
     "sleeps_ending_before",
 ]
@@ -345,6 +347,16 @@ def refused_settings(settings: Mapping[str, float]) -> list[str]:
     except SettingsError as error:
         return error.faults
     return []
+
+
+def function_goes_on(saga: Saga) -> bool:
+    """Whether a running saga function has an abort to apply, a live run, or a timer that will launch one."""
+    launch = saga.intent(LAUNCH, ACTION)
+    if saga.abort_requested or launch is None:
+        return True
+    if is_suspended(saga, launch):
+        return any(intent.wait_end_time for intent in saga.intents)
+    return launch.state is not IntentState.PARKED
 
 
 def sleeps_ending_before(store: MemoryStore, time: Instant) -> Iterator[tuple[str, str]]:

@@ -1,4 +1,4 @@
-"""Recognizes the errors of a world that does not suit the matrix, and says what to change."""
+"""Recognizes the errors of a saga function, or of a world that does not suit the matrix, and says what to change."""
 
 from __future__ import annotations
 
@@ -24,8 +24,21 @@ SHARED_DATABASE = (
     "If these cases pass in one process, the workers share a database. Every case uses the saga id 'case' and the same "
     f"idempotency keys, so each worker needs its own tables. See {RECIPES}#parallel-workers"
 )
+NOT_DETERMINISTIC = (
+    "The function did something else when it was replayed. Read clocks, random values and shared data in a step, and "
+    'use its response: `now = await saga.call("now", read_clock(request), read_only=True)`.'
+)
+EFFECT_OUTSIDE_STEP = (
+    "The code between a function's steps runs again at each replay. If it sends or writes anything, move that into a "
+    "step."
+)
+LATE_REJECTION = (
+    'After the pivot, give a wait on_timeout="continue" or catch its StepRejected, and return instead of rejecting.'
+)
 
 _ADVICE = {
+    "[HISTORY_MISMATCH]": NOT_DETERMINISTIC,
+    "the function cannot roll back": LATE_REJECTION,
     "another operation is in progress": OWN_LOOP,
     "attached to a different loop": OWN_LOOP,
     "bound to a different event loop": OWN_LOOP,

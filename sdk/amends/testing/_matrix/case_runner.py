@@ -21,11 +21,12 @@ import time
 from contextvars import Context, copy_context
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn, cast
 
 import grpc
 
 from amends._definition.saga import timeout_of
+from amends._shared.saga_functions import signal_of, wait_step
 from amends.errors import AmendsError, SignalNotExpectedError
 from amends.participant._wire import error_reason
 from amends.results import Compensated
@@ -40,6 +41,7 @@ from amends.testing._matrix.outcomes import (
 )
 from amends.testing._matrix.report import Result, findings_of, letter_text, state_text
 from amends.testing._matrix.script import Script
+from amends.testing._matrix.traces import Trace
 from amends.testing._matrix.webhooks import Provider, Wait, Webhook
 from amends.testing._matrix.world import SharedWorld, Trait
 from amends.testing._runtime.journal import Noted
@@ -125,6 +127,7 @@ class CaseRunner:
         self._end = "did not end"
         self._state = ""
         self._actions: dict[str, str] = {}
+        self._descendants: dict[str, History] = {}
         self._resolved: set[tuple[str, str]] = set()
         self._findings: list[str] = []
         self._warnings: set[str] = set()
@@ -237,7 +240,8 @@ class CaseRunner:
     def record(self) -> Record:
         """Return what happened, for the discovery of further cases."""
         return Record(
-            saga=self._matrix.saga,
+            saga=self.script.saga,
+            descendants=self._descendants,
             calls=self.script.calls,
             actions=self._actions,
             state=self._state,
@@ -369,7 +373,7 @@ class CaseRunner:
                 self.add_finding(f"a dead letter was opened after the end: {letter_text(letter)}")
         if (later.state, later.output, later.failure) != (ended.state, ended.output, ended.failure):
             self.add_finding(f"S8: the saga was {state_text(ended)} and is {state_text(later)} a while later")
-        once_compensated = {step.name for step in self._matrix.saga.steps_once_compensated}
+        once_compensated = {step.name for step in self.script.saga.steps_once_compensated}
         for call in self.script.calls[calls_at_end:]:
             if call.step not in once_compensated and not call.saga_id:
                 self.add_finding(f"S8: {call} was made after the end")
@@ -393,7 +397,7 @@ class CaseRunner:
         self._state = state
         self._actions = _action_states(saga)
         history = History(
-            saga=self._matrix.saga,
+            saga=self.script.saga,
             calls=self.script.calls_of(self._saga_id),
             state=state,
             actions=self._actions,
@@ -418,7 +422,9 @@ class CaseRunner:
                 self.add_finding(f"L1: {relative.saga_id} is {state_text(saga)} and never ends")
             if relative.saga is not None:
                 sagas.append((relative.saga, saga))
-                for violation in violations(self._history(relative.saga, saga)):
+                history = self._history(relative.saga, saga)
+                self._descendants.setdefault(relative.path, history)
+                for violation in violations(history):
                     self.add_finding(f"{relative.saga_id}: {violation}")
         with_handler: set[str] = set()
         for builder, saga in sagas:  # a parent comes before its children
@@ -482,48 +488,61 @@ class CaseRunner:
         """Send the signals of the saga or of a new child, and interrupt its timers as the case says."""
         saga_id = child.saga_id if child else self._saga_id
         path = child.path if child else ""
-        owner = child.saga.name if child and child.saga else ""
+        saga = child.saga if child else self.script.saga
+        owner = saga.name if child and saga else ""
         served: set[str] = set()
         for key, message in self._matrix.signals.items():
-            saga_name, _, step = key.rpartition(".")
-            if saga_name != owner:
-                continue
-            served.add(path + step)
-
-            wait = self.script.waits[saga_id, step]
-            send: Callable[[], Awaitable[bool | None]]
-            if isinstance(message, Webhook):
-                provider = Provider(
-                    message,
-                    controls=self,
-                    environment=self._environment,
-                    world=self._world,
-                    progress=self.script.progress,
-                    wait=wait,
-                    saga_id=saga_id,
-                    step=step,
-                )
-                self._providers.append(provider)
-                send = provider.send
-            else:
-                send = partial(self._signal, saga_id, step, message)
-
-            # A child's start calls this in the coordinator's context, which lacks the saga's lane in a race.
-            self._context.run(self._spawn, self._deliver_signal(wait, path + step, send))
+            saga_name, _, name = key.rpartition(".")
+            if saga_name == owner:
+                served.add(name)
+                deliver = self._deliver_in_turn if isinstance(saga, Trace) else self._deliver_signal
+                # A child's start calls this in the coordinator's context, which lacks the saga's lane in a race.
+                self._context.run(self._spawn, deliver(saga_id, path, name, message))
 
         for injector in self.script.injectors:
+            step = injector.at.step.removeprefix(path)
             is_due_here = path_in(injector.at.step) == path and not injector.fire_count
-            if isinstance(injector, SignalFault) and is_due_here and injector.at.step not in served:
-                wait = self.script.waits[saga_id, injector.at.step.removeprefix(path)]
-                self._spawn(self._interrupt_timer(wait, injector))
+            if isinstance(injector, SignalFault) and is_due_here and (signal_of(step) or step) not in served:
+                self._spawn(self._interrupt_timer(self.script.waits[saga_id, step], injector))
 
-    async def _deliver_signal(self, wait: Wait, step: str, send: Callable[[], Awaitable[bool | None]]) -> None:
+    async def _deliver_in_turn(self, saga_id: str, path: str, name: str, given: object) -> None:
+        """Serve a function's waits for one name. A signal that misses its wait goes to the next, so a loop can end."""
+        messages = cast("list[object]", given) if isinstance(given, list) else [given]
+        number = 0
+        for message in messages:
+            is_taken = False
+            while not is_taken:
+                number += 1
+                step = wait_step(name, number)
+                self._spawn(self._deliver_signal(saga_id, path, step, message))
+                await self.script.waits[saga_id, step].ended.wait()
+                is_taken = self.script.states[path + step] == SUCCEEDED
+
+    def _sender(self, saga_id: str, step: str, message: object) -> Callable[[], Awaitable[bool | None]]:
+        if not isinstance(message, Webhook):
+            return partial(self._signal, saga_id, signal_of(step) or step, message)
+        provider = Provider(
+            message,
+            controls=self,
+            environment=self._environment,
+            world=self._world,
+            progress=self.script.progress,
+            wait=self.script.waits[saga_id, step],
+            saga_id=saga_id,
+            step=step,
+        )
+        self._providers.append(provider)
+        return provider.send
+
+    async def _deliver_signal(self, saga_id: str, path: str, name: str, message: object) -> None:
         """Send a signal when its step begins to wait, or as the case's fault says."""
+        step = path + name
+        send = self._sender(saga_id, name, message)
         signal_faults = (injector for injector in self.script.injectors if isinstance(injector, SignalFault))
         fault = next((injector for injector in signal_faults if injector.targets(step, ACTION)), None)
         delivery = None if fault is None else fault.delivery
         if delivery is not Delivery.EARLY:
-            await wait.began.wait()
+            await self.script.waits[saga_id, name].began.wait()
         if fault is not None:
             fault.fires(step, ACTION)
         if delivery is Delivery.AFTER_KILL:
@@ -568,7 +587,7 @@ class CaseRunner:
         except grpc.aio.AioRpcError as refusal:
             if error_reason(refusal) == "PAST_POINT_OF_NO_RETURN":
                 self._abort_accepted = bool(self._abort_accepted)  # False, unless an earlier abort was accepted
-            else:
+            elif error_reason(refusal) != "SAGA_BUSY":  # A function's open pivot decides the stored abort.
                 self.add_finding(f"AbortSaga failed with {refusal.code().name}: {refusal.details()}")
         else:
             self._abort_accepted = True

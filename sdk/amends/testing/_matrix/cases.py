@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeAlias
@@ -11,17 +11,19 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 from amends._definition.functions import has_barrier_lookup
 from amends._definition.saga import Saga, timeout_of
 from amends._definition.steps import Step, StepKind, ancestors_of, child_of
+from amends._shared.saga_functions import LAUNCH_STEP
 from amends._shared.step_forms import Form, form_of
 from amends.testing._matrix import catalogue, faults
 from amends.testing._matrix.family import HANDLER, below, path_of
 from amends.testing._matrix.faults import ACTION, COMPENSATION, LOOKUP
+from amends.testing._runtime.virtual_time import LONGEST
 from amends.v1 import annotations_pb2
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
     from amends.testing._matrix.catalogue import FaultKind
-    from amends.testing._matrix.invariants import ObservedCall
+    from amends.testing._matrix.invariants import History, ObservedCall
     from amends.testing._matrix.point_faults import Visit
 
 # Message types are irrelevant here.
@@ -38,8 +40,9 @@ BACK = frozenset({COMPENSATED})
 EITHER = frozenset({COMMITTED, COMPENSATED})
 
 NO_FAULT = "no-fault"
+REPLAYED = "replayed"
 
-_TRANSIENT = frozenset(fault.name for fault in (*catalogue.TRANSIENT, *catalogue.SIGNAL_DELIVERED))
+TRANSIENT_FAULTS = frozenset(fault.name for fault in (*catalogue.TRANSIENT, *catalogue.SIGNAL_DELIVERED)) | {REPLAYED}
 
 SHORT_TIMEOUT_S = 60.0
 """A saga whose sleeps leave less of its timeout may roll back on a transient fault."""
@@ -102,7 +105,7 @@ class Record:
     """What happened in one run.
 
     Attributes:
-        saga: The definition, or the steps that a program sent.
+        saga: The definition, or the steps that a program or a saga function sent.
         calls: Every attempt, in start order.
         actions: The final state of each action's intent, by step name.
         state: The name of the saga's final state, or "" if it did not end.
@@ -110,6 +113,7 @@ class Record:
         consistent: Whether all checks passed.
         known_steps: See `FaultCase`.
         program_visits: The failure points that the program of a client-driven saga reached.
+        descendants: The history of the first saga at each path.
     """
 
     saga: AnySaga
@@ -120,6 +124,17 @@ class Record:
     consistent: bool
     program_visits: Sequence[Visit] = ()
     known_steps: tuple[tuple[str, str], ...] = ()
+    descendants: Mapping[str, History] = field(default_factory=dict[str, "History"])
+
+    def of_child(self, path: str) -> Record:
+        """Return what happened in a descendant, as if that were the case's saga."""
+        if path not in self.descendants:
+            return replace(self, calls=(), actions={}, state="")
+
+        calls = [replace(call, step=call.step.removeprefix(path)) for call in self.calls if call.step.startswith(path)]
+        family = {key.removeprefix(path): history for key, history in self.descendants.items() if key.startswith(path)}
+        child = family[""]
+        return replace(self, saga=child.saga, calls=calls, actions=child.actions, state=child.state, descendants=family)
 
     @property
     def is_usable(self) -> bool:
@@ -185,6 +200,8 @@ class Cases:
         asleep = sum((form.sleep.ToTimedelta() for form in forms), timedelta())
         spare = timeout_of(saga) - asleep
         self._short_timeout = spare.total_seconds() < SHORT_TIMEOUT_S
+        # An outage until a later timeout would exceed the duration of a run. To a handler, an abort looks the same.
+        self._rollback_faults = catalogue.ROLLBACK if spare < LONGEST else (catalogue.SOFT_ABORT,)
 
     def baseline(self) -> FaultCase:
         """Return the case without a fault."""
@@ -192,6 +209,10 @@ class Cases:
 
     def all(self) -> Iterator[FaultCase]:
         """Yield the baseline and the cases of every step on the path."""
+        if self._saga.is_function:  # Only a run shows its steps.
+            yield from (self.baseline(), self._replayed())
+            return
+
         cases = [case for step in self.steps() for case in self._of_step(step)]
         yield from (self.baseline(), *cases)
         if self._saga.definition().HasField("on_dead_letter"):
@@ -218,6 +239,16 @@ class Cases:
         if step.options.best_effort or step.continues_on_timeout:
             return bool(unseen)
         return self._can_reject(step) and any(unseen_step.begins_once_compensated for unseen_step in unseen)
+
+    def _replayed(self) -> FaultCase:
+        return replace(
+            self.baseline(),
+            step=LAUNCH_STEP,
+            call=ACTION,
+            fault=REPLAYED,
+            story="the worker restarts just before the function ends, and replays it many times",
+            troubles=lambda: (faults.Replays(LAUNCH_STEP, persistent=True),),
+        )
 
     def _of_step(self, step: AnyStep) -> Iterator[FaultCase]:
         # A rejection whose reply is lost may prove nothing. The saga then rolls back instead of going on.
@@ -271,7 +302,7 @@ class Cases:
         for case in self._child(step, ACTION, FORWARD, tuple):
             # The child's own cases say how it may end. Only a transient fault is sure to leave the parent alone.
             concerned = (step, *step.after)
-            is_transient = case.fault in _TRANSIENT and all(self._outlasts_faults(other) for other in concerned)
+            is_transient = case.fault in TRANSIENT_FAULTS and all(self._outlasts_faults(other) for other in concerned)
             if is_early and case.ends == BACK and self._can_reject(step) and step.kind is not StepKind.PIVOT:
                 yield case
             else:
@@ -310,6 +341,8 @@ class Cases:
 
     def latest_rollbacks(self) -> dict[str, InjectorFactory]:
         """Return the faults that force a rollback after each last compensatable step, by step name."""
+        if self._saga.is_function:
+            return {"": forced_rollback(LAUNCH_STEP)}
         steps = [step for step in self._saga.steps if step.kind is StepKind.COMPENSATABLE]
         required = [step for step in steps if not step.is_optional]
         followed = {name for step in required for name in ancestors_of(step.after)}
@@ -333,7 +366,7 @@ class Cases:
             ends = EITHER if self._can_reject(step) else FORWARD
             for fault in (*catalogue.REFUSED, *catalogue.UNSETTLED):
                 yield self._case(step, ACTION, fault, ends, item=1)
-        for fault in catalogue.ROLLBACK:
+        for fault in self._rollback_faults:
             is_pivot = step.kind is StepKind.PIVOT
             back = EITHER if step.options.best_effort else BACK
             yield self._case(step, ACTION, fault, back if self._can_roll_back(step) and not is_pivot else FORWARD)
@@ -404,6 +437,8 @@ class Cases:
 
     def any_rollback(self) -> InjectorFactory | None:
         """Return the faults that force the earliest rollback, or None if no step can be rejected."""
+        if self._saga.is_function:
+            return forced_rollback(LAUNCH_STEP)
         refusing = [step for step in self._ran if self._can_reject(step)]
         refusing = [other for other in refusing if self._surely_runs(other)] or refusing
         return rejection_of(refusing[0]) if refusing else None
@@ -522,6 +557,11 @@ def rejection_of(step: AnyStep) -> InjectorFactory:
     if not step.has_action:
         return lambda: (faults.SignalFault(step.name, faults.Delivery.LATE),)
     return lambda: (faults.Refused(_target(step), sealed=True, persistent=True),)
+
+
+def forced_rollback(step: str) -> InjectorFactory:
+    """Return the injector that rolls a saga function back after this step."""
+    return lambda: (faults.ForcedRollback(step, persistent=True),)
 
 
 def _never_arrives(step: AnyStep) -> InjectorFactory:

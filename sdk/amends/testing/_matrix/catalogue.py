@@ -127,12 +127,11 @@ REFUSED = (
 )
 """Rejections. They cause a rollback before the point of no return, and a retry after it."""
 
+SOFT_ABORT = FaultKind(
+    "soft-abort", "the work is done, and the participant asks for the saga to be rolled back", _once(faults.SoftAbort)
+)
 ROLLBACK = (
-    FaultKind(
-        "soft-abort",
-        "the work is done, and the participant asks for the saga to be rolled back",
-        _once(faults.SoftAbort),
-    ),
+    SOFT_ABORT,
     FaultKind(
         "down-until-timeout",
         "the participant is down until the saga times out",
@@ -153,6 +152,12 @@ ABORTED = (
     FaultKind("abort-before", "the saga is aborted just before the request arrives", _once(faults.AbortBefore)),
     ABORTED_DURING,
     FaultKind("abort-after", "the saga is aborted as soon as the answer is recorded", _once(faults.AbortAfter)),
+)
+
+ABORTED_THEN_REJECTED = FaultKind(
+    "abort-then-rejected",
+    "the saga is aborted during its pivot, which is then rejected",
+    lambda step, _: (faults.AbortBefore(step), faults.Refused(step, sealed=True)),
 )
 
 AROUND_CHILD = tuple(fault for fault in (*KILLED, *ABORTED) if fault.name.endswith(("intent", "record", "abort-after")))

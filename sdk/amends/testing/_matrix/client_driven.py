@@ -16,7 +16,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
 from amends._client.client import SagaClient
-from amends._client.step_requests import Fragment, Prepared, StepRequests
+from amends._client.step_requests import Fragment
 from amends._client.transport import Timeouts, Transport
 from amends._definition.references import Scope
 from amends._definition.steps import StepKind
@@ -47,6 +47,7 @@ from amends.testing._matrix.cases import (
 from amends.testing._matrix.faults import ACTION, Controls, Injector
 from amends.testing._matrix.invariants import REJECTED, REJECTIONS, SUCCEEDED, History
 from amends.testing._matrix.outcomes import handlers_recovered
+from amends.testing._matrix.traces import RecordingRequests
 from amends.testing._runtime.rehearsal import TARGET, RehearsedClient
 from amends.v1 import saga_service_pb2 as pb
 from amends.v1.saga_definition_pb2 import SagaDefinition, Step
@@ -122,6 +123,9 @@ class Recording(Fragment):
             step.name = names.get(step.name, step.name)
         self.points = {(names.get(step, step), point): None for step, point in self.points}
         self.effects = {names.get(step, step) for step in self.effects}
+
+    def add_built(self, step: AnyStep) -> None:
+        self.built[step.name] = step
 
     def sent(self, request: Any) -> None:
         if isinstance(request, pb.OpenSagaRequest):
@@ -458,7 +462,7 @@ class _Client(RehearsedClient):
     def __init__(self, channel: grpc.aio.Channel, runner: ProgramRunner) -> None:
         super().__init__(channel, new_saga_id=lambda: runner.saga_id)
         self._runner = runner
-        self._new_requests = partial(_RecordingRequests, recording=runner.recording)
+        self._new_requests = partial(RecordingRequests, built=runner.recording.add_built)
 
     async def __aenter__(self) -> SagaClient:
         self._transport = _InterceptedTransport(self._timeouts, self._in_process_channel, self._runner)
@@ -475,16 +479,3 @@ class _InterceptedTransport(Transport):
         if self._closed:
             return await send()
         return await self._runner.intercept(request, send)
-
-
-class _RecordingRequests(StepRequests):
-    reuses_steps = False
-
-    def __init__(self, name: str, recording: Recording) -> None:
-        super().__init__(name)
-        self._recording = recording
-
-    def build(self, fragment: Fragment) -> Prepared[Sequence[Step]]:
-        steps = fragment.steps_once_compensated or fragment.steps
-        self._recording.built |= {step.name: step for step in steps}
-        return super().build(fragment)

@@ -16,18 +16,22 @@ from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import pairwise
-from typing import TYPE_CHECKING, TypeAlias, TypeVar, cast
+from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar, cast
 
 from amends._definition.saga import Saga, has_locks
+from amends._shared.saga_functions import LAUNCH_STEP
 from amends.errors import DefinitionError
+from amends.participant._runs.run import Run
 from amends.testing._matrix.case_runner import CaseRunner
 from amends.testing._matrix.cases import COMMITTED, EITHER, NO_FAULT, AnySaga, Cases, FaultCase, InjectorFactory
 from amends.testing._matrix.client_driven import AbortBeforeCommit, ProgramRunner, Recording
-from amends.testing._matrix.family import signal_steps
+from amends.testing._matrix.family import known_signals
 from amends.testing._matrix.faults import COMPENSATION
 from amends.testing._matrix.races import Search, explore, open_world, run_scheduled
-from amends.testing._matrix.report import Result, findings_of, merged
+from amends.testing._matrix.report import Result, findings_of, merged, stop_text
 from amends.testing._matrix.world import ConcurrentWorld, MatrixSpec, Program, SharedWorld, Trait, WorldMaker, traits_of
+from amends.testing._runtime.fault import RunFactory
+from amends.testing._runtime.rehearsal import FunctionFailedError
 from amends.testing._runtime.scheduler import Scheduler, current_scheduler
 from amends.testing._runtime.schedules import Point, Schedule
 from amends.testing._runtime.virtual_time import StuckError, run
@@ -112,9 +116,9 @@ class ConcurrentSagas:
         )
         if metadata and not sagas:
             raise DefinitionError("metadata= applies only to declared sagas; a program passes its own to client.open")
-        waits = [wait for saga in sagas for wait in signal_steps(saga)]
+        waits = [wait for saga in sagas for wait in known_signals(saga, signals).items()]
         names = {name for name, _ in waits}
-        optional = {name for name, step in waits if step.continues_on_timeout}
+        optional = {name for name, is_optional in waits if is_optional}
         if signals.keys() | optional != names:
             raise DefinitionError(f"signals= must have exactly the wait_for steps of the sagas: {sorted(names)}")
         self._with_locks = [number for number, member in enumerate(members) if _has_locks(member)]
@@ -200,8 +204,8 @@ class ConcurrentSagas:
 
         try:
             run(main, seed=seed)
-        except StuckError as stuck:
-            findings.append(f"L1: {stuck}")
+        except (StuckError, FunctionFailedError) as error:
+            findings.append(stop_text(error))
         commit_counts.append(sum(runner.record().state == COMMITTED for runner in runners))
 
         results = [(runner.saga_id, runner.result()) for runner in runners]
@@ -225,7 +229,7 @@ class ConcurrentSagas:
         if (pair := _pair(member)) is None:
             return ProgramRunner(replace(spec, signals={}), cast("Program", member), case, seed=seed)
         saga, saga_input = pair
-        signals = {name: spec.signals[name] for name, _ in signal_steps(saga) if name in spec.signals}
+        signals = {name: spec.signals[name] for name in known_signals(saga, spec.signals) if name in spec.signals}
         return CaseRunner(replace(spec, saga=saga, input=saga_input, signals=signals), case, seed=seed)
 
 
@@ -273,7 +277,7 @@ def _concerns_rollback(point: Point) -> bool:
     return not point.place or point.call.endswith(f"/{COMPENSATION}")
 
 
-class _Together:
+class _Together(RunFactory):
     """One run of the sagas, and the `Fault` that gives each call and write to its saga's runner and lane.
 
     Each saga in `start_order` starts after the one before it. The others start at once.
@@ -316,7 +320,7 @@ class _Together:
     async def call(self, site: CallSite, send: Send) -> Answer:
         """See `Fault`."""
         owner = self._owner(site.saga_id)
-        if owner is None:
+        if owner is None or site.step == LAUNCH_STEP:
             return await send()
         runner, lane = owner
         return await lane.call(f"{site.step}/{site.direction}", lambda: runner.script.call(site, send))
@@ -335,6 +339,14 @@ class _Together:
 
     def commit(self, site: CallSite) -> None:
         """See `Fault`."""
+
+    def new_run(self, saga_id: str, *arguments: Any) -> Run:
+        """See `RunFactory`."""
+        owner = self._owner(saga_id)
+        if owner is None:
+            return Run(saga_id, *arguments)
+        runner, _ = owner
+        return runner.script.new_run(saga_id, *arguments)
 
     def _owner(self, saga_id: str) -> tuple[CaseRunner, Lane] | None:
         pairs = zip(self._runners, self._scheduler.lanes, strict=False)  # the lanes open after the coordinator starts

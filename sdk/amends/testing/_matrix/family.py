@@ -13,10 +13,9 @@ from amends._definition.steps import calls_of
 from amends.testing._matrix.faults import ACTION
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Collection
 
     from amends._definition.saga import Saga
-    from amends._definition.steps import Step
     from amends.testing._matrix.faults import Injector
     from amends.testing._matrix.invariants import ObservedCall
     from amends.testing._runtime.fault import WriteSite
@@ -77,15 +76,22 @@ def with_path(site: WriteSite, path: str) -> WriteSite:
     return replace(site, changes=changes)
 
 
-def signal_steps(saga: Saga[Any, Any]) -> Iterator[tuple[str, Step[Any, Any]]]:
-    """Yield the waits of a saga and its descendants by their keys in `signals=`, such as "shipment.delivered"."""
+def known_signals(saga: Saga[Any, Any], given: Collection[str]) -> dict[str, bool]:
+    """Return the keys that `signals=` may have, such as "shipment.delivered", and whether each is optional.
+
+    Only a run shows the children of a saga function, so a `given` key of any child is accepted below one.
+    """
+    known: dict[str, bool] = {}
     family = [saga]
     for member in family:  # the list grows
+        if member.is_function:
+            known |= {key: True for key in given if "." in key}
         for step in (*member.steps, *member.steps_once_compensated):
             if step.options.signal_class:
                 key = step.name if member is saga else f"{member.name}.{step.name}"
-                yield key, step
+                known[key] = member.is_function or step.continues_on_timeout
             for call in calls_of(step):
                 child = call.method.child
                 if child and child.saga not in family:
                     family.append(child.saga)
+    return known

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import math
+import time
 from abc import ABC, abstractmethod
 from dataclasses import replace
 from enum import Enum, auto
 from typing import TYPE_CHECKING, NamedTuple, NoReturn, Protocol
 
+from amends._shared.saga_functions import LAUNCH_STEP
 from amends.participant.context import StepKind
 from amends.testing._runtime.in_process import ProcessDied
 from amends.testing._runtime.scheduler import current_scheduler
@@ -37,6 +39,11 @@ OUTAGE_EDGE_S = 40.0
 
 class Controls(Protocol):
     """Actions available to an injector besides changing a call's answer."""
+
+    @property
+    def saga_id(self) -> str:
+        """The id of the case's saga."""
+        ...
 
     @property
     def deadline_s(self) -> float:
@@ -235,7 +242,8 @@ class AllRefused(Injector):
         super().__init__("", persistent=True)
 
     async def call(self, controls: Controls, site: CallSite, send: Send) -> Answer | None:
-        is_refused = site.kind is not StepKind.RETRIABLE and self.fires("", site.direction)
+        can_reject = site.kind is not StepKind.RETRIABLE and not site.step.endswith(LAUNCH_STEP)
+        is_refused = can_reject and self.fires("", site.direction)
         return _refused("rejected by the fault matrix", sealed=True) if is_refused else None
 
 
@@ -444,6 +452,27 @@ class AbortAtCommit(Injector):
     async def child_committed(self, controls: Controls, step: str, direction: str) -> None:
         if self.fires(step, direction):
             await controls.abort()
+
+
+class ForcedRollback(Injector):
+    """A saga function that has added the step rolls back, instead of passing its point of no return or returning.
+
+    A rejection would not force that, because the function may handle it.
+    """
+
+
+class Replays(Injector):
+    """A saga function's last run is repeated, in a new process and a later real second."""
+
+    COUNT = 20
+    """An even random choice is the same in this many more runs once in a million."""
+
+    async def call(self, controls: Controls, site: CallSite, send: Send) -> Answer | None:
+        if self.fire_count == 1 and self.targets(site.step, site.direction):
+            await controls.restart(site.participant)
+            time.sleep(1.01 - time.time() % 1)  # noqa: ASYNC251 - only real time may pass
+        self.lifted |= self.fire_count >= self.COUNT
+        return None
 
 
 class Delivery(Enum):

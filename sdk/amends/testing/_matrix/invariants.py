@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from amends._definition.steps import StepKind, ancestors_of
 from amends.testing._matrix.faults import ACTION, COMPENSATION, LOOKUP
+from amends.testing._matrix.traces import HANDLED_STATES, Trace
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -117,7 +118,8 @@ def _committed_means_done(history: History) -> Iterator[str]:
         succeeded = SUCCEEDED in answers if step.has_action else state == SUCCEEDED
         may_fail = state == "FAILED" and step.options.best_effort
         may_time_out = state == "TIMED_OUT" and step.continues_on_timeout
-        if not (succeeded or may_fail or may_time_out):
+        is_handled = isinstance(history.saga, Trace) and state in HANDLED_STATES
+        if not (succeeded or may_fail or may_time_out or is_handled):
             yield f"the saga is COMMITTED, but {name} never answered that it succeeded"
     for call in history.calls:
         if call.direction == COMPENSATION:

@@ -26,17 +26,18 @@ from amends.testing._matrix.cases import (
 from amends.testing._matrix.client_driven import ProgramCases, ProgramRunner, Recording, with_positions
 from amends.testing._matrix.concurrent import ConcurrentSagas, ConcurrentWorldMaker, Member, members_of
 from amends.testing._matrix.discovery import Recorder
-from amends.testing._matrix.family import signal_steps
+from amends.testing._matrix.family import known_signals
 from amends.testing._matrix.faults import AllRefused
+from amends.testing._matrix.function_cases import FunctionCases
 from amends.testing._matrix.keyed_requests import host_names
 from amends.testing._matrix.paths import Explorer
 from amends.testing._matrix.races import open_world, race_of, run_with_races
-from amends.testing._matrix.report import FaultMatrixFailure, Result, merged
+from amends.testing._matrix.report import FaultMatrixFailure, Result, merged, stop_text
 from amends.testing._matrix.selection import LATE_DISCOVERY, LateCases, Selection
 from amends.testing._matrix.webhooks import Webhook
 from amends.testing._matrix.world import MatrixSpec, Program, Scenario, Trait, World, WorldMaker, signals_of, traits_of
 from amends.testing._runtime.journal import CoordinatorFailed, JournalEvent
-from amends.testing._runtime.rehearsal import OperatorRequiredError, Rehearsal
+from amends.testing._runtime.rehearsal import FunctionFailedError, OperatorRequiredError, Rehearsal
 from amends.testing._runtime.virtual_time import StuckError, run
 
 if TYPE_CHECKING:
@@ -81,14 +82,15 @@ class FaultMatrix(Generic[In, Out]):
     case, which may leave out whole kinds of fault. `pytest --fault-all` overrides both.
 
     Args:
-        saga: The saga under test.
+        saga: The declared saga or saga function under test.
         input: An input with which the saga commits when no fault is injected.
         world: Called once per case. Returns an async context manager that yields the `World`.
         forbid: Traits that fail a case even though the saga ended correctly, such as `Trait.UNPROVEN`.
         signals: For each `wait_for` and `wait_for_first` step, by name, a signal with which the saga commits. A wait
             with `on_timeout="continue"` may be left out. It then times out, so that its other branch is tested.
             The name of a child's wait starts with the name of its saga, as in "shipment.delivered". A `Webhook`
-            in place of a signal delivers events through your own handler.
+            in place of a signal delivers events through your own handler. A saga function may get a list, whose values
+            its waits for that name take in turn. Any of its signals may be left out.
         metadata: The saga's metadata, as for `SagaClient.start`.
         scenarios: Further inputs and worlds, each with its outcome. The calls that they reach get faults too.
         key_conflicts: The hosts of HTTP APIs that answer 409 while an idempotency key is in use, such as
@@ -123,8 +125,8 @@ class FaultMatrix(Generic[In, Out]):
             if any(other.name == scenario.name for other in self.scenarios[:number]):
                 raise DefinitionError(f"two scenarios are named {scenario.name!r}")
             self._check_scenario(scenario)
-        waits = dict(signal_steps(saga))
-        optional = {name for name, step in waits.items() if step.continues_on_timeout}
+        waits = known_signals(saga, self.signals)
+        optional = {name for name, is_optional in waits.items() if is_optional}
         if self.signals.keys() | optional != waits.keys():
             raise DefinitionError(f"signals= must have exactly the wait_for steps of {saga.name!r}: {sorted(waits)}")
 
@@ -402,7 +404,8 @@ class FaultMatrix(Generic[In, Out]):
         self._explored_for_test = ""
         explorer = Explorer(Recorder(self._record), self._cases_for)
         main_baseline, *others = self._baselines()
-        passes = explorer.explore(main_baseline, self._listed_cases or None)
+        listed = () if self.saga.is_function else self._listed_cases
+        passes = explorer.explore(main_baseline, listed or None)
         for baseline in others:
             explorer.explore(baseline)
         self._explorer = explorer
@@ -426,10 +429,10 @@ class FaultMatrix(Generic[In, Out]):
         return cases_of(self.saga)
 
     def _cases_for(self, record: Record) -> Cases:
-        return Cases(self.saga, record)
+        return FunctionCases(record) if self.saga.is_function else Cases(self.saga, record)
 
     def _check_scenario(self, scenario: Scenario[Any]) -> None:
-        waits = {name for name, _ in signal_steps(self.saga)}
+        waits = known_signals(self.saga, scenario.signals or ()).keys()
         if scenario.program is not None:
             raise DefinitionError(f"scenario {scenario.name!r}: only a client-driven matrix takes program=")
         if unknown := set(scenario.signals or ()) - waits:
@@ -633,7 +636,7 @@ def run_case(runner: CaseRunner, make_world: WorldMaker, *, seed: int) -> Result
 
     try:
         run(main, seed=seed)
-    except StuckError as stuck:
-        runner.add_finding(f"L1: {stuck}")
+    except (StuckError, FunctionFailedError) as error:
+        runner.add_finding(stop_text(error))
     result = runner.result()
     return replace(result, warnings=(*result.warnings, *warnings))

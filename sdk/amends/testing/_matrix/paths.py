@@ -2,7 +2,8 @@
 
 A path is a scenario and the rejections that the matrix injects into it. The explorer runs each path once, without any
 other fault. A step that no earlier path has run gets its cases on this path. The explorer then rejects
-the later steps in turn, which finds the fallback of a fallback.
+the later steps in turn, which finds the fallback of a fallback. A child that is a saga function gets an explorer of
+its own.
 
 Three rules bound the number of cases:
 
@@ -18,17 +19,19 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from amends._definition.steps import StepKind
+from amends._shared.saga_functions import LAUNCH_STEP
 from amends.errors import DefinitionError
 from amends.testing._matrix import catalogue
-from amends.testing._matrix.cases import EITHER, NO_FAULT, rejection_of
-from amends.testing._matrix.discovery import calls_of, discovered_cases
+from amends.testing._matrix.cases import EITHER, FORWARD, NO_FAULT, TRANSIENT_FAULTS, baseline_of, rejection_of
+from amends.testing._matrix.discovery import Recorder, calls_of, discovered_cases
+from amends.testing._matrix.family import below, path_in
 from amends.testing._matrix.faults import ACTION, COMPENSATION
+from amends.testing._matrix.function_cases import FunctionCases
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 
     from amends.testing._matrix.cases import AnyStep, Cases, FaultCase, Record
-    from amends.testing._matrix.discovery import Recorder
 
 MAX_REJECTIONS = 4
 """The longest chain of rejections on one path. A program that tries again for ever has no last fallback."""
@@ -183,6 +186,9 @@ class Explorer:
         given = list(cases)
         for case in (*given, *discovered_cases(given, self._recorder)):
             self._cases.setdefault(case.name, case)
+            if case.step.endswith(f"~{LAUNCH_STEP}"):
+                self._explore_child(case)
+
         self._steps |= {step.name: step for step in record.all_steps if step.name not in self._steps}
         self._ran.update(step.name for step in record.steps)
         self._covered.update(map(_identity, steps))
@@ -191,6 +197,23 @@ class Explorer:
         for call in calls_of(given, self._recorder):
             if call.typical.call == COMPENSATION and not self._covered.issuperset(map(_identity, conditional)):
                 self._follow_rollback(call.typical)
+
+    def _explore_child(self, start: FaultCase) -> None:
+        """Add the cases of the saga function whose launch this case targets."""
+        path = path_in(start.step)
+        recorder = Recorder(lambda case: self._recorder.record(_in_child(case, start)).of_child(path))
+        baseline = baseline_of(start.saga)
+        if not recorder.record(baseline).is_usable:
+            return
+
+        child = Explorer(recorder, FunctionCases)
+        child._methods = self._methods
+        child.explore(baseline)
+        _, *cases = (_in_child(case, start) for case in child.cases())
+        for case in cases:
+            self._cases.setdefault(case.name, case)
+        for limit, skipped in child.skipped_paths.items():
+            self.skipped_paths.setdefault(limit, skipped.replace("/", f"/{path}"))
 
     def _follow_rollback(self, start: FaultCase) -> None:
         """Add the cases of the `on_compensated` steps whose condition holds in the rollback of this case."""
@@ -233,6 +256,20 @@ def _on_path(case: FaultCase, start: FaultCase) -> FaultCase:
         known_steps=start.known_steps,
         setup=lambda: (*case.setup(), *start.setup()),
         troubles=lambda: (*case.troubles(), *start.setup()),
+    )
+
+
+def _in_child(case: FaultCase, start: FaultCase) -> FaultCase:
+    """Aim a function's case at the child that `start` replays. Only a transient fault leaves the parent's end alone."""
+    path = path_in(start.step)
+    is_survived = case.fault in TRANSIENT_FAULTS and case.ends == FORWARD and not case.rejections
+    aimed = replace(case, setup=below(path, case.setup), troubles=below(path, case.troubles))
+    return replace(
+        _on_path(aimed, start),
+        saga=start.saga,
+        step=case.step and path + case.step,
+        rejections=(*start.rejections, *(path + label for label in case.rejections)),
+        ends=start.ends if is_survived else start.ends | EITHER,
     )
 
 

@@ -11,7 +11,9 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from amends.testing._matrix.advice import advice_for
+from amends._shared.saga_functions import LAUNCH_STEP
+from amends.testing._matrix.advice import EFFECT_OUTSIDE_STEP, advice_for
+from amends.testing._runtime.virtual_time import StuckError
 from amends.v1 import saga_pb2
 
 if TYPE_CHECKING:
@@ -78,6 +80,10 @@ class Result:
         rows += [("wrong", finding) for finding in self.findings]
         if self.findings:
             rows += [("advice", advice) for advice in advice_for(f"{self.findings} {self.timeline}")]
+        has_only_replays = case.fault in ("no-fault", "replayed") and LAUNCH_STEP in self.timeline
+        if has_only_replays and any(finding.startswith("World.check") for finding in self.findings):
+            rows.append(("advice", EFFECT_OUTSIDE_STEP))
+
         lines = [f"{case.name}: {_count(len(self.findings))} wrong"]
         lines += [_row(name, text) for name, text in rows]
         lines += [
@@ -99,6 +105,14 @@ def merged(result: Result, runs: Sequence[Result], *notes: str) -> Result:
     all_notes = {note for run in runs for note in (*run.notes, run.skip_reason)} | set(notes)
     all_notes -= {"", result.skip_reason}
     return replace(result, warnings=tuple(sorted(warnings)), notes=tuple(sorted(all_notes)))
+
+
+def stop_text(error: Exception) -> str:
+    """Describe why a run has stopped: it is stuck, or a saga function has failed."""
+    if isinstance(error, StuckError):
+        return f"L1: {error}"
+    cause = traceback.format_exception(error.__cause__) if error.__cause__ else ()
+    return f"{error}\n{''.join(cause)}".rstrip()
 
 
 def letter_text(letter: saga_pb2.DeadLetter) -> str:

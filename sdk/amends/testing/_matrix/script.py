@@ -6,9 +6,11 @@ import asyncio
 from collections import defaultdict
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from amends._definition.steps import child_of
+from amends._shared.saga_functions import LAUNCH_STEP
+from amends.participant._runs.run import Run
 from amends.testing._matrix.cases import COMPENSATED, EITHER
 from amends.testing._matrix.family import HANDLER, Relative, path_of, with_path
 from amends.testing._matrix.faults import ACTION, COMPENSATION, LOOKUP
@@ -20,7 +22,9 @@ from amends.testing._matrix.outcomes import (
     unrecovered,
 )
 from amends.testing._matrix.point_faults import PointWatcher
+from amends.testing._matrix.traces import Trace, TracedRun, traced
 from amends.testing._matrix.webhooks import Progress, Wait
+from amends.testing._runtime.fault import RunFactory
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
@@ -34,7 +38,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-class Script:
+class Script(RunFactory):
     """Combines the injectors of one case into a `Fault`.
 
     Args:
@@ -45,6 +49,7 @@ class Script:
         requests: Follows the idempotency keys of its HTTP requests.
 
     Attributes:
+        saga: The case's saga, or the `Trace` of a saga function.
         calls: Every attempt, in start order. Here and to the injectors, a step of another saga has its path.
         relatives: The sagas that the saga has started, by id.
         states: The latest state of each action, by step.
@@ -63,7 +68,7 @@ class Script:
     ) -> None:
         self.injectors = tuple(injectors)
         self._controls = controls
-        self._saga = saga
+        self.saga = traced(saga)
         self._started = started
         self.relatives: dict[str, Relative] = {}
         self.states: dict[str, str] = {}
@@ -100,7 +105,8 @@ class Script:
             order=self._next(),
             after_fault=any(injector.fire_count for injector in self.injectors),
         )
-        self.calls.append(observed)
+        if not site.step.endswith(LAUNCH_STEP):  # A launch has no effect, so no invariant concerns it.
+            self.calls.append(observed)
         try:
             answer = await self._answer(site, partial(self._deliver, site, observed, send))
             observed.outcome = str(answer.outcome)
@@ -121,10 +127,14 @@ class Script:
         for injector in self.injectors:
             await injector.before_write(self._controls, site)
         result = await commit()
+        trace = self._trace(site.saga_id)
         for change in site.changes:
             if change.direction == ACTION:
                 self.states[change.step] = change.state
-                self.waits[site.saga_id, change.step.removeprefix(path)].record(change.state)
+                step = change.step.removeprefix(path)
+                self.waits[site.saga_id, step].record(change.state)
+                if trace is not None:
+                    trace.record(step, change.state)
         if path:
             await self._follow(site, path)
         if any(change.state == "WAITING" for change in site.changes):
@@ -137,6 +147,13 @@ class Script:
         """In a participant, just before a guard commits."""
         for injector in self.injectors:
             injector.before_commit(replace(site, step=self._path(site.saga_id) + site.step))
+
+    def new_run(self, saga_id: str, *arguments: Any) -> Run:
+        """See `RunFactory`. A handler may start a function that the matrix does not follow."""
+        trace = self._trace(saga_id)
+        if trace is None:
+            return Run(saga_id, *arguments)
+        return TracedRun(trace, self._path(saga_id), self.injectors, saga_id, *arguments)
 
     def calls_of(self, saga_id: str) -> list[ObservedCall]:
         """Return the attempts and the children of one saga, in start order and without its path."""
@@ -186,6 +203,11 @@ class Script:
         else:
             self._controls.warn(f"{claim}. That is correct only if the lookup reads data that lags")
 
+    def _trace(self, saga_id: str) -> Trace | None:
+        relative = self.relatives.get(saga_id)
+        saga = self.saga if saga_id == self._controls.saga_id else relative and relative.saga
+        return saga if isinstance(saga, Trace) else None
+
     def _path(self, saga_id: str) -> str:
         return self.relatives[saga_id].path if saga_id in self.relatives else ""
 
@@ -213,7 +235,7 @@ class Script:
         if site.parent_call is None:
             return relative
         name, direction = site.parent_call
-        saga = parent.saga if parent and parent.saga else self._saga
+        saga = parent.saga if parent and parent.saga else self.saga
         steps = {step.name: step for step in (*saga.steps, *saga.steps_once_compensated)}
         step = steps.get(name.partition(".")[0])  # A handler may start a saga that the matrix does not know.
         if step is None:
@@ -229,7 +251,7 @@ class Script:
         if child.detached:
             call.outcome = SUCCEEDED
             call.end_order = self._next()
-        return replace(relative, saga=child.saga, call=call)
+        return replace(relative, saga=traced(child.saga), call=call)
 
     async def _answer(self, site: CallSite, send: Send) -> Answer:
         for injector in reversed(self.injectors):

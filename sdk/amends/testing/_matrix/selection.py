@@ -6,7 +6,7 @@ from collections import defaultdict
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from amends.testing._matrix.cases import NO_FAULT, FaultCase
+from amends.testing._matrix.cases import NO_FAULT, REPLAYED, FaultCase
 from amends.testing._matrix.discovery import TYPICAL_FAULT
 from amends.testing._matrix.faults import ACTION, COMPENSATION
 from amends.testing._matrix.paths import REDUNDANT_FAULTS
@@ -101,7 +101,7 @@ def _sample_of(cases: Sequence[FaultCase]) -> list[FaultCase]:
 def _group_of(case: FaultCase) -> Hashable:
     """Return a key that is equal for the cases of which a sample runs one."""
     is_main_call = case.call in (ACTION, COMPENSATION)
-    if case.fault == TYPICAL_FAULT and is_main_call:
+    if case.fault in (TYPICAL_FAULT, REPLAYED) and is_main_call:
         return case.name
     if case.call == "signal" and case.has_own_webhook:
         return case.name

@@ -92,6 +92,7 @@ class Wait:
     """Whether a step of one saga has begun to wait, and when it stopped, on the loop's clock."""
 
     began: asyncio.Event = field(default_factory=asyncio.Event)
+    ended: asyncio.Event = field(default_factory=asyncio.Event)
     end_s: float = math.inf
 
     def record(self, state: str) -> None:
@@ -100,6 +101,7 @@ class Wait:
             self.began.set()
             self.end_s = math.inf
         else:
+            self.ended.set()
             self.end_s = min(self.end_s, asyncio.get_running_loop().time())
 
 

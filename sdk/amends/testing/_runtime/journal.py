@@ -189,8 +189,8 @@ def _is_launch_detail(what: JournalEvent) -> bool:
     if isinstance(what, Written):
         changes = {(change.step, change.state) for change in what.site.changes}
         return not what.site.verb and changes in ({(LAUNCH_STEP, "PENDING")}, {(LAUNCH_STEP, "WAITING")})
-    if isinstance(what, Replied | ResultReceived) and what.site.step == LAUNCH_STEP:
-        return what.answer is None or what.answer.outcome.value == "SUCCEEDED"
+    if isinstance(what, Delivered | Replied | ResultReceived) and what.site.step == LAUNCH_STEP:
+        return isinstance(what, Delivered) or what.answer is None or what.answer.outcome.value == "SUCCEEDED"
     return False
 
 

@@ -26,7 +26,6 @@ from amends._client.transport import BUSY_LIMIT_S, Timeouts, Transport
 from amends._definition.options import check_instant
 from amends._definition.saga import Saga, missing_ok_steps
 from amends._shared.missing_responses import condition_warnings
-from amends._shared.saga_functions import LAUNCH_STEP
 from amends.errors import AmendsError, DefinitionError
 from amends.participant._runs.worker import Worker
 from amends.testing._runtime.fault import NoFault, RunFactory
@@ -56,6 +55,7 @@ from amends_coordinator.rehearsal import (
     RehearsedClock,
     RehearsedCoordinator,
     RehearsedIds,
+    function_goes_on,
     refused_settings,
     sleeps_ending_before,
 )
@@ -535,14 +535,16 @@ def is_settled(store: MemoryStore, saga_id: str) -> bool:
     has_handler = saga.plan.on_dead_letter or (saga.links and saga.links.handler)
     if saga.dead_letters and has_handler:
         has_started_all = saga.links is not None and saga.links.notified == len(saga.dead_letters)
-        if not has_started_all:
-            return False
-        if not all(is_settled(store, handler_id) for handler_id in _handler_sagas(store, saga_id)):
+        handlers_settled = (is_settled(store, handler_id) for handler_id in _handler_sagas(store, saga_id))
+        if not (has_started_all and all(handlers_settled)):
             return False
     child_calls = [intent for intent in saga.intents if intent.awaits_child] if saga.plan.child_call_count else []
     if not all(call.last_error and not call.in_flight and _is_blocked(store, call.child_id) for call in child_calls):
         return False
     active = (intent.in_flight or intent.waiting for intent in saga.intents)  # lazy: most calls return without it
+    if saga.plan.is_function and saga.state.value == "RUNNING":  # Its timeout would hide why it has stopped.
+        return bool(child_calls or saga.attention_required) and not any(active) and not function_goes_on(saga)
+
     # The saga's timeout would only abort these children. A saga that has ended stays due, against retention.
     if child_calls:
         return not any(active) and (saga.state.ended or saga.due_time in (None, saga.deadline_time))
@@ -551,9 +553,7 @@ def is_settled(store: MemoryStore, saga_id: str) -> bool:
     if saga.state.ended or not saga.attention_required:
         return saga.state.ended and saga.due_time is None
     # Past the point of no return, a parked saga's timeout only opens another dead letter.
-    # Before it, the timeout of a parked function would hide why the function stopped.
-    is_launch_parked = any(intent.step == LAUNCH_STEP and intent.state.value == "PARKED" for intent in saga.intents)
-    only_timeout_due = (saga.point_of_no_return_passed or is_launch_parked) and saga.due_time == saga.deadline_time
+    only_timeout_due = saga.point_of_no_return_passed and saga.due_time == saga.deadline_time
     return not any(active) and (saga.due_time is None or only_timeout_due)
 
 
