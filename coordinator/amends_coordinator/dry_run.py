@@ -125,7 +125,7 @@ class _DryRun:
         key = (definition.version, value, unknown, room)
         if key in self._checked:
             return
-        compiled = self._catalog.compiled(as_stored(definition))
+        compiled = self._catalog.compiled(as_stored(definition)).declared
         now = self._now
         input_type = compiled.schema.message(definition.input_type)
         times: dict[str, Any] = dict.fromkeys(("created_time", "updated_time", "progress_time", "deadline_time"), now)

@@ -82,7 +82,10 @@ class StepExplanation:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Explanation:
-    """The explanation of a valid definition. `warnings` includes those of its `children`."""
+    """The explanation of a valid definition. `warnings` includes those of its `children`.
+
+    A saga function has no `steps`. `function` is the method that launches it, and `signals` names its signals.
+    """
 
     name: str
     version: str
@@ -99,6 +102,8 @@ class Explanation:
     children: tuple[Explanation, ...] = ()
     locks: tuple[str, ...] = ()
     lock_timeout: str = ""
+    function: str = ""
+    signals: tuple[str, ...] = ()
 
 
 def explain(resolved: pb.SagaDefinition, explained: set[str] | None = None) -> Explanation:
@@ -127,7 +132,7 @@ def explain(resolved: pb.SagaDefinition, explained: set[str] | None = None) -> E
     output: tuple[str, ...] = ()
     if resolved.output_type:
         output = tuple(origins(resolved.output, schema.message(resolved.output_type), schema.pool))
-    return Explanation(
+    explanation = Explanation(
         name=resolved.name,
         version=resolved.version,
         input_type=resolved.input_type,
@@ -144,6 +149,12 @@ def explain(resolved: pb.SagaDefinition, explained: set[str] | None = None) -> E
         locks=tuple(_lock(lock, schema.message(resolved.input_type)) for lock in resolved.locks),
         lock_timeout=readable(plan.lock_timeout_us) if resolved.locks else "",
     )
+    if not resolved.function:
+        return explanation
+
+    launch, *waits = resolved.steps
+    signals = tuple(f"{wait.name}, of type {wait.signal.message_type}" for wait in waits)
+    return replace(explanation, steps=(), function=launch.action.method, signals=signals)
 
 
 def _lock(lock: pb.Lock, input_type: Descriptor) -> str:

@@ -108,7 +108,7 @@ class Deployment:
 
 async def deploy(case, folder, databases):
     """Return the journal and the report of `amends check --against`."""
-    Edit({}).write(folder / "old")
+    Edit({}, base=EDITS[case.edit].base).write(folder / "old")
     EDITS[case.edit].write(folder / "new")
     async with AsyncExitStack() as stack:
         if case.mode == "replicas":

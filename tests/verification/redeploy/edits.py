@@ -18,6 +18,7 @@ class Edit:
         dropped: The fields whose values the release declares that it ignores.
         wait: What a warning about signals must say, if the release changes a wait.
         files: The new path of each moved file.
+        base: The replacements that the old release has too.
     """
 
     replacements: dict[str, str]
@@ -27,11 +28,12 @@ class Edit:
     dropped: tuple[str, ...] = ()
     wait: str = ""
     files: dict[str, str] = field(default_factory=dict)
+    base: dict[str, str] = field(default_factory=dict)
 
     def write(self, folder: Path) -> None:
         """Write the edited application."""
         sources = {path.name: path.read_text() for path in SOURCE.glob("[a-z]*.py")}
-        for old, new in self.replacements.items():
+        for old, new in (*self.base.items(), *self.replacements.items()):
             assert any(old in source for source in sources.values()), f"the application has no {old!r}"
             sources = {name: source.replace(old, new) for name, source in sources.items()}
         for name, source in sources.items():
@@ -224,4 +226,39 @@ SIGNALS = {
     ),
 }
 
-EDITS = FIELDS | CLASSES | MODULES | STEPS | SIGNALS
+FUNCTION = """
+@handlers.billing.saga(name="sale", timeout=timedelta(hours=1), signals={"approval": models.Approval}, retry=SOON)
+async def sell(saga: RunningSaga, order: models.Order) -> models.Receipt:
+    held = await saga.call("hold", handlers.reserve_item(models.Item(sku=order.sku)), **RETRIES)
+    await saga.call("bill", handlers.write_invoice(order), **RETRIES)
+    approval = await saga.wait_for("approval", models.Approval)
+    request = models.Charge(cents=order.cents, granted=approval.granted, hold_id=held.hold_id)
+    receipt = await saga.pivot("pay", handlers.charge_card(request), retry=SOON)
+    await saga.call("mail", handlers.send_mail(approval), retry=SOON)
+    return receipt
+
+sale = sell
+answer = sale.signal("approval", models.Approval)
+"""
+SUCCESSOR = FUNCTION.replace("sell", "sell_v2").replace('"hold"', '"keep"')
+APP = (SOURCE / "app.py").read_text()
+DECLARATION = APP[APP.index("sale = Saga(") : APP.index("CALLS = ")]
+AS_FUNCTION = {DECLARATION: FUNCTION, "Retry, Saga": "Retry, RunningSaga"}
+
+FUNCTION_EDITS = {
+    "rename_step": Edit({'"hold", handlers': '"keep", handlers'}, "history_mismatch", breaks=True),
+    "insert_step": Edit(
+        {"held = await": 'await saga.sleep("pause", timedelta(seconds=0.01))\n    held = await'},
+        "history_mismatch",
+        breaks=True,
+    ),
+    "add_successor": Edit({FUNCTION: FUNCTION + SUCCESSOR}, "runsellv2"),
+    "remove_too_early": Edit({FUNCTION: SUCCESSOR}, "runsell", breaks=True),
+    "rename_declared": Edit({"sell": "trade", 'name="sale"': 'name="sale", aliases=["sell"]'}, "runtrade"),
+    "rename_handler_declared": STEPS["rename_function_declared"],
+    "rename_classes": CLASSES["rename_classes"],
+    "add_input_field": FIELDS["add_input_field"],
+}
+FUNCTIONS = {f"function_{name}": replace(edit, base=AS_FUNCTION) for name, edit in FUNCTION_EDITS.items()}
+
+EDITS = FIELDS | CLASSES | MODULES | STEPS | SIGNALS | FUNCTIONS

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from amends_coordinator.core.model.client import ClientPlan
+from amends_coordinator.core.model.client import DECLARED_ROLES, ClientPlan, StepRole
 from amends_coordinator.core.model.ids import DefinitionVersion
 from amends_coordinator.core.model.states import ACTION, Direction, IntentState, SagaState
 
 if TYPE_CHECKING:
     from amends_coordinator.core.model.ids import StepName
     from amends_coordinator.core.model.saga import Saga
+
+UNCOUNTED_ROLES = DECLARED_ROLES - {StepRole.SIGNAL}
+"""A sleep or a queued signal needs no code. A running saga function needs its launch again, whatever its state."""
 
 
 class StepProgress(NamedTuple):
@@ -55,6 +58,7 @@ def progress_of(saga: Saga, period: int) -> SagaProgress:
         steps = [
             StepProgress(step.template.version, step.role.value, step.template_step, *states(step.name))
             for step in added
+            if step.role not in UNCOUNTED_ROLES
         ]
     else:
         actions = (intent for intent in saga.intents if intent.direction is ACTION)

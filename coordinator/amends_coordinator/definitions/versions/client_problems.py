@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from amends._shared.payloads.rules import class_rules
+from amends._shared.payloads.rules import class_rules, field_name
 from amends_coordinator.core.model.client import StepRole
 from amends_coordinator.core.model.states import IntentState
 from amends_coordinator.definitions.versions.differences import changed_defaults, refused_differences
@@ -12,7 +12,7 @@ from amends_coordinator.definitions.versions.problems import Problem, source_of
 from amends_coordinator.definitions.versions.remaining_calls import ANSWERED
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterable, Iterator
 
     from google.protobuf.descriptor import Descriptor, MethodDescriptor
 
@@ -20,11 +20,13 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.progress import SagaProgress, StepProgress
     from amends_coordinator.definitions.protobuf.schema import Schema
     from amends_coordinator.definitions.versions.code import Code
+    from amends_coordinator.definitions.versions.differences import Path
 
 _WITHOUT_SIGNAL = ("", IntentState.WAITING, IntentState.PARKED)
 """The states of a `wait_for` step that needs its signal. A signal that arrives early makes the step QUEUED."""
 
 _MISSING_SIGNAL = "lacks this wait_for step (keep its name until these sagas have their signal)"
+_UNDECLARED_SIGNAL = "lacks this signal (keep it in signals= until these sagas have ended)"
 _CHANGED_DEFAULT = (
     "has another default for the field {field}, so a resumed saga may repeat the step with another request "
     "(keep the default until these sagas have ended)"
@@ -46,9 +48,16 @@ def declared_problems(
 
     Raises `DescriptorError` if the code's output type cannot be loaded.
     """
+    if definition.function:
+        waits = {step.step for step in sagas.steps if step.role == StepRole.SIGNAL}
+        yield from ((signal, Problem("", _UNDECLARED_SIGNAL)) for signal in waits - declared.signal_steps)
+        is_same_class = definition.output_type.rpartition(".")[2] == declared.output_type.rpartition(".")[2]
+        if is_same_class and definition.steps[0].action.method in code.methods:
+            return  # This code has yet to return the output.
+
     states = {step.step: step.action for step in sagas.steps}
     pending: set[str] = set()  # The code can read a response that it has yet to return, or a signal that it will send.
-    for step in definition.steps:
+    for step in () if definition.function else definition.steps:
         state = states.get(step.name, "")
         if step.HasField("signal") and state in _WITHOUT_SIGNAL:
             pending.add(step.name)
@@ -64,11 +73,23 @@ def declared_problems(
                 yield "", problem
 
 
+def child_output_problems(reads: Iterable[Path], child: DeclaredSaga) -> Iterator[Problem]:
+    """Find the fields that a parent reads from the output of a saga function, which no longer returns them."""
+    for path in reads:
+        message = child.schema.message(child.output_type)
+        for field in path:
+            if field.number not in message.fields_by_number:
+                name = field_name(field)
+                yield Problem(name, f"lacks the field {name}, which these sagas read from the function's output")
+                break
+            message = message.fields_by_number[field.number].message_type or message
+
+
 def resume_problems(step: StepProgress, stored: MethodDescriptor, own: MethodDescriptor) -> Iterator[Problem]:
     """Compare two versions of the method of a client-driven step. A resumed client repeats the step."""
     for field in changed_defaults(stored.input_type, own.input_type):
         yield Problem(field, _CHANGED_DEFAULT.format(field=field))
-    if step.role == StepRole.CALL and step.action in ANSWERED:
+    if step.role in (StepRole.CALL, StepRole.FORWARD) and step.action in ANSWERED:
         yield from _read_problems(stored.output_type, own.output_type, "the stored response in a resumed saga")
 
 

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from amends._shared.payloads.marks import attach
 from amends.v1 import code_changes_pb2
 from amends.v1.annotations_pb2 import PayloadField
+from amends_coordinator.core.model.client import LAUNCH
 from amends_coordinator.core.model.ids import StepName
 from amends_coordinator.core.model.states import ACTION, Direction
 from amends_coordinator.definitions.bindings.python_targets import forwarded_binding
@@ -33,6 +34,10 @@ if TYPE_CHECKING:
     from amends_coordinator.definitions.versions.differences import ClassPair, Difference
     from amends_coordinator.definitions.versions.remaining_calls import RemainingCall
 
+_MISSING_FUNCTION = (
+    "lacks the saga function {method} (keep it until these sagas have ended; if it was only renamed, declare its old "
+    "name in aliases=)"
+)
 _CHANGED_VALIDATORS = (
     "has changed the validators or constraints of {name}, so its validators run again and may refuse a stored value "
     "(if they mean the same, declare or keep __amends_version__ = {version})"
@@ -64,7 +69,8 @@ def call_problems(
     direction = remaining.direction
     method = remaining.call.method
     if method not in code.methods:
-        yield Problem("", MISSING_METHOD.format(method=method))
+        missing = _MISSING_FUNCTION if remaining.step.name == LAUNCH else MISSING_METHOD
+        yield Problem("", missing.format(method=method))
         return
     written = definition.schema.method(method).input_type
     earlier = [older for older in earlier if method in older.signatures]

@@ -19,6 +19,7 @@ ANSWERED = frozenset[str]({IntentState.SUCCEEDED, IntentState.RESOLVED})
 
 _BEGUN = frozenset[str]({IntentState.PENDING, IntentState.PARKED})
 _OPEN = _BEGUN | {"", IntentState.WAITING, IntentState.QUEUED}
+_UNDECIDED = _BEGUN | {IntentState.WAITING, IntentState.UNKNOWN}
 _MAY_HAVE_HAPPENED = _BEGUN | {IntentState.SUCCEEDED, IntentState.UNKNOWN, IntentState.RESOLVED}
 
 
@@ -47,6 +48,8 @@ def remaining_calls(
     is_running = sagas.state is SagaState.RUNNING
     # The point of no return is passed before the pivot is called, and the pivot may still be rejected.
     awaits_pivot = any(steps[name].kind == pb.STEP_KIND_PIVOT for name in unanswered)
+    # A function's pivot has a template of its own. Past that point, it is the only `CALL` that may lack an outcome.
+    awaits_pivot |= any(step.role == StepRole.CALL and step.action in _UNDECIDED for step in sagas.steps)
     must_commit = is_running and sagas.point_of_no_return_passed and not awaits_pivot
     commits = sagas.state is SagaState.COMMITTED or must_commit
     for progress in (*begun, *(StepProgress("", "", name) for name in later)):

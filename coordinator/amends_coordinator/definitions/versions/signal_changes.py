@@ -86,7 +86,7 @@ def _waits(
         options: dict[str, object] = {
             "until=": step.signal.until,
             "rejected_if=": step.signal.rejected_if,
-            "timeout=": step.signal.timeout,
+            "timeout=": None if definition.function else step.signal.timeout,  # each wait of a function has its own
             "on_timeout=": step.signal.continue_on_timeout,
             "best_effort=": step.best_effort,
             "when=": conditions,

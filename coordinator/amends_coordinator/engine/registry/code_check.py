@@ -17,9 +17,13 @@ from amends_coordinator.core.model.states import Direction, SagaState
 from amends_coordinator.definitions.client_driven import EFFECT_METHOD
 from amends_coordinator.definitions.compiled import parse_definition
 from amends_coordinator.definitions.errors import DescriptorError
-from amends_coordinator.definitions.versions.client_problems import declared_problems, resume_problems
+from amends_coordinator.definitions.versions.client_problems import (
+    child_output_problems,
+    declared_problems,
+    resume_problems,
+)
 from amends_coordinator.definitions.versions.problems import call_problems
-from amends_coordinator.definitions.versions.remaining_calls import RemainingCall, remaining_calls
+from amends_coordinator.definitions.versions.remaining_calls import ANSWERED, RemainingCall, remaining_calls
 from amends_coordinator.ports.ledger import UnreadableDefinitionError
 
 if TYPE_CHECKING:
@@ -103,7 +107,7 @@ class CodeCheck:
                 if stored is not None:
                     for member in await to_thread(catalog.family, stored):
                         compiled = await to_thread(catalog.compiled, member)
-                        self._definitions[member.name, member.version] = parse_definition(member), compiled
+                        self._definitions[member.name, member.version] = parse_definition(member), compiled.declared
         return await to_thread(self._findings, counts)
 
     def _findings(self, counts: Mapping[SagaProgress, int]) -> list[Incompatibility]:
@@ -133,7 +137,8 @@ class CodeCheck:
             calls.append(RemainingCall(Step(name="(input)"), Direction.LOOKUP, Call(method=builder), frozenset()))
         for remaining in calls:
             if remaining.call.HasField("saga"):
-                yield from self._child_problems(sagas, remaining)
+                caller = remaining.call.saga.name if template else remaining.step.name
+                yield from self._child_problems(sagas, remaining, caller)
                 continue
             method = remaining.call.method
             if not self._answers_for(method, remaining.step.participant):
@@ -152,14 +157,16 @@ class CodeCheck:
                     step = method if template else remaining.step.name
                     yield step, problem
 
-    def _child_problems(self, parents: SagaProgress, remaining: RemainingCall) -> Iterator[tuple[str, Problem]]:
+    def _child_problems(
+        self, parents: SagaProgress, remaining: RemainingCall, caller: str
+    ) -> Iterator[tuple[str, Problem]]:
         """Compare the code with a child that has not started. Only its parent reads its output."""
         child = _unstarted(remaining.call.saga, parents)
         key = (remaining.call.saga.name, remaining.call.saga.version)
         problems = self._problems_of(child, key, builds_input=not remaining.call.request.forwards_message)
         for step, problem in chain(problems, self._client_problems(child, key)):
             if step:
-                yield f"{remaining.step.name}/{step}", problem
+                yield f"{caller}/{step}", problem
 
     def _client_problems(self, sagas: SagaProgress, key: tuple[str, str]) -> Iterator[tuple[str, Problem]]:
         if sagas.state is not SagaState.RUNNING:  # A saga that rolls back needs nothing more from its client.
@@ -169,6 +176,7 @@ class CodeCheck:
         if name != TEMPLATE_NAME:
             if declared := self._declared.get(name):
                 yield from declared_problems(sagas, definition, compiled.schema, declared, self._code)
+            yield from self._function_output_problems(sagas, key)
             return
         for step in (*definition.steps, *definition.on_compensated):
             method = step.action.method
@@ -181,6 +189,16 @@ class CodeCheck:
                     problems = resume_problems(progress, compiled.schema.method(method), signature)
                     self._problems[key, progress] = list(problems)
                 yield from ((method, problem) for problem in self._problems[key, progress])
+
+    def _function_output_problems(self, parents: SagaProgress, key: tuple[str, str]) -> Iterator[tuple[str, Problem]]:
+        """A stored definition builds the output of a declared child, but this code builds that of a function."""
+        definition, compiled = self._definitions[key]
+        answered = {step.step for step in parents.steps if step.action in ANSWERED}
+        for step in definition.steps:
+            child = self._declared.get(step.action.saga.name)
+            if step.action.saga.function and child and child.output_type and step.name not in answered:
+                for problem in child_output_problems(compiled.response_reads(StepName(step.name)), child):
+                    yield step.name, problem
 
     def _answers_for(self, method: str, participant: str) -> bool:
         service = method.partition("/")[0]

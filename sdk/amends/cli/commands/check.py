@@ -7,6 +7,7 @@ from contextlib import nullcontext
 from copy import deepcopy
 from dataclasses import replace
 from functools import lru_cache
+from operator import countOf
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -15,8 +16,10 @@ from amends._definition.payloads.declarations import payload_classes
 from amends._operator.errors import USAGE, CommandError
 from amends._operator.payloads import dump_json
 from amends._shared.child_sagas import CHILDREN_LIMIT_BYTES, REGISTRATION_LIMIT_BYTES, child_calls, is_reference
+from amends._shared.formats import some_of
 from amends._shared.inputs import clean
 from amends._shared.missing_responses import condition_warnings
+from amends._shared.saga_functions import LAUNCH_STEP
 from amends.cli.commands.definition_files import Descriptors, Includes, Protos, described_types
 from amends.cli.commands.targets import Candidate, candidates
 from amends.cli.commands.version_changes import with_version_warnings
@@ -25,14 +28,15 @@ from amends.cli.render.check_report import Checked, as_json, print_report
 from amends.cli.render.show import console
 from amends.errors import CoordinatorError, DefinitionError
 from amends.participant._code_check import CHECK_TIMEOUT_S, add_declared_sagas, finding_lines
-from amends.participant._dispatch.services import descriptors_of
+from amends.participant._dispatch.services import descriptors_of, saga_functions_of
 from amends.participant._dry_import import dry_import
 from amends.v1.registry_service_pb2 import Incompatibility, ListIncompatibilitiesRequest
 from amends.v1.saga_service_pb2 import GetSagaDefinitionRequest
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Container, Mapping, Sequence
+    from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 
+    from amends.cli.commands.replays import Function
     from amends.participant._dispatch.services import ServedService
     from amends.v1.saga_definition_pb2 import SagaDefinition
 
@@ -86,11 +90,16 @@ def check(  # noqa: PLR0913 - one argument for each option
     wsgi.py. Each Saga that exists by then is matched to the running sagas by name; if two share a name and differ in
     their output, that output is not compared.
 
+    The command cannot read a saga function. --against runs the function's own code on the history of each running saga,
+    for at most 20 s each. It calls no step, and discards what the function prints or logs. A saga that is not replayed
+    counts as a finding. A history with redacted fields needs `amends --reveal check`.
+
     It warns if a saga's locks or waits for signals differ from those of the version that it replaces, or of one with
     unfinished sagas. Only --strict makes that an error.
 
     With authentication, use a viewer's token, or the participant's own with --participant. The latter compares no
-    versions, and finds missing waits and unreadable outputs only for the sagas in its definitions grant.
+    versions, and finds missing waits and unreadable outputs only for the sagas in its definitions grant. It
+    replays only those sagas, and needs the initiator role for that.
     """
     if participant and against is None:
         raise CommandError("--participant needs --against.", exit_code=USAGE)
@@ -108,16 +117,24 @@ def check(  # noqa: PLR0913 - one argument for each option
             results = asyncio.run(with_version_warnings(results, clean(against)))
         report: dict[str, object] = {"definitions": [as_json(checked) for checked in results]}
         findings = None
+        notes: list[str] = []
         has_code = not all(target.lower().endswith(".json") for target in targets)
         # A module that fails to import has a fault and no name. Its services would be reported as missing.
         if against is not None and has_code and all(checked.name for checked in results):
-            findings = _incompatibilities(services or [], clean(against), participant)
+            request = _code_request(services or [], participant)
+            findings = _incompatibilities(clean(against), request)
+            if functions := saga_functions_of(services or []):
+                notes += _older_functions(functions, clean(against), request, findings)
+                findings += _replay(functions, clean(against), report)
+                report["notes"] = notes
             fields = Incompatibility.DESCRIPTOR.fields_by_name
             report["findings"] = [{name: getattr(finding, name) for name in fields} for finding in findings]
     if as_data:
         typer.echo(dump_json(report))
     else:
         print_report(results, console())
+        for note in notes:
+            typer.echo(note)
         if findings is not None:
             typer.echo("\n".join(finding_lines(findings)) or "No unfinished saga needs anything that this code lacks.")
         if any(warning.path in ("locks", "signals") for checked in results for warning in checked.warnings):
@@ -138,7 +155,62 @@ def _with_condition_warnings(checked: Checked, missing_ok: Container[str]) -> Ch
     return checked.with_warnings(Violation(path, text) for text, path in paths.items())
 
 
-def _incompatibilities(services: list[ServedService], address: str, participant: str) -> list[Incompatibility]:
+def _replay(functions: Sequence[Function], address: str, report: dict[str, object]) -> list[Incompatibility]:
+    """Return a finding for each problem, which names its first sagas. `report` gets every saga."""
+    from amends.cli.commands.replays import replay_sagas
+
+    typer.echo("Replaying the running sagas. This runs each saga function's own code, but calls no step.", err=True)
+    findings: list[Incompatibility] = []
+    problems: dict[str, str] = {}
+    for (name, problem), saga_ids in sorted(asyncio.run(replay_sagas(functions, address)).items()):
+        problems |= dict.fromkeys(saga_ids, problem)
+        if problem:
+            description = f"definition {name}, {some_of(sorted(saga_ids), 10) or 'all sagas'}: {problem}"
+            findings.append(
+                Incompatibility(
+                    definition_name=name, step=LAUNCH_STEP, saga_count=len(saga_ids), description=description
+                )
+            )
+
+    typer.echo(f"Sagas that replay without a problem: {countOf(problems.values(), '')} of {len(problems)}.", err=True)
+    report["replays"] = problems
+    return findings
+
+
+def _older_functions(
+    functions: Sequence[Function], address: str, code: ListIncompatibilitiesRequest, findings: list[Incompatibility]
+) -> Iterator[str]:
+    """Say whether each function that has a successor can go, by checking the code without it.
+
+    That also counts the parents that have yet to start it.
+    """
+    from amends.cli.commands.replays import launch_methods
+
+    latest = {function.name: function for function in functions}
+    for function in functions:
+        if function is latest[function.name]:
+            continue
+        without = _incompatibilities(address, _without_methods(code, launch_methods(function)))
+        launches = [finding for finding in without if finding.step.endswith(LAUNCH_STEP)]
+        count = sum(finding.saga_count for finding in launches if finding not in findings)
+        subject = f"the older function {function.function.__name__}"
+        if count:
+            yield f"Keep {subject}. Unfinished sagas that need it: {count}."
+        else:
+            yield f"No unfinished saga needs {subject}. Remove it once no client starts its version."
+
+
+def _without_methods(code: ListIncompatibilitiesRequest, methods: Container[str]) -> ListIncompatibilitiesRequest:
+    code = deepcopy(code)
+    for file in code.descriptors.file:
+        for service in file.service:
+            for method in list(service.method):
+                if f"{file.package}.{service.name}/{method.name}".lstrip(".") in methods:
+                    service.method.remove(method)
+    return code
+
+
+def _code_request(services: list[ServedService], participant: str) -> ListIncompatibilitiesRequest:
     if not services:
         raise CommandError(
             "--against found no amends.Service or servicer class at module level.",
@@ -151,6 +223,10 @@ def _incompatibilities(services: list[ServedService], address: str, participant:
         name=participant, services=names, descriptors=files, payload_classes=payload_classes(files)
     )
     add_declared_sagas(request)
+    return request
+
+
+def _incompatibilities(address: str, request: ListIncompatibilitiesRequest) -> list[Incompatibility]:
     try:
         return _ask(address, request, read_only=False)
     except CommandError as error:

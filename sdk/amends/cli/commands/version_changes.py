@@ -25,21 +25,29 @@ UNFINISHED = (Saga.STATE_RUNNING, Saga.STATE_COMPENSATING, Saga.STATE_COMPENSATI
 
 async def with_version_warnings(definitions: Sequence[Checked], address: str) -> list[Checked]:
     """Add warnings about each version whose sagas may run beside the new ones. A participant's token gets none."""
-    stored: list[SagaDefinition] = []
     results: list[Checked] = []
     async with connect(address) as api:
-        with suppress(PermissionDeniedError):
-            async for page in api.pages(api.sagas.ListSagaDefinitions, ListSagaDefinitionsRequest(page_size=100)):
-                stored += page.definitions
-
+        stored = await stored_definitions(api)
+        latest = {checked.name: checked for checked in definitions}
         for checked in definitions:
             family = (checked.resolved, *descendants(checked.resolved)) if checked.resolved else ()
+            if family and family[0].function and latest[checked.name] is not checked:
+                family = ()  # The function is kept only for its running sagas.
             added: list[Violation] = []
             for new in {member.version: member for member in family}.values():
                 async for old in _running_versions(api, new, stored):
                     added += _warnings(old, new)
             results.append(checked.with_warnings(added))
     return results
+
+
+async def stored_definitions(api: Connection) -> list[SagaDefinition]:
+    """Return every version without its descriptors, newest first. Only a viewer gets any."""
+    stored: list[SagaDefinition] = []
+    with suppress(PermissionDeniedError):
+        async for page in api.pages(api.sagas.ListSagaDefinitions, ListSagaDefinitionsRequest(page_size=100)):
+            stored += page.definitions
+    return stored
 
 
 async def _running_versions(

@@ -129,6 +129,10 @@ def _steps(explanation: Explanation) -> Iterator[Text]:
         wait = f"waits at most {explanation.lock_timeout} for them, else rolls back; the timeout begins afterwards"
         yield Text.assemble("  ", ("locks", "bold"), f", held until the saga ends; {wait}")
         yield from (Text(f"      {cut(lock, LONGEST_SENTENCE)}") for lock in explanation.locks)
+    if explanation.function:
+        yield Text.assemble("  ", ("function", "bold"), f", served as {explanation.function}")
+        yield Text("      amends cannot read a function's steps; test them with FaultMatrix and `check --against`")
+        yield from (_labelled("signal", signal) for signal in explanation.signals)
     for step in explanation.steps:
         yield from _step(step, step.kind.lower().replace("_", "-"))
     for step in explanation.on_compensated:

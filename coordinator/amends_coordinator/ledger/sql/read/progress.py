@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any
 
 from sqlalchemy import Text, and_, case, func, literal, or_, select, text
 
-from amends_coordinator.core.model.client import CLIENT_PREFIX, TEMPLATE_STEP, StepRole
-from amends_coordinator.core.model.progress import SagaProgress, StepProgress
+from amends_coordinator.core.model.client import TEMPLATE_STEP, StepRole
+from amends_coordinator.core.model.progress import UNCOUNTED_ROLES, SagaProgress, StepProgress
 from amends_coordinator.core.model.states import Direction, IntentState, SagaState
 from amends_coordinator.ledger.sql.schema import ACTIVE, intent, saga, saga_step
 
@@ -64,12 +64,16 @@ def _steps(dialect: str) -> ColumnElement[Any]:
     declared_name = case((_action.c.step.contains("."), without_index), else_=_action.c.step)
     declared = select(listed("//" + declared_name)).select_from(_action.outerjoin(_undo, undoes))
     declared = declared.where(or_(_action.c.state != IntentState.QUEUED.value, _action.c.response.is_not(None)))
+
     added = saga_step.c
-    template_step = case((added.role == StepRole.COMMIT.value, added.step), else_=TEMPLATE_STEP)
+    signal = func.rtrim(func.rtrim(added.step, "0123456789"), "-", type_=Text())
+    names = {StepRole.COMMIT.value: added.step, StepRole.SIGNAL.value: signal}
+    template_step = case(names, value=added.role, else_=TEMPLATE_STEP)
     begun = and_(_action.c.saga_id == added.saga_id, _action.c.step == added.step, is_action)
     added_with_calls = saga_step.outerjoin(_action, begun).outerjoin(_undo, undoes)
     driven = select(listed(added.template + "/" + added.role + "/" + template_step)).select_from(added_with_calls)
+    driven = driven.where(added.role.not_in([role.value for role in UNCOUNTED_ROLES]))
     return case(
-        (saga.c.definition_name.startswith(CLIENT_PREFIX), driven.where(added.saga_id == saga.c.id).scalar_subquery()),
+        (saga.c.client_session.is_not(None), driven.where(added.saga_id == saga.c.id).scalar_subquery()),
         else_=declared.where(_action.c.saga_id == saga.c.id, is_action).scalar_subquery(),
     )

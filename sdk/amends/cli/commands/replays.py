@@ -1,0 +1,189 @@
+"""Replays the histories of running sagas through their functions, for `amends check --against`.
+
+Each replay has a daemon thread and an event loop of its own, so the command outlives a function that spins or blocks.
+Python cannot stop such a thread. The remaining sagas of that function are therefore not replayed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import re
+import time
+from contextlib import closing, contextmanager, redirect_stderr, redirect_stdout
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TypeAlias
+
+from amends._client.transport import matching_sagas
+from amends._definition.payloads import codec_of
+from amends._shared.formats import some_of
+from amends._shared.saga_functions import FUNCTION_RAISED, FUNCTION_SILENT, RUN_IDLE_TIMEOUT_S
+from amends._shared.threads import ThreadPool, in_new_thread
+from amends.cli.commands.version_changes import stored_definitions
+from amends.cli.connection import connect
+from amends.errors import PermissionDeniedError
+from amends.participant._runs.replay import replay
+from amends.v1.saga_pb2 import Saga
+from amends.v1.saga_service_pb2 import GetSagaDefinitionRequest, GetSagaHistoryRequest, ListSagasRequest
+from amends_coordinator.definitions.versions.repeated_steps import StepComparer
+
+if TYPE_CHECKING:
+    from collections.abc import Generator, Sequence
+
+    from amends._client.step_requests import Prepared
+    from amends._definition.saga_functions import SagaFunction
+    from amends._operator.connection import Connection
+    from amends.v1.saga_definition_pb2 import SagaDefinition
+    from amends.v1.saga_pb2 import Failure
+    from amends.v1.saga_service_pb2 import ExecuteStepRequest, GetSagaHistoryResponse, HistoryStep
+
+Function: TypeAlias = "SagaFunction[Any, Any]"
+Replayed: TypeAlias = dict[tuple[str, str], list[str]]
+"""Saga ids by definition name and problem. The problem is "" if the function reaches the end of the history."""
+
+TEMPLATE_NAME = "client::step"
+"""The definition whose versions are the `template_version` of steps."""
+
+TIME_LIMIT_S = 2.0 * RUN_IDLE_TIMEOUT_S
+"""For one replay. A run may need a whole idle timeout to be certain of a mismatch."""
+IDLE_S = 0.2
+
+_MASKED = "not replayed, because the history is masked; run `amends --reveal check` with an operator's token"
+_DENIED = "not replayed, because this token may not read the sagas; use a viewer's token"
+_TOO_SLOW = f"not replayed to the end within {TIME_LIMIT_S:g} s; the function spins or blocks outside its steps"
+_SKIPPED = "not replayed, because the function is stuck in another saga"
+
+
+async def replay_sagas(functions: Sequence[Function], address: str) -> Replayed:
+    """Replay each running saga that one of the functions would be launched for."""
+    async with connect(address) as api:
+        with _discarding_output():
+            return await _Replayer(api, functions).run()
+
+
+def launch_methods(function: Function) -> set[str]:
+    """Return the method that launches a function, under its name and under each alias."""
+    launch = function.launch
+    return {f"{service.full_name}/{rpc}" for service in launch.service.descriptors for rpc in launch.rpcs}
+
+
+class _Replayer:
+    def __init__(self, api: Connection, functions: Sequence[Function]) -> None:
+        self._api = api
+        self._functions = {method: function for function in functions for method in launch_methods(function)}
+        self._definitions: dict[tuple[str, str], SagaDefinition] = {}
+        self._comparer = StepComparer()
+        self._stuck: set[Function] = set()
+        self._tasks: list[asyncio.Task[None]] = []
+        self._replayed: Replayed = {}
+
+    async def run(self) -> Replayed:
+        names = {function.name for function in self._functions.values()}
+        for stored in await stored_definitions(self._api):  # A saga keeps its name when its function gets another.
+            if self._function_of(stored):
+                names.add(stored.name)
+
+        for name in sorted(names):
+            running = ListSagasRequest(definition_name=name, states=[Saga.STATE_RUNNING])
+            try:
+                async for saga in matching_sagas(self._api, running):
+                    await self._begin(saga)
+            except PermissionDeniedError:
+                self._replayed[name, _DENIED] = []
+        await asyncio.gather(*self._tasks)
+        return self._replayed
+
+    async def _begin(self, saga: Saga) -> None:
+        stored = await self._definition(saga.definition_name, saga.definition_version)
+        function = self._function_of(stored)
+        if function is None:  # The saga is a declared one, or `ListIncompatibilities` reports the missing function.
+            return
+
+        history = await self._api.call(self._api.sagas.GetSagaHistory, GetSagaHistoryRequest(saga_id=saga.saga_id))
+        for step in history.steps:
+            if step.template_version:
+                await self._definition(TEMPLATE_NAME, step.template_version)
+
+        async def record() -> None:
+            problem = await self._problem(function, saga.saga_id, history) or _undeclared(function, stored)
+            self._replayed.setdefault((stored.name, problem), []).append(saga.saga_id)
+
+        self._tasks.append(asyncio.create_task(record(), name=f"replay of saga {saga.saga_id}"))
+        await _done_or_idle(self._tasks[-1])
+
+    def _function_of(self, stored: SagaDefinition) -> Function | None:
+        return self._functions.get(stored.steps[0].action.method) if stored.function else None
+
+    async def _definition(self, name: str, version: str) -> SagaDefinition:
+        if (name, version) not in self._definitions:
+            request = GetSagaDefinitionRequest(name=name, version=version)
+            response = await self._api.call(self._api.sagas.GetSagaDefinition, request)
+            self._definitions[name, version] = response.definition
+        return self._definitions[name, version]
+
+    async def _problem(self, function: Function, saga_id: str, history: GetSagaHistoryResponse) -> str:
+        if history.masked:
+            return _MASKED
+        if function in self._stuck:
+            return _SKIPPED
+
+        def run() -> Failure | None:
+            # Not `asyncio.run`, whose thread pool would make the exit wait for a function that blocks in `to_thread`.
+            with closing(asyncio.new_event_loop()) as loop:
+                loop.set_default_executor(ThreadPool(32, "amends-replay"))
+                return loop.run_until_complete(replay(function, saga_id, history, self._is_same))
+
+        thread = asyncio.wrap_future(in_new_thread(run, name="amends-replay"))
+        try:
+            failure = await asyncio.wait_for(thread, TIME_LIMIT_S)
+        except TimeoutError:
+            self._stuck.add(function)
+            return _TOO_SLOW
+        if failure is None:
+            return ""
+
+        message = failure.message
+        if failure.reason == FUNCTION_SILENT:
+            self._stuck.add(function)
+        elif failure.reason == FUNCTION_RAISED:  # Keep only the exception's type, because its text may quote a payload.
+            message = re.split("[:;]", message)[0]
+        return f"this code would stop with {failure.reason}: {message}"
+
+    async def _is_same(self, recorded: HistoryStep, asked: Prepared[ExecuteStepRequest]) -> bool:
+        template = self._definitions[TEMPLATE_NAME, recorded.template_version]
+        descriptors = asked.descriptors.data if asked.descriptors else b""
+        return self._comparer.is_same(recorded, template, asked.message, descriptors)
+
+
+def _undeclared(function: Function, stored: SagaDefinition) -> str:
+    """Say what the coordinator would refuse after the history, because a saga keeps its stored definition."""
+    advice = "keep the old function, and declare a new one with the same name="
+    if signals := sorted(function.signals.keys() - {step.name for step in stored.steps}):
+        return f"this code may wait for the new signal {some_of(signals)}, which these sagas cannot receive ({advice})"
+
+    # `ListIncompatibilities` compares Python classes, which may be renamed.
+    is_python = function.output_class and codec_of(function.output_class)
+    if stored.output_type and not is_python and stored.output_type != function.definition().output_type:
+        return f"this code no longer returns {stored.output_type} ({advice})"
+    return ""
+
+
+async def _done_or_idle(task: asyncio.Task[None]) -> None:
+    """Let replays overlap only while they wait. Busy ones would slow each other down, and reach the time limit."""
+    while not task.done():
+        cpu_s = time.process_time()
+        await asyncio.wait([task], timeout=IDLE_S)
+        if time.process_time() - cpu_s < IDLE_S / 20:
+            return
+
+
+@contextmanager
+def _discarding_output() -> Generator[None]:
+    """A function may print or log its payloads."""
+    logging.disable()
+    try:
+        with Path(os.devnull).open("w", encoding="utf-8") as sink, redirect_stdout(sink), redirect_stderr(sink):
+            yield
+    finally:
+        logging.disable(logging.NOTSET)
