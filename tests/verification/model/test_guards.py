@@ -32,15 +32,18 @@ from amends_coordinator.core import (
     settle,
 )
 from amends_coordinator.core import command_rules as operate
+from amends_coordinator.core.functions import launches, steps, waits
 from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.events import AttemptEnded
 from amends_coordinator.core.model.plan import StepPlan
-from amends_coordinator.core.model.saga import Intent, Saga
+from amends_coordinator.core.model.saga import Failure, Intent, Saga
 from amends_coordinator.core.model.states import FailurePolicy, Guarantee, IntentState, Outcome, SagaState
 from amends_coordinator.core.transitions import IntentMove
 from tests.verification.model.client_rules import CLIENT_RULES, RESTORE_RULES
 from tests.verification.model.explore.deliveries import DeliveryScenario, explore_deliveries
 from tests.verification.model.explore.explorer import Explorer, explore
+from tests.verification.model.explore.functions.scenarios import FunctionScenario
+from tests.verification.model.explore.functions.search import explore_function
 from tests.verification.model.explore.locking import BLOCKERS
 from tests.verification.model.explore.overlaps import CHAIN, explore_overlaps
 from tests.verification.model.explore.parent_scenarios import ABORTED, FAULTY
@@ -420,13 +423,65 @@ def test_violation_is_found_without_a_rule_of_locks(module, name, wrong, promise
     assert promise in {trace.partition(":")[0] for trace in broken}, "\n\n".join(broken) or "nothing was found"
 
 
+def _also_with_a_live_run(_, launch):
+    return launch is not None and launch.state is IntentState.WAITING
+
+
+def _also_after_its_end(_, launch, driver):
+    return launch is not None and driver == launch.attempt
+
+
+def _roll_back_for_a_bug(draft, reason, message):
+    backward.roll_back(draft, Failure(step=None, reason=reason, status_code="", message=message, time=draft.at.now))
+
+
+def _keep_cancelled_waits(draft, listed, replace_waits=waits.replace_waits):
+    open_waits = [draft.plan.added[name] for name in draft.saga.function.waits]
+    replace_waits(draft, (*open_waits, *listed))
+
+
+def _newest_first(draft, queue=waits._queue):
+    return queue(draft)[::-1]
+
+
+PIVOTS = FunctionScenario("pivot pivot", 0)
+FUNCTION_RULES = (
+    (guards, "may_defer_abort", _never, PIVOTS, "S10"),
+    (guards, "abort_awaited_pivot", _never, PIVOTS, "S10"),
+    (guards, "abort_awaited_pivot", _always, PIVOTS, "S12"),
+    (steps, "defer_abort", _never, PIVOTS, "S10"),
+    (guards, "pivot_is_open", _never, FunctionScenario("pivot retriable", 0), "S6"),
+    (guards, "needs_driver", guards.abort_applies, PIVOTS, "L1"),
+    (guards, "is_live_run", _also_after_its_end, FunctionScenario("sleep", 0), "S2"),
+    (guards, "is_suspended", _never, PIVOTS, "L1"),
+    (guards, "is_suspended", _also_with_a_live_run, FunctionScenario("sleep stop", 0), "S3"),
+    (guards, "missed_outcome", _never, FunctionScenario("call call", 0), "L1"),
+    (launches, "fail_run", _roll_back_for_a_bug, FunctionScenario("", 1), "S12"),
+    (launches, "backoff_us", lambda *_: 0, FunctionScenario("", 1), "L1"),
+    (restore, "replace_run", _nothing, FunctionScenario("", 1), "S2"),
+    (restore, "watch_function", _nothing, FunctionScenario("", 2), "L1"),
+    (waits, "replace_waits", _keep_cancelled_waits, FunctionScenario("sleep stop sleep", 0), "S3"),
+    (waits, "_queue", _newest_first, FunctionScenario("stop stop", 0), "S3"),
+)
+
+
+@pytest.mark.parametrize(
+    ("module", "name", "wrong", "scenario", "promise"), FUNCTION_RULES, ids=[row[1] for row in FUNCTION_RULES]
+)
+def test_violation_is_found_without_a_rule_of_functions(module, name, wrong, scenario, promise, monkeypatch) -> None:
+    """S2, S3, S6, S10, S12, L1. `test_functions.py` has the control."""
+    monkeypatch.setattr(module, name, wrong)
+    broken = explore_function(scenario).broken
+    assert promise in {trace.partition(":")[0] for trace in broken}, "\n\n".join(broken) or "nothing was found"
+
+
 def test_every_guard_has_a_removal_case() -> None:
     named = {
         name
         for name, value in inspect.getmembers(guards, inspect.isfunction)
         if value.__module__ == guards.__name__ and not name.startswith("_")
     }
-    rules = (*CLIENT_RULES, *RESTORE_RULES, *CHILD_RULES, *LOCK_RULES)
+    rules = (*CLIENT_RULES, *RESTORE_RULES, *CHILD_RULES, *LOCK_RULES, *FUNCTION_RULES)
     others = {name for module, name, *_ in rules if module is guards}
     assert {row.guard for row in WITHOUT} | others == named
 

@@ -28,6 +28,7 @@ def test_invariants_hold_under_every_fault(capsys):
     kinds = set(re.findall(r"(\w+)=", events))
     assert {*FAULTS, "fence", "lost_reply", "abort", "no_slot", "turn_away"} <= kinds
     assert {"grant", "lost_grant", "lock_timeout"} <= kinds
+    assert {"suspension", "stale_run", "run_crash", "run_error", "deferred_abort"} <= kinds
 
 
 @pytest.mark.slow
@@ -41,10 +42,18 @@ def test_invariants_hold_under_every_fault(capsys):
     ids=["attempt_without_slot", "turn_away_is_kept", "leak"],
 )
 def test_planted_bug_in_the_queue_is_found(owner, name, wrong, violation, monkeypatch):
-    """S13. Sagas with locks would only make each seed slower."""
+    """S13. Locks and functions would only make each seed slower."""
     monkeypatch.setattr(owner, name, wrong)
-    reports = (simulate(seed, locking_sagas=0) for seed in range(40))
+    reports = (simulate(seed, locking_sagas=0, functions=0) for seed in range(40))
     assert any(re.match(violation, found) for report in reports for found in report.violations)
+
+
+@pytest.mark.slow
+def test_forgotten_abort_of_a_function_is_found(monkeypatch):
+    """S10."""
+    monkeypatch.setattr(guards, "abort_awaited_pivot", lambda _: False)
+    reports = (simulate(seed, locking_sagas=0, functions=12) for seed in range(40))
+    assert any("goes on after an abort" in found for report in reports for found in report.violations)
 
 
 def _silence_of_own_calls(lines, ticket):
@@ -93,7 +102,7 @@ def _newest_waiter_first(store, lock_queues=MemoryStore.lock_queues):
 def test_planted_bug_in_the_locks_is_found(owner, name, wrong, violation, monkeypatch):
     """S14."""
     monkeypatch.setattr(owner, name, wrong)
-    assert any(re.match(violation, found) for seed in range(40) for found in simulate(seed).violations)
+    assert any(re.match(violation, found) for seed in range(40) for found in simulate(seed, functions=0).violations)
 
 
 @pytest.mark.slow

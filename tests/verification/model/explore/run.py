@@ -13,6 +13,8 @@ from functools import partial
 from tests.verification.model.explore.client_driven import CLIENT_SCENARIOS, ClientScenario, explore_client
 from tests.verification.model.explore.deliveries import DELIVERY_SCENARIOS, DeliveryScenario, explore_deliveries
 from tests.verification.model.explore.explorer import Findings, explore
+from tests.verification.model.explore.functions.scenarios import FUNCTION_SCENARIOS, FunctionScenario
+from tests.verification.model.explore.functions.search import explore_function
 from tests.verification.model.explore.overlaps import OVERLAP_SCENARIOS, OverlapScenario, explore_overlaps
 from tests.verification.model.explore.parent_scenarios import PARENT_SCENARIOS
 from tests.verification.model.explore.parents import ParentScenario, explore_parent
@@ -32,8 +34,9 @@ SCENARIOS = (
     *OVERLAP_SCENARIOS,
     *CLIENT_SCENARIOS,
     *RESTORED_SCENARIOS,
+    *FUNCTION_SCENARIOS,
 )
-Search = Scenario | ClientScenario | DeliveryScenario | OverlapScenario | int
+Search = Scenario | ClientScenario | DeliveryScenario | FunctionScenario | OverlapScenario | int
 """A scenario, or the seed of a mixed saga."""
 
 
@@ -79,6 +82,8 @@ def _explored(chosen: Search, *, max_states: int) -> tuple[str, Findings, int]:
         findings, description = explore_parent(chosen), str(chosen)
     elif isinstance(chosen, DeliveryScenario):
         findings, description = explore_deliveries(chosen), str(chosen)
+    elif isinstance(chosen, FunctionScenario):
+        findings, description = explore_function(chosen), str(chosen)
     elif isinstance(chosen, OverlapScenario):
         findings, description = explore_overlaps(chosen), str(chosen)
     elif isinstance(chosen, RestoredScenario):

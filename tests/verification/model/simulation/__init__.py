@@ -13,6 +13,9 @@ ticket, a slot or a place in a quota.
 Another 14 sagas lock up to three of five accounts. Most wait for as long as it takes, some for 3 s and some not at all.
 `turns.py` checks that they never overlap, and that they keep the order of their acknowledged starts.
 
+Four saga functions go on after a rejected pivot, wait for a signal, and sleep. `worker.py` has their runs, which also
+die, fail and outlive their successors' launches. Every run must see the same outcomes in the same order.
+
 Each seed then runs one scenario of `shared_limit.py`, in which the nodes compete for a participant's `concurrency`.
 
 `--no-fencing` substitutes a test ledger that accepts writes from fenced nodes, and must report violations of S7.

@@ -15,11 +15,13 @@ from amends_coordinator.ports.engine import Actor, SagaBusyError, StartRequest, 
 from amends_coordinator.ports.ledger import LedgerUnavailableError, NodeFencedError
 from tests.verification.model.simulation.node import LEASE_S, Node
 from tests.verification.model.simulation.scheduler import ProcessLoop
-from tests.verification.model.simulation.workload import Workload
+from tests.verification.model.simulation.worker import Run
+from tests.verification.model.simulation.workload import DECLINED, SIGNAL, Workload
 from tests.verification.model.simulation.world import LATEST_REQUEST_S, World
 
 NODES, SAGAS, FAULT_COUNT = 3, 20, 8
 LOCKING_SAGAS = 14
+FUNCTIONS = 4
 ACCOUNTS = "ABCDE"
 PATIENCE = ("patient", "patient", "patient", "patient", "impatient", "refusing")
 FAULTY_S, RECOVERY_S = 30, 120
@@ -44,9 +46,11 @@ class Report:
         )
 
 
-def simulate(seed: int, *, fencing: bool = True, locking_sagas: int = LOCKING_SAGAS) -> Report:
+def simulate(
+    seed: int, *, fencing: bool = True, locking_sagas: int = LOCKING_SAGAS, functions: int = FUNCTIONS
+) -> Report:
     async def main():
-        return await Simulation(World(seed, fencing=fencing)).run(locking_sagas)
+        return await Simulation(World(seed, fencing=fencing)).run(locking_sagas, functions)
 
     with asyncio.Runner(loop_factory=ProcessLoop) as runner:
         return runner.run(main())
@@ -57,12 +61,14 @@ class Simulation:
         self.world, self.random = world, world.random
         self.nodes = []
         world.store.definitions.update(Workload().definitions)
+        world.on_launch = lambda launch: world.network.spawn(Run(world, self._request, launch).drive())
 
-    async def run(self, locking_sagas) -> Report:
+    async def run(self, locking_sagas, functions) -> Report:
         world, spawn = self.world, self.world.network.spawn
         supervisors = [spawn(self._keep_running(f"n{index}")) for index in range(NODES)]
         clients = {f"s{index}": spawn(self._client(f"s{index}")) for index in range(SAGAS)}
         clients |= {f"k{index}": spawn(self._client(f"k{index}", has_locks=True)) for index in range(locking_sagas)}
+        clients |= {f"f{index}": spawn(self._client(f"f{index}", is_function=True)) for index in range(functions)}
         try:
             await asyncio.gather(asyncio.sleep(FAULTY_S), *(self._inject() for _ in range(FAULT_COUNT)))
             world.faulty = False
@@ -136,7 +142,7 @@ class Simulation:
                 return reply.result()[0]
             await asyncio.sleep(0.5)
 
-    async def _client(self, saga_id, *, has_locks=False):
+    async def _client(self, saga_id, *, has_locks=False, is_function=False):
         """Run one saga, and return the state that it must reach and the state that the client saw."""
         await asyncio.sleep(self.random.uniform(0, FAULTY_S))
         rolls_back = self.random.random() < 0.25
@@ -144,13 +150,15 @@ class Simulation:
             self.world.refused.add((saga_id, self.random.choice("abc")))
         if has_locks:
             await self._start_with_locks(saga_id)
+        elif is_function:
+            await self._start_function(saga_id)
         elif self.random.random() < 0.4:
             rolls_back |= not await self._drive(saga_id)
         else:
             start = StartRequest(saga_id=saga_id, definition=self.random.choice(Workload().declared), input=b"")
             await self._request(lambda engine: engine.start(start))
-        if self.random.random() < 0.25:
-            await asyncio.sleep(self.random.uniform(0, 2))
+        if self.random.random() < (0.5 if is_function else 0.25):
+            await (self._next_pivot(saga_id) if is_function else asyncio.sleep(self.random.uniform(0, 2)))
             with suppress(CommandRefusedError):
                 await self._request(lambda engine: engine.commands.abort(saga_id, OPERATOR))
                 self.world.record("abort", saga_id)
@@ -169,6 +177,23 @@ class Simulation:
         self.world.turns.note_start(saga_id, accounts)
         await self._request(lambda engine: engine.start(start))
         self.world.turns.note_acknowledgement(saga_id)
+
+    async def _start_function(self, saga_id):
+        """Start a saga function, and send its signal before or during the wait."""
+        self.world.refused.add((saga_id, DECLINED))
+        start = StartRequest(saga_id=saga_id, definition=Workload().function, input=b"")
+        await self._request(lambda engine: engine.start(start))
+        await asyncio.sleep(self.random.uniform(0, 8))
+        with suppress(CommandRefusedError):  # The saga may roll back already.
+            await self._request(lambda engine: engine.commands.signal(saga_id, OPERATOR, step=SIGNAL, payload=b""))
+
+    async def _next_pivot(self, saga_id):
+        """Wait until a function has an open pivot or has ended. An abort at a random time would seldom meet one."""
+        while True:
+            saga = self.world.store.records[saga_id].stored.saga
+            if saga.function.pivot or saga.state.ended:
+                return
+            await asyncio.sleep(0.2)
 
     async def _drive(self, saga_id):
         """Drive a saga with each request at a random node, and return whether the client committed it."""
@@ -219,6 +244,8 @@ class Simulation:
         world.require(saga.state is expected, f"S10, S12: {saga_id} is {saga.state}, not {expected}: {saga.failure}")
         world.require(not saga.dead_letters and not saga.unproven, f"{saga_id} is unproven or has a dead letter")
         world.check_attempts(saga)
+        signals = [row.step for row in saga.intents if row.step.startswith(SIGNAL) and row.signal is not None]
+        world.require(len(signals) <= 1, f"S3: {saga_id} has stored one signal as {signals}")
         allowed = [(1, 0)] if saga.state is SagaState.COMMITTED else [(0, 0), (1, 1)]
         for step in STEPS:
             done, undone = (world.effects[saga_id, step, each] for each in (Direction.ACTION, Direction.COMPENSATION))

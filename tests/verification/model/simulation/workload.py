@@ -4,8 +4,11 @@ from dataclasses import dataclass
 from datetime import timedelta
 from functools import cache
 
+from msgspec.structs import replace
+
 from amends import Saga
-from amends_coordinator.core.model.client import StepRole
+from amends.v1.saga_definition_pb2 import SagaDefinition
+from amends_coordinator.core.model.client import LAUNCH, AddedStep, StepRole
 from amends_coordinator.core.model.plan import StoredDefinition
 from amends_coordinator.definitions.catalog import Catalog
 from amends_coordinator.definitions.client_driven import RequestedSteps, empty_definition, resolve_header
@@ -15,6 +18,9 @@ from tests.support.timelines.sagas import GUARDED, timeline
 
 TIMEOUT = timedelta(hours=1)
 LOCK_TIMEOUTS = {"patient": TIMEOUT, "impatient": timedelta(seconds=3), "refusing": timedelta(0)}
+DECLINED = "declined"
+"""The first pivot of the function, which is always rejected."""
+SIGNAL = "card"
 
 
 @dataclass
@@ -24,7 +30,7 @@ class Transfer:
 
 @cache  # Compiling the definitions takes longer than running a seed.
 class Workload:
-    """Two declared sagas, three with locks, and the header and steps of a client-driven one."""
+    """Two declared sagas, three with locks, and the definition and steps of a client-driven saga and a function."""
 
     def __init__(self):
         self.catalog, self.definitions = Catalog(), {}
@@ -40,6 +46,18 @@ class Workload:
         self.calls = [self._added(RequestedSteps(StepRole.CALL, [step]), descriptors)[0] for step in steps[:2]]
         self.commit_steps = self._added(RequestedSteps(StepRole.COMMIT, steps[2:]), descriptors)
 
+        self.function = self._store(resolve(_function_definition(sequential)))
+        declared = self.catalog.plan(self.function).declared
+        pivot, retriable = (self._added(RequestedSteps(StepRole.CALL, [step]), descriptors)[0] for step in steps[2:])
+        self.function_steps = (
+            *self.calls,
+            replace(pivot, name=DECLINED),
+            AddedStep(name=f"{SIGNAL}-1", role=StepRole.SIGNAL, template=declared),
+            pivot,
+            AddedStep(name="pause", role=StepRole.SLEEP, template=declared, effect_timeout_us=2_000_000),
+            retriable,
+        )
+
     def transfer(self, accounts):
         """Return the input of a saga that locks these accounts."""
         definition = self.catalog.compiled(self.locking["patient"])
@@ -54,6 +72,18 @@ class Workload:
         stored = StoredDefinition(name=resolved.name, version=resolved.version, content=content, created_time=1)
         self.catalog.compiled(stored)  # A warm cache keeps a seed independent of the seeds before it.
         return self.definitions.setdefault((stored.name, stored.version), stored)
+
+
+def _function_definition(declared):
+    launch = {"name": LAUNCH, "kind": "STEP_KIND_READ_ONLY", "action": {"method": declared.steps[0].lookup.method}}
+    return SagaDefinition(
+        name="function",
+        function=True,
+        input_type=declared.input_type,
+        timeout=declared.timeout,
+        descriptors=declared.descriptors,
+        steps=[launch, {"name": SIGNAL, "signal": {"message_type": declared.input_type}}],
+    )
 
 
 def _locking_definition(name):

@@ -8,11 +8,13 @@ import random
 from collections import Counter
 
 from amends_coordinator.core.model.answer import AttemptResult, classify
+from amends_coordinator.core.model.client import LAUNCH
 from amends_coordinator.core.model.states import Direction, Outcome
 from amends_coordinator.ledger.memory.store import MemoryStore
 from tests.support.timelines.stores import BarrierStore, Code, ReceivedCall, Result
 from tests.verification.model.simulation.scheduler import Process
 from tests.verification.model.simulation.turns import Turns
+from tests.verification.model.simulation.workload import DECLINED
 
 EPOCH_S = 1_800_000_000
 LATEST_REQUEST_S = 20
@@ -28,6 +30,8 @@ class World:
         effects: How often each (saga id, step, direction) took effect.
         lost_writes: The (node id, saga id) pairs of writes whose reply was lost.
         turns: The oracle of the sagas with locks.
+        on_launch: Begins a run of a saga function.
+        aborted: The functions that have stored an abort during their first pivot.
     """
 
     def __init__(self, seed, *, fencing):
@@ -42,6 +46,8 @@ class World:
         self.effects, self.counts = Counter(), Counter()
         self.trace, self.violations = [], []
         self.turns = Turns(self)
+        self.on_launch = None
+        self.aborted = set()
         self._barrier = BarrierStore()
         self._attempts, self._requests, self._end_states = set(), {}, {}
         self._in_flight, self._sent = {}, set()
@@ -69,11 +75,22 @@ class World:
         if saga.state.ended:
             self._end_states[saga_id] = saga.state
         self.turns.note_write(saga)
+        if saga.function is not None:
+            self._check_deferred_abort(saga)
         slots = Counter(slot.line.method for slot in node.slots)
         in_flight = {(call.key, call.method, call.attempt) for call in saga.intents if call.in_flight}
         new = Counter(method for _, method, _ in in_flight - self._in_flight.get(saga_id, set()))
         self.require(new <= slots, f"S13: {node_id} recorded an attempt of {saga_id} without a slot")
         self._in_flight[saga_id] = in_flight
+
+    def _check_deferred_abort(self, saga):
+        """The client repeats its abort, which could hide that the first one was lost."""
+        if saga.function.abort_message is not None:
+            self.record("deferred_abort", f"{saga.id} {saga.function.pivot}")
+            if saga.function.pivot == DECLINED:
+                self.aborted.add(saga.id)
+        elif saga.id in self.aborted:
+            self.require(saga.failure is not None, f"S10: {saga.id} goes on after an abort and a rejected pivot")
 
     def check_attempts(self, saga):
         """Only a fault between an attempt's write and its call leaves an unsent attempt in the history."""
@@ -122,7 +139,11 @@ class World:
             target="same",
             request=request.request,
         )
-        result = await self._barrier.answer(call, lambda: self._handle(request))
+        if request.step == LAUNCH:
+            self.on_launch(request)
+            result = Result()
+        else:
+            result = await self._barrier.answer(call, lambda: self._handle(request))
         await asyncio.sleep(self.random.uniform(0, 0.5))
         if request.attempt == 1 and self.chance(0.05):
             result = Result(code=Code.UNAVAILABLE)

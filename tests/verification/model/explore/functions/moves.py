@@ -1,0 +1,221 @@
+"""Everything that may happen next to a saga function. Each move has a cost, which is 1 for a fault."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from itertools import combinations
+
+from msgspec.structs import replace
+
+from amends_coordinator.core import locks, restore
+from amends_coordinator.core.abort import abort_failure, accept_abort
+from amends_coordinator.core.command_rules import decide_command
+from amends_coordinator.core.commands import (
+    ChildReport,
+    Command,
+    CommandRefusedError,
+    DeferAbort,
+    ReportChildren,
+    RequestLookup,
+    ResolveDeadLetter,
+    RetryDeadLetter,
+    RunNow,
+    Signal,
+    Terminate,
+)
+from amends_coordinator.core.decide import decide
+from amends_coordinator.core.model.client import (
+    DECLARED_ROLES,
+    LAUNCH,
+    AddStep,
+    EndRun,
+    KeepAlive,
+    RunError,
+    RunOutput,
+    RunRejection,
+    Suspension,
+)
+from amends_coordinator.core.model.events import Adopted, AttemptEnded, ClientRequested, EventContext, Started, Woken
+from amends_coordinator.core.model.states import ACTION, Resolution
+from tests.support.core.functions import function_of
+from tests.support.core.sagas import SECOND, at
+from tests.verification.model.answers import MISWIRED, NOT_FOUND_SEALED, NOT_SENT, OK, REFUSED_SEALED, UNKNOWN
+from tests.verification.model.explore import child, locking, queueing
+from tests.verification.model.explore.functions.state import (
+    ABORT,
+    DELAY,
+    RESTORE,
+    UNDO,
+    Outside,
+    State,
+    facts_after,
+    open_letters,
+)
+
+TAKEOVER_US = 11 * SECOND
+"""Longer than a run may be silent."""
+LOST_US = 10_000 * SECOND
+OUTPUT = b"output"
+
+
+def first_state(scenario):
+    if scenario.locks:
+        saga = locks.as_waiter(function_of(lock_names=("account",), lock_timeout_us=50 * SECOND))
+        return State(replace(saga, blockers=locking.BLOCKERS), at(0), scenario.faults)
+    return State(decide(function_of(), Started(at(0))).saga, at(0), scenario.faults)
+
+
+def moves(scenario, state):
+    """Yield the event, the next state and the violations of the queue's rules, for each move that the core accepts."""
+    for source in (_requests, _answers, _deliveries, _commands, _times):
+        for cost, event in source(scenario, state):
+            if cost > state.faults_left:
+                continue
+            with suppress(CommandRefusedError):
+                for cause, saga, violations in _decisions(scenario, state, event):
+                    facts = facts_after(state, event, saga)
+                    yield cause, State(saga, event.at, state.faults_left - cost, facts), violations
+
+
+def _requests(scenario, state):
+    if state.launch is None:
+        return
+    stale_run = state.live_run - 1 if state.live_run else state.launch.attempt
+    yield 0, ClientRequested(state.at, KeepAlive(stale_run))
+    if state.live_run:
+        yield from ((cost, ClientRequested(state.at, request)) for cost, request in _run_requests(scenario, state))
+
+
+def _run_requests(scenario, state):
+    run = state.live_run
+    saga = state.saga
+    recorded = [step for step in scenario.steps if step.name in saga.plan.added]
+    later = scenario.steps[scenario.steps.index(recorded[-1]) + 1 :] if recorded else scenario.steps
+    for step in (*recorded, *later):
+        if step.role not in DECLARED_ROLES:
+            yield 0, AddStep(run, step, by_run=True)
+
+    yield 0, EndRun(run, RunOutput(OUTPUT))
+    yield int(saga.point_of_no_return_passed), EndRun(run, RunRejection("UNPAID"))
+    yield 0, EndRun(run, None)
+    yield int(not state.launch.refusals), EndRun(run, RunError("FUNCTION_RAISED"))  # one bug fails every run
+
+    count = saga.function.outcome_count
+    waits = [step for step in recorded if step.name in saga.function.waits]
+    waits += [step for step in later if step.role in DECLARED_ROLES]
+    has_call = any(row.method and row.step != LAUNCH and not row.outcome_number for row in saga.intents)
+    for size in range(len(waits) + 1):
+        for listed in combinations(waits, size):
+            yield int(not (listed or has_call)), EndRun(run, Suspension(count, listed))
+    if count:
+        yield 0, EndRun(run, Suspension(count - 1, tuple(waits)))
+
+
+def _answers(scenario, state):
+    for call in state.saga.pending:
+        if call.in_flight:
+            for cost, answer in _answers_to(scenario, state.saga, call):
+                yield cost, AttemptEnded(state.at, *call.key, call.attempt, answer)
+
+    launch = state.launch
+    if launch and state.saga.state == "RUNNING":  # a run may end before the answer to its launch arrives
+        yield 0, AttemptEnded(state.at, *launch.key, launch.attempt - launch.in_flight, OK)
+
+
+def _answers_to(scenario, saga, call):
+    if call.is_child:
+        phase = child.UNDOING if saga.failure else child.RUNNING
+        return [(0, child.result_of(child.Child(phase), call.child_id)), (1, child.LEDGER_ERROR)]
+
+    answers = [(0, OK), (1, UNKNOWN), (1, NOT_SENT)]
+    if scenario.queues:
+        answers.append((0, queueing.TURNED_AWAY))
+    if call.step == LAUNCH:
+        return [*answers, (1, MISWIRED)]
+    must_succeed = call.direction is UNDO or saga.plan.is_forward_only(call.step)
+    return [*answers, (int(must_succeed), NOT_FOUND_SEALED if call.direction == "LOOKUP" else REFUSED_SEALED)]
+
+
+def _deliveries(scenario, state):
+    sent = {payload for _, payload, _ in state.facts.signals}
+    first_unsent = {name: payload for name, payload in reversed(scenario.signals) if payload not in sent}
+    for name, payload in scenario.signals:
+        if payload in sent or payload == first_unsent[name]:
+            yield 0, Signal(at=state.at, step=name, payload=payload)
+
+    for call in state.saga.intents:
+        if call.awaits_child:
+            for phase in child.ENDED:
+                report = ChildReport(*call.key, child.result_of(child.Child(phase), call.child_id))
+                yield 0, ReportChildren(at=state.at, reports=(report,))
+    if locking.is_waiter(state.saga):
+        yield 0, Outside(state.at, locking.GRANTED)
+
+
+def _commands(_, state):
+    now = state.at
+    yield 0, Outside(now, ABORT)
+    yield 1, Terminate(at=now, reason="")
+    yield 1, RunNow(at=now)
+    for letter in open_letters(state.saga):
+        yield 0, RetryDeadLetter(at=now, letter=letter.id)
+        yield 0, RequestLookup(at=now, letter=letter.id)
+        for found in Resolution:
+            response = OUTPUT if found is Resolution.HAPPENED else None
+            yield 0, ResolveDeadLetter(at=now, letter=letter.id, resolution=found, actor="operator", response=response)
+
+
+def _times(_, state):
+    saga = state.saga
+    now = state.at.now
+    if saga.finished:
+        return
+    yield 1, Adopted(EventContext(now + TAKEOVER_US, f"{state.at.node}+"))
+    if not state.facts.is_restored:
+        yield 1, Outside(EventContext(now + LOST_US, "restored"), RESTORE)
+
+    if saga.due_time is not None:
+        is_running = state.live_run and state.launch.state == "WAITING"
+        is_silence = is_running or any(call.in_flight for call in saga.pending)
+        is_backoff = any(call.next_attempt_time == saga.due_time for call in saga.pending)
+        is_fault = saga.due_time > now and not is_backoff and (is_silence or saga.due_time == saga.deadline_time)
+        yield int(is_fault), Woken(replace(state.at, now=max(now, saga.due_time)))
+
+    if saga.state == "RUNNING":
+        for time in (saga.deadline_time, *(row.wait_end_time for row in saga.intents)):
+            if time is not None and time > now:
+                yield 1, Outside(replace(state.at, now=time + 1), DELAY)
+
+
+def _decisions(scenario, state, event):
+    before = state.saga
+    if isinstance(event, Outside):
+        yield event, _after_outside(state, event), ()
+    elif isinstance(event, Command):
+        yield event, decide_command(before, event).saga, ()
+    elif not scenario.queues:
+        yield event, decide(before, event).saga, ()
+    else:
+        for cause in queueing.with_turns(before, event):
+            first = decide(before, cause)
+            yield cause, first.saga, _queue_violations(before, cause, first)
+            for queued, decision in queueing.deferrals(before, cause, first):
+                yield queued, decision.saga, _queue_violations(before, queued, decision, first)
+
+
+def _queue_violations(before, event, *decisions):
+    """A request proves that an earlier attempt began a run, so it may change a launch that waits for a slot."""
+    if isinstance(event, ClientRequested) and before.intent(LAUNCH, ACTION).waiting:
+        others = {key: limit for key, limit in event.at.queued.items() if key != (LAUNCH, ACTION)}
+        event = replace(event, at=replace(event.at, queued=others))
+    return tuple(queueing.violations(before, event, *decisions))
+
+
+def _after_outside(state, event):
+    saga = state.saga
+    if event.label == ABORT:  # as in `CommandRunner.abort_or_defer`
+        aborted = accept_abort(saga, abort_failure("", event.at.now))
+        return aborted or decide_command(saga, DeferAbort(at=event.at, message="")).saga
+    if event.label == RESTORE:
+        return decide(restore.resume_paused(saga, state.at.now, event.at).saga, Adopted(event.at)).saga
+    return locks.granted(saga, event.at.now) if event.label == locking.GRANTED else saga

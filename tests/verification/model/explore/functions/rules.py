@@ -1,0 +1,214 @@
+"""The checks of each transition of a saga function. They cite docs/internals/invariants.md, and call no guard."""
+
+from __future__ import annotations
+
+from amends_coordinator.core import children
+from amends_coordinator.core.commands import ResolveDeadLetter, Terminate
+from amends_coordinator.core.model.client import LAUNCH, RUN_IDLE_TIMEOUT_US, RunRejection, Suspension, signal_of
+from amends_coordinator.core.model.events import Woken
+from amends_coordinator.core.model.states import ACTION
+from tests.verification.model.explore import locking
+from tests.verification.model.explore.functions.moves import OUTPUT
+from tests.verification.model.explore.functions.state import (
+    OUTCOMES,
+    UNDO,
+    has_happened,
+    has_open_pivot,
+    history,
+    is_final,
+    kind_of,
+)
+
+
+def violations(before, event, after):
+    yield from _runs(before, event, after)
+    if after.saga is not before.saga or after.facts != before.facts:
+        for check in (_history, _new_calls, _waits, _signals, _aborts, _commit, _rollback, _cause, _wake_ups):
+            yield from check(before, event, after)
+
+
+def _ending_of(event):
+    return getattr(getattr(event, "request", None), "ending", None)
+
+
+def _runs(before, event, after):
+    request = getattr(event, "request", None)
+    if request is not None and not 0 < request.driver == before.live_run:
+        yield "S2: the request of a run that is over was accepted"
+    if before.saga.state.ended and after.saga.state is not before.saga.state:
+        yield "S8: a final state changed"
+    if after.launch and after.saga.plan.lock_names and after.saga.lock_time is None:
+        yield "S14: the function was launched without its locks"
+
+    due_time = after.saga.due_time
+    if isinstance(event, Woken) and not event.at.queued and due_time is not None and due_time <= event.at.now:
+        yield "L1: the timer fires in a busy loop"
+    has_failed = before.launch and after.launch.refusals > before.launch.refusals
+    if has_failed and after.launch.in_flight:
+        yield "L1: a failed run is launched again without a backoff"
+    if has_failed and event.at.node != before.at.node:
+        yield "S12: a takeover counts as a failed run"
+
+
+def _history(before, _, after):
+    saga = after.saga
+    numbers = sorted(row.outcome_number for row in saga.intents if row.outcome_number)
+    if numbers != list(range(1, saga.function.outcome_count + 1)):
+        yield f"S2: the outcomes have the numbers {numbers}"
+    for row in before.saga.intents:
+        if row.outcome_number and saga.intent(*row.key) != row:
+            yield f"S2: {row.step} was repeated or changed after its outcome"
+    for action in () if saga.failure else history(saga):
+        if bool(action.outcome_number) != (action.state in OUTCOMES):
+            yield f"S2: {action.step} is {action.state}, and has the number {action.outcome_number}"
+
+
+def _new_calls(before, _, after):
+    saga = before.saga
+    if after.saga.plan is saga.plan:
+        return
+    for action in history(after.saga):
+        if action.step in saga.plan.added or not action.method:
+            continue
+        kind = kind_of(after.saga, action.step)
+        if before.facts.abort == "accepted" or saga.failure:
+            yield f"S10: {action.step} began after an abort or a failure"
+        if has_open_pivot(saga):
+            yield f"S6: {action.step} began beside a pivot"
+        if is_final(saga) and kind in ("PIVOT", "COMPENSATABLE"):
+            yield f"S6: {action.step} may need a rollback past the point of no return"
+        if not is_final(saga) and kind in ("PIVOT", "RETRIABLE") and _has_open_call(saga):
+            yield f"S6: {action.step} passed the point of no return beside an open call"
+
+
+def _has_open_call(saga):
+    return any(action.method and action.state not in OUTCOMES for action in history(saga))
+
+
+def _waits(before, event, after):
+    ending = _ending_of(event)
+    awaited = {wait.name for wait in ending.waits} if isinstance(ending, Suspension) else before.facts.awaited
+    count = before.saga.function.outcome_count
+    ended = [row for row in after.saga.intents if row.outcome_number > count and not row.method]
+    if len(ended) > 1:
+        yield "S3: two waits ended in one suspension, so the function could not cancel the second"
+
+    for wait in ended:
+        if wait.step not in awaited:
+            yield f"S3: {wait.step} ended although no suspended function awaits it"
+        step = after.saga.plan.added[wait.step]
+        end_time = step.wait_us + (0 if step.role == "SLEEP_UNTIL" else wait.created_time)
+        if wait.signal is None and not (step.wait_us and end_time <= event.at.now):
+            yield f"S3: {wait.step} ended before its time"
+
+        untaken = {row.signal for row in after.saga.intents if row.state == "QUEUED"}
+        for name, payload, time in after.facts.signals:
+            if wait.signal is None and name == signal_of(wait.step) and payload in untaken and time < end_time:
+                yield f"S12: {wait.step} timed out although its signal was in time"
+            if payload == wait.signal and step.wait_us and time > end_time and not after.facts.is_restored:
+                yield f"S3: {wait.step} took a signal that came after its timeout"
+
+
+def _signals(_, __, after):
+    """The waits hold the oldest signals of a name, and the queue holds all the others."""
+    for signal in {name for name, _, _ in after.facts.signals}:
+        rows = [row for row in after.saga.intents if signal_of(row.step) == signal and row.signal is not None]
+        taken = sorted((row for row in rows if row.outcome_number), key=lambda row: row.outcome_number)
+        queued = [row for row in rows if after.saga.plan.added[row.step].role == "QUEUED_SIGNAL"]
+        sent = [payload for name, payload, _ in after.facts.signals if name == signal]
+        if [row.signal for row in (*taken, *queued)] != sent:
+            yield f"S3: a signal {signal} was lost, repeated or taken out of order"
+
+
+def _aborts(_, __, after):
+    saga = after.saga
+    is_accepted = after.facts.abort == "accepted"
+    if is_accepted and (saga.failure is None or saga.client.committing):
+        yield "S10: the function goes on after an abort that no successful pivot has refused"
+    if saga.abort_requested != is_accepted:
+        yield "S15: the mark of an abort differs from its verdict"
+    if not (saga.failure or after.facts.abort or children.result_of(saga).child.may_abort or is_final(saga)):
+        yield "S10: a parent would not abort this child, which can still roll back"
+
+
+def _commit(_, __, after):
+    saga = after.saga
+    if saga.state != "COMMITTED":
+        return
+    if after.launch.response != OUTPUT or _has_open_call(saga):
+        yield "S3: the saga committed without an output, or with an open call"
+    if not all(has_happened(saga.intent(name, ACTION)) for name in after.facts.effects):
+        yield "S3: the saga committed with an effect that its function does not know"
+    if any(row.state in ("PENDING", "WAITING", "QUEUED", "PARKED") for row in saga.intents):
+        yield "S3: the saga committed with an open row"
+
+
+def _rollback(before, _, after):
+    saga = after.saga
+    effects = after.facts.effects
+    if saga.failure is None:
+        return
+    if is_final(saga) or has_open_pivot(saga) or any(kind_of(saga, name) == "PIVOT" for name in effects):
+        yield "S6: the saga rolls back although its point of no return may be final"
+    if saga.state == "COMPENSATED" and effects:
+        yield f"S4: the effects of {sorted(effects)} remain"
+
+    is_stuck = saga.attention_required or any(call.unsent_us for call in saga.pending)  # one outage spends a budget
+    for later, earlier in after.facts.depends:
+        undo = saga.intent(earlier, UNDO)
+        begins = undo and undo.in_flight and before.saga.intent(earlier, UNDO) is None
+        if begins and later in effects and not is_stuck:
+            yield f"S5: {earlier} is compensated before {later}"
+
+
+def _cause(before, event, after):
+    """A failed run, a failed launch and a rejected step are no reasons to roll back."""
+    failure = after.saga.failure
+    if failure is None or before.saga.failure is not None:
+        return
+    is_late = event.at.now >= before.saga.deadline_time
+    is_step = failure.step not in (None, LAUNCH)
+    causes = {
+        "ABORTED": after.facts.abort == "accepted",
+        "TERMINATED": isinstance(event, Terminate),
+        "TIMED_OUT": is_late and not after.facts.is_restored,
+        "LOCK_TIMED_OUT": is_late and locking.is_waiter(before.saga),
+        "OUTCOME_UNKNOWN": failure.step in after.facts.effects,
+    }
+    is_decision = isinstance(_ending_of(event), RunRejection) or (isinstance(event, ResolveDeadLetter) and is_step)
+    if not (is_decision or causes.get(failure.reason)):
+        yield f"S12: the saga rolls back with {failure.reason}"
+
+
+def _wake_ups(_, __, after):
+    saga = after.saga
+    awaits_child = saga.failure and any(row.awaits_child for row in saga.intents)
+    if saga.due_time is None and not (saga.state.ended or saga.attention_required or awaits_child):
+        yield "L1: the saga has no due time and no dead letter"
+    if saga.state != "RUNNING":
+        return
+    if after.facts.seen_count not in (None, saga.function.outcome_count):
+        yield "L1: the function stays suspended although it has not seen an outcome"
+    for purpose, time in _needed_times(after):
+        if saga.due_time is None or saga.due_time > max(time, after.at.now):
+            yield f"L1: the saga is not due for {purpose}"
+
+
+def _needed_times(state):
+    saga = state.saga
+    now = state.at.now
+    if not (saga.point_of_no_return_passed or (state.facts.is_restored and saga.attention_required)):
+        yield "its timeout", saga.deadline_time
+    if state.live_run and not saga.intents.pending:
+        yield "the silence of its run", now + RUN_IDLE_TIMEOUT_US
+
+    queued = {signal_of(row.step) for row in saga.intents if row.state == "QUEUED"}
+    for name in state.facts.awaited:
+        wait = saga.intent(name, ACTION)
+        if wait is None:
+            if not _has_open_call(saga):
+                yield f"the start of {name}", now
+        elif signal_of(name) in queued:
+            yield f"the signal of {name}", now
+        elif saga.plan.added[name].wait_us:
+            yield f"the end of {name}", wait.wait_end_time or now

@@ -1,0 +1,97 @@
+"""The saga functions that `make explore` searches."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from functools import cached_property
+
+from amends_coordinator.core.model.client import StepRole, signal_of
+from amends_coordinator.core.model.states import OnUnknown, StepKind
+from tests.support.core.functions import added_call, added_wait
+from tests.support.core.sagas import child, pivot, retriable, retry, step
+
+ONE_ATTEMPT = retry(total_s=0.001, refusals=1)
+CALLS = {
+    "call": step("step", by_key=True, budget=ONE_ATTEMPT),
+    "parks": step("step", lookup=True, lookup_seals=True, on_unknown=OnUnknown.PARK, budget=ONE_ATTEMPT),
+    "read": step("step", StepKind.READ_ONLY, budget=ONE_ATTEMPT),
+    "pivot": pivot("step", budget=ONE_ATTEMPT),
+    "pivot_lookup": pivot("step", lookup=True, lookup_seals=True, budget=ONE_ATTEMPT),
+    "retriable": retriable("step", budget=ONE_ATTEMPT),
+    "child": child(step("step", budget=ONE_ATTEMPT)),
+    "pivot_child": child(pivot("step")),
+    "on_compensated": retriable("step", budget=ONE_ATTEMPT),
+}
+WAITS = {
+    "sleep": (StepRole.SLEEP, 100),
+    "until": (StepRole.SLEEP_UNTIL, 150),
+    "card": (StepRole.SIGNAL, 200),
+    "stop": (StepRole.SIGNAL, 0),
+}
+"""The role and the seconds of each wait. The wait for `stop` has no timeout."""
+
+
+@dataclass(frozen=True)
+class FunctionScenario:
+    """A run may ask for the steps of `shape` in that order, and may skip any of them.
+
+    Attributes:
+        shape: Keys of `CALLS` and `WAITS`, separated by spaces.
+        faults: Bounds the unusual events in one saga. Rejections, signals, aborts and repairs are free.
+        queues: Calls and launches wait for a slot, or are turned away, any number of times.
+        locks: The saga starts as a waiter.
+    """
+
+    shape: str
+    faults: int
+    queues: bool = False
+    locks: bool = False
+
+    def __str__(self):
+        return f"function [{self.shape}] faults={self.faults}" + " queues" * self.queues + " locks" * self.locks
+
+    @cached_property
+    def steps(self):
+        words = self.shape.split()
+        return [_step(word, words[:position].count(word) + 1) for position, word in enumerate(words)]
+
+    @cached_property
+    def signals(self):
+        """The name and the payload of one signal for each wait. A sender may repeat them."""
+        return [(signal_of(wait.name), wait.name.encode()) for wait in self.steps if wait.role is StepRole.SIGNAL]
+
+
+def _step(word, number):
+    if word in WAITS:
+        role, seconds = WAITS[word]
+        separator = "-" if role is StepRole.SIGNAL else "_"
+        return added_wait(f"{word}{separator}{number}", role, seconds)
+    role = StepRole.ON_COMPENSATED if word == "on_compensated" else StepRole.CALL
+    return added_call(replace(CALLS[word], name=f"{word}_{number}"), role)
+
+
+FUNCTION_SCENARIOS = (
+    FunctionScenario("", 4),
+    FunctionScenario("call", 2),
+    FunctionScenario("parks", 2),
+    FunctionScenario("pivot", 3),
+    FunctionScenario("pivot_lookup", 2),
+    FunctionScenario("child", 2),
+    FunctionScenario("pivot_child", 2),
+    FunctionScenario("card", 2),
+    FunctionScenario("call call", 1),
+    FunctionScenario("call pivot pivot", 1),
+    FunctionScenario("pivot retriable read", 1),
+    FunctionScenario("on_compensated pivot call", 1),
+    FunctionScenario("retriable sleep", 1),
+    FunctionScenario("pivot stop", 1),
+    FunctionScenario("pivot_child until", 1),
+    FunctionScenario("card card", 1),
+    FunctionScenario("sleep stop", 1),
+    FunctionScenario("sleep card stop", 0),
+    FunctionScenario("call sleep child call", 0),
+    FunctionScenario("call pivot card pivot retriable", 0),
+    FunctionScenario("pivot", 1, queues=True),
+    FunctionScenario("call sleep", 0, queues=True),
+    FunctionScenario("stop", 2, locks=True),
+)

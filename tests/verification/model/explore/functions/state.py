@@ -1,0 +1,203 @@
+"""A state of the search: the saga, and what the world outside the coordinator knows of it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from itertools import product
+from typing import NamedTuple
+
+from amends_coordinator.core.commands import ReportChildren, ResolveDeadLetter, Signal
+from amends_coordinator.core.model.client import LAUNCH, EndRun, Suspension
+from amends_coordinator.core.model.events import AttemptEnded, EventContext
+from amends_coordinator.core.model.saga import Saga
+from amends_coordinator.core.model.states import ACTION, Direction, Outcome, Resolution
+from tests.verification.model.explore.locking import has_grant_deadline
+
+UNDO = Direction.COMPENSATION
+OUTCOMES = ("SUCCEEDED", "REJECTED", "RESOLVED", "TIMED_OUT")
+
+
+@dataclass(frozen=True)
+class Outside:
+    """An event that is neither an input of `decide` nor a command."""
+
+    at: EventContext
+    label: str
+
+
+ABORT = "a client aborts"
+RESTORE = "the ledger is restored"
+DELAY = "time passes, and the timer is late"
+
+
+class Facts(NamedTuple):
+    """What the world knows.
+
+    Attributes:
+        ended_run: All runs up to this number are over.
+        seen_count: The outcomes that a suspended function has seen, or None if it is not suspended.
+        awaited: The waits that it has listed.
+        effects: The steps whose effect may exist.
+        depends: Pairs of a step and a step that had an outcome when the first was added.
+        signals: The name, payload and arrival time of each accepted signal, oldest first.
+        abort: "", "deferred" or "accepted".
+    """
+
+    ended_run: int = 0
+    seen_count: int | None = None
+    awaited: frozenset = frozenset()
+    effects: frozenset = frozenset()
+    depends: frozenset = frozenset()
+    signals: tuple = ()
+    abort: str = ""
+    is_restored: bool = False
+
+
+class State(NamedTuple):
+    saga: Saga
+    at: EventContext
+    faults_left: int
+    facts: Facts = Facts()
+
+    @property
+    def launch(self):
+        return self.saga.intent(LAUNCH, ACTION)
+
+    @property
+    def live_run(self):
+        """The number of the run that may send requests, or 0."""
+        launch = self.launch
+        return launch.attempt if launch and launch.attempt > self.facts.ended_run else 0
+
+    def key(self):
+        """Merge the states that differ only in attempt numbers, or in clock readings that have the same order."""
+        saga = self.saga
+        facts = self.facts
+        letters = frozenset((letter.step, letter.reason) for letter in open_letters(saga))
+        is_due = saga.due_time is not None and saga.due_time <= self.at.now
+        common = (saga.state, facts.abort, facts.effects, letters, is_due)
+        if saga.state != "RUNNING":
+            rows = [row for row in saga.intents if row.step in facts.effects or row.state not in (*OUTCOMES, "DROPPED")]
+            order = frozenset(pair for pair in facts.depends if pair[1] in facts.effects)
+            return (*common, frozenset(map(_row_key, rows)), order, len(saga.plan.on_compensated))
+
+        launch = self.launch
+        return (
+            *common,
+            frozenset(map(_row_key, saga.intents)),
+            (saga.function, saga.point_of_no_return_passed, saga.client.restored, len(saga.plan.added)),
+            (bool(self.live_run), launch and (launch.refusals, launch.attempt < saga.client.driver)),
+            (facts.seen_count, facts.awaited, facts.depends, facts.is_restored),
+            (saga.lock_time is None, saga.blockers, has_grant_deadline(saga, self.at.now)),
+            any(letter.reason == "TIMED_OUT" for letter in saga.dead_letters),
+            self._order_of_times(),
+        )
+
+    def _order_of_times(self):
+        now = self.at.now
+        times = [now, max(now, self.saga.deadline_time)]
+        times += [row.wait_end_time for row in self.saga.intents if row.wait_end_time is not None]
+        if len(times) > 2:
+            times += [row.created_time for row in self.saga.intents if row.state == "QUEUED"]
+        return tuple(map(sorted(times).index, times))
+
+
+def _row_key(row):
+    is_lost = row.unsettled and row.attempts[-1].restored
+    return row.key, row.state, row.in_flight, row.unsettled, row.waits_for, row.response, row.resolution, is_lost
+
+
+def open_letters(saga):
+    return [letter for letter in saga.dead_letters if letter.closed_time is None]
+
+
+def history(saga):
+    """Return the actions of the calls and waits that the runs have added."""
+    hidden = ("LAUNCH", "QUEUED_SIGNAL", "ON_COMPENSATED")
+    return [saga.intent(step.name, ACTION) for step in saga.plan.added.values() if step.role not in hidden]
+
+
+def kind_of(saga, name):
+    return saga.plan.by_name[name].kind
+
+
+def has_happened(action):
+    return action.state == "SUCCEEDED" or action.resolution is Resolution.HAPPENED
+
+
+def has_open_pivot(saga):
+    return any(action.state not in OUTCOMES and kind_of(saga, action.step) == "PIVOT" for action in history(saga))
+
+
+def is_final(saga):
+    """Whether the function has returned, has a successful pivot, or has added a retriable step."""
+    launch = saga.intent(LAUNCH, ACTION)
+    for action in history(saga):
+        kind = kind_of(saga, action.step)
+        if kind == "RETRIABLE" or (kind == "PIVOT" and has_happened(action)):
+            return True
+    return launch is not None and has_happened(launch)
+
+
+def label_of(event):
+    return event.label if isinstance(event, Outside) else ""
+
+
+def facts_after(before, event, saga):
+    """Return what the world knows once an event has led to `saga`."""
+    facts = _note_runs(before, event, saga)
+    if isinstance(event, Signal) and all(payload != event.payload for _, payload, _ in facts.signals):
+        facts = facts._replace(signals=(*facts.signals, (event.step, event.payload, event.at.now)))
+
+    if saga.plan is not before.saga.plan:
+        undoable = {step.name for step in saga.plan.steps if step.compensation}
+        settled = undoable.intersection(action.step for action in history(before.saga) if has_happened(action))
+        facts = facts._replace(depends=facts.depends.union(product(undoable - set(before.saga.plan.added), settled)))
+
+    abort = facts.abort
+    if abort == "deferred" or (label_of(event) == ABORT and not abort):
+        verdict = "" if is_final(saga) else "accepted"
+        abort = "deferred" if has_open_pivot(saga) else verdict
+    is_restored = facts.is_restored or label_of(event) == RESTORE
+    return facts._replace(effects=_effects(before, event, saga), abort=abort, is_restored=is_restored)
+
+
+def _note_runs(before, event, saga):
+    facts = before.facts
+    if before.launch is None:
+        return facts
+
+    request = getattr(event, "request", None)
+    if isinstance(request, EndRun) and isinstance(request.ending, Suspension):
+        awaited = frozenset(wait.name for wait in request.ending.waits)
+        facts = facts._replace(seen_count=request.ending.outcome_count, awaited=awaited)
+    state = saga.intent(LAUNCH, ACTION).state
+    if state != "WAITING":
+        facts = facts._replace(seen_count=None, awaited=frozenset())
+
+    # A run that outlives a restore may have seen steps that the ledger has lost.
+    is_stopped = state not in (before.launch.state, "WAITING")
+    if isinstance(request, EndRun) or is_stopped or label_of(event) == RESTORE:
+        facts = facts._replace(ended_run=before.launch.attempt)
+    return facts
+
+
+def _effects(before, event, saga):
+    effects = set(before.facts.effects)
+    reply = event.reports[0] if isinstance(event, ReportChildren) else event
+    answer = reply.answer if isinstance(event, AttemptEnded | ReportChildren) else None
+
+    for call in before.saga.pending:
+        after = saga.intent(*call.key)
+        has_ended = call.in_flight and not (after.in_flight and after.attempt == call.attempt)
+        is_unsent = answer and answer.outcome is Outcome.NOT_SENT and reply.step == call.step
+        if has_ended and call.direction is ACTION and not is_unsent and kind_of(saga, call.step) != "READ_ONLY":
+            effects.add(call.step)
+
+    if answer and answer.outcome is (Outcome.SUCCEEDED if reply.direction is UNDO else Outcome.REJECTED_SEALED):
+        effects.discard(reply.step)
+    if isinstance(event, ResolveDeadLetter):
+        letter = saga.dead_letters.by_key[event.letter]
+        if letter.direction is UNDO or event.resolution is not Resolution.HAPPENED:
+            effects.discard(letter.step)
+    return frozenset(effects - saga.plan.on_compensated_names)
