@@ -60,6 +60,7 @@ _CLIENT_DRIVEN: dict[type, tuple[pb.Method.ValueType, type[Message]]] = {
     api.ReportStepRequest: (pb.METHOD_REPORT_STEP, api.ReportStepResponse),
     api.CommitSagaRequest: (pb.METHOD_COMMIT_SAGA, api.CommitSagaResponse),
     api.EndRunRequest: (pb.METHOD_END_RUN, api.EndRunResponse),
+    api.GetSagaHistoryRequest: (pb.METHOD_GET_SAGA_HISTORY, api.GetSagaHistoryResponse),
 }
 
 

@@ -392,6 +392,17 @@ class Transport:
         """Whether one of several nodes has just said so. A success proves nothing, since some calls need no ledger."""
         return self.spare_count > 0 and time.monotonic() - self._ledger_failed_s < self.timeouts.call_s
 
+    async def wait_for_room(self, timeout_s: float) -> None:
+        """Wait until the send window would admit a new saga, or raise `TimeoutError`."""
+        slot = self._window.acquire(is_start=True)
+        try:
+            if not slot.done():
+                async with asyncio.timeout(timeout_s):
+                    await slot
+            await asyncio.sleep(0)  # A burst must fill the window, or all of it would pass at once.
+        finally:
+            self._window.release(slot)
+
     async def _queued_attempt(
         self, send: Callable[[], Awaitable[Response]], doing: str, *, is_start: bool = False
     ) -> Response:

@@ -6,6 +6,7 @@ from amends.internal.v1alpha1 import start_service_pb2 as pb
 from amends.internal.v1alpha1.start_service_pb2_grpc import StartServiceStub
 from amends_coordinator.grpc_api.servicers import start_stream
 from amends_coordinator.grpc_api.servicers.client_driven import Batched, ClientDrivenService
+from amends_coordinator.grpc_api.servicers.runs import RunService
 from tests.support.waiting import eventually
 
 METHODS = {request_class: method for method, (_, request_class) in start_stream.CLIENT_DRIVEN_METHODS.items()}
@@ -32,7 +33,8 @@ class Traffic:
 
         monkeypatch.setattr(start_stream._Stream, "_accept", record)
         for name, _ in start_stream.CLIENT_DRIVEN_METHODS.values():
-            monkeypatch.setattr(ClientDrivenService, name, self._recording(getattr(ClientDrivenService, name)))
+            service = RunService if hasattr(RunService, name) else ClientDrivenService
+            monkeypatch.setattr(service, name, self._recording(getattr(service, name)))
 
     def _recording(self, method):
         async def record(service, request, context):

@@ -65,6 +65,7 @@ CLIENT_DRIVEN_METHODS: dict[int, tuple[str, type[Message]]] = {
     pb.METHOD_REPORT_STEP: ("ReportStep", api.ReportStepRequest),
     pb.METHOD_COMMIT_SAGA: ("CommitSaga", api.CommitSagaRequest),
     pb.METHOD_END_RUN: ("EndRun", api.EndRunRequest),
+    pb.METHOD_GET_SAGA_HISTORY: ("GetSagaHistory", api.GetSagaHistoryRequest),
 }
 
 Admit: TypeAlias = "Callable[[str, bytes, Context], Awaitable[None]]"

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n,amends/internal/v1alpha1/start_service.proto\x12\x18\x61mends.internal.v1alpha1\"a\n\x11OpenStartsRequest\x12/\n\x06starts\x18\x01 \x03(\x0b\x32\x1f.amends.internal.v1alpha1.Start\x12\x1b\n\x13\x63\x61ncelled_start_ids\x18\x02 \x03(\x03\"\xf1\x01\n\x05Start\x12\x10\n\x08start_id\x18\x01 \x01(\x03\x12\x0f\n\x07request\x18\x02 \x01(\x0c\x12\x12\n\ntimeout_ms\x18\x03 \x01(\x03\x12\x13\n\x0btraceparent\x18\x04 \x01(\t\x12\x12\n\ntracestate\x18\x05 \x01(\t\x12\x30\n\x06method\x18\x06 \x01(\x0e\x32 .amends.internal.v1alpha1.Method\x12\x0f\n\x07\x62\x61ggage\x18\x07 \x01(\t\x12\x15\n\x0b\x64\x65scriptors\x18\x08 \x01(\x0cH\x00\x12\x1c\n\x12\x64\x65scriptors_digest\x18\t \x01(\x0cH\x00\x42\x10\n\x0e\x64\x65scriptor_set\"\xa9\x01\n\x12OpenStartsResponse\x12=\n\rframe_version\x18\x01 \x01(\x0e\x32&.amends.internal.v1alpha1.FrameVersion\x12\x10\n\x08\x63\x61pacity\x18\x02 \x01(\x05\x12+\n\x04\x65nds\x18\x03 \x03(\x0b\x32\x1d.amends.internal.v1alpha1.End\x12\x15\n\rclient_driven\x18\x04 \x01(\x08\"n\n\x03\x45nd\x12\x10\n\x08start_id\x18\x01 \x01(\x03\x12\x10\n\x08response\x18\x02 \x01(\x0c\x12\x0e\n\x06status\x18\x03 \x01(\x0c\x12\x16\n\x0e\x65mpty_response\x18\x04 \x01(\x08\x12\x1b\n\x13\x64\x65scriptors_unknown\x18\x05 \x01(\x08*B\n\x0c\x46rameVersion\x12\x1d\n\x19\x46RAME_VERSION_UNSPECIFIED\x10\x00\x12\x13\n\x0f\x46RAME_VERSION_1\x10\x01*\xad\x01\n\x06Method\x12\x16\n\x12METHOD_UNSPECIFIED\x10\x00\x12\x14\n\x10METHOD_OPEN_SAGA\x10\x01\x12\x17\n\x13METHOD_EXECUTE_STEP\x10\x02\x12\x18\n\x14METHOD_ANNOUNCE_STEP\x10\x03\x12\x16\n\x12METHOD_REPORT_STEP\x10\x04\x12\x16\n\x12METHOD_COMMIT_SAGA\x10\x05\x12\x12\n\x0eMETHOD_END_RUN\x10\x06\x32{\n\x0cStartService\x12k\n\nOpenStarts\x12+.amends.internal.v1alpha1.OpenStartsRequest\x1a,.amends.internal.v1alpha1.OpenStartsResponse(\x01\x30\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n,amends/internal/v1alpha1/start_service.proto\x12\x18\x61mends.internal.v1alpha1\"a\n\x11OpenStartsRequest\x12/\n\x06starts\x18\x01 \x03(\x0b\x32\x1f.amends.internal.v1alpha1.Start\x12\x1b\n\x13\x63\x61ncelled_start_ids\x18\x02 \x03(\x03\"\xf1\x01\n\x05Start\x12\x10\n\x08start_id\x18\x01 \x01(\x03\x12\x0f\n\x07request\x18\x02 \x01(\x0c\x12\x12\n\ntimeout_ms\x18\x03 \x01(\x03\x12\x13\n\x0btraceparent\x18\x04 \x01(\t\x12\x12\n\ntracestate\x18\x05 \x01(\t\x12\x30\n\x06method\x18\x06 \x01(\x0e\x32 .amends.internal.v1alpha1.Method\x12\x0f\n\x07\x62\x61ggage\x18\x07 \x01(\t\x12\x15\n\x0b\x64\x65scriptors\x18\x08 \x01(\x0cH\x00\x12\x1c\n\x12\x64\x65scriptors_digest\x18\t \x01(\x0cH\x00\x42\x10\n\x0e\x64\x65scriptor_set\"\xa9\x01\n\x12OpenStartsResponse\x12=\n\rframe_version\x18\x01 \x01(\x0e\x32&.amends.internal.v1alpha1.FrameVersion\x12\x10\n\x08\x63\x61pacity\x18\x02 \x01(\x05\x12+\n\x04\x65nds\x18\x03 \x03(\x0b\x32\x1d.amends.internal.v1alpha1.End\x12\x15\n\rclient_driven\x18\x04 \x01(\x08\"n\n\x03\x45nd\x12\x10\n\x08start_id\x18\x01 \x01(\x03\x12\x10\n\x08response\x18\x02 \x01(\x0c\x12\x0e\n\x06status\x18\x03 \x01(\x0c\x12\x16\n\x0e\x65mpty_response\x18\x04 \x01(\x08\x12\x1b\n\x13\x64\x65scriptors_unknown\x18\x05 \x01(\x08*B\n\x0c\x46rameVersion\x12\x1d\n\x19\x46RAME_VERSION_UNSPECIFIED\x10\x00\x12\x13\n\x0f\x46RAME_VERSION_1\x10\x01*\xca\x01\n\x06Method\x12\x16\n\x12METHOD_UNSPECIFIED\x10\x00\x12\x14\n\x10METHOD_OPEN_SAGA\x10\x01\x12\x17\n\x13METHOD_EXECUTE_STEP\x10\x02\x12\x18\n\x14METHOD_ANNOUNCE_STEP\x10\x03\x12\x16\n\x12METHOD_REPORT_STEP\x10\x04\x12\x16\n\x12METHOD_COMMIT_SAGA\x10\x05\x12\x12\n\x0eMETHOD_END_RUN\x10\x06\x12\x1b\n\x17METHOD_GET_SAGA_HISTORY\x10\x07\x32{\n\x0cStartService\x12k\n\nOpenStarts\x12+.amends.internal.v1alpha1.OpenStartsRequest\x1a,.amends.internal.v1alpha1.OpenStartsResponse(\x01\x30\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -34,7 +34,7 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_FRAMEVERSION']._serialized_start=701
   _globals['_FRAMEVERSION']._serialized_end=767
   _globals['_METHOD']._serialized_start=770
-  _globals['_METHOD']._serialized_end=943
+  _globals['_METHOD']._serialized_end=972
   _globals['_OPENSTARTSREQUEST']._serialized_start=74
   _globals['_OPENSTARTSREQUEST']._serialized_end=171
   _globals['_START']._serialized_start=174
@@ -43,6 +43,6 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_OPENSTARTSRESPONSE']._serialized_end=587
   _globals['_END']._serialized_start=589
   _globals['_END']._serialized_end=699
-  _globals['_STARTSERVICE']._serialized_start=945
-  _globals['_STARTSERVICE']._serialized_end=1068
+  _globals['_STARTSERVICE']._serialized_start=974
+  _globals['_STARTSERVICE']._serialized_end=1097
 # @@protoc_insertion_point(module_scope)

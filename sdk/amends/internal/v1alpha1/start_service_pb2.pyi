@@ -61,6 +61,8 @@ class _MethodEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Method.ValueTy
     """`CommitSaga`."""
     METHOD_END_RUN: _Method.ValueType  # 6
     """`EndRun`."""
+    METHOD_GET_SAGA_HISTORY: _Method.ValueType  # 7
+    """`GetSagaHistory`. Launches are batched, so unary reads would fall behind them until their runs time out."""
 
 class Method(_Method, metaclass=_MethodEnumTypeWrapper):
     """The method of `amends.v1.SagaService` that a `Start` calls."""
@@ -79,6 +81,8 @@ METHOD_COMMIT_SAGA: Method.ValueType  # 5
 """`CommitSaga`."""
 METHOD_END_RUN: Method.ValueType  # 6
 """`EndRun`."""
+METHOD_GET_SAGA_HISTORY: Method.ValueType  # 7
+"""`GetSagaHistory`. Launches are batched, so unary reads would fall behind them until their runs time out."""
 Global___Method: _TypeAlias = Method  # noqa: Y015
 
 @_typing.final

@@ -48,6 +48,9 @@ from amends.v1.saga_service_pb2 import (
 AfterStep: TypeAlias = Callable[[ExecuteStepRequest, ExecuteStepResponse], bool]
 
 KEEP_ALIVE_S = RUN_IDLE_TIMEOUT_S / 4
+BACKLOG_WAIT_S = 2.0
+"""A launch waits this long behind the queued requests of live runs, and is then turned away. Its run would otherwise
+spend its idle timeout in that queue, and each failure would add another run."""
 HAND_OVER_S = 2.0
 """A run that cannot be handed over in this time is launched again after its idle timeout."""
 REGISTER_AGAIN_S = 30.0
@@ -100,6 +103,7 @@ class Worker:
         """Start a run, or raise `LimitReachedError`. The launch then waits at the coordinator."""
         slots = self._slots[function]
         try:
+            await self._transport.wait_for_room(BACKLOG_WAIT_S)
             async with asyncio.timeout(MAX_WAIT_S if slots.locked() else None):
                 await slots.acquire()
         except TimeoutError:
@@ -225,6 +229,7 @@ class _RunSession:
         if self._is_first:
             return ()
         response = await self._session.send(self._rpcs.GetSagaHistory, GetSagaHistoryRequest(), "reading")
+        self._active_s = self._session.now()  # a slow read means a busy node, which heartbeats would only slow down
         return response.steps
 
     async def is_same(self, _recorded: HistoryStep, asked: Prepared[ExecuteStepRequest]) -> bool:
