@@ -74,11 +74,11 @@ def require_plans(principal: Principal | None, plans: Sequence[Plan], possible_s
         require_participants(principal, plan, (step.participant for step in plan.by_name.values()), possible_services)
 
 
-def require_worker(principal: Principal | None, function: Plan) -> None:
+def require_worker(principal: Principal | None, plan: Plan) -> None:
     """Authorize a request of a run. A caller that may only start a saga function must not decide its outcome."""
-    if principal is not None and not principal.is_operator:
-        principal.require("definitions", function.name)
-        principal.require("calls", function.by_name[LAUNCH].action.method.partition("/")[0])
+    if plan.is_function and principal is not None and not principal.is_operator:
+        principal.require("definitions", plan.name)
+        principal.require("calls", plan.by_name[LAUNCH].action.method.partition("/")[0])
 
 
 def require_participants(
@@ -222,7 +222,7 @@ _BY_SERVICE = {
         "ReportStep": DRIVE_SAGA,
         "CommitSaga": DRIVE_SAGA,
         "KeepSagaAlive": CHANGE_SAGA,
-        "GetSagaHistory": Policy(_VIEWERS, Role.INITIATOR, results=True),  # see `require_worker`
+        "GetSagaHistory": VIEW_SAGA,  # see `require_worker`
         "EndRun": CHANGE_SAGA,
     },
     "amends.v1.RegistryService": {

@@ -17,10 +17,19 @@ from amends._shared.threads import to_thread
 from amends.v1 import saga_definition_pb2 as definition_pb
 from amends.v1 import saga_service_pb2 as pb
 from amends_coordinator.auth.caller import current_caller
-from amends_coordinator.auth.policy import require_plans, require_start
+from amends_coordinator.auth.policy import require_plans, require_start, require_worker
 from amends_coordinator.core.client_driven import announced_effect, effect_deadline, is_abandoned, not_open
 from amends_coordinator.core.guards import has_outcome
-from amends_coordinator.core.model.client import AddStep, Commit, KeepAlive, Report, Resume, StepRole
+from amends_coordinator.core.model.client import (
+    CLIENT_PREFIX,
+    LAUNCH,
+    AddStep,
+    Commit,
+    KeepAlive,
+    Report,
+    Resume,
+    StepRole,
+)
 from amends_coordinator.core.model.ids import SagaId, StepName
 from amends_coordinator.core.model.plan import StoredDefinition
 from amends_coordinator.core.model.states import ACTION, Direction, IntentState, Outcome, StepKind
@@ -338,6 +347,11 @@ class ClientDrivenService:
         checks = Checks()
         saga_id = _driven_saga(checks, request.saga_id, request.driver)
         checks.raise_if_any()
+        if (principal := current_caller.get().principal) is not None:
+            name = self._sagas.loaded_definition_name(saga_id) or ""
+            if not name.startswith(CLIENT_PREFIX):  # the heartbeat of a loaded client-driven saga needs no read
+                require_worker(principal, (await self._sagas.with_step(saga_id, LAUNCH)).saga.plan)
+
         stored = await self._sagas.submit(saga_id, KeepAlive(request.driver))
         return pb.KeepSagaAliveResponse(saga=mapping.saga_summary(stored, await self._definitions.of(stored)))
 

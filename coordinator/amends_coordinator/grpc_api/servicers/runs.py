@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from amends._shared.metadata import fit_metadata
@@ -84,6 +85,7 @@ class RunService:
             raise SagaNotFoundError(saga_id)
         if request.driver:
             require_driver(stored.saga, request.driver)
+            await _unmask(stored.saga)
 
         stored, definition = await self._reader.whole(stored)
         return _History(stored.saga, definition, for_run=bool(request.driver)).encode()
@@ -140,6 +142,14 @@ class RunService:
         return AddedStep(name=name, role=role, template=declared.plan, effect_timeout_us=wait_us)
 
 
+async def _unmask(saga: Saga) -> None:
+    """Give a run whole payloads, because a masked one would be a wrong value. An operator's access is audited."""
+    caller = current_caller.get()
+    if caller.principal and caller.principal.is_operator and caller.audit:
+        await caller.audit.step_results(saga.id)
+    current_caller.set(replace(caller, masked=False))
+
+
 def _plan_of(saga: Saga) -> FunctionPlan:
     if not isinstance(saga.plan, FunctionPlan):
         raise not_a_function(saga)
@@ -165,7 +175,7 @@ def _output(definition: CompiledDefinition, output: AnyMessage) -> bytes:
 
 
 class _History:
-    """Builds a `GetSagaHistoryResponse`. A run gets whole payloads, because a masked one would be a wrong value."""
+    """Builds a `GetSagaHistoryResponse`."""
 
     def __init__(self, saga: Saga, definition: CompiledDefinition, *, for_run: bool) -> None:
         self._saga = saga
@@ -205,7 +215,7 @@ class _History:
 
     def _write(self, field: AnyMessage, type_name: str, value: bytes, schema: Schema) -> bool:
         """Write a payload, and return whether it is whole."""
-        mapping.write_any(field, type_name, value, schema, result_of=self._saga.plan.name if self._for_run else "")
-        is_masked = not self._for_run and mapping.is_masked(type_name, value, schema)
+        mapping.write_any(field, type_name, value, schema)
+        is_masked = mapping.is_masked(type_name, value, schema)
         self._response.masked |= is_masked
         return not is_masked
