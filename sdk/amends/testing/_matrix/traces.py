@@ -71,9 +71,10 @@ class RecordingRequests(StepRequests):
         self._built = built
 
     def build(self, fragment: Fragment) -> Prepared[Sequence[saga_definition_pb2.Step]]:
+        prepared = super().build(fragment)  # first, because a trace changes the dependencies of its steps
         for step in fragment.steps_once_compensated or fragment.steps:
             self._built(step)
-        return super().build(fragment)
+        return prepared
 
 
 class _RollbackError(Exception):

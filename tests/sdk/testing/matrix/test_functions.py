@@ -53,8 +53,8 @@ order.pivot("pay", collect(order.input))
 
 @flows.saga(timeout=3 * DAY)
 async def bundle(saga: RunningSaga, bill: Bill) -> None:
-    await saga.on_compensated("sorry", send(bill))
     await asyncio.gather(saga.call("seat", reserve(bill)), saga.call("quote", send(bill), read_only=True))
+    await saga.on_compensated("sorry", send(bill))
     try:
         await saga.pivot("pay", collect(bill))
     except StepRejected:
