@@ -16,6 +16,7 @@ from fnmatch import fnmatchcase
 from functools import partial
 from operator import itemgetter
 
+from amends._shared.saga_functions import HISTORY_MISMATCH
 from amends.testing import FaultCase, FaultMatrix, Result
 from amends.testing._matrix.client_driven import ANOTHER_SAGA
 from amends.testing._matrix.keyed_requests import CHANGED_REQUEST
@@ -80,11 +81,15 @@ def judge(name: str, seed: int, *, sample: bool = False) -> Verdict:
 def _find_bug(results: Iterator[Result]) -> tuple[bool, str, str]:
     count, report = 0, ""
     for count, result in enumerate(results, 1):
-        if any(text.startswith(REAL_FINDINGS + NAMED_BUGS) for text in (*result.findings, *result.warnings)):
+        if any(map(_names_bug, (*result.findings, *result.warnings))):
             return True, f"found by case {count}, {result.case.name}", _report(result)
         if not result.consistent:
             report = report or result.report()
     return False, f"MISSED by {count} cases", report
+
+
+def _names_bug(text: str) -> bool:
+    return text.startswith(REAL_FINDINGS + NAMED_BUGS) or f"[{HISTORY_MISMATCH}]" in text
 
 
 def _find_false_alarm(results: Iterator[Result]) -> tuple[bool, str, str]:
