@@ -38,12 +38,14 @@ class ClaimSelector:
         self._limit = limit
         self._held = held
         self._room = room
+
         self._waiting: dict[WaitReason, int] = {}
         self._small_bytes = 0
         self._large_bytes = 0
         self._is_cut_short = False
         self._lacks_room = False
         self._skipped_oversized = False
+
         self.skipped_large = False
         self.locks_pending = False
         self.picked: dict[SagaId, None] = {}
@@ -94,6 +96,7 @@ class ClaimSelector:
             self._lacks_room |= not self.takes_large
             self._skipped_oversized |= self.takes_large
             return False
+
         self.picked[saga_id] = None
         if waits_for is not None:
             count = self._waiting.get(waits_for, 0) + 1

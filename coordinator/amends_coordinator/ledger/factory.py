@@ -49,6 +49,7 @@ def open_ledger(  # noqa: PLR0913 - each option has a default and is given by na
     """
     if url == MEMORY_URL:
         return MemoryLedger(letters_opened=letters_opened)
+
     from amends_coordinator.ledger.sql.encryption import load_keyring
     from amends_coordinator.ledger.sql.ledger import SqlLedger
 

@@ -27,5 +27,6 @@ def merge_groups(parts: Iterable[LetterGroup], *, detailed: bool) -> list[Letter
             newest = max(seen.newest_time, group.newest_time)
             group = replace(group, count=seen.count + group.count, oldest_time=oldest, newest_time=newest)
         groups[key] = group
+
     largest_first = sorted(groups, key=lambda key: (-groups[key].count, key))
     return [groups[key] for key in largest_first]

@@ -137,6 +137,7 @@ class MemoryClusterStore(MemoryAccess):
             if not record.is_interrupted:
                 record.stored = replace(stored, owner=None)
                 continue
+
             saga = replace(stored.saga, due_time=stored.saga.updated_time)
             record.stored = replace(stored, saga=saga, version=stored.version + 1, owner=None)
             record.goes_first = True
@@ -147,6 +148,7 @@ class MemoryClusterStore(MemoryAccess):
                 record.stored = replace(record.stored, crash_count=crashes)
                 queues = (queue for count, queue in CRASH_QUEUES.items() if crashes >= count)
                 record.waits_for = next(queues, record.waits_for)
+
         for owner in owners:
             self.store.nodes[owner].fenced = True
             self.store.nodes[owner].released = True

@@ -45,13 +45,16 @@ class MemoryOperatorStore(MemoryAccess):
         record = self.store.records.get(write.saga.id)
         if record is None:
             raise WriteRefusedError(f"saga {write.saga.id} was not changed: the ledger has no saga with this id")
+        # A command commits with its audit entry, so a stored entry means that this is a resend.
         if audit is not None and audit.id in self.store.audit:
             return record.stored.version
+
         is_current = record.stored.version == write.seen_version
         merge = merged if is_current and not write.is_ignored_signal else _merged_signal
         saga = merge(record.stored.saga, write)
         if saga is None:
             raise SupersededError(self._readable(record.stored))
+
         _change(record, saga)
         if not write.is_ignored_signal:
             record.goes_first = goes_first(write.saga)
@@ -74,6 +77,7 @@ class MemoryOperatorStore(MemoryAccess):
         runs = [record]
         while rerun := self._rerun_of(runs[-1].stored.saga):
             runs.append(rerun)
+        # Only the latest run can still commit, so it decides whether the abort is accepted (S15).
         if accept_abort(runs[-1].stored.saga, failure) is None:
             return AbortResult(accepted=False, stored=outline(self._readable(record.stored)))
 
@@ -111,6 +115,7 @@ class MemoryOperatorStore(MemoryAccess):
         )
         if is_open:
             return None
+
         letter = DeadLetter(
             id=DeadLetterId(f"{saga_id}/-/-/{len(known) + 1}"),
             step=None,
@@ -120,6 +125,7 @@ class MemoryOperatorStore(MemoryAccess):
             opened_time=now,
         )
         _change(record, replace(record.stored.saga, dead_letters=(*known, letter), updated_time=now))
+
         if self._letters_opened is not None:
             self._letters_opened(reason, 1)
         return letter.id
@@ -249,6 +255,7 @@ def _merged_signal(saga: Saga, write: Write) -> Saga | None:
     """Store or count a signal in any version of a saga. See `Write.is_signal` and `Write.is_ignored_signal`."""
     if not write.is_signal or saga.state is not SagaState.RUNNING or saga.abort_requested:
         return None
+
     (new,) = write.intents
     intents = {intent.key: intent for intent in saga.intents}
     old = intents.get(new.key)

@@ -293,6 +293,7 @@ def outline(stored: StoredSaga) -> StoredSaga:
     omitted_bytes = sum(map(_omitted_bytes, (*saga.intents, *saga.dead_letters, *steps)))
     if omitted_bytes <= SMALL_SAGA_BYTES:
         return stored
+
     if isinstance(plan, ClientPlan):
         emptied_steps = {step.name: _emptied(step) for step in steps}
         plan = dataclasses.replace(plan, added=plan.added.updated(emptied_steps))
@@ -328,6 +329,7 @@ def purged(record: Record) -> StoredSaga:
         plan = FunctionPlan.of(plan.declared)
     elif isinstance(plan, ClientPlan):
         plan = ClientPlan(plan.name, plan.version, (), plan.timeout_us, plan.failure_policy)
+
     emptied = replace(
         saga,
         plan=plan,

@@ -77,16 +77,20 @@ class WriteConnection:
         except Exception:
             self.drop()
             raise
+
         try:
             result = work(connection)
         except Exception as error:
             self._undo(connection, error)
             raise
+
         try:
             self._dialect.commit(connection)
         except DBAPIError as error:
+            # The commit may have succeeded, so `transact` must not treat this error as a conflict or a refusal.
             self.drop()
             raise unavailable(self._dialect, error) from error
+
         self.server = self._dialect.server(connection)
         return result
 

@@ -86,6 +86,7 @@ def stored_saga(
     """Decode a saga. Raises `ValueError`, `KeyError` or `TypeError` for invalid rows."""
     if unknown := {declared_name(intent["step"]) for intent in intents} - plan.by_name.keys():
         raise ValueError(f"the definition has no step {', '.join(map(repr, unknown))}")
+
     session = row["client_session"]
     decoded = tuple(map(_intent, intents))
     saga = Saga(
@@ -117,6 +118,7 @@ def stored_saga(
         format=row["format"],
         lock_time=row["lock_time"],
     )
+
     owner = None if row["is_released"] else row["owner"]
     return StoredSaga(
         saga=saga,
@@ -166,6 +168,7 @@ def _intent(row: RowMapping) -> Intent:
     metadata = dict(_metadata(row["error_metadata"]))
     waits_for = metadata.pop(WAITS_FOR_KEY, "")
     outcome_number = int(metadata.pop(OUTCOME_NUMBER_KEY, 0))
+
     return Intent(
         step=StepName(row["step"]),
         direction=Direction(row["direction"]),

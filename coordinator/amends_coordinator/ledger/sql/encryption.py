@@ -70,6 +70,7 @@ class Keyring:
         encrypted = dict(row)
         if not self.encrypts:
             return encrypted
+
         for column in ENCRYPTED_COLUMNS.get(table.name, ()):
             if value := row.get(column):
                 nonce = os.urandom(NONCE_BYTES)
@@ -90,6 +91,7 @@ class Keyring:
             key_id, data = split_value(value)
             if key_id == NO_KEY:
                 continue
+
             location = _location(table, column, row)
             if key_id not in self._ciphers:
                 raise DecryptionError(f"{location} needs key {key_id}: add it to AMENDS_ENCRYPTION_KEY_FILE")
@@ -156,6 +158,7 @@ def load_keyring(path: str) -> Keyring:
         data = Path(expand_home(path)).read_bytes()
     except OSError as error:
         raise LedgerError(f"cannot read AMENDS_ENCRYPTION_KEY_FILE {path}: {error.strerror}") from error
+
     keys: dict[str, bytes] = {}
     active = ""
     for number, entry in _entries(data):
@@ -169,6 +172,7 @@ def load_keyring(path: str) -> Keyring:
             key_id, encoded_key = match.groups()
             keys[key_id] = base64.b64decode(encoded_key)
         active = active or entry.split()[0]
+
     if not active:
         raise LedgerError(f"{path} contains no key: add the output of `amends key create`")
     return Keyring(keys, active)

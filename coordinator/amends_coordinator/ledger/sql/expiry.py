@@ -36,11 +36,14 @@ def find_expired(connection: Connection, *, written_before: Instant, after: Inst
     window = connection.execute(times.limit(limit)).scalars().all()
     if not window:
         return None
+
+    # The ids of descendants share a prefix, so one lookup shows whether a saga can have children.
     below = schema.saga.alias("below").c.id
     prefix = func.substr(_SAGA.id + "~", 1, KEPT_LENGTH, type_=Text())
     any_below = select(below).where(below >= prefix, below < prefix + "\x7f").limit(1).scalar_subquery()
     statement = select(_SAGA.id, written, any_below).with_hint(*_BY_LAST_WRITE).order_by(written)
     rows = connection.execute(statement.where(is_next, written <= window[-1], _has_expired(written_before), ~_IS_CHILD))
+
     roots = (
         (root_id, time, _children_below(connection, root_id, written_before) if id_below else ())
         for root_id, time, id_below in rows.all()

@@ -128,10 +128,13 @@ def release_page(connection: Connection, release: Release) -> Release | None:
     if ids:
         changes = {**_RELEASED, **_CRASHED} if release.crashed else _RELEASED
         update_sagas(connection, ids, changes)
+
+    # A saga that another session has locked keeps its node unreleased, so that a later release finds it.
     skipped = release.skipped or len(ids) < len(interrupted)
     last_ids = {state: page[-1].saga_id for state, page in pages.items() if len(page) == SLICE}
     if last_ids:
         return release._replace(last_ids=last_ids, skipped=skipped)
+
     unreleased = select(node.c.node_id).where(node.c.node_id.in_(release.owners), ~node.c.released)
     update_nodes = update(node).where(node.c.node_id.in_(unreleased.with_for_update(skip_locked=True)))
     connection.execute(update_nodes.values(fenced=True, released=not skipped, slots="{}", lines="[]"))

@@ -47,6 +47,7 @@ _ANY_PAUSED = select(_PAUSED.c.saga_id).where(~_IS_RESTORING).limit(1)
 def place(connection: Connection, dialect: SqlDialect, hold: Hold, audit: AuditEntry) -> None:
     if is_audited(connection, audit):
         return
+
     insert = dialect.insert_new(_HOLD).values(
         scope=hold.key.scope.value,
         target=hold.key.target,
@@ -56,10 +57,12 @@ def place(connection: Connection, dialect: SqlDialect, hold: Hold, audit: AuditE
         created_time=hold.created_time,
     )
     changed = connection.execute(insert.execution_options(preserve_rowcount=True)).rowcount
+
     if hold.after_restore:
         ordinary = (_HOLD.c.scope == hold.key.scope.value, _HOLD.c.target == hold.key.target, ~_HOLD.c.after_restore)
         changed += connection.execute(update(_HOLD).where(*ordinary).values(after_restore=True)).rowcount
         changed += _pause_sagas(connection, dialect, hold.created_time)
+
     if changed:
         put_audit(connection, audit)
 

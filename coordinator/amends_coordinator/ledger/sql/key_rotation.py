@@ -52,6 +52,7 @@ def reencrypt(dialect: SqlDialect) -> int:
     """Rewrite all rows under the active key and return how many changed. Safe to interrupt and repeat."""
     dialect.check_location(must_exist=True)
     migrate.require_schema(dialect)
+
     total = 0
     try:
         with closing(WriteConnection(dialect)) as writer:
@@ -110,5 +111,6 @@ def _rewrite(
         values = keyring.encrypt_row(table, keyring.decrypt_row(table, row))
         same_row = (key == row[key.name] for key in key_columns)
         connection.execute(update(table).where(*same_row).values({name: values[name] for name in names}))
+
     last_key = tuple(rows[-1][key.name] for key in key_columns) if rows else None
     return len(stale), last_key

@@ -173,10 +173,12 @@ class SqlLedger:
         self._batch_written = batch_written
         self._read_connections = read_connections
         self._retry_timeout_s = retry_timeout_s
+
         self._access: _Access | None = None
         self._statistics = Statistics()
         self._recent = RecentSagas()
         self._live = LiveSagas()
+
         self.keeps_whole_responses = False
         self.unlimited_until: Instant | None = None
         self.crashed_nodes: Sequence[NodeId] = ()
@@ -201,6 +203,7 @@ class SqlLedger:
             if lock is not None:
                 lock.release()
             raise
+
         writer = Writer(self._dialect, node, retry_timeout_s=self._retry_timeout_s, batch_written=self._batch_written)
         access = _Access(
             node=node,
@@ -218,6 +221,7 @@ class SqlLedger:
             await access.stop()
             raise
         self._access = access
+
         with suppress(LedgerError):  # The next start reports them again.
             await self._report_newer_formats(access)
 
@@ -321,6 +325,7 @@ class SqlLedger:
             verdict = await self._opened().writer.start(new, state_bytes(saga))
         else:
             verdict = await self._start_rerun(new, new.rerun)
+
         if verdict is Verdict.WRITTEN_AS_WAITER:
             new = new.as_waiter()
             saga = new.saga
@@ -328,6 +333,7 @@ class SqlLedger:
             if (stored := await self.load(saga.id)) is None:
                 raise LedgerUnavailableError(f"retention has just deleted an earlier saga {saga.id}; try again")
             return Started(started=verdict is Verdict.WRITTEN_EARLIER, stored=stored)
+
         if len(saga.input) > INLINE_BYTES:
             self._live.add(saga)
         return Started(started=True, stored=StoredSaga(saga=saga, version=1, owner=new.owner, waits_for=new.waits_for))
@@ -394,6 +400,7 @@ class SqlLedger:
     ) -> Claimed:
         access = self._opened()
         await self._take_over_stranded(access)
+
         letters: set[DeadLetterId] = set()
         take = partial(
             tasks.claim, node_id=access.node, now=now, limit=limit, held=held, room=room, on_crash_loop=letters.add
@@ -410,6 +417,7 @@ class SqlLedger:
             selector = await access.writer.run(take)
             if not resumed_all:
                 selector.cut_short()
+
         self._notify_opened(DeadLetterReason.DRIVER_FAILED, letters, CRASH_LOOP_ERROR)
         return await self._load_picked(selector, now)
 
@@ -431,6 +439,7 @@ class SqlLedger:
         ids = list(selector.picked)
         if not ids:
             return selector.result(())
+
         results = await self._load_claimed(ids)
         unreadable = {saga_id: error for saga_id, error in results.items() if isinstance(error, UnreadableSagaError)}
         for saga_id, error in unreadable.items():
@@ -439,6 +448,7 @@ class SqlLedger:
             later = Instant(now + UNREADABLE_PAUSE_US)
             await access.writer.run(lambda connection: tasks.set_due_time(connection, list(unreadable), later))
             await self.report_unreadable(unreadable, now)
+
         loaded = (results.get(saga_id) for saga_id in ids)
         return selector.result(
             stored for stored in loaded if isinstance(stored, StoredSaga) and stored.owner == access.node
@@ -698,6 +708,7 @@ class ReadOnlyLedger(SqlLedger):
         revision = await to_thread(migrate.stored_revision, self._dialect)
         if revision is None:
             raise LedgerSchemaError(f"the database at {self._dialect.place} has no ledger in it")
+
         pool = ReadPool(self._dialect, connections=1, writer=None)
         self._access = _Access(node=node, lock=None, writer=None, pool=pool, plans=PlanCache(plans))
         try:

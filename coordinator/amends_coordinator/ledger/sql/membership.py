@@ -94,8 +94,10 @@ def register(
     oldest = connection.execute(locked).scalar()
     if oldest is not None and oldest > REVISION:
         raise LedgerSchemaError(f"the ledger at {dialect.place} needs revision {oldest} or later: upgrade amends")
+
     if dialect.shared and (foreign := _foreign_node(connection, application)) is not None:
         return foreign
+
     started_time = _DATABASE_TIME if dialect.shared else Instant(time.time_ns() // 1_000)
     row = {"node_id": node_id, "fenced": False, "format": FORMAT, "revision": REVISION, "login": dialect.login}
     if application is not None:
@@ -107,6 +109,7 @@ def register(
             }
         )
     connection.execute(dialect.insert_new(node).values(started_time=started_time, lease_us=round(lease_s * 1e6), **row))
+
     if not dialect.shared:
         connection.execute(update(node).where(node.c.node_id != node_id, ~node.c.fenced).values(fenced=True))
     return None

@@ -114,6 +114,7 @@ def _migrate(connection: Connection, dialect: SqlDialect) -> None:
     revision = _revision(connection, dialect)
     if revision is not None and revision >= REVISION:
         return
+
     tables = set(inspect(connection).get_table_names())
     legacy = None if revision else _legacy_revision(connection)
     revision = revision or legacy
@@ -122,16 +123,19 @@ def _migrate(connection: Connection, dialect: SqlDialect) -> None:
             f"the database at {dialect.place} already has tables named {', '.join(sorted(taken))}: "
             "use another database, or set AMENDS_LEDGER_SCHEMA on PostgreSQL"
         )
+
     if not tables and dialect.schema_script is not None:
         statements = dialect.schema_script.read_text("utf-8").split(";\n")
         for statement in filter(None, statements):
             connection.exec_driver_sql(statement)
     else:
         _run_migrations(connection, legacy)
+
     # If there are other tables, an application with the same revision number may rely on the row.
     is_dedicated = tables - set(metadata.tables) == {_SHARED_VERSION_TABLE}
     if legacy and is_dedicated and _versions(connection, _SHARED_VERSION_TABLE) == (legacy,):
         connection.exec_driver_sql(f"DROP TABLE {_SHARED_VERSION_TABLE}")
+
     if revision is None:
         connection.execute(update(compatibility).values(ledger_name=None))
     elif revision <= _FIRST_RELEASE_REVISION:

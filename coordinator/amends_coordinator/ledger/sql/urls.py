@@ -27,10 +27,12 @@ def parse(url: str) -> URL:
         raise _invalid("it has no scheme")
     if re.search("[\0\ud800-\udfff]", unquote(url)):
         raise _invalid("it contains a NUL character or invalid UTF-8")
+
     scheme = match[1].lower()
     rest = match[2]
     if scheme not in ("sqlite", "postgresql", "postgres"):
         raise _invalid(f"{scheme} is not supported")
+
     try:
         parsed = _sqlite(rest) if scheme == "sqlite" else _postgresql(rest)
         parsed.get_dialect()().create_connect_args(parsed)
@@ -71,10 +73,12 @@ def _postgresql(rest: str) -> URL:
     _, _, after_at = password.partition("@")
     if "/" in after_at:
         raise _invalid('the end of the password is ambiguous (write "@" in a password or database name as %40)')
+
     location, mark, query = rest.removeprefix(credentials + at).partition("?")
     authority, _, database = location.partition("/")
     url = make_url(f"postgresql+psycopg:///{database}{mark}{query}")
     url = url.set(username=unquote(user) or None, password=unquote(password) or None)
+
     hosts, ports = zip(*map(_address, authority.split(",")), strict=True)
     if len(hosts) == 1:
         url = url.set(host=hosts[0] or None, port=int(ports[0]) if ports[0] else None)
@@ -84,6 +88,7 @@ def _postgresql(rest: str) -> URL:
     if "," in host_list:
         # By default libpq takes the first host that responds, even a standby.
         url = url.set(query={"target_session_attrs": "primary", **url.query})
+
     ssl = url.query.get("ssl")  # asyncpg's name for sslmode
     if isinstance(ssl, str):
         mode = {"true": "require", "false": "disable"}.get(ssl.lower(), ssl)

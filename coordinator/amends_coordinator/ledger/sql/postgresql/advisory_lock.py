@@ -33,6 +33,7 @@ def lock_for_migration(connection: Connection, *, schema: str, place: str) -> No
     key = {"schema": schema}
     while not connection.execute(_MIGRATION, key).scalar_one():  # A blocking call would hit the lock timeout.
         time.sleep(POLL_INTERVAL_S)
+
     end_s = time.monotonic() + ACQUIRE_TIMEOUT_S
     while not connection.execute(_SINGLE_NODE, key).scalar_one():
         if time.monotonic() > end_s:

@@ -61,6 +61,7 @@ def execute(connection: PGconn, statements: Sequence[Statement], prepared: dict[
     connection.pipeline_sync()
     while connection.flush():
         _wait(connection, select.POLLIN | select.POLLOUT)
+
     results: list[PGresult] = []
     while connection.status == _OK:
         if connection.is_busy():
@@ -83,6 +84,7 @@ def commit(connection: PGconn, *, timeout_s: float | None, cancel: Callable[[], 
     connection.send_query(b"COMMIT")
     while connection.flush():
         _wait(connection, select.POLLIN | select.POLLOUT)
+
     tag = b""
     is_cancelled = False
     while True:

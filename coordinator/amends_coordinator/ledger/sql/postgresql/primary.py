@@ -47,9 +47,11 @@ def connect(options: Mapping[str, Any], *, timeout_s: float, grace_s: float) -> 
     hosts = _split_hosts(options)
     if len(hosts) == 1:
         return psycopg.connect(**options)
+
     answers: queue.SimpleQueue[tuple[int, str | Exception]] = queue.SimpleQueue()
     for index, host in enumerate(hosts):
         threading.Thread(target=_ask, args=(host, index, answers), name="ledger-find-primary", daemon=True).start()
+
     timelines: dict[int, str] = {}
     errors: dict[int, Exception] = {}
     end_s = time.monotonic() + timeout_s
@@ -64,6 +66,7 @@ def connect(options: Mapping[str, Any], *, timeout_s: float, grace_s: float) -> 
             timelines[index] = answer
             if answer:
                 end_s = min(end_s, time.monotonic() + grace_s)
+
     if not timelines:
         reasons = "; ".join(str(errors[index]) for index in sorted(errors))
         raise psycopg.OperationalError(reasons or "no host answered")

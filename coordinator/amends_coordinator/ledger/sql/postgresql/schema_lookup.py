@@ -102,8 +102,10 @@ class _View:
         ledgers = connection.execute(_LEDGERS).all()
         self.histories: dict[str, _History] = {ledger.schema: _history(connection, ledger) for ledger in ledgers}
         self.readable: set[str] = {ledger.schema for ledger in ledgers if ledger.is_readable}
+
         self.related = {name for name, history in self.histories.items() if history.is_related(application)}
         self.maybe_used = self.related & self._used_by(_MAYBE + self.session.login)
+
         used = self._used_by(self.session.login)
         first = _first_on_path(self.session, ledgers)
         is_ours = first in self.related and self.may_have_used(first)
@@ -129,6 +131,7 @@ def find_schema(connection: Connection, client: ConnectionInfo, application: App
     """
     url_paths = _URL_PATH.findall(client.options)
     url_path: str = url_paths[-1].replace("\\ ", " ") if url_paths else ""
+
     connection.exec_driver_sql("BEGIN READ ONLY; SAVEPOINT login")  # A pooler keeps a transaction on one session.
     try:
         session = Session.of(connection)
@@ -142,6 +145,7 @@ def find_schema(connection: Connection, client: ConnectionInfo, application: App
             schema = _first_on_path(session, ledgers)
             if schema:
                 return schema, login.login  # Reading the `node` tables would wait for another node's migration.
+
         view = _View(connection, application)
         if login == session:
             schema = _choose(view)
@@ -152,6 +156,7 @@ def find_schema(connection: Connection, client: ConnectionInfo, application: App
     finally:
         if not connection.invalidated:
             connection.exec_driver_sql("ROLLBACK")
+
     if not ignores_url:
         return schema, logins
     ledgers_on_url_path = (name for name in _names(url_path) if name in view.histories)
@@ -191,6 +196,7 @@ def undo_set(connection: Connection, client: ConnectionInfo, *, keeps_path: bool
 def _choose(view: _View) -> str:
     if view.on_path or (len(view.matches) == 1 and view.matches <= view.related):
         return min(view.matches)
+
     chosen = _default_schema(view.session, view.histories.get(OWN_SCHEMA), view.application)
     unclear = (view.maybe_used - {chosen}) or view.matches
     if unclear:
@@ -199,6 +205,7 @@ def _choose(view: _View) -> str:
             f"{' or '.join(sorted(unclear))} is meant: set AMENDS_LEDGER_SCHEMA to that schema, or to a new one for "
             "another application"
         )
+
     if view.histories and chosen not in view.histories:
         others = list(view.histories)[:10]
         _log.warning("the database has other ledgers; set AMENDS_LEDGER_SCHEMA to use one", schemas=others)
@@ -211,11 +218,13 @@ def _choose_after_set(login: _View, current: _View) -> tuple[str, str]:
     candidates = {name: view for view in (current, login) for name in view.matches & view.related}
     if len(candidates) > 1:
         candidates = {name: view for name, view in candidates.items() if view.may_have_used(name)}
+
     both_logins = f"{current.session.login}\n{_MAYBE}{login.session.login}"
     for name, view in candidates.items():
         if len(candidates) == 1 and (name in current.matches or not selects_schema):
             logins = login.session.login if view is login else both_logins
             return name, logins
+
     related = (current.readable & current.related) | (login.readable & login.related)
     if selects_schema:
         new_schema = _default_schema(current.session, login.histories.get(OWN_SCHEMA), login.application)

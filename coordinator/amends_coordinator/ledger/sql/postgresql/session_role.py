@@ -40,6 +40,7 @@ def choose_role(connection: Connection, client: ConnectionInfo, schema: str) -> 
     finally:
         if not connection.invalidated:
             connection.exec_driver_sql("ROLLBACK")
+
     is_kept = session.current_user != login.current_user and session.privilege_count >= login.privilege_count
     role = session.current_user if is_kept else None
     # NULL selects the login's default. See `undo_set` for the condition.

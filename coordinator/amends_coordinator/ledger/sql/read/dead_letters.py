@@ -140,6 +140,7 @@ def _groups(connection: Connection, wanted: LetterFilter, time_check: str) -> Se
     newest = func.max(_LETTER.c.opened_time).label("newest_time")
     columns: list[ColumnElement[Any]] = [*group_key, count, oldest, newest]
     statement = _wanted(select(*columns).select_from(_WITH_CALL), wanted, time_check)
+
     rows = connection.execute(statement.group_by(*group_key)).mappings()
     known_reasons = set(DeadLetterReason)
     return [
@@ -183,11 +184,13 @@ def audit_page(
             statement = statement.where(table.c.saga_id == saga_id)
         if before is not None:
             statement = statement.where(tuple_(*key) < position(*before))
+
         if not with_routine:
             scan_end = statement.with_only_columns(*key).offset(AUDIT_SCAN_LIMIT - 1).limit(1)
             last_scanned = connection.execute(scan_end).first()
             is_scanned = tuple_(*key) >= position(*last_scanned) if last_scanned else true()
             statement = statement.where(~_IS_ROUTINE, is_scanned)
+
         rows = connection.execute(statement.limit(limit + 1)).mappings().all()
         shown = rows[:limit]
         next_position = None
@@ -211,6 +214,7 @@ def _nodes(connection: Connection, time_check: str) -> Sequence[NodeRow]:
         statement = statement.where(
             is_valid_time(table.c.started_time, time_check), is_valid_time(table.c.heartbeat_time, time_check)
         )
+
     rows = connection.execute(statement).mappings()
     return [
         NodeRow(
@@ -240,6 +244,7 @@ def _wanted(statement: Select[Any], wanted: LetterFilter, time_check: str) -> Se
     if wanted.step is not None:
         is_item = func.substr(_step, 1, len(wanted.step) + 1) == f"{wanted.step}."
         statement = statement.where(or_(_step == wanted.step, is_item))
+
     exact: tuple[tuple[ColumnElement[Any], str | None], ...] = (
         (_called_method, "" if wanted.without_method else None),
         (_participant, wanted.participant),

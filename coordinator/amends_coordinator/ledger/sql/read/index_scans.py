@@ -77,6 +77,7 @@ def conditions(wanted: SagaFilter) -> dict[str, Condition]:
         "without_parent": (wanted.without_parent, {"of_any_parent": HAS_PARENT}),
     }
     by_name = {name: Condition((name, 0, 0), values) for name, (is_asked, values) in asked.items() if is_asked}
+
     for number, (key, value) in enumerate(sorted(wanted.labels.items())):
         values = {f"of_label_key_{number}": key, f"of_label_value_{number}": value}
         by_name[f"label {key}"] = Condition(("label", number, 0), values)
@@ -105,6 +106,7 @@ def plans(wanted: SagaFilter) -> list[QueryPlan]:
     """Return the candidate plans, except that of `window_plan`."""
     if wanted.parent_id is not None:
         return [QueryPlan((_family_scan(wanted.parent_id),))]
+
     states = sorted(wanted.possible_states)
     by_state: list[QueryPlan] = []
     if wanted.attention_required:
@@ -115,9 +117,11 @@ def plans(wanted: SagaFilter) -> list[QueryPlan]:
         by_state.append(_by_state(states, _unfinished))
     if wanted.definition_name:
         by_state.append(_by_state(states, _of_definition(wanted.definition_name, wanted.definition_version)))
+
     by_other_table = [QueryPlan((_labelled(key, value),)) for key, value in wanted.labels.items()]
     if wanted.served_by is not None:
         by_other_table.append(_served(states, wanted.served_by))
+
     if not by_state and (not by_other_table or len(states) < STATES):
         by_state.append(_by_state(states, _in_state))
     return by_state + by_other_table
@@ -183,10 +187,12 @@ def _served(states: Sequence[SagaState], served: ServedBy) -> QueryPlan:
     by_input_choice = IndexScan(
         index="ix_saga_participant_participant", values=values, covers=frozenset({"participant"})
     )
+
     scan_builders = [_of_definition(name, "") for name in sorted(served.names)]
     scan_builders += [_of_definition(name, version) for name, version in sorted(served.versions)]
     if len(scan_builders) > MAX_DEFINITIONS:
         return QueryPlan((by_input_choice, *(_in_state(state) for state in states)))
+
     final_states = (state for state in states if state.ended)
     settled = [build_scan(state) for state in final_states for build_scan in scan_builders]
     covering = [replace(scan, covers=scan.covers | {"participant"}) for scan in settled]

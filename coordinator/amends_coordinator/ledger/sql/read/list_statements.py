@@ -134,10 +134,12 @@ def filtered_rows(
     size = bindparam("size", type_=Integer())
     extra_columns = _READ_BY_CONDITIONS if source.table is _saga else ()
     scanned = _rows(index, extra_columns, is_below=is_below, is_since=is_since, time_check=time_check).subquery().c
+
     saga_row = scanned if extra_columns else _saga.c
     is_wanted: ColumnElement[bool] = and_(*(_condition(shape, saga_row) for shape in shapes))
     if not extra_columns:  # One lookup per row. For a join, PostgreSQL would hash the slice and scan every saga.
         is_wanted = select(is_wanted).select_from(_saga).where(_saga.c.id == scanned.id).scalar_subquery()
+
     number = func.row_number().over(order_by=(scanned.created_time.desc(), scanned.id.desc()))
     columns = (scanned.created_time, scanned.id, is_wanted.label("is_wanted"), number.label("number"))
     tested = select(*columns).subquery().c
@@ -158,6 +160,7 @@ def queue_rows(shapes: tuple[Shape, ...], *, of_all_values: bool) -> Select[*tup
     is_newer = tuple_(_saga.c.created_time, _saga.c.id) > tuple_(_instant("after_time"), bindparam("after_id"))
     is_wanted = select(and_(was_created, is_newer, *conditions)).select_from(_saga).where(_saga.c.id == queued.saga_id)
     size = bindparam("size", type_=Integer())
+
     if of_all_values:
         created_time = select(_saga.c.created_time).where(_saga.c.id == queued.saga_id).scalar_subquery().label("time")
         sagas = select(null(), created_time, queued.saga_id).where(_has_lock_name(queued), is_wanted.scalar_subquery())
@@ -207,12 +210,14 @@ def _rows(
     saga_id: ColumnElement[Any] = table[source.id_name]
     if time_check:
         query = query.where(is_valid_time(created_time, time_check))
+
     if source.is_sorted_here:
         # The unordered subquery stops the planner from scanning the whole ordered index for the few rows in range.
         inside = query.offset(0).subquery()
         query = select(inside)
         created_time = inside.c.created_time
         saga_id = inside.c.id
+
     if is_since:
         query = query.where(created_time >= _instant("since"))
     if is_below:

@@ -122,6 +122,7 @@ def _find_in_queue(
             values |= {"after_time": after_place - UNNUMBERED, "after_id": after_id}
         else:
             values["after_position"] = after_place
+
     rows: list[Position] = []
     for position, check_time, saga_id in connection.execute(statement, values):
         place = UNNUMBERED + check_time if position is None else position
@@ -149,6 +150,7 @@ class _PageSearch:
         plans = index_scans.plans(self._wanted)
         if "updated" in self._conditions and self._wanted.parent_id is None and self._is_window_narrow():
             plans.append(index_scans.window_plan(self._wanted))
+
         plan = plans[0] if len(plans) == 1 else self._complete(plans, bounds)
         if plan is None:
             start = self._start(plans, bounds)
@@ -156,6 +158,7 @@ class _PageSearch:
                 return Found([], None)
             bounds = bounds.skip_to(start)
             plan = min(plans, key=lambda candidate: self._cost(candidate, bounds, start))
+
         others = [other for other in plans if other is not plan]
         twice_the_share = 2 * self._limit // len(plan.scans)
         size = min(self._limit + 1, max(SHORT_SLICE, twice_the_share))
@@ -252,6 +255,7 @@ class _PageSearch:
         missing = self._limit + 1
         shapes = tuple(condition.shape for condition in remaining)
         asked = _values_of(remaining)
+
         while True:
             statement = list_statements.filtered_rows(
                 scan.index,
@@ -263,10 +267,12 @@ class _PageSearch:
             values = {**scan.values, **asked, **bounds.values, "size": size}
             rows = self._connection.execute(statement, values).all()
             self._visits_left -= size
+
             hits = [_Hit((row.created_time, row.id), wanted=True) for row in rows if row.is_wanted]
             yield from hits
             if not rows or rows[-1].number < size:
                 return
+
             last = (rows[-1].created_time, rows[-1].id)
             bounds = bounds._replace(below=last)
             if not hits and others:
@@ -274,9 +280,12 @@ class _PageSearch:
                 if start is None:
                     return
                 bounds = bounds.skip_to(start)
+
             if self._visits_left <= 0:
+                # This marker tells the merge where the scan stopped, so that the next page resumes there.
                 yield _Hit(last, wanted=False)
                 return
+
             missing -= len(hits)
             expected = 2 * missing * size // len(hits) if hits else MAX_VISITS  # twice the rows that fill the page
             size = max(FIRST_SLICE, min(4 * size, expected, self._visits_left))

@@ -74,6 +74,7 @@ def _bucket_counts(bucket_count: int) -> Select[*tuple[Any, ...]]:
         for bucket in range(bucket_count)
     )
     buckets = union_all(*rows).subquery()
+
     names = select(schema.saga_definition.c.name).distinct().subquery()
     counts = (
         _in_range(names.c.name, state, buckets.c.since, buckets.c.until, func.count()).scalar_subquery()

@@ -163,6 +163,7 @@ def _shared(rows: Sequence[RowMapping], live: Saga | None) -> Sequence[RowMappin
     """Take each intent's payloads from a live saga, if that has the same write of the intent."""
     if live is None:
         return rows
+
     held: dict[tuple[object, ...], Intent] = {
         (*intent.key, intent.state, intent.attempt, intent.updated_time, intent.response is None): intent
         for intent in live.intents

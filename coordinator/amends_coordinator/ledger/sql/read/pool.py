@@ -87,6 +87,8 @@ class ReadPool:
             raise LedgerUnavailableError(f"the ledger at {self._dialect.place} can't be read: {error}") from error
         finally:
             timer.cancel()
+
+        # Until the writer has committed on the same server, a failover could still lose these rows (S11).
         if running.confirmed is not None and not await running.confirmed:
             self._replace_connections(running)
             raise _WrongServerError(f"the ledger at {self._dialect.place} is changing servers; retry the call")
@@ -102,6 +104,7 @@ class ReadPool:
         with untraced(), self._engine.connect() as connection:
             while connection.info.setdefault("generation", wanted) != wanted:
                 connection.invalidate()  # Its next use takes another connection from the pool, or a new one.
+
             running.callback = self._dialect.interrupter(connection)
             try:
                 self._dialect.begin_read(connection)

@@ -37,6 +37,7 @@ def count_progress(connection: Connection, times: Sequence[Instant]) -> Counter[
     # A compensated saga with a dead letter may still have to run an `on_compensated` step.
     parked = per_saga.where(text(f"attention_required AND NOT {ACTIVE}"))
     rows = per_saga.where(text(ACTIVE)).union_all(parked).subquery()
+
     counts: Counter[SagaProgress] = Counter()
     groups = connection.execute(select(rows, func.count()).group_by(*rows.c))
     for name, version, state, passed, period, steps, count in groups:
@@ -73,6 +74,7 @@ def _steps(dialect: str) -> ColumnElement[Any]:
     added_with_calls = saga_step.outerjoin(_action, begun).outerjoin(_undo, undoes)
     driven = select(listed(added.template + "/" + added.role + "/" + template_step)).select_from(added_with_calls)
     driven = driven.where(added.role.not_in([role.value for role in UNCOUNTED_ROLES]))
+
     return case(
         (saga.c.client_session.is_not(None), driven.where(added.saga_id == saga.c.id).scalar_subquery()),
         else_=declared.where(_action.c.saga_id == saga.c.id, is_action).scalar_subquery(),

@@ -69,13 +69,16 @@ def append_command(connection: Connection, dialect: SqlDialect, write: Write, au
     if row is None:
         return None
     version: int = row["version"]
+    # A command commits with its audit entry, so a stored entry means that this is a resend.
     if audit is not None and is_audited(connection, audit):
         return version
+
     is_running = row["state"] == SagaState.RUNNING and not row["abort_requested"]
     if version == write.seen_version and not write.is_ignored_signal:
         _store(connection, dialect, write)
     elif not (write.is_signal and is_running and _merge_signal(connection, dialect, write)):
         return None
+
     if audit is not None:
         put_audit(connection, audit)
     return version + 1
@@ -112,6 +115,7 @@ def _merge_signal(connection: Connection, dialect: SqlDialect, write: Write) -> 
     is_same_intent = and_(*(table.c[name] == new[name] for name in encode.INTENT_KEY))
     query = select(table.c.state, table.c.response.is_(None), table.c.refusals).where(is_same_intent)
     stored = connection.execute(query).first()
+
     if stored is None:
         position = connection.execute(select(func.count()).where(table.c.saga_id == write.saga.id)).scalar_one()
         connection.execute(insert(table), new | {"position": position})
@@ -145,6 +149,7 @@ def request_abort(
     while rerun := _locked_rerun(connection, runs[-1]):
         runs.append(rerun)
     verdicts = [_abort_verdict(run) for run in runs]
+    # Only the latest run can still commit, so it decides whether the abort is accepted (S15).
     if verdicts[-1] is AbortVerdict.REFUSED:
         return False
 
@@ -222,6 +227,7 @@ def put_dead_letter(
     """Open a saga-level dead letter, unless the saga is missing or has an open one for this reason."""
     if _locked(connection, saga_id) is None:
         return None
+
     letter = schema.dead_letter
     # Fetch no timestamps, because they may be the corrupt values.
     is_open = and_(letter.c.step.is_(None), letter.c.closed_time.is_(None))
@@ -229,6 +235,7 @@ def put_dead_letter(
     open_reasons = {known_reason for known_reason, is_open in known if is_open}
     if reason.value in open_reasons:
         return None
+
     letter_id = DeadLetterId(f"{saga_id}/-/-/{len(known) + 1}")
     row = {
         "id": letter_id,

@@ -88,6 +88,7 @@ class DecisionQueue:
         """Remove and return the decisions that can share a batch with `beside`."""
         if not self._waiting:
             return []
+
         chosen: list[QueuedWrite] = []
         later: deque[QueuedWrite] = deque()
         room = BATCH_LIMIT - len(beside)
@@ -97,6 +98,7 @@ class DecisionQueue:
         for decision in beside:
             open_to_starts[decision.saga_id] = decision.is_start
             large_bytes += decision.large_bytes
+
         for decision in self._waiting:
             saga_id = decision.saga_id
             if (
@@ -109,12 +111,14 @@ class DecisionQueue:
                 later.append(decision)
                 open_to_starts[saga_id] = False
                 continue
+
             chosen.append(decision)
             open_to_starts[saga_id] = decision.is_start
             room -= 1
             if decision.large_bytes:
                 large_bytes += decision.large_bytes
                 self.taken_large_bytes += decision.large_bytes
+
         self._waiting = later
         return chosen
 
@@ -158,6 +162,7 @@ def large_payload_bytes(content: NewSaga | Write) -> int:
         intents = content.intents
         for step in content.steps:
             size += len(step.request) + len(step.compensation_request) + len(step.lookup_request)
+
     for intent in intents:
         size += len(intent.request) + len(intent.response or b"")
     return size if size > LARGE_BYTES else 0

@@ -128,9 +128,11 @@ def find_blocked(connection: Connection, dialect: SqlDialect, starts: Sequence[N
             placeholders = ", ".join(["(?)"] * len(part))
             query = _NOT_EMPTY.format(wanted=f"(VALUES {placeholders}) AS wanted")
             taken.update(connection.exec_driver_sql(query, tuple(part)).scalars())
+
     blocked: list[bool] = []
     for start in starts:
         blocked.append(not taken.isdisjoint(start.lock_ids))
+        # Even a blocked start joins its queues, so no later start of the batch may pass it (S14).
         taken.update(start.lock_ids)
     return blocked
 
@@ -148,11 +150,14 @@ def grant(connection: Connection, dialect: SqlDialect, node_id: NodeId, now: Ins
     left = [saga_id for saga_id, is_waiting in checks if not is_waiting]
     checked = [saga_id for saga_id, is_waiting in checks if is_waiting]
     successors = _remove(connection, left) if left else []
+
     # A successor has its positions already, so only `checked` must be in the order of the starts.
     candidates = list(dict.fromkeys([*checked, *successors]))
     undecided = candidates[CHECKS_PER_PASS:]
     if candidates:
         undecided += _decide(connection, candidates[:CHECKS_PER_PASS], node_id, now, selector)
+
+    # The old checks go first, because an undecided saga needs a check for the next pass.
     if checked:
         connection.execute(_DELETE_CHECKS, {"ids": checked, "waiting": True})
     for first in range(0, len(undecided), SLICE):
@@ -175,6 +180,7 @@ def _decide(
     """Grant locks, and claim the sagas that can go on. Return those whose rows another session has locked."""
     first_in_queues = _join_queues(connection, candidates)
     rows = {row.id: row for row in connection.execute(_LOCK_SAGAS, {"ids": candidates, "now": now, "me": node_id})}
+
     granted: list[SagaId] = []
     offers: list[SagaId] = []
     for saga_id in candidates:
@@ -186,6 +192,7 @@ def _decide(
             granted.append(saga_id)
         if row.may_run and (is_granted or row.is_due):
             offers.append(saga_id)
+
     sizes.offer_all(connection, selector, [(saga_id, None) for saga_id in offers])
     _write_verdicts(connection, granted, list(selector.picked), node_id, now)
     return [saga_id for saga_id in first_in_queues if saga_id not in rows]
@@ -203,6 +210,7 @@ def _join_queues(connection: Connection, candidates: Sequence[SagaId]) -> dict[S
         last_position_of[lock_id] = last_position or FIRST_POSITION
         if position is None:
             unnumbered.add(saga_id)
+
     positions: dict[SagaId, int] = {}
     first_in_queues = defaultdict[SagaId, list[SagaId]](list)
     for saga_id in candidates:
@@ -213,6 +221,7 @@ def _join_queues(connection: Connection, candidates: Sequence[SagaId]) -> dict[S
             first = first_of[lock_id] or saga_id
             first_of[lock_id] = first
             first_in_queues[saga_id].append(first)
+
     if positions:
         _store_positions(connection, positions)
     return first_in_queues
@@ -238,6 +247,7 @@ def _write_verdicts(
         "due_time": _SAGA.created_time,
         "deadline_time": now + GRANTED_TIMEOUT_US,
     }
+
     for ids, changes in (
         (set(granted) & set(picked), {**as_granted, "owner": node_id}),
         (set(granted) - set(picked), {**as_granted, "owner": None}),

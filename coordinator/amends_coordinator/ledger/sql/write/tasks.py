@@ -73,6 +73,7 @@ def claim(
     selector = ClaimSelector(limit=limit, held=held, room=room)
     unowned: set[str] = set()
     marked_count = 0
+
     for goes_first in (True, False):
         has_more = True
         while has_more and selector.wanted > 0:
@@ -82,6 +83,7 @@ def claim(
             saturated = sorted(queue.name for queue in selector.saturated)
             values = {"me": node_id, "now": now, "most": row_limit, "saturated": saturated}
             rows = connection.execute(due, values).all()
+
             offers: list[tuple[SagaId, WaitReason | None]] = []
             for saga_id, owner, waits_for, timed_out in rows:
                 if waits_for != CRASH_LOOP.name:
@@ -93,10 +95,12 @@ def claim(
             if skipped := sizes.offer_all(connection, selector, offers):
                 sizes.mark_large(connection, skipped)
                 marked_count += len(skipped)
+
             # The next query excludes full queues, and large sagas if they do not fit.
             has_more = len(rows) == row_limit
             if has_more and marked_count >= MARKED_PER_CLAIM:
                 selector.cut_short()
+
     claimed = [saga_id for saga_id in selector.picked if saga_id in unowned]
     if claimed:
         connection.execute(update(saga).where(saga.c.id.in_(claimed)).values(owner=node_id, version=saga.c.version + 1))
@@ -130,6 +134,7 @@ def _due(*, goes_first: bool, any_saturated: bool, skip_large: bool) -> Select[A
     fits = and_(has_room, saga.c.format <= FORMAT)
     if skip_large:  # CASE keeps the subquery from becoming a join, which could change the plan.
         fits = case((sizes.IS_MARKED_LARGE, false()), else_=fits)
+
     return (
         select(saga.c.id, saga.c.owner, saga.c.waits_for, timed_out)
         .where(
@@ -177,6 +182,7 @@ def put_definition(
 ) -> StoredDefinition:
     """Implement `Ledger.put_definition`. A new default takes the top rank, and the newest version wins a tie."""
     table = schema.saga_definition
+    # A new version must be the newest of its name, even if the clock went back.
     newest = skipping_corrupt_times(
         connection, "definitions", lambda time_check: _newest_time(connection, definition.name, time_check)
     )
@@ -186,11 +192,13 @@ def put_definition(
         "content": definition.content,
         "created_time": definition.created_time if newest is None else max(definition.created_time, newest + 1),
     }
+
     is_this_version = (table.c.name == definition.name, table.c.version == definition.version)
     rank = connection.execute(select(table.c.default_rank).where(*is_this_version)).scalar()
     current, top_rank = reads.default_version(connection, definition.name)
     wants_default = make_default or rank in (None, NEVER_DEFAULT)
     change = registrant.change(definition, current, is_new=rank is None, wants_default=wants_default)
+
     connection.execute(dialect.insert_new(table), row | {"default_rank": NEVER_DEFAULT})
     if change.becomes_default:
         # The larger step lets an operator win against an initiator that registers at another node at the same time.
@@ -199,6 +207,7 @@ def put_definition(
             update(table).where(*is_this_version).values(default_rank=rank, default_owner=registrant.owner)
         )
     record_audit(connection, change.audit)
+
     stored = reads.get_definition(connection, definition.name, definition.version)
     if stored is None:
         raise LookupError(f"definition {definition.name} {definition.version} is missing after its insert")
@@ -229,6 +238,7 @@ def put_participant(
     if instance is None:
         _remove_instances(connection, participant.name)
         return
+
     instance_row = {
         "participant": instance.participant,
         "instance_id": instance.instance_id,
@@ -280,10 +290,12 @@ def purge(connection: Connection, *, ended_before: Instant, limit: int) -> int:
     ids = sizes.one_batch(connection, connection.execute(purgeable).scalars().all())
     if not ids:
         return 0
+
     for table in (schema.intent, schema.saga_step, schema.saga_label, schema.saga_participant, schema.large_saga):
         connection.execute(delete(table).where(table.c.saga_id.in_(ids)))
     letters = schema.dead_letter
     connection.execute(update(letters).where(letters.c.saga_id.in_(ids)).values(last_error="", report=None))
+
     row: dict[str, object] = {
         "purged": True,
         "input": b"",
