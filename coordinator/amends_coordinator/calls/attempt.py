@@ -79,6 +79,7 @@ async def send(
         barrier = request.barrier._replace(row_in_doubt=request.barrier.doubts_row_at(instances))
         request = structs.replace(request, barrier=barrier)
     metadata = _metadata(request, ledger_name, secret)
+
     started_s = asyncio.get_running_loop().time()
     try:
         response, trailers = await transport(f"/{request.method}", request.request, metadata, timeout_s)
@@ -87,6 +88,7 @@ async def send(
         expired = error.code() is grpc.StatusCode.DEADLINE_EXCEEDED and "Deadline Exceeded" in (error.details() or "")
         if expired and asyncio.get_running_loop().time() - started_s > timeout_s * DEADLINE_TOLERANCE:
             return timed_out(timeout_s)
+
         answer = _error_answer(error, secret)
         if request.barrier.conditional and answer.status_code == "UNIMPLEMENTED":
             return replace(answer, message=clean_text(f"{CONDITIONAL_REFUSED} ({answer.message})"))
@@ -95,12 +97,14 @@ async def send(
             return replace(answer, exception=raised.decode(errors="replace"))
         return answer
     except asyncio.CancelledError:
+        # gRPC also raises this when the channel closes, although nobody has cancelled the task.
         task = asyncio.current_task()
         if task is not None and task.cancelling():
             raise
         return _unknown("CANCELLED", "the channel was closed")
     except Exception as error:  # noqa: BLE001 - the port never raises
         return _local_failure(error, timeout_s, secret)
+
     return _ok_answer(request, response, trailers, limit_bytes, instances)
 
 
@@ -143,6 +147,7 @@ def _metadata(request: CallRequest, ledger_name: str, extra: Sequence[tuple[str,
     barrier = request.barrier
     if barrier.replay_after:
         request = _as_action(request)
+
     pairs: list[tuple[str, str]] = [
         (headers.KEY, request.key),
         (headers.KEY_UUID, key_uuid(ledger_name, request.key)),
@@ -154,6 +159,7 @@ def _metadata(request: CallRequest, ledger_name: str, extra: Sequence[tuple[str,
         (headers.ATTEMPT, str(request.attempt)),
         (headers.STEP_TIME, f"{_format_second(second)}.{micros:06d}Z"),
     ]
+
     if request.action_key is not None:
         pairs.append((headers.ACTION_KEY, request.action_key))
         pairs.append((headers.ACTION_KEY_UUID, key_uuid(ledger_name, request.action_key)))
@@ -161,6 +167,7 @@ def _metadata(request: CallRequest, ledger_name: str, extra: Sequence[tuple[str,
         pairs += _target_headers(request)
     if barrier is not NO_TERMS:
         pairs += _barrier_headers(barrier)
+
     if extra or request.baggage or request.tracestate:
         return pairs + _merged_headers(request, extra)
     pairs += request.metadata
@@ -226,8 +233,10 @@ def _ok_answer(
         return _unknown("OK", f"the response has {len(response)} bytes, the limit is {limit_bytes}")
     if not request.parses(response):
         return _unknown("OK", "the response's bytes don't parse as the method's response type")
+
     if not (trailers or request.barrier.row_in_doubt):
         return AttemptResult(outcome=SUCCEEDED, status_code="OK", response=response, instances=instances)
+
     abort_reason = None
     by_key = _by_key(trailers)
     if (raw := by_key.get(headers.ABORT)) is not None:
@@ -236,6 +245,7 @@ def _ok_answer(
     unguarded = by_key.get(headers.SEALED) == "0"
     # A static participant is usually a plain gRPC server, so the missing trailer says nothing about it.
     is_withheld = request.barrier.row_in_doubt and bool(instances) and headers.ROW_CHECKED not in by_key
+
     return AttemptResult(
         outcome=SUCCEEDED,
         status_code="OK",
@@ -254,6 +264,7 @@ def _error_answer(error: grpc.aio.AioRpcError, secret: Sequence[tuple[str, str]]
         # gRPC maps HTTP 401, 403, 404 and the reset INADEQUATE_SECURITY to codes that mean "the handler did not run".
         # A proxy can send these after forwarding the call. All other transport errors map to unknown outcomes already.
         return _unknown("UNKNOWN", f"the reply has no gRPC status, so the call may have run: {message}")
+
     trailers = _by_key(error.trailing_metadata())
     raw_details = trailers.get(headers.STATUS_DETAILS)
     details = raw_details if isinstance(raw_details, bytes) else b""
@@ -262,6 +273,7 @@ def _error_answer(error: grpc.aio.AioRpcError, secret: Sequence[tuple[str, str]]
     full_limit = ""
     if outcome is Outcome.NOT_SENT:
         full_limit = clean_text(str(trailers.get(headers.FULL, "")))
+
     return AttemptResult(
         outcome=outcome,
         status_code=code,

@@ -67,6 +67,7 @@ class Reflection:
             channel = open_channel(connection, credentials, options)
         except SecretError as error:
             raise NotDescribedError(str(error)) from error
+
         try:
             async with asyncio.timeout(self._timeout_s):
                 for version in VERSIONS:
@@ -82,6 +83,7 @@ class Reflection:
             ) from error
         finally:
             await channel.close()
+
         raise NotDescribedError(
             f"{connection.target} has no server reflection; send its descriptors with "
             "`amends participant add … --proto FILE`, or with `--descriptors FILE` and the output of "

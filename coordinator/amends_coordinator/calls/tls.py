@@ -148,6 +148,7 @@ class Secrets:
         accepted = self._accepted.get(names)
         if accepted is not None and now_s < accepted.retry_s:
             return accepted.contents
+
         try:
             contents = tuple(self.content(name) if name else b"" for name in names)
             if accepted is None or contents != accepted.contents:
@@ -174,6 +175,7 @@ class Secrets:
         cached = self._cache.get(name)
         if cached is not None and not fresh and now_s - cached.checked_s < CACHE_TTL_S:
             return cached.content
+
         path = self.path(name)
         try:
             status = path.stat()
@@ -186,6 +188,7 @@ class Secrets:
                 f"cannot read {name} in the coordinator's secrets directory ({error.strerror}); the file must exist "
                 "and be readable by the coordinator's user"
             ) from error
+
         cached.checked_s = now_s
         self._cache[name] = cached
         return cached.content
