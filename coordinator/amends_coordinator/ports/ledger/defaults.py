@@ -50,11 +50,13 @@ class Registrant:
         is_protected = current is not None and current.owner == OPERATOR and self.owner not in ("", OPERATOR)
         is_allowed = current is None or (self.may_replace and not is_protected)
         becomes_default = wants_default and is_allowed and current != DefaultVersion(definition.version, self.owner)
+
         # Without authentication every SDK client registers its sagas, so only a replaced default is worth an entry.
         replaces = becomes_default and current is not None and current.version != definition.version
         is_authenticated_change = bool(self.owner) and (is_new or becomes_default)
         if self.audit is None or not (replaces or is_authenticated_change):
             return DefaultChange(becomes_default, None)
+
         details = {
             "name": definition.name,
             "version": definition.version,
