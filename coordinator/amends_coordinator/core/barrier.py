@@ -62,6 +62,7 @@ def barrier_terms(
         if step.lookup is None:
             return step.action_terms._replace(replay_after=action.attempt)
         return FORWARD_LOOKUP if guards.builds_on_lookup(state) else NO_TERMS
+
     rejected_if = "" if action.state is IntentState.SUCCEEDED else step.action.rejected_if
     if not guards.is_known_to_have_happened(action):
         limits_repeats = step.at_most_once or step.action.idempotency_window_us or step.guarantee is Guarantee.NONE

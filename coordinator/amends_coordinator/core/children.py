@@ -66,6 +66,7 @@ def settle_child(draft: Draft, call: Intent, answer: AttemptResult) -> Failure |
         answer = AttemptResult(outcome=Outcome.SUCCEEDED, status_code="OK", response=b"")
     if child is not None:
         _take_from_child(draft, call, child, answer.outcome)
+
     if answer.outcome is Outcome.SUCCEEDED:
         response = answer.response or call.response or b""  # see `apply_report`
         closed = draft.close_attempt(call, answer)
@@ -347,6 +348,7 @@ def result_of(child: Saga) -> AttemptResult:
     """Describe a child as the result of its parent's call. The outcome of an unfinished child is unknown."""
     may_abort = (guards.abort_applies(child) and not child.abort_requested) or guards.may_defer_abort(child)
     facts = ChildFacts(id=child.id, unproven=child.unproven and child.state.ended, may_abort=may_abort)
+
     if child.state is SagaState.COMMITTED:
         return AttemptResult(outcome=Outcome.SUCCEEDED, status_code="OK", response=child.output or b"", child=facts)
     failure = child.failure

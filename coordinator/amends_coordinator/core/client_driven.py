@@ -71,8 +71,10 @@ _UNCOUNTED_ROLES = frozenset({StepRole.ON_COMPENSATED, StepRole.QUEUED_SIGNAL})
 def apply_request(draft: Draft, request: ClientRequest) -> None:
     """Apply a client's request, or raise `CommandRefusedError`."""
     session = session_of(draft)
+    # A resume replaces the driver, and a replaced driver may still report an effect that it has begun.
     if not isinstance(request, Resume | Report):
         require_driver(draft.saga, request.driver)
+
     match request:
         case Resume():
             if request.token != session.token and not draft.saga.state.ended:
@@ -87,6 +89,7 @@ def apply_request(draft: Draft, request: ClientRequest) -> None:
             pass
         case AddStep() | EndRun():
             raise not_a_function(draft.saga)
+
     restart_idle_timeout(draft)
 
 
@@ -126,6 +129,7 @@ def not_open(saga: Saga) -> CommandRefusedError:
             f"saga {saga.id} was restored from a backup, and an operator must decide whether its effect happened;"
             f" resolve the dead letter in `amends deadletter list --saga {saga.id}`, then run the client again",
         )
+
     if saga.failure is not None:
         cause = f"it failed with {saga.failure.reason}"
     elif saga.point_of_no_return_passed:
@@ -153,6 +157,7 @@ def adopt_session(draft: Draft, handover_time: Instant | None) -> None:
         return
     if not guards.needs_driver(draft.saga):
         return
+
     since = now if handover_time is None else guards.idle_since_handover(session, handover_time, now)
     draft.change(client=replace(session, active_time=since, node=draft.at.node))
     if draft.at.ledger_uptime is not None and since + draft.at.abort_grace_us >= now:
@@ -270,6 +275,7 @@ def _add_step(draft: Draft, request: AddStep) -> None:
     step = request.step
     added = plan_of(draft).added
     known = added.find(step.name)
+    # An ended saga can still answer a repeated call, but its client must not perform an effect again.
     if known is None or step.role is StepRole.EFFECT:
         require_open(draft)
     if known is not None:
@@ -278,6 +284,7 @@ def _add_step(draft: Draft, request: AddStep) -> None:
         if step.role is StepRole.EFFECT:
             _announce_again(draft, draft.plan.by_name[step.name], request)
         return
+
     if len(added) >= MAX_STEPS:
         raise CommandRefusedError(
             Refusal.TOO_MANY_STEPS,
@@ -286,6 +293,7 @@ def _add_step(draft: Draft, request: AddStep) -> None:
     if step.role is StepRole.EFFECT and not step.effect_timeout_us:
         step = replace(step, effect_timeout_us=session_of(draft).idle_timeout_us)
     append(draft, step)
+
     step_plan = draft.plan.by_name[step.name]
     if step.role is StepRole.EFFECT:
         _begin_effect(draft, new_intent(draft, step_plan, ACTION), request)
@@ -309,10 +317,12 @@ def is_repeat(known: AddedStep, step: AddedStep) -> bool:
     participants = {version.template.by_name[version.template_step].participant for version in (known, step)}
     if len(participants) > 1:
         return False
+
     old, stored = _defining_call(known)
     new, sent = _defining_call(step)
     if {old.method, *old.aliases}.isdisjoint({new.method, *new.aliases}):
         return False
+
     if stored == sent:
         return True
     stored = old.with_default_marks(stored)
@@ -335,15 +345,18 @@ def _commit(draft: Draft, request: Commit) -> None:
     accepted = [plan.added[step.name] for step in plan.commit_steps]
     if session_of(draft).committing and len(accepted) == len(steps) and all(map(is_repeat, accepted, steps)):
         return  # the client repeats the commit that was accepted
+
     require_open(draft)
     require_outcomes(draft)
     if draft.dead_letters.open_count and (letter := _open_late_report(draft)) is not None:
         _roll_back_for(draft, letter.step, "LATE_REPORT", letter.last_error)
         return
+
     for step in steps:
         if step.name in plan.added:
             raise name_in_use(draft, step.name)
         append(draft, step)
+
     rejected_count = sum(
         1 for intent in draft.intents if intent.state is IntentState.REJECTED and intent.direction is ACTION
     )
@@ -425,6 +438,7 @@ def _settle_effect(draft: Draft, action: Intent, report: Report) -> None:
             action = draft.close_attempt(action, answer)
         move = IntentMove.ANSWERED_OK if happened else IntentMove.REJECT
         draft.move(action, move, response=report.compensation_request, unsettled=False, last_error=report.message)
+
         if happened and DeadLetterReason.TERMINATED in draft.dead_letters.reasons:
             undo = new_intent(draft, draft.plan.by_name[report.step], Direction.COMPENSATION)
             draft.park(undo, DeadLetterReason.TERMINATED)  # only an operator restarts a terminated saga

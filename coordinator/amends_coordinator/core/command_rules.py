@@ -86,6 +86,7 @@ def decide_command(saga: Saga, command: Command) -> Decision:
     if isinstance(command, Signal) and is_ignored(saga.plan, command.step, command.payload):
         return count_ignored_signal(draft, saga.plan.by_name[command.step])
 
+    # The time spent waiting for an operator must not count against the saga's timeout.
     if awaits_operator(draft):
         draft.restart_timeout()
     match command:
@@ -197,6 +198,7 @@ def _retry_action(draft: Draft, step: StepPlan, parked: Intent, *, forced: bool)
     window_ended = guards.key_expired(step.action, parked, draft.at.now)
     expired = window_ended and not forced
     forbids_repeat = step.at_most_once and parked.unsettled
+
     if step.has_flow and parked.attempt == 0 and not rolls_back:
         _require_predecessors(draft, step)
         draft.move(parked, IntentMove.QUEUE)  # its condition and concurrency limit still apply
@@ -272,6 +274,7 @@ def _resolve(draft: Draft, letter: DeadLetter, command: ResolveDeadLetter) -> No
     if letter.reason in INFORMATIONAL or reports_missing_client(letter):
         draft.close_dead_letter(letter)
         return
+
     step, parked = _parked_call(draft, letter)
     if parked.direction is Direction.COMPENSATION:
         if not guards.may_waive_compensation(command.resolution):
@@ -285,6 +288,7 @@ def _resolve(draft: Draft, letter: DeadLetter, command: ResolveDeadLetter) -> No
         _resolve_launch(draft, step, parked, command)
     else:
         _resolve_action(draft, step, parked, command)
+
     _resume_rollback(draft)
 
 
@@ -313,10 +317,12 @@ def _resolve_action(draft: Draft, step: StepPlan, parked: Intent, command: Resol
         raise CommandRefusedError(
             Refusal.RESPONSE_REQUIRED, f"the response of {step.name} is required because the saga reads it later"
         )
+
     lookup = draft.intent(step.name, Direction.LOOKUP)
     if lookup is not None and lookup.state is IntentState.PENDING:
         draft.move(lookup, IntentMove.DROP)
     resolved = _record_resolution(draft, parked, command)
+
     rejected = command.resolution is not Resolution.HAPPENED and guards.may_be_rejected(draft.plan, step)
     if draft.saga.state is SagaState.RUNNING and rejected:
         failure = Failure(
@@ -362,21 +368,26 @@ def _run_now(draft: Draft) -> None:
 def _terminate(draft: Draft, command: Terminate) -> None:
     if draft.saga.state.ended:
         raise CommandRefusedError(Refusal.SAGA_ENDED, f"saga {draft.saga.id} is already {draft.saga.state}")
+
     for call in draft.intents:
         if call.state is IntentState.WAITING and call.is_child:
             # It is then parked like any call that may have run.
             children.recall(draft, call, f"child saga {call.child_id} had not ended")
+
     if draft.saga.state is SagaState.RUNNING and draft.saga.point_of_no_return_passed:
         for step in draft.steps_and_items():
             _terminate_forward(draft, step)
         return
+
     if draft.saga.state is SagaState.RUNNING:
         failure = Failure(step=None, reason="TERMINATED", status_code="", message=command.reason, time=draft.at.now)
         draft.change(failure=draft.saga.failure or failure)
         draft.move_saga(SagaMove.ROLL_BACK)
         stop_flow(draft)
+
     for step in draft.steps_and_items():
         _terminate_backward(draft, step)
+
     _resume_rollback(draft)
     advance_rollback(draft)
 
@@ -401,8 +412,10 @@ def _terminate_backward(draft: Draft, step: StepPlan) -> None:
     action = draft.intent(step.name, Direction.ACTION)
     if action is None:
         return
+
     compensation = draft.intent(step.name, Direction.COMPENSATION)
     had_lookup = _stop_lookup(draft, step)
+
     is_open = action.state in (IntentState.PENDING, IntentState.PARKED)
     if (is_open and is_harmless(draft, action)) or _is_nothing_owed(action):
         draft.move(action, IntentMove.DROP)

@@ -194,11 +194,13 @@ class Draft(SagaView):
         if intent.waits_for:
             created_time = self.at.now if number == 1 else intent.created_time
             intent = replace(intent, waits_for="", created_time=created_time)
+
         attempt = Attempt(number=number, node=self.at.node, start_time=self.at.now)
         if self.plan.child_call_count and intent.is_child:
             attempt = replace(attempt, child_id=_next_child_id(self.saga.id, intent))
         if len(intent.attempts) >= _ATTEMPTS_KEPT:
             intent = _trim_attempts(intent)
+
         row = self.put(intent, attempt=number, attempts=(*intent.attempts, attempt), next_attempt_time=None)
         if not intent.by_client:
             self._announced[intent.step, intent.direction] = row
@@ -215,6 +217,7 @@ class Draft(SagaView):
             *before,
             replace(last, end_time=self.at.now, status_code=answer.status_code, outcome=answer.outcome),
         )
+
         if answer.status_code == "OK" and answer.response is not None:
             return self.put(intent, attempts=attempts)
         metadata = () if self.saga.client is None else answer.metadata
@@ -310,17 +313,20 @@ class Draft(SagaView):
         changed = self._changed
         if not (changed or self._letters_changed or self._steps or saga != self._before or due_time != saga.due_time):
             return Decision(self._before, Records(), tuple(self._instructions), changed=False)
+
         now = max(self.at.now, saga.created_time)  # list queries and durations rely on this order
         progress_time = now if self._progressed else saga.progress_time
         if self.plan.sleeps:  # store `Saga.sleep_end_time`, or clear it
             sleep_end_time = self._sleep_end_time()
             progress_time = min(progress_time, now) if sleep_end_time is None else max(now, sleep_end_time)
+
         letters: tuple[DeadLetter, ...] = ()
         if self.dead_letters is not NO_LETTERS:
             saga = replace(saga, dead_letters=self.dead_letters)
             letters = tuple(self._letters_changed.values())
         if saga.state in ENDS and saga.ended_time is None:
             saga = replace(saga, ended_time=now)
+
         intents = self._stored.updated(changed, self._index, self._unindexed)
         decided = replace(saga, intents=intents, due_time=due_time, updated_time=now, progress_time=progress_time)
         announced = tuple(map(changed.__getitem__, self._announced))  # their latest rows, without a loop in Python

@@ -56,6 +56,7 @@ def advance_flow(draft: Draft, graph: StepGraph) -> Failure | None:
     """Start, skip or finish the declared steps that need these rules. A failure asks the caller to roll back."""
     if not graph.flow:
         return None
+
     to_visit = graph.flow & ~draft.index.idle
     while to_visit:
         first = to_visit & -to_visit  # the member with the lowest position
@@ -74,6 +75,7 @@ def advance_flow(draft: Draft, graph: StepGraph) -> Failure | None:
 def _advance_step(draft: Draft, step: StepPlan) -> Failure | None:
     queued = _queued(draft, step)
     failure = None if queued is None else _start(draft, step, queued)
+
     action = draft.intent(step.name, ACTION)
     if action is not None and action.state is WAITING:
         match step.form:
@@ -112,11 +114,14 @@ def record_signal(draft: Draft, signal: Signal) -> bool:
     step = draft.plan.by_name[signal.step]
     if not isinstance(step.form, SignalPlan):
         raise CommandRefusedError(Refusal.SIGNAL_NOT_EXPECTED, f"step {step.name} takes no signal")
+
     action = draft.intent(step.name, ACTION) or new_intent(draft, step, ACTION, QUEUED)
+    # A repeat is recognised before the state is checked, so that a sender's retry succeeds after the wait has ended.
     if action.signal == signal.payload:
         return False
     if action.signal is not None:
         raise CommandRefusedError(Refusal.SIGNAL_CONFLICT, f"step {step.name} already has a different signal")
+
     if saga.state is not RUNNING or saga.abort_requested:
         state = "aborted" if saga.state is RUNNING else saga.state
         raise CommandRefusedError(Refusal.SIGNAL_NOT_EXPECTED, f"saga {saga.id} is {state} and takes no more signals")
@@ -127,6 +132,7 @@ def record_signal(draft: Draft, signal: Signal) -> bool:
     arrival_time = signal.arrival_time or draft.at.now
     if _has_timed_out(draft, step, action, arrival_time) and not signal.is_paused:
         raise CommandRefusedError(Refusal.SIGNAL_NOT_EXPECTED, f"the wait of step {step.name} has timed out")
+
     draft.put(action, response=signal.payload)
     return True
 
@@ -155,6 +161,7 @@ def _start(draft: Draft, step: StepPlan, action: Intent) -> Failure | None:
     if not runs:
         draft.move(action, IntentMove.SKIP)
         return None
+
     match step.form:
         case SingleCallPlan() | PollPlan():
             _schedule(draft, action)
@@ -176,9 +183,12 @@ def _start_wait(draft: Draft, step: StepPlan, action: Intent, delay_us: int) -> 
         limit = "the limit of 400 days" if is_forward_only else "the saga's timeout"
         message = f"sleep {step.name} would last {delay_us // 1_000_000} s, which is beyond {limit}"
         return fail_step(draft, step, action, "SLEEP_TOO_LONG", message)
+
     if step.reads_time and delay_us >= draft.plan.timeout_us:
+        # An older node would shorten the deadline that this sleep postpones.
         draft.require_format(LONG_SLEEP_FORMAT if delay_us < FORMAT_7_SLEEP_US else FUNCTION_FORMAT)
     draft.move(action, IntentMove.WAIT, last_error="")
+
     deadline = draft.saga.deadline_time
     if delay_us and action.signal is None and is_forward_only and draft.at.now < deadline:
         # Past the point of no return, the saga's timeout only calls an operator, whom a planned delay does not need.
@@ -266,8 +276,10 @@ def _advance_items(draft: Draft, for_each: ForEachPlan, group: Intent) -> None:
         for item, queued in _queued_items(draft, group):
             fail_step(draft, item, queued, "UNAVAILABLE", "not sent: earlier items got no answer for a whole budget")
         items = draft.index.items[group.step]
+
     if items.done.bit_count() == group.item_count:
         draft.move(group, IntentMove.COMPLETE)
+
     running = items.running.bit_count()
     queue = _queued_items(draft, group)
     while guards.has_free_slot(for_each, running):

@@ -33,12 +33,14 @@ def clamp_future_times(draft: Draft) -> None:
     """Limit the saga's deadline, retries and polls, and the attempts from which settle delays and effects count."""
     now = draft.at.now
     clamp_deadline(draft)
+
     for stored in draft.intents:
         if stored.state not in _OPEN:
             continue
         intent = stored
         if stored.waiting and _is_too_far_ahead(draft.plan.by_name[stored.step], stored, now):
             intent = draft.put(stored, next_attempt_time=now)
+
         last = intent.attempts[-1] if intent.attempts else None
         if last is not None and max(last.start_time, last.end_time or last.start_time) > now:
             end_time = None if last.end_time is None else min(last.end_time, now)

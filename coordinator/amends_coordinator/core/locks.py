@@ -66,6 +66,7 @@ def timeout_failure(waiter: Saga, now: Instant) -> Failure | None:
     """Return the failure of a saga that has waited too long. Only another saga can cause it, not a late grant."""
     if now < waiter.deadline_time or not waiter.blockers:
         return None
+
     blocker = max(waiter.blockers, key=lambda blocker: blocker.is_holder)
     lock_name = name_of(blocker.lock_id)
     verb = "has" if blocker.is_holder else "is first in the queue of"

@@ -119,6 +119,7 @@ def _delays_older_steps(saga: Saga) -> bool:
         last_key = next(reversed(intents.pending))
         if max_queue_wait_us(saga, intents.by_key[last_key]) is not None:
             return True  # the usual case needs no index
+
     view = SagaView(saga)
     rollback = view.rollback
     is_awaited = Calls.AWAITED in rollback.calls.lists and guards.stalled_is_skipped(saga.plan.failure_policy)

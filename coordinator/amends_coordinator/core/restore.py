@@ -64,6 +64,7 @@ def resume_paused(saga: Saga, paused_time: Instant, at: EventContext) -> Decisio
     if saga.client is not None and (guards.abort_applies(saga) or guards.pivot_is_open(saga)):
         draft.change(client=replace(saga.client, restored=True))
     restart_idle_timeout(draft)
+
     for stored in saga.intents:
         intent = _mark_lost_outcome(draft, stored)
         if intent.next_attempt_time is not None:

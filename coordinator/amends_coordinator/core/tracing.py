@@ -55,11 +55,13 @@ class Sampling:
         trace = _trace(saga.id, saga.created_time, saga.traceparent, self.ratio, self.parent_based)
         if trace.sampled:
             return trace
+
         if saga.state not in EXPORTED_STATES:
             if saga.state is not SagaState.COMPENSATING:
                 return None
             if IndexedDeadLetters.of(saga.dead_letters).reasons <= FAULTS:  # it has no other kind of dead letter
                 return None
+
         awake_us = (saga.ended_time or saga.updated_time) - saga.created_time - _slept_us(saga)
         if awake_us >= self.slow_s * 1e6:
             return trace

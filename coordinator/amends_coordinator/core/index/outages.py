@@ -75,6 +75,7 @@ class OutageIndex:
         targets = targets_of(step, view.intent(step.name, ACTION))
         service = targets[:1]
         method = targets[1:]
+
         silent: tuple[Scope, ...] = ()
         if call.state in _ANSWERED:  # such a row never changes again
             for scope in (*fan_out, *targets):

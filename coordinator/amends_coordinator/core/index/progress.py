@@ -109,6 +109,7 @@ class SagaIndex(Struct):
                 self.timers.put(key, _timers(step, intent))
             elif key in self.timers.places:
                 self.timers.put(key, ())
+
             if intent.direction is ACTION:
                 if step.item_of is None:
                     self._update_step(view, step, intent)
@@ -133,6 +134,7 @@ class SagaIndex(Struct):
         state = action.state
         if state in _RUNNING and items.running & member:
             return
+
         if item.best_effort and not items.done & member:
             items = _with_ended_item(items, item, action)
         items = replace(
@@ -143,6 +145,7 @@ class SagaIndex(Struct):
             responded=with_member(items.responded, member, action.response is not None and not action.bypassed),
         )
         self.items = {**self.items, name: items}
+
         if (fan_out_action := view.intent(name, ACTION)) is not None:
             self._update_step(view, view.plan.by_name[name], fan_out_action)
 
@@ -174,6 +177,7 @@ def _timers(step: StepPlan, intent: Intent) -> list[tuple[Timer, int]]:
             return [(Timer.CHILD, 0), (Timer.BLOCKED_CHILD, 0)] if intent.child_problem else [(Timer.CHILD, 0)]
         end_time = intent.wait_end_time
         return [] if end_time is None else [(SIGNAL, end_time)]
+
     retry_time = intent.next_attempt_time
     timers: list[tuple[Timer, int]] = [(Timer.BEST_EFFORT, 0)] if step.best_effort else []
     call = step.action if intent.direction is ACTION else step.call(intent.direction)
@@ -182,6 +186,7 @@ def _timers(step: StepPlan, intent: Intent) -> list[tuple[Timer, int]]:
         timers.append((EFFECT, _BEFORE_ALL if is_closed else intent.attempt_start_time + call.timeout_us))
     elif retry_time is None:
         timers.append((DEADLINE, intent.attempt_start_time + call.timeout_us))
+
     if retry_time is not None:
         timers.append((RETRY, retry_time))
         can_expire = intent.unsettled and not intent.key_forced and intent.direction is not Direction.LOOKUP

@@ -149,6 +149,7 @@ class RollbackIndex:
             self.outages.update(view, step, call)
         if step.name in self.items or step.name in plan.on_compensated_names:
             return  # a fan-out with items owes nothing itself
+
         group, member = plan.place(step)
         before = self.items.get(group, _NO_SETS) if group else self.steps
         after = before.with_member(member, _sets_of(view, step))
@@ -156,6 +157,7 @@ class RollbackIndex:
         if step.item_of is None:
             self.steps = after
             return
+
         self.items[group] = after
         fan_out = 1 << plan.position(group)
         self.steps = self.steps.with_member(fan_out, after)
@@ -206,6 +208,7 @@ def _undo_status(
         return _DONE
     if action.state is _PARKED:
         return _BLOCKED
+
     for call in (action, view.intent(step.name, _LOOKUP), compensation if undoable else None):
         if call is not None and call.state is PENDING:
             return _STALLED if is_stalled(view.plan, call) else _IN_PROGRESS

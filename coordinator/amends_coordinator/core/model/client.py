@@ -165,6 +165,7 @@ class AddedStep(Struct, frozen=True, kw_only=True):
         step = self.template.by_name[self.template_step]
         if self.role in (StepRole.CALL, StepRole.FORWARD):
             return replace(step, name=self.name, response_read=True)
+
         step = replace(step, name=self.name)
         if self.role is not StepRole.EFFECT or step.compensation is None:
             return step
@@ -260,6 +261,7 @@ class ClientPlan(Plan):
         ancestors = 0
         if position:
             _, ancestors = self.placed[position - 1]
+
         for added_step in new:
             step = added_step.to_plan()
             has_timers = has_timers or added_step.template.has_timers
@@ -273,15 +275,18 @@ class ClientPlan(Plan):
                     commit_steps += (step,)
                 elif added_step.role not in DECLARED_ROLES:
                     frontier |= 1 << position
+
             for name in added_step.settled:
                 settled_position = positions[name] if name in positions else self.index.position(name)
                 ancestors |= 1 << settled_position
+
             name = added_step.name
             added[name] = added_step
             index[name] = step
             positions[name] = position
             placed[position] = (step, ancestors)
             position += 1
+
         by_name = self.index.updated(index)
         plan = object.__new__(type(self))  # `replace` is slow, and would drop every cached property
         attributes = vars(plan)
@@ -298,6 +303,7 @@ class ClientPlan(Plan):
         )
         for stale in attributes.keys() - _KEPT_BY_CALLS:
             del attributes[stale]
+
         if commit_steps is self.commit_steps and on_compensated is self.on_compensated:
             return plan
         return replace(plan, commit_steps=commit_steps, on_compensated=on_compensated)

@@ -63,6 +63,7 @@ class Decision(Struct, frozen=True):
         kept = tuple(
             instruction for instruction in self.instructions if not _is_overruled(instruction, rows, reannounced)
         )
+
         return Decision(
             saga=second.saga,
             records=Records(

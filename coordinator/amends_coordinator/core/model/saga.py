@@ -341,9 +341,11 @@ class IndexedIntents(Rows[IntentKey, Intent]):
                 pending.pop(key, None)
             if new.state is PENDING:
                 pending[key] = new.participant, new.method.partition("/")[0], new.unsettled
+
         if index is None:
             index = self.cached_index
             unindexed = _NO_ROWS if index is None else self.unindexed | changed
+
         result.by_key = self.by_key.updated(changed)
         result.pending = pending
         result.payload_bytes = size
@@ -378,12 +380,14 @@ class IndexedDeadLetters(Rows[DeadLetterId, DeadLetter]):
         result = IndexedDeadLetters()
         opened = dict[tuple[StepName | None, Direction | None], tuple[DeadLetter, ...]]()
         result.open_count = self.open_count
+
         for letter in changed:
             call = letter.step, letter.direction
             before = opened[call] if call in opened else self.open_for(*call)
             others = tuple(other for other in before if other.id != letter.id)
             opened[call] = (*others, letter) if letter.closed_time is None else others
             result.open_count += len(opened[call]) - len(before)
+
         result.by_key = self.by_key.updated({letter.id: letter for letter in changed})
         result.reasons = self.reasons.union(letter.reason for letter in changed)
         result._open = self._open.updated(opened)
