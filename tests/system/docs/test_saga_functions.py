@@ -62,9 +62,10 @@ def test_both_forms_have_the_same_effects(terminal):
     assert terminal.run("python both.py") == "paid 500\nSOLD_OUT\n" * 2
 
 
-def test_guide_and_its_tests(terminal):
+@pytest.mark.parametrize("selection", ["unpaid or abort", pytest.param("", marks=pytest.mark.exhaustive, id="all")])
+def test_guide_and_its_tests(terminal, selection):
     terminal.follow(GUIDE)
-    assert " passed" in terminal.run("python -m pytest test_checkout.py")
+    assert " passed" in terminal.run(f"python -m pytest test_checkout.py -k '{selection}'")
 
 
 def test_check_finds_a_renamed_step_and_accepts_a_successor(terminal):
