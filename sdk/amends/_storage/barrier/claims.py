@@ -186,6 +186,8 @@ def _claim_compensation(store: Store, call: GuardedCall) -> Claim:
     undo_claim = _judge_own(store, call, Query.UNDO, row)
     if undo_claim.rule is not Rule.RUN or step.action_target is not ActionTarget.SAME:
         return _check_action(store, call, undo_claim)
+
+    # This waits for an action that is running, and the tombstone blocks one that arrives late.
     action = store.claim_or_read(call.tombstone(RowState.NULL))
     if action is None:
         check_not_purged(store, call)  # again: a purge may have run since the first claim
@@ -195,6 +197,7 @@ def _claim_compensation(store: Store, call: GuardedCall) -> Claim:
         undone_by_other = _judge_other_undos(store, call)
         if undone_by_other is not None:
             return undone_by_other
+
     happened = terms.is_known_to_have_happened(step)
     action_state = RowState.NEVER if action is None else action.state
     rule = rule_for(Query.UNDONE_ACTION, action_state)
@@ -203,6 +206,8 @@ def _claim_compensation(store: Store, call: GuardedCall) -> Claim:
     elif rule is Rule.NOTHING and happened:
         stored_state = RowState.NULL if action is None else action.state  # The claim has inserted a tombstone.
         return _claim_unrecorded(store, call, stored_state)
+
+    # The handler's block will not run, so nothing else would finish the compensation's row.
     if rule is Rule.NOTHING:
         done = {"state": RowState.DONE.value, "response": b""}
         store.transition(step.ledger, step.key, was=RowState.RUNNING, values=done)
@@ -217,6 +222,7 @@ def _check_action(store: Store, call: GuardedCall, undo_claim: Claim) -> Claim:
         return undo_claim
     if ownership.is_foreign_action(store, step, action):
         return Claim(Rule.REUSED, action)
+
     if undo_claim.row is None or undo_claim.rule is not Rule.REPEAT:
         return undo_claim
     if action.state in _HOLDS_WORK and ownership.is_outdated(store, step, undo_claim.row, action):
@@ -243,11 +249,13 @@ def _claim_lookup(store: Store, call: GuardedCall) -> Claim:
         row = store.read(call.step.ledger, call.action_key)
     else:
         row = store.claim_or_read(call.tombstone(RowState.NULL))
+
     if row is None:
         check_not_purged(store, call)
         return Claim(rule_for(query, RowState.NEVER), None)
     if ownership.is_foreign_action(store, call.step, row):
         return Claim(Rule.REUSED, row)
+
     judged = Claim(rule_for(query, row.state), row)
     if judged.rule in {Rule.REPEAT, Rule.RESUME} and terms.is_forward(call.step):
         return _judge_undo(store, call, row, if_undone=Rule.GONE) or judged
@@ -267,8 +275,11 @@ def read_action(store: Store, call: GuardedCall) -> tuple[StoredAction | None, b
         raise _key_reused(row, call)
     if row is None or row.state is RowState.NULL:
         check_not_purged(store, call)
+
+    # The reply rests on this row, so the caller's commit must wait until a synchronous standby has it.
     if row is not None:
         store.touch(call.step.ledger, row.key)
+
     if row is None or row.state in {RowState.NULL, RowState.REJECTED} or terms.was_declined(call.step, row):
         never_ran = not terms.is_known_to_have_happened(call.step)
         return None, never_ran

@@ -75,9 +75,11 @@ def _on_statement(connection: object, sql: str) -> None:
     step = current_step_or_none()
     if step is None:
         return
+
     state = step.state
     if statement_listeners and not state.answered:
         statement_listeners[-1](connection, sql)
+
     if state.barrier_connection is None:
         return
     if connection is state.barrier_connection:

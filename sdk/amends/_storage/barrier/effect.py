@@ -84,14 +84,17 @@ class GuardedEffect(GuardedWork):
         claim = claims.claim(store, self.call)
         if claim.rule not in {Rule.RUN, Rule.RESUME} or claims.is_lookup_of_undone(claim.row, self.call):
             return claims.prepare_reply(store, claim, self.call)
+
         self._started_before = claim.row is not None and claim.row.key == self._key
         if not self._started_before:
             started = {"state": RowState.STARTED.value}
             store.transition(step.ledger, step.key, was=RowState.RUNNING, values=started)
+
         if step.direction is not Direction.ACTION:
             self._action = EffectState.STARTED
         elif self._started_before and not store.mark_resumed(step.ledger, step.key):
             raise self._changed(step.key)
+
         if step.direction is Direction.COMPENSATION and step.action_target is ActionTarget.SAME:
             # A resumed compensation found its own row, not the action's.
             row = store.read(step.ledger, self.call.action_key) if self._started_before else claim.row
@@ -159,12 +162,14 @@ class GuardedEffect(GuardedWork):
         if row is not None:
             if row.state is RowState.STARTED:
                 return None
+            # The reply rests on another call's commit, which a synchronous standby may still lack.
             store.touch(self.call.step.ledger, row.key)
             store.commit()
             if row.state is RowState.DONE:
                 return Answer(response=row.response or b"", abort_reason=row.abort_reason)
             if row.state is RowState.REJECTED and self.call.step.direction is Direction.ACTION:
                 return self.call.reject(claims.refusal_of(row), sealed=True)
+
         state = "gone" if row is None else row.state
         return wire.aborted(
             f"the row of {self._key} is now {state}, so the result of this "

@@ -64,11 +64,13 @@ def translate_driver_error(driver: BaseException | None, *, create_tables: str) 
             "the driver's prepared statements do not work through this connection pooler: set max_prepared_statements "
             "in PgBouncer 1.21 or later, or disable them (psycopg: connect with prepare_threshold=None)"
         )
+
     if sqlstate == READ_ONLY_TRANSACTION or getattr(driver, "sqlite_errorcode", 0) == SQLITE_READONLY:
         return TryLater(
             "the participant's database is read-only. Unless this is a failover, connect to the primary: a get_bind() "
             "must return it for an UPDATE statement, and not only during a flush"
         )
+
     if sqlstate in CONFLICTS:
         duplicate = UndecidedError(
             "a copy of this call is running or has just finished, so this call did not run; retry later"

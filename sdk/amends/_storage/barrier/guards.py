@@ -62,10 +62,12 @@ class GuardedWork(ABC):
                 verdict = self._refuse_earlier_write(store)
                 if verdict is not None:
                     must_commit = True
+
         state = self.call.step.state
         self.restarts = verdict is None and state.restarts_with_action and state.stored_action is not None
         if self.restarts:
             return
+
         if must_commit:
             store.commit()
         # Only after the commit: the dispatcher sends a verdict even if an exception follows.
@@ -312,8 +314,10 @@ def limit_lock_wait(store: Store, call: GuardedCall) -> None:
     limit_s = _wait_limit_s(call)
     if limit_s is None or (store.cancellable and not is_covered_retry):
         return
+
     if not store.cancellable:
         store.wait_for_connection(limit_s * POOL_WAIT_SHARE)
+
     if store.on_postgresql:
         limit_s = _wait_limit_s(call) or limit_s  # Connecting has taken time.
         if step.state.is_covered:
@@ -346,6 +350,7 @@ def _attach(guard: AsyncBlock[Any] | SyncBlock[Any], name: str) -> GuardedCall:
             f"{name} works only inside the handler of a coordinator's call, because it commits with the response: "
             "serve the handler with ParticipantServer and call it from a saga"
         ) from None
+
     served = step.state.served
     if served is None or step.state.answered:
         raise BarrierUseError(
@@ -357,6 +362,7 @@ def _attach(guard: AsyncBlock[Any] | SyncBlock[Any], name: str) -> GuardedCall:
             f"cannot open {name}: this call has a barrier already; put all its work in one block, and open none under "
             "@service.transaction"
         )
+
     if served.threaded and isinstance(guard, AsyncBlock):
         raise BarrierUseError(f"{name} needs a sessionmaker in a sync handler, but it was given an async_sessionmaker")
     if not served.threaded and isinstance(guard, SyncBlock):
@@ -364,6 +370,7 @@ def _attach(guard: AsyncBlock[Any] | SyncBlock[Any], name: str) -> GuardedCall:
             f"{name} was given a sessionmaker in an `async def` handler, which would block every other call: use an "
             "async_sessionmaker, or make the handler sync"
         )
+
     declared = step.state.action_reader
     opened = guard.reader
     if declared is None or not declared.declared_by:
@@ -373,8 +380,10 @@ def _attach(guard: AsyncBlock[Any] | SyncBlock[Any], name: str) -> GuardedCall:
             f"{name} was opened on {opened.database()}, but the barrier= of {declared.declared_by} names "
             f"{declared.database()}: correct the declaration, or move the step to a Service for that database"
         )
+
     if step.state.restarts_with_action and step.direction is Direction.ACTION:
         raise Decided  # A compensation has replayed its action only to learn the database.
+
     step.state.guard = guard
     step.state.guard_start_s = time.monotonic()
     return GuardedCall(step, served)

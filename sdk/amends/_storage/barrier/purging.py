@@ -30,6 +30,7 @@ def purge_work(older_than: timedelta, batch_size: int) -> Callable[[Store], int]
     horizon = _horizon(older_than)
     if not isinstance(cast("object", batch_size), int | float) or batch_size < 1:
         raise BarrierUseError(f"batch_size must be a positive integer, got {batch_size!r}")
+
     for name, saga in sorted(declared_sagas.items()):
         with suppress(DefinitionError):  # An incomplete saga cannot run.
             if (timeout := timeout_of(saga)) > older_than:
@@ -40,6 +41,7 @@ def purge_work(older_than: timedelta, batch_size: int) -> Callable[[Store], int]
                     name,
                     plain_timedelta(timeout),
                 )
+
     return lambda store: _purge(store, horizon, batch_size)
 
 

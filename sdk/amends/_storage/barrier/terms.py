@@ -80,6 +80,7 @@ def matches(condition: dict[str, Any], response: Message) -> bool:  # Any: parse
         value = getattr(value, field.name)
         is_set = parent.HasField(field.name) if field.has_presence else bool(value)
         path.append(field)
+
     if condition.get("python"):
         is_true = holds(response, path, values=condition.get("values", ()), present=bool(condition.get("present")))
     elif "values" in condition:

@@ -54,14 +54,17 @@ class GuardedTransaction(GuardedWork):
         """Commit the handler's work together with its response."""
         self._check_block_completed()
         store.check_lent()
+
         for hook in self.hooks:
             hook(store)
         store.flush()  # separately, because an error in the commit discards the connection
+
         step = self.call.step
         done = {"state": RowState.DONE.value, "response": response, "abort_reason": abort_reason}
         try:
             is_stored = store.transition(step.ledger, step.key, was=RowState.RUNNING, values=done)
         except Exception as error:
+            # The claim has used this table, so the handler has probably changed `search_path`.
             if sqlstate_of(error.__cause__) != UNDEFINED_TABLE:
                 raise
             is_stored = False
@@ -70,6 +73,7 @@ class GuardedTransaction(GuardedWork):
                 f"the amends_barrier row of key {step.key} has changed: the handler modified it, rolled back to a "
                 "savepoint from before the block, or set search_path, which must be set before the barrier opens"
             )
+
         store.commit()
         return Answer(response=response, abort_reason=abort_reason)
 
@@ -79,6 +83,7 @@ class GuardedTransaction(GuardedWork):
         final = claims.storable(refusal)
         if not call.records(refusal):
             return call.reject(refusal, sealed=False)
+
         try:
             with store.translate_errors():
                 limit_lock_wait(store, call)
@@ -91,6 +96,7 @@ class GuardedTransaction(GuardedWork):
                     verdict, _ = claims.prepare_reply(store, claim, call)
         except UndecidedError as error:
             return wire.aborted(str(error))
+
         store.commit()
         assert verdict is not None, "an existing row always decides the reply"
         return verdict
@@ -114,9 +120,11 @@ class _GuardedLookup(GuardedWork):
             raise BarrierUseError(
                 f"{store.lookup_name} was called in a step's {step.direction}: use {store.transaction_name}"
             )
+
         claim = claims.claim(store, self.call)
         verdict, must_commit = claims.prepare_reply(store, claim, self.call)
         assert verdict is not None, "a lookup has no block to run"
+
         if isinstance(verdict, Answer):
             try:
                 self._response.FromString(verdict.response)

@@ -84,8 +84,10 @@ class RelayLease:
         self._options = options
         self._signal = signal
         self._delivered = delivered
+
         self._now = asyncio.get_running_loop().time
         self._lease_s = options.lease.total_seconds()
+
         self._batches: dict[str, KeyBatch] = {}
         self._held: dict[str, float] = {}  # the end of each key's backoff
         self._unreachable_count = 0
@@ -97,13 +99,16 @@ class RelayLease:
         polled_empty = False
         try:
             while True:
+                # The signal is cleared first, so that a wake-up during this round skips the pause.
                 self._signal.clear()
                 await self._renew()
                 await self._record_results()
                 if self.stopping and not self._batches:
                     return
+
                 if await self._start_batches():
                     continue
+
                 idle = not (self._batches or self._held or self._paused)
                 if idle and polled_empty:
                     return
@@ -132,16 +137,19 @@ class RelayLease:
         free_slots = self._options.keys_at_once - len(self._batches)
         if self.stopping or self._paused or free_slots <= 0 or len(self._held) >= self._options.held_keys_limit:
             return False
+
         busy_keys = self._batches.keys() | self._held.keys()
         limit = self._options.batch_size
         retry_slots = max(1, self._options.keys_at_once // 2)
         retrying_count = sum(1 for batch in self._batches.values() if batch.retrying)
         free_retry_slots = retry_slots - retrying_count
         may_retry = free_retry_slots > 0
+
         waiting = await self._database.run(lambda store: store.next_events(busy_keys, limit, refused=may_retry))
         by_key: defaultdict[str, list[WaitingEvent]] = defaultdict(list)
         for waiting_event in waiting:
             by_key[waiting_event.event.key].append(waiting_event)
+
         for key, events in by_key.items():
             batch = KeyBatch(events)
             if free_slots <= 0 or (batch.retrying and free_retry_slots <= 0):
@@ -160,6 +168,7 @@ class RelayLease:
             lease_left_s = self._lease_end - self._now()
             if lease_left_s <= 0 or self.stopping:
                 return
+
             timeout_s = min(self._options.publish_timeout.total_seconds(), lease_left_s)
             try:
                 async with asyncio.timeout(timeout_s):
@@ -177,6 +186,7 @@ class RelayLease:
             except Exception as problem:  # noqa: BLE001 - any publisher error is logged and retried
                 batch.refused = (waiting, problem)
                 return
+
             self._unreachable_count = 0
             batch.delivered.append(waiting.number)
 
@@ -215,6 +225,7 @@ class RelayLease:
             wait_s,
             error,
         )
+
         await self._database.run(lambda store: store.record_failure(refused.number, storable_error(error)))
         self._held[key] = self._now() + wait_s
 

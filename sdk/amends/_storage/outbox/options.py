@@ -38,6 +38,7 @@ class RelayOptions:
             amount = value.total_seconds() if isinstance(value, timedelta) else value
             if amount <= 0:
                 raise OutboxUseError(f"RelayOptions.{field.name} must be positive, got {value}")
+
         if self.lease <= self.publish_timeout:
             raise OutboxUseError(
                 f"RelayOptions.lease {self.lease} must be longer than publish_timeout {self.publish_timeout}"

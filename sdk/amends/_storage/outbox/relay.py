@@ -43,10 +43,12 @@ class BaseRelay:
     ) -> None:
         if publisher is None and client is None:
             raise OutboxUseError("A Relay needs a publisher, a client or both.")
+
         self._database = database
         self._publisher = Router(publisher, client, options.publish_timeout)
         self._options = options
         self._holder = str(uuid.uuid4())
+
         self._loop: asyncio.AbstractEventLoop | None = None
         self._signal = asyncio.Event()
         self._delivered: set[int] = set()
@@ -126,6 +128,7 @@ class BaseRelay:
                 level = logging.WARNING if should_warn(fault_count) else logging.DEBUG
                 cause = self._database.explain(problem)
                 log.log(level, "Cannot read the outbox, retrying in %.1f s: %s", wait_s, cause)
+
             if not self._stopping:  # a stopped delivery loop has already consumed the signal
                 await self._pause(wait_s)
 
@@ -133,10 +136,13 @@ class BaseRelay:
         """Take the lease and deliver, if events are waiting and the lease is free."""
         if not await self._database.run(lambda store: store.can_deliver(self._holder)):
             return
+
+        # The lease is measured from before the request, so the relay never overestimates it.
         requested_at = asyncio.get_running_loop().time()
         lease_s = self._options.lease.total_seconds()
         if not await self._database.run(lambda store: store.acquire_lease(self._holder, lease_s)):
             return
+
         self._lease = lease = RelayLease(
             holder=self._holder,
             lease_end=requested_at + lease_s,
@@ -146,7 +152,9 @@ class BaseRelay:
             signal=self._signal,
             delivered=self._delivered,
         )
+        # `stop` may have been called while there was no lease to tell.
         lease.stopping = self._stopping
+
         try:
             await lease.work()
         except LeaseLostError:

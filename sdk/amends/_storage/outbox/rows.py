@@ -58,6 +58,7 @@ def _validated_row(topic: object, key: object, message: object, content_type: st
                 f"Invalid event {what} {text!r:.260}: expected a string of 1 to {NAME_LIMIT} characters "
                 "without control characters"
             )
+
     if isinstance(message, Message):
         payload = message.SerializeToString(deterministic=True)
         type_name = str(message.DESCRIPTOR.full_name)
@@ -67,6 +68,7 @@ def _validated_row(topic: object, key: object, message: object, content_type: st
         type_name = ""
     else:
         raise OutboxUseError(f"The event must be a protobuf message or bytes, got {type(message).__name__}")
+
     if not content_type or not content_type.isprintable():
         raise OutboxUseError(f'The bytes for topic {topic!r} need a content_type, such as "application/json"')
     if len(payload) > PAYLOAD_LIMIT_BYTES:
@@ -80,6 +82,7 @@ def _validated_row(topic: object, key: object, message: object, content_type: st
 def _headers(given: Mapping[str, object] | None) -> dict[str, str]:
     headers: dict[str, str] = {}
     _propagator.inject(headers)
+
     for name, value in (given or {}).items():
         reserved = name.startswith(("amends-", "nats-")) or name in {"traceparent", "tracestate", "content-type"}
         if reserved or not _HEADER_NAME.fullmatch(name) or not isinstance(value, str) or _CONTROL.search(value):
@@ -88,6 +91,7 @@ def _headers(given: Mapping[str, object] | None) -> dict[str, str]:
                 "characters. amends-*, nats-*, traceparent, tracestate and content-type are reserved."
             )
         headers[name] = value
+
     size = sum(len(name) + len(value.encode()) for name, value in headers.items())
     if size > HEADERS_LIMIT_BYTES:
         raise OutboxUseError(f"The event's headers have {size:,} bytes, above the limit of {HEADERS_LIMIT_BYTES:,}")

@@ -97,6 +97,7 @@ class Router:
     async def _start(self, event: Event) -> None:
         if self._client is None:
             raise PublishError("This relay cannot start sagas. Pass client= to every Relay of this outbox.")
+
         start = StoredStart(event.payload)
         token = context.attach(TraceContextTextMapPropagator().extract(event.headers))
         try:

@@ -84,12 +84,14 @@ class RelayStore:
         condition = '"key" NOT IN %(without)s' if without else "1 = 1"
         if not refused:
             condition += ' AND "key" NOT IN (SELECT "key" FROM amends_outbox WHERE attempt_count > 0)'
+
         create_time = time_sql("create_time", on_postgresql=self._on_postgresql)
         rows = self._execute(
             f"SELECT id, attempt_count, CAST(headers AS TEXT), {create_time}, {columns_sql(_EVENT_COLUMNS)} "
             f"FROM amends_outbox WHERE {condition} ORDER BY id LIMIT %(limit)s",
             {"without": list(without), "limit": int(limit)},
         ).rows
+
         if rows and self._on_postgresql:
             self._execute("UPDATE amends_outbox_relay SET holder = holder WHERE name = 'relay'", {})
         return [_waiting_event(*row) for row in rows]
