@@ -71,15 +71,19 @@ def connection_of(session: Session) -> Connection:
     check_database(bind.dialect.name)
     if session.twophase and bind.dialect.name == "sqlite":
         raise BarrierUseError("SQLite has no two-phase commit: remove twophase=True")
+
     if not session.in_transaction():
         if isinstance(bind, Connection) and bind.in_transaction() and session.join_transaction_mode != "control_fully":
             warn_once(_OUTER_TRANSACTION)  # Test suites run steps like this, so it is not refused.
         session.begin()  # for sessions with autobegin=False
+
     connection = session.connection(bind_arguments={"bind": bind})
     if binds.is_autocommit(connection):
         raise BarrierUseError(
             "this session's connection is in AUTOCOMMIT and cannot roll back: change the engine's isolation_level"
         )
+
+    # The barrier's row says that the work is done, so it must not commit before the session's other databases.
     binds.commit_order(session).commit_last(connection)
     return connection
 
@@ -233,6 +237,7 @@ class AsyncSessionStore:
         if _bind_of(self._store.session).dialect.name != "postgresql":
             await run_to_completion(self._run_when_connected(work, limit_s), name="amends-barrier-enter")
             return True
+
         timeout = asyncio.timeout(limit_s)
         try:
             async with timeout:

@@ -39,6 +39,7 @@ def new_session(sessions: Any, error: type[Exception] = BarrierUseError) -> Any:
         if advice is None:
             raise
         raise error(advice) from problem
+
     if not isinstance(session, Session | AsyncSession):
         raise error(
             "sessions must be async_sessionmaker(engine), sessionmaker(engine) or a function that returns a new "
