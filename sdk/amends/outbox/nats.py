@@ -82,6 +82,7 @@ class NatsPublisher:
         if self._stream is not None:
             headers[Header.EXPECTED_STREAM] = self._stream
         _check_size(event, headers, client.max_payload)
+
         publishing = client.jetstream().publish(
             event.topic, event.payload, timeout=ACKNOWLEDGE_TIMEOUT_S, headers=headers
         )

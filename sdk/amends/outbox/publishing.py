@@ -83,10 +83,12 @@ def add_row(row: Row, session: Session | AsyncSession | None) -> None:
     if session is not None:
         writing.add(_sync_session(session), row)
         return
+
     guard = current_block()
     if isinstance(guard, AsyncTransaction | SyncTransaction):
         writing.add(guard.plain_session, row)
         return
+
     try:
         # `barrier.effect` has no session until it records the result.
         before_commit(lambda committing: writing.add(committing, row))
