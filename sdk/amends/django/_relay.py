@@ -106,6 +106,7 @@ class _Database:
         try:
             if not connection.get_autocommit():
                 connection.set_autocommit(True)
+
             transaction = Transaction(connection)
             try:
                 store = RelayStore(partial(execute, connection), on_postgresql=connection.vendor == "postgresql")
@@ -114,6 +115,7 @@ class _Database:
                 transaction.rollback()
                 raise
             transaction.commit()
+
             keep = not connection.settings_dict["OPTIONS"].get("pool")
             return result
         finally:

@@ -61,11 +61,13 @@ def start_saga(
         OutboxUseError: There is no transaction, the tables are missing, or the input and definition exceed 1 MB.
     """
     row = start_row(saga, input, saga_id, labels, metadata)
+
     block = current_block()
     guard = block if isinstance(block, SyncDjangoBlock | AsyncDjangoBlock) else None
     if using is None and guard is not None:
         using = guard.store.alias
     alias = outbox_alias(using)
+
     if _in_transaction(alias):
         _warn_if_only_a_test_is_atomic(alias)
         _insert(alias, row)

@@ -83,6 +83,7 @@ class DjangoStore(Store):
                 ) from error
             if type(error.__cause__).__name__ == "PoolTimeout":  # psycopg_pool is optional.
                 raise pool_exhausted() from error
+
             known = translate_driver_error(error.__cause__, create_tables=CREATE_TABLES.format(alias=self.alias))
             if known is None and self._is_unreachable(error):
                 known = unreachable(error)

@@ -72,11 +72,13 @@ class Transaction:
                 f"the barrier must commit its own transaction, but autocommit is off for database "
                 f"{connection.alias!r}: remove set_autocommit(False), or use an alias whose AUTOCOMMIT is True"
             )
+
         self.connection = connection
         self._waits: CancelledWaits | None = None
         self._committed = False
         self._has_hooks = False
         self._unconfirmed: UndecidedError | None = None
+
         self._atomic = transaction.atomic(using=connection.alias, durable=True)
         self._atomic.__enter__()
         connection.on_commit(self._on_commit)  # the first hook, so it runs even if another one raises
@@ -93,6 +95,7 @@ class Transaction:
                 self.connection.close()  # A failed commit can leave the transaction open.
                 raise
             log.exception("an on_commit hook failed after its step committed, so Django skipped the later hooks")
+
         if self._unconfirmed is not None:
             raise self._unconfirmed
         if not self._committed:
