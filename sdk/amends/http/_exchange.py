@@ -113,11 +113,13 @@ class Exchange:
             raise self.library.ConnectError("the connection failed")
         if self._request is None:
             return  # an authentication flow's request that inherited the extension
+
         if event.endswith(".connect_tcp.started"):
             self._is_traced = True
         elif event.endswith(".send_request_headers.started") and info["request"].method != b"CONNECT":
             if self.written:
                 raise StoppedError
+            # `written` is set before `_stop_if_ended`, so a caller that times out either sees the write or stops it.
             self.written = True
             self._is_traced = True
             self._stop_if_ended()
@@ -157,6 +159,7 @@ async def perform(client: httpx.Client | httpx.AsyncClient, exchange: Exchange) 
             await _perform_async(cast("httpx.AsyncClient", copy.copy(client)), exchange)
         else:
             await _perform_sync(cast("httpx.Client", copy.copy(client)), exchange)
+
         response = exchange.response
         if not after_effect or response is None:
             return
@@ -179,6 +182,7 @@ async def _perform_async(client: httpx.AsyncClient, exchange: Exchange) -> None:
 
     hooks = client.event_hooks
     client.event_hooks = {"request": [*hooks["request"], on_request], "response": [on_response, *hooks["response"]]}
+
     try:
         async with asyncio.timeout(exchange.timeout_s):
             await client.request(**exchange.arguments, extensions={"trace": on_trace, "amends": exchange})
@@ -208,11 +212,13 @@ async def _perform_sync(client: httpx.Client, exchange: Exchange) -> None:
         "request": [*hooks["request"], exchange.on_request],
         "response": [on_response, *hooks["response"]],
     }
+
     thread = threading.Thread(target=contextvars.copy_context().run, args=(run,), name="amends-http", daemon=True)
     thread.start()
     try:
         thread.join(exchange.timeout_s)
     finally:
+        # Only the first ending counts, so this changes nothing if the thread has finished.
         exchange.end(TimeoutError())
 
 

@@ -104,11 +104,13 @@ def check(method: object, options: SendOptions) -> None:
     given = cast("Mapping[str, object]", options)
     if not isinstance(method, str) or not _TOKEN.fullmatch(method):
         raise ValueError('the second argument must be an HTTP method, such as "POST"')
+
     if unknown := sorted(given.keys() - SendOptions.__annotations__.keys()):
         raise TypeError(f"send() got an unexpected keyword argument {unknown[0]!r}")
     for name, expected in _TYPES.items():
         if given.get(name) is not None and not isinstance(given[name], expected):
             raise TypeError(f"{name} must be a {expected.__name__}, got {type(given[name]).__name__}")
+
     _check_rejected(given.get("rejected"))
     _check_succeeded(given.get("succeeded"), given.get("rejected"))
     _check_sealed(given.get("sealed"))
@@ -122,6 +124,7 @@ def _check_keys(options: SendOptions) -> None:
     for header in (key_header, options.get("deadline_header")):
         if header is not None and not _TOKEN.fullmatch(header):
             raise ValueError(f"{header!r} is not a header name")
+
     given_headers = dict(cast("Any", options.get("headers") or ()))  # a value may not be encodable
     names = {name.lower() for name in given_headers}
     if key_header is not None and names & {key_header.lower(), key_header.lower().encode()}:
@@ -129,10 +132,12 @@ def _check_keys(options: SendOptions) -> None:
             f"send() sets {key_header} itself: remove it from headers. Pass use_action_key=True for the action's key, "
             "or key_header=None to send a key of your own"
         )
+
     if options.get("name") == "":
         raise ValueError("name must not be empty")
     if options.get("name") is not None and options.get("sealed") is not None:
         raise ValueError("sealed cannot be used with name: a seal covers the whole step, not one of its writes")
+
     if (lifetime := options.get("key_lifetime")) is not None:
         if lifetime <= timedelta():
             raise ValueError(f"key_lifetime must be positive, got {lifetime}")

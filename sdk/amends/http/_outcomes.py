@@ -89,10 +89,12 @@ def unsent(what: str, error: BaseException, token_response: httpx.Response | Non
     """Return the outcome of an error that came before the request was written, or from its authentication flow."""
     if isinstance(error, NotDone):
         return error
+
     text = f"{what} was not sent: {_name(error)}"
     response = cast("Any", error).response if isinstance(error, classes("HTTPStatusError")) else token_response
     if response is not None and (response.is_server_error or response.status_code == HTTPStatus.TOO_MANY_REQUESTS):
         return TryLater(text, retry_after(response.headers))
+
     if isinstance(error, classes("ProxyError")) and str(error).startswith(("401", "403", "407")):
         return WiringFault(f"{text}; check the proxy's credentials", code=grpc.StatusCode.UNAUTHENTICATED)
     if isinstance(error, classes("LocalProtocolError")):
@@ -130,6 +132,7 @@ class Classifier:
         """Return the response of a success, or the exception that reports any other outcome."""
         if self._direction is Direction.ACTION and self._options.get("gone") is not None:
             _warn_once_of_gone(describe(exchange.method, exchange.url, None))
+
         response = exchange.response
         error = exchange.error
         if response is not None and not response.is_success:
@@ -139,6 +142,7 @@ class Classifier:
             return response if response.status_code in exchange.succeeded else self._success(response, exchange)
         if error is None:
             return HttpOutcomeUnknownError(f"{self._what} was replaced by the client's authentication flow")
+
         if response is None and not exchange.written:
             if isinstance(error, classes("UnsupportedProtocol", "InvalidURL")):
                 return invalid_url(exchange.method)
@@ -202,6 +206,7 @@ class Classifier:
             sealed = bool(self._ask("sealed", sealed_option, response))
         else:
             sealed = response.status_code in sealed_option
+
         # From a compensation, NOT_FOUND would mean that there is nothing to undo.
         is_absent = is_lookup and response.status_code in _MISSING
         code = grpc.StatusCode.NOT_FOUND if is_absent else grpc.StatusCode.FAILED_PRECONDITION

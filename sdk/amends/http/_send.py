@@ -122,10 +122,12 @@ class _StepScope:
                 "amends.http.send works only in a step's handler, or with effect= in the block of saga.effect. Use "
                 "httpx directly elsewhere. A thread of your own needs contextvars.copy_context()"
             ) from None
+
         self._step = step
         self._repeats_action = bool(options.get("use_action_key") and step.action_key_uuid)
         self.direction = step.direction
         self.key_uuid = (self._repeats_action and step.action_key_uuid) or step.key_uuid
+
         with _lock:
             state = step.state
             writes = state.writes
@@ -211,16 +213,19 @@ class _Call:
         self._given_url = url
         self._options = options
         self._library = library_of(client)
+
         effect = options.get("effect")
         name = options.get("name")
         self._scope = _StepScope(options) if effect is None else _EffectScope(effect)
         self._scope.writes.request_began(in_effect=effect is not None)
         self._url = _absolute_url(client, url)
         self._what = method if self._url is None else describe(method, self._url, name)
+
         self._write: Write | None = None
         self._key: str | None = None
         self._is_unsent = False  # an exception now would come from the client, before it sent anything
         self._state = State.NOT_DONE  # other calls see it when this one ends
+
         if not options.get("read_only", method in SAFE_METHODS):
             if options.get("key_header", KEY_HEADER) is not None:
                 key = self._scope.key_uuid
@@ -246,6 +251,7 @@ class _Call:
                 self._write.state = self._state
             ignore = bool(self._options.get("ignore_database_writes"))
             self._scope.writes.request_ended(refusal, ignore_database_writes=ignore)
+
         if not isinstance(result, BaseException):
             return result
         if isinstance(result, NotDone):
@@ -269,6 +275,7 @@ class _Call:
                 f"{self._what} was not sent: its idempotency key is older than key_lifetime, so the API could run it "
                 "a second time"
             )
+
         return await self._exchange(self._url, timeout_s)
 
     async def _exchange(self, url: httpx.URL, timeout_s: float | None) -> Result:
@@ -282,6 +289,7 @@ class _Call:
             timeout_s=timeout_s,
             key=self._key,
         )
+
         try:
             await _exchange.perform(self._client, exchange)
         finally:
@@ -289,6 +297,7 @@ class _Call:
             self._state = State.NOT_DONE if self._is_unsent else State.UNKNOWN
         if exchange.error is not None and self._is_unsent and not isinstance(exchange.error, classes("HTTPError")):
             raise exchange.error  # such as a body that is not JSON, or an OAuth client without a token
+
         classifier = Classifier(self._what, self._scope.direction, self._options, is_write=self._write is not None)
         result = classifier.classify(exchange)
         if not isinstance(result, HttpOutcomeUnknownError):

@@ -141,6 +141,7 @@ class Writes:
     def _database_doubt(self, *, in_open_transactions: bool) -> str | None:
         if (database := self._database) is None:
             return None
+
         is_running = database.has_running_work  # first, because a thread may write just before it ends
         may_commit = database.may_commit and not self._in_barrier()
         if may_commit or (database.executed if in_open_transactions else database.committed):
@@ -169,14 +170,17 @@ class Writes:
             running = next((write for write in self._writes if write.state is State.RUNNING), None)
             if running is not None:
                 return HttpOutcomeUnknownError(f"the handler returned without awaiting {running.what}")
+
         if self.unsent is not None:
             client_error, refusal = self.unsent
             if error is client_error:
                 log.error("%s", refusal, exc_info=error)
                 error = refusal
+
         is_sealed_by_handler = isinstance(error, Rejected) and error.sealed and not isinstance(error, HttpRejected)
         if isinstance(error, NotDone) and not is_sealed_by_handler:
             error = self.doubt(error) or self._review_database(error)
+
         if isinstance(error, HttpOutcomeUnknownError) and error.rejection is not None and not self._has_ended():
             error.rejection = None  # A compensation could overtake that work, and a retry may settle it.
         return error
