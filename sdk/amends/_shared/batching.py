@@ -156,15 +156,18 @@ class ClientStream(abc.ABC, Generic[ItemT, ResultT, FrameT]):
         self.supported = True
         self.finished = False
         self.error: grpc.aio.AioRpcError | None = None
+
         self._loop = asyncio.get_running_loop()
         self._call = call
         self._capacity = 0
         self._last_id = 0
         self._written_id = 0
+
         self._waiting: dict[int, asyncio.Future[ResultT]] = {}
         self._outgoing: FrameQueue[tuple[int, float, ItemT]] = FrameQueue()
         self._cancelled: list[int] = []
         self._deadlines = Deadlines(self._expire)
+
         self._wakeup = asyncio.Event()
         self._idle: asyncio.TimerHandle | None = None
         self._ping: asyncio.TimerHandle | None = None
@@ -172,6 +175,7 @@ class ClientStream(abc.ABC, Generic[ItemT, ResultT, FrameT]):
         self._ping_due = False
         self._sent_bytes = 0
         self.received_s = self._loop.time()
+
         self._task = asyncio.create_task(self._run(), name=name)
 
     @abc.abstractmethod
@@ -210,17 +214,20 @@ class ClientStream(abc.ABC, Generic[ItemT, ResultT, FrameT]):
         self._waiting[request_id] = future
         deadline_s = self._loop.time() + timeout_s
         self._deadlines.add(request_id, deadline_s)
+
         self._outgoing.put((request_id, deadline_s, item), size_bytes)
         self._sent_bytes += size_bytes
         self._wakeup.set()
         if self._ping is None:
             self._ping = self._loop.call_later(PING_INTERVAL_S, self._ping_if_silent)
+
         try:
             result: ResultT = await future
             return result
         finally:
             self._deadlines.discard(request_id)
             is_unanswered = self._waiting.pop(request_id, None) is not None
+            # The server knows only of written requests. `_frame` drops one that is still queued.
             if is_unanswered and request_id <= self._written_id:
                 self._cancelled.append(request_id)
             if self._cancelled or not self.is_open:
@@ -255,6 +262,7 @@ class ClientStream(abc.ABC, Generic[ItemT, ResultT, FrameT]):
                 self._capacity = self._capacity_in(hello)
                 self.supported = self._capacity > 0
                 self.is_open = self.supported
+
             if self.is_open:
                 await self._exchange()
         except grpc.aio.AioRpcError as error:
@@ -371,10 +379,12 @@ class ServerStream(abc.ABC, Generic[ResultT]):
         as it is idle, which loses requests in transit.
         """
         await self._context.write(hello)
+
         reading = asyncio.create_task(self._read(), name="read frames")
         stopped = asyncio.create_task(stopping.wait(), name="wait for shutdown")
         for task in (reading, stopped):
             task.add_done_callback(lambda _: self._changed.set())
+
         end_of_requests = stopped if goodbye is None else reading
         try:
             while self._results.items or self._in_flight or not (reading.done() or end_of_requests.done()):
@@ -390,6 +400,7 @@ class ServerStream(abc.ABC, Generic[ResultT]):
                 else:
                     self._changed.clear()
                     await self._changed.wait()
+
             if reading.done():
                 await reading
         finally:

@@ -167,11 +167,13 @@ class _Held:
         pool = self.connection.pool
         if self.connection.connection is None or not _handlers or not pool.get_stats()["requests_waiting"]:
             return False
+
         with _lock:
             holds = [hold for hold in _held if hold.connection.alias == alias and hold.connection.connection]
         if not self.is_pinned:
             fills_pool = len({hold.connection for hold in holds}) >= pool.max_size
             return fills_pool or _is_handler_starved(alias)
+
         pinned = {hold.connection for hold in holds if hold.is_pinned}
         if len(pinned) >= pool.max_size and holds[-1] is self and _is_handler_starved(alias):
             raise UnsupportedRuntimeError(
@@ -216,6 +218,7 @@ async def _watch(limit: asyncio.Timeout, doing: str) -> UnsupportedRuntimeError 
                 # asgiref ignores the context of another thread until a call has carried it over.
                 await sync_to_async(lambda: None, thread_sensitive=False)()
             caller_holds = [_Held(connection) for connection in await sync_to_async(_open_connections)()]
+
     with _lock:
         _held.extend(caller_holds)
     try:
@@ -226,6 +229,7 @@ async def _watch(limit: asyncio.Timeout, doing: str) -> UnsupportedRuntimeError 
                     await sync_to_async(hold.release)()
                 else:
                     hold.requests.put(hold)
+
             delay_s = min(2 * delay_s, MAX_CHECK_INTERVAL_S)
             await asyncio.sleep(delay_s)
     except UnsupportedRuntimeError as refusal:

@@ -56,6 +56,7 @@ def duration(span_us: int) -> str:
         return f"{span_ms} ms"
     if abs(span_ms) < 60_000:
         return f"{span_ms / 1_000:.2f} s"
+
     minutes, seconds = divmod(round(span_ms / 1_000), 60)
     if minutes < 60:
         return f"{minutes} min {seconds} s"

@@ -135,6 +135,7 @@ def parse_toml(content: bytes) -> dict[str, Any]:
         document = tomllib.loads(text)
     except RecursionError:
         raise ValueError("it is nested too deeply") from None
+
     without_comments = json.dumps(document, default=str, ensure_ascii=False)
     if match := _NOT_UTF8.search(without_comments):
         bad_byte = match[0]

@@ -18,6 +18,7 @@ def lock_values(saga_input: Message, path: str) -> list[str]:
     """
     if not path:
         return [""]
+
     value: Any = saga_input  # Any: each field has its own type
     is_unset = False
     is_list = False
@@ -27,6 +28,7 @@ def lock_values(saga_input: Message, path: str) -> list[str]:
             is_unset = True
         is_list = is_repeated(field)
         value = getattr(value, name)
+
     items = value if is_list else [value]
     values = [str(item) for item in items]
     if is_unset or "" in values:

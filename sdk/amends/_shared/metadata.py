@@ -39,6 +39,7 @@ def metadata_problems(metadata: Mapping[str, str]) -> Iterator[str]:
     if len(metadata) > METADATA_COUNT_LIMIT or size > METADATA_LIMIT_BYTES:
         yield f"has {len(metadata)} headers of {size} bytes; at most {METADATA_COUNT_LIMIT} and {METADATA_LIMIT_BYTES}"
         return
+
     for key, value in sorted(metadata.items()):
         name = key.replace("_", "-")  # some servers treat the two alike
         if not LABEL_KEY.fullmatch(key) or key.endswith("-bin"):

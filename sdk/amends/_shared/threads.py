@@ -71,11 +71,13 @@ class ThreadPool(ThreadPoolExecutor):
         with self._lock:
             if self._closed:
                 raise RuntimeError("cannot schedule new futures after shutdown")
+
             if not self._idle.acquire(blocking=False) and len(self._workers) < self._limit:
                 name = f"{self._prefix}_{len(self._workers)}"
                 worker = self._thread_class(target=_worker, args=(self._jobs, self._idle), name=name, daemon=True)
                 worker.start()  # If this fails, the job must not be queued.
                 self._workers.append(worker)
+
             if self._unfinished is not None:
                 self._unfinished.add(future)
                 future.add_done_callback(self._unfinished.discard)

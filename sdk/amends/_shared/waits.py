@@ -59,6 +59,7 @@ def answer_fields(message: Descriptor) -> list[FieldDescriptor]:
         if len(oneofs) > 1:
             raise ValueError(f"{message.name} has several oneofs; put the answers in one")
         answers = list(oneofs[0].fields) if oneofs else [field for field in message.fields if field.has_presence]
+
     if not answers:
         raise ValueError(f"{message.name} has no answers; declare each as `name: Type | None = None`, or in a oneof")
     return answers
@@ -143,11 +144,13 @@ class Branches:
         needs = {name: self._facts[name] for name in timers}  # what must hold for each later timer to run out
         for name in timers.keys() - self._children.keys():
             needs[name] |= {Fact((name, ""), frozenset({TIMED_OUT}))}
+
         paths: dict[str, dict[Facts, _Path]] = {}
         for name, step in self._steps.items():
             candidates: list[tuple[Facts, _Path]] = [(frozenset(), _Path(0, ()))]
             for before in step.after:
                 candidates += paths[before].items()
+
             needed = needs.pop(name, None)
             if needed is not None:
                 longer = [
@@ -158,6 +161,7 @@ class Branches:
                 if longer:
                     yield max(path for _, path in longer)
                 candidates += longer
+
             later_subjects = {fact.subject for facts in needs.values() for fact in facts}
             paths[name] = _longest(candidates, later_subjects)
 
@@ -188,15 +192,18 @@ class Branches:
         path = condition.step_response.path or condition.input
         if step and not negated:  # Both a response and a timeout show that the step ran.
             yield from self._facts[step]
+
         if condition.timed_out or not path:
             outcomes = frozenset({TIMED_OUT}) if condition.timed_out else self._responses(step)
             yield Fact((step, ""), outcomes, negated)
             return
+
         fields = self._fields(step, path)
         test = _test_of(condition, fields)
         yield Fact((step, f"{test} of {path}"), frozenset(condition.values) or _TRUE, negated)
         if step and not negated:
             yield Fact((step, ""), self._responses(step))
+
         if negated and test == "present":
             yield from self._choice(step, fields, negated=True)
         elif not negated and fields and not _matches_default(fields[-1], condition.values):

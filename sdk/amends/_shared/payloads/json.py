@@ -28,6 +28,8 @@ def escaped(value: Any, *, tags_allowed: bool = False, depth: int = 0) -> Any:
     kind = value.__class__
     if depth > MAX_DEPTH:
         raise ValueError(f"the JSON has more than {MAX_DEPTH} levels")
+
+    # A bool is also an int, so it is tested first.
     if value is None or issubclass(kind, (bool, str)):
         return value
     if issubclass(kind, int):
@@ -36,11 +38,14 @@ def escaped(value: Any, *, tags_allowed: bool = False, depth: int = 0) -> Any:
         return value if math.isfinite(value) and not value.is_integer() else {FLOAT: repr(float(value))}
     if issubclass(kind, list):
         return [escaped(element, tags_allowed=tags_allowed, depth=depth + 1) for element in value]
+
     if not issubclass(kind, dict):
         raise TypeError(f"expected JSON (None, bool, int, float, str, list or dict), got {kind.__name__}")
     if not all(isinstance(key, str) for key in value):
         raise TypeError("the keys of a JSON object must be strings")
+
     content = {key: escaped(element, tags_allowed=tags_allowed, depth=depth + 1) for key, element in value.items()}
+    # `read_json` would take an object whose only key is a tag for an escaped value.
     looks_tagged = len(content) == 1 and next(iter(content)) in TAGS
     return {DICT: content} if looks_tagged and not tags_allowed else content
 
@@ -62,6 +67,7 @@ def read_json(source: Any) -> Any:
         return [read_json(value) for value in source.list_value.values]
     if kind != "struct_value":
         return None if kind in (None, "null_value") else getattr(source, kind)
+
     fields = source.struct_value.fields
     tag = next(iter(fields)) if len(fields) == 1 else ""
     if tag in TAGS:

@@ -141,6 +141,7 @@ def attach(message: Message, table: MarksTable | None) -> None:
     """Put back the marks that `detach` returned."""
     if table is None:
         return
+
     by_path: dict[tuple[int, ...], list[Iterator[PayloadMarks | None]]] = defaultdict(list)
     for run in table.runs:
         marks = run.marks if run.HasField("marks") else None
@@ -148,6 +149,7 @@ def attach(message: Message, table: MarksTable | None) -> None:
     pending = {path: chain.from_iterable(runs) for path, runs in by_path.items()}
     if not pending:
         return
+
     for path, inner in python_messages(message):
         marks = next(pending[path], None) if path in pending else None
         if marks is not None:

@@ -72,12 +72,14 @@ def holds(message: Any, path: Sequence[FieldDescriptor], *, values: Collection[o
     leaf = path[-1]
     if value is None:
         return False
+
     if depth < len(path):  # The rest of the path is in a protobuf message, whose unset fields have default values.
         if present and leaf.has_presence:
             return read_path(value, path[depth:]) is not None
         for field in path[depth:]:
             value = getattr(value, field.name)
         return value in values if values else bool(value)
+
     if values:
         return value in values
     return present or _is_true(value, leaf)
@@ -97,10 +99,12 @@ def _read_field(message: Any, field: FieldDescriptor, *, needs_validation: bool)
             raise UnreadableFieldError(
                 f"a Python validator may change {field_name(field)}, and the step has not reported its result"
             )
+
     if has_value(message, field):
         return getattr(message, field.name)
     if payload_form(field.containing_type) == UNION:
         return None
+
     marks = marks_of(message)
     why = absence(field, rule or PayloadField(), marks)
     # Without rules or marks, an absent field is too often None for a rename to be the likely cause.
@@ -110,6 +114,7 @@ def _read_field(message: Any, field: FieldDescriptor, *, needs_validation: bool)
             f"the payload lacks {field_name(field)} and has a field that the saga's definition does not know, so the "
             "field may have been renamed or retyped"
         )
+
     if why is Absence.OMITTED and rule is not None:
         return _default(message, field, rule)
     if is_repeated(field) and (why is not Absence.NULL or rule is None):
@@ -138,10 +143,12 @@ def _is_true(value: Any, field: FieldDescriptor) -> bool:
         return bool(value)
     if rule.format == PayloadValue.FORMAT_JSON:
         return read_json(value) is not None
+
     if field.message_type is None:
         if rule.choices:
             return str(value) not in rule.false_choices
         return bool(parsed(value, rule))
+
     if field.message_type.full_name == "google.protobuf.Duration":
         return bool(value.seconds or value.nanos)
     if payload_form(field.message_type) == UNION:

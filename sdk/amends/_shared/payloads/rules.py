@@ -234,6 +234,7 @@ def pointless_test(
     rules = [path_rule for path_rule in map(field_rule, path) if path_rule is not None]
     if not path or len(rules) < len(path):
         return ""
+
     name = field_name(path[-1])
     rule = rules[-1].value
     accepted = accepted_values(values, rule)
@@ -258,6 +259,7 @@ def pointless_test(
         why = f"{name} is always set, because it is not declared `| None`"
     else:
         return ""
+
     if result == negated:
         return f"the condition can never hold: {why}"
     return f"the condition would reject every response: {why}" if rejects else ""

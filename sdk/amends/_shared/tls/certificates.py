@@ -85,6 +85,7 @@ def key_pair_problem(cert_file: str | Path, key_file: str | Path, chain: bytes, 
         return problem
     if not (certificates := read_certificates(chain)):
         return "the certificate is malformed"
+
     leaf = certificates[0]
     if leaf.key_type not in _USABLE_KEYS:
         name = _OTHER_KEYS.get(leaf.key_type, "this type of")
@@ -93,6 +94,7 @@ def key_pair_problem(cert_file: str | Path, key_file: str | Path, chain: bytes, 
         return "the certificate's extended key usage does not allow server authentication"
     if problem := leaf.date_problem():
         return f"the certificate {problem}"
+
     # Peers have their own copy of a root, and can bypass an expired cross-signature further up the chain.
     if len(certificates) < 2 or certificates[1].self_issued:
         return ""
