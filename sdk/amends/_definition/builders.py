@@ -93,6 +93,7 @@ def _skipped_code(codec: Codec) -> Iterator[str]:
     if has_trusted_field:
         for hook in codec.kind.hooks:
             yield f"the validator {owner}.{getattr(hook, '__name__', '__post_init__')}"
+
     for name, field in codec.fields.items():
         if field.declared.functions and name not in codec.changed_fields:
             yield f"the validator of {owner}.{name}"

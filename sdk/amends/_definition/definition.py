@@ -52,11 +52,13 @@ def build_definition(saga: SagaSpec) -> saga_definition_pb2.SagaDefinition:
     missing = list(_missing(saga))
     if missing:
         raise DefinitionError(f"saga {saga.name!r} isn't complete: " + "; ".join(missing))
+
     all_steps = (*saga.steps, *saga.steps_once_compensated)
     calls = [call for step in all_steps for call in calls_of(step)]
     children = [call.method.child for call in calls if call.method.child]
     check_depth(saga.name, children)
     check_size(saga.name, children)
+
     definition = saga_definition_pb2.SagaDefinition(
         name=saga.name,
         input_type=saga.input_type.DESCRIPTOR.full_name,
@@ -72,6 +74,7 @@ def build_definition(saga: SagaSpec) -> saga_definition_pb2.SagaDefinition:
         definition.output_type = saga.output_type.DESCRIPTOR.full_name
     if saga.output_template is not None:
         definition.output.CopyFrom(saga.output_template.to_proto())
+
     files = [
         descriptor_of(payload_type).file
         for payload_type in (saga.input_type, saga.output_type)
@@ -150,6 +153,7 @@ def _steps(steps: Sequence[Step[Any, Any]], *, inline_marks: bool) -> Iterator[s
             name=step.name,
             kind=step.kind.value,
             after=[predecessor.name for predecessor in step.after],
+            # With an empty `after` alone, the coordinator would run the step after all earlier ones.
             after_none=index > 0 and not step.after,
             action=_call(step.action, inline_marks) if step.has_action else None,
             compensation=_compensation(step, inline_marks),
@@ -163,6 +167,7 @@ def _steps(steps: Sequence[Step[Any, Any]], *, inline_marks: bool) -> Iterator[s
             when=None if options.when is None else condition_of(options.when, "when").to_proto(),
             best_effort=options.best_effort,
         )
+
         message.MergeFrom(options.form)
         if options.concurrency:
             message.for_each.concurrency = options.concurrency
@@ -176,11 +181,13 @@ def _compensation(step: Step[Any, Any], inline_marks: bool) -> saga_definition_p
         return _call(step.compensation, inline_marks)
     if step.kind is not StepKind.COMPENSATABLE:
         return None
+
     method = step.action.call.method
     options = step.compensation_options
     message = method.default_compensation(step.name)
     if options == CallOptions():
         return message  # without one, the coordinator reads the annotation
+
     if message is None:
         named = step_options(method.descriptor).compensation
         service = method.descriptor.containing_service.full_name
@@ -201,9 +208,11 @@ def _call(step_call: StepCall, inline_marks: bool) -> saga_definition_pb2.Call:
         by_key=options.by_key,
         idempotency_window=duration_message(options.idempotency_window),
     )
+
     if child := step_call.call.method.child:
         message.MergeFrom(saga_definition_pb2.Call(saga=child.saga.definition(), detached=child.detached))
         message.ClearField("method")
+
     if options.guarantee is not None:
         message.guarantee = options.guarantee.value
     if options.codes is not None:

@@ -36,6 +36,7 @@ def descriptor_set(files: Iterable[FileDescriptor]) -> descriptor_pb2.FileDescri
                 f"two different services are named {service.full_name}: use the steps of only one, or rename one"
             )
         _add(file, ordered)
+
     collected = descriptor_pb2.FileDescriptorSet()
     for file in ordered.values():
         collected.file.add().MergeFromString(file.serialized_pb)
@@ -80,6 +81,7 @@ def unknown_methods(service: ServiceDescriptorProto, full_name: str) -> Iterator
             local_name = named.removeprefix(f"{full_name}/")
             if "/" in local_name or local_name in known:
                 continue
+
             near = get_close_matches(local_name, known, n=1)
             advice = f"did you mean {near[0]!r}?" if near else f"it has: {', '.join(known)}."
             yield (

@@ -432,6 +432,7 @@ class Service(BaseService):
         step_class: Any = MethodStep if _signature(function, 1).is_method else FunctionStep
         step: FunctionStep[Any, Any] = step_class(self, function, self._reserve, aliases, is_transaction=is_transaction)
         step.limits = declared_limits(f"{self.name}/{step.rpc}", concurrency, rate) + self._limits
+
         for old in self.steps:  # A notebook has run the step's cell again. The other two functions may be elsewhere.
             is_same_step = (
                 old.name == step.name
@@ -442,6 +443,7 @@ class Service(BaseService):
             if is_same_step and _messages(old.request, old.response) == _messages(step.request, step.response):
                 step.compensation_function = old.compensation_function
                 step.lookup_function = old.lookup_function
+
         other_steps = [other for other in self.steps if other.name != step.name]
         self.steps = (*other_steps, step)
         return step
@@ -477,11 +479,13 @@ class Service(BaseService):
             return self._derived[name]
         if not self.steps:
             raise DefinitionError(f"service {self.name} has no steps: decorate a function with its step()")
+
         imports = [message.file for step in self.steps for message in _messages(step.request, step.response)]
         if any(step.compensation_function for step in self.steps):
             imports += [message.file for message in _messages(NoneType)]
         if self.aliases or any(step.aliases for step in self.steps):
             imports.append(code_changes_pb2.DESCRIPTOR)
+
         file = new_file(name, [*imports, annotations_pb2.DESCRIPTOR])
         _, _, short_name = name.rpartition(".")
         file.service.add(name=short_name)
@@ -553,6 +557,7 @@ class FunctionStep(Generic[Req, Res]):
         self.function = function
         self.name = function.__name__
         self.is_transaction = is_transaction
+
         # The database of a `barrier_attribute` is unknown until an instance is served, which checks this again.
         has_sessions = len(parameters) > 1 if service.barrier is None else callable(service.barrier)
         self.takes_session = is_transaction and has_sessions
@@ -562,16 +567,19 @@ class FunctionStep(Generic[Req, Res]):
                 f"step {self.name} must be annotated as (request: Request{self._session_text}) -> Response, or -> "
                 "None; a method takes `self` first, and only a @service.transaction on SQLAlchemy takes a session"
             )
+
         request = parameters[0]
         # These two calls raise for a type that no message can carry.
         message_class(request, f"the request type of {self.name}")
         message_class(response, f"the return type of {self.name}")
+
         self.request: type[Req] = request
         self.response: type[Res] = response
         self.compensation_function: Callable[..., object] | None = None
         self.lookup_function: Callable[[Req], object] | None = None
         self.limits: tuple[Limit, ...] = ()
         self.launched: SagaFunction[Any, Any] | None = None  # set if each call starts a run of this saga
+
         # All three names derive from the action, so renaming the other two functions breaks no running saga.
         self.rpc = camel_case(self.name)
         self.compensation_rpc = COMPENSATE + self.rpc
@@ -580,6 +588,7 @@ class FunctionStep(Generic[Req, Res]):
         self.rpcs = (self.rpc, *map(camel_case, self.aliases))
         self._reserve_rpcs = reserve
         self._cached: _CachedMethod | None = None
+
         self._reserve("", function)
         if is_transaction:
             self._reserve(LOOKUP, function)
@@ -655,6 +664,7 @@ class FunctionStep(Generic[Req, Res]):
                 f"compensation {function.__name__} must take (request: {self.request.__name__}, response: {response}"
                 f"{self._session_text}); the response is None if the outcome is unknown"
             )
+
         self._reserve(COMPENSATE, function)
         self.compensation_function = function
         return function
@@ -672,6 +682,8 @@ class FunctionStep(Generic[Req, Res]):
                 f"lookup {function.__name__} must be (request: {self.request.__name__}) -> "
                 f"{self.response.__name__} | None"
             )
+
+        # The constructor of a transaction step has already reserved the lookup's method name.
         replaces_barrier_lookup = self.is_transaction and not (self.lookup_function or self.service.is_served)
         if not replaces_barrier_lookup:
             self._reserve(LOOKUP, function)
@@ -766,12 +778,14 @@ def bound_step(step: FunctionStep[Any, Any], instance: object) -> FunctionStep[A
     """Return the step with the methods of an instance, which may override them, or None if the instance lacks one."""
     if type(step) is not MethodStep:
         return step
+
     bound = copy(cast("FunctionStep[Any, Any]", step))
     names_by_id = {id(value): name for cls in type(instance).__mro__ for name, value in vars(cls).items()}
     step_name = names_by_id.get(id(cast("object", step)))
     if step_name is None:
         return None
     bound.function = getattr(instance, step_name)
+
     for attribute, parameter_count in (("compensation_function", 2), ("lookup_function", 1)):
         function = getattr(bound, attribute)
         if function is None or not _signature(function, parameter_count).is_method:
@@ -857,6 +871,7 @@ def _signature(function: Callable[..., object], count: int) -> _Signature:
         raise DefinitionError(f"expected a function or a bound method, got {function!r}")
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
         raise DefinitionError(f"{function.__name__} has a `yield`, so calling it would not run its body")
+
     hints = type_hints(function)
     parameters = inspect.signature(function).parameters.values()
     for parameter in parameters:
@@ -864,6 +879,7 @@ def _signature(function: Callable[..., object], count: int) -> _Signature:
             raise DefinitionError(
                 f"parameter {parameter.name} of {function.__name__} must be a plain positional parameter"
             )
+
     names = [parameter.name for parameter in parameters]
     is_method = len(names) > count and names[0] == "self"
     if is_method:
@@ -908,9 +924,11 @@ def _add_methods(
     if step.is_transaction:
         options.guarantee = Guarantee.BARRIER.value
     action_options = copy(options)
+
     messages = _messages(step.request, step.response, NoneType)
     request, response, empty = (f".{message.full_name}" for message in messages)
     methods = [("", request, response, action_options)]
+
     if step.compensation_function:
         action_options.compensation = COMPENSATE + rpc
         undo_request = file.message_type.add(name=f"{service.name}{COMPENSATE}{rpc}Request")
@@ -919,9 +937,11 @@ def _add_methods(
             field.label = field.LABEL_OPTIONAL
             field.type = field.TYPE_MESSAGE
         methods.append((COMPENSATE, f".{file.package}.{undo_request.name}", empty, options))
+
     if step.lookup_function or step.is_transaction:
         action_options.lookup = LOOKUP + rpc  # It takes the action's request type, which registration binds by name.
         methods.append((LOOKUP, request, response, options))
+
     all_names = set(product((step.service.name, *step.service.aliases), step.rpcs))
     this_name = (f"{file.package}.{service.name}", rpc)
     other_names = sorted(all_names - {this_name})

@@ -104,6 +104,7 @@ def computed_fields(value: Any) -> Iterator[ComputedDefault]:
     """Yield the fields, at any depth, that may hold a default which Python computes anew for each object."""
     if isinstance(value, Unbuilt) or source_of(value) is not None:
         return
+
     if (codec := _codec(value)) is not None:
         unset = codec.kind.default_fields(value)
         generated = _generated_fields(codec, value)
@@ -111,12 +112,14 @@ def computed_fields(value: Any) -> Iterator[ComputedDefault]:
             is_unset = name in unset
             if is_unset and name in codec.timestamps and not field.declared.validator:
                 continue  # The definition leaves it to the participant.
+
             may_be_default = is_unset or codec.kind.form != MODEL  # Only a model records its arguments.
             is_computed = (field.is_computed and may_be_default) or field.declared.varies or name in generated
             if is_computed and not holds_references(getattr(value, name, None)):
                 yield ComputedDefault(codec, name, None if is_unset else value)
             elif has_constant_factory(field) and may_be_default:
                 yield FrozenDefault(codec, name, None if is_unset else value)
+
     for part in _parts(value):
         yield from computed_fields(part)
 
@@ -131,12 +134,14 @@ def constructor_arguments(codec: Codec, instance: Any, where: str) -> dict[str, 
         values = codec.kind.values(instance)
     except (TypeError, ValueError) as error:
         raise DefinitionError(f"{where}: {error}") from error
+
     if codec.changed_fields and not _is_repeatable(codec, values):
         name = codec.kind.cls.__name__
         raise DefinitionError(
             f"{where}: a validator sets {name}.{codec.changed_fields[0]} and must run once, on real values: write "
             f"step.bind({name})(field=...) or nested({name})(field=...)"
         )
+
     defaults = codec.kind.default_fields(instance)
     return {name: value for name, value in values.items() if name not in defaults}
 

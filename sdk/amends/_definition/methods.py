@@ -182,6 +182,7 @@ def _find(rpc: object) -> MethodDescriptor:
             f"{qualified_name or rpc!r} of {module_name or 'an unknown module'} isn't a generated servicer's method:"
             " use the class in the _pb2_grpc module, for example InventoryServiceServicer.Reserve"
         )
+
     file: FileDescriptor = importlib.import_module(module_name.removesuffix("_grpc")).DESCRIPTOR
     service = file.services_by_name.get(servicer.removesuffix("Servicer"))
     descriptor = service.methods_by_name.get(name) if service is not None else None
@@ -204,6 +205,7 @@ def check_call(given: object, where: str) -> None:
     if isinstance(given, Call):
         note_used(cast("object", given))
         return
+
     given_method = getattr(given, "method", None)
     if isinstance(getattr(given_method, "child", None), Child):
         raise DefinitionError(f"{where} is given {given!r}: call a saga with its input, as in shipment(order.input)")

@@ -85,6 +85,7 @@ class Retry:
             raise DefinitionError(
                 f"initial_delay {self.initial_delay} is longer than maximum_delay {self.maximum_delay}"
             )
+
         for name in ("maximum_refusal_count", "maximum_attempts"):
             count = getattr(self, name)
             check_type(name, count, int)

@@ -46,6 +46,7 @@ def followed_by(
     if after is None:
         followed = {predecessor.name for step in peers for predecessor in step.after}
         return tuple(step for step in peers if step.name not in followed)
+
     # A caller without a type checker may pass one step, or names.
     given: list[object] = list(after) if isinstance(after, Iterable) else [None]
     if not all(isinstance(predecessor, Step) for predecessor in given):
@@ -61,6 +62,7 @@ def followed_by(
             raise DefinitionError(
                 f"step {new.name!r} can't wait for {predecessor!r}: only one is an on_compensated step"
             )
+
     return tuple(step for step in peers if any(step is predecessor for predecessor in given))
 
 
@@ -71,6 +73,7 @@ def check_order(new: NewStep, steps: Sequence[AnyStep], after: Iterable[AnyStep]
     retriables = [step for step in forward_steps if step.kind is StepKind.RETRIABLE]
     points_of_no_return = [pivot] if pivot is not None else retriables
     ancestors = ancestors_of(after)
+
     match new.kind:
         case StepKind.COMPENSATABLE:
             _check_compensatable(new, points_of_no_return)

@@ -72,6 +72,7 @@ def register(file: FileDescriptorProto, what: str) -> FileDescriptor:
             f"cannot derive {file.name} from {what}: {error}. If this process has another type or service of that "
             "name, rename one"
         ) from error
+
     _derived.add(file.name)
     return pool.FindFileByName(file.name)
 
@@ -84,6 +85,7 @@ def _moved(original: FileDescriptorProto) -> FileDescriptorProto:
     folder, _, base = file.name.rpartition("/")
     file.name = f"{folder}/{edit}/{base}"
     file.package = f"{file.package}.{edit}"
+
     declared_types = [message.name for message in file.message_type]
     declared_types += [f"{message.name}.{entry.name}" for message in file.message_type for entry in message.nested_type]
     new_names = {f".{original.package}.{name}": f".{file.package}.{name}" for name in declared_types}

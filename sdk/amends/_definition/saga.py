@@ -168,10 +168,12 @@ class Saga(Generic[In, Out]):
         check_identifier("saga", name)
         check_type("compensation_failure_policy", compensation_failure_policy, CompensationFailurePolicy)
         check_duration(f"saga {name!r}: timeout", timeout)
+        # Zero means that the saga does not wait for its locks, but `check_duration` refuses it.
         if lock_timeout != timedelta(0):
             check_duration(f"saga {name!r}: lock_timeout", lock_timeout)
         if not isinstance(cast("object", built_by), BaseService | None):
             raise DefinitionError(f"saga {name!r}: built_by must be of type Service, got {built_by!r}")
+
         self.name = name
         # The classes as declared, then the protobuf classes that carry them.
         self.input_class = input
@@ -182,6 +184,7 @@ class Saga(Generic[In, Out]):
         self.compensation_failure_policy = compensation_failure_policy
         self.built_by = built_by
         self.lock_timeout = lock_timeout
+
         self._locks: list[saga_definition_pb2.Lock] = []
         self._declare_payload(input)
         self.output_template: Template | None = None
@@ -190,6 +193,7 @@ class Saga(Generic[In, Out]):
         self._handler: Step[Any, Any] | None = None
         self._scope = Scope(name)
         self._built: _CachedDefinition | None = None
+
         if type(self) is Saga or self.is_function:  # Another subclass builds the steps of a client-driven saga.
             declared_outputs.setdefault(name, set()).add(self.output_type)
             declared_sagas[name] = self
@@ -505,6 +509,7 @@ class Saga(Generic[In, Out]):
         shape = check_fan_out(where, source, kind, best_effort=best_effort)
         if not callable(call):
             raise DefinitionError(f"{where}: pass a function of the item, such as `lambda line: Reserve(sku=line.sku)`")
+
         item = Source(self._scope, "item", name, (), shape, per_item=True).unboxed()
         call_options = CallOptions(timeout=timeout, retry=retry, codes=codes, idempotency_window=idempotency_window)
         options = StepOptions(
@@ -519,6 +524,7 @@ class Saga(Generic[In, Out]):
             concurrency=concurrency,
             item=item,
         )
+
         action = StepCall(call(cast("Item", Reference(item))), call_options)
         new = NewStep(self.name, name, StepKind[kind.upper()])
         sides = SideCalls(compensation, compensation_timeout, compensation_retry, by_key, lookup)
@@ -544,9 +550,11 @@ class Saga(Generic[In, Out]):
         self._check_open()
         if any(not step.options.form.undo_only for step in self.steps):
             raise DefinitionError(f"the undo-only step {name!r} must be added before all other steps")
+
         form = saga_definition_pb2.Step(undo_only=True)
         options = StepOptions(participant=participant, guarantee=guarantee, when=when, form=form)
         step = self._add(NewStep(self.name, name, StepKind.COMPENSATABLE), None, None, options)
+
         try:
             return step.compensated_by(
                 compensation, timeout=timeout, retry=retry, idempotency_window=idempotency_window
@@ -678,6 +686,7 @@ class Saga(Generic[In, Out]):
         check_call(call, where)
         check_duration(f"{where}: interval", interval)
         check_duration(f"{where}: timeout", timeout)
+
         done = response_condition(until, call.method.descriptor.output_type, f"{where}: until", rejects=False)
         form = saga_definition_pb2.Step(poll=saga_definition_pb2.Poll(until=done, interval=duration_message(interval)))
         retry = None if timeout is None else Retry(total_timeout=timeout)
@@ -808,12 +817,14 @@ class Saga(Generic[In, Out]):
         )
         if sides is not None:
             sides.add_to(step)
+
         if options.concurrency is not None:
             check_concurrency(f"step {new.name!r}", options.concurrency, has_child=has_child(step))
         is_timer = step.is_sleep or step.continues_on_timeout
         # The default timeout of a parent depends on its children, so registration checks it.
         if is_timer and (self.timeout or not self._scope.children):
             check_timers([*self.steps, step], descriptor_of(self.input_type), self.timeout)
+
         if options.signal_class is not None:
             self._declare_payload(options.signal_class)
         if child := child_of(step):
@@ -821,6 +832,7 @@ class Saga(Generic[In, Out]):
         if isinstance(options.when, Condition) and options.when.missing_ok:
             self._scope.missing_ok += (f"{self.name}.{step.name}",)
         self._steps.append(step)
+        # This invalidates the cached definitions of this saga and of its parents.
         self._scope.changes += 1
         return step
 

@@ -315,6 +315,7 @@ class Step(Generic[Req, Res]):
             raise DefinitionError(
                 f"step {self.name!r} is already compensated by {self.compensation.call.method.full_name}"
             )
+
         options = CallOptions(
             timeout=self.compensation_options.timeout if timeout is None else timeout,
             retry=self.compensation_options.retry if retry is None else retry,
@@ -356,6 +357,7 @@ class Step(Generic[Req, Res]):
             raise DefinitionError(f"step {self.name!r} is an on_compensated step and cannot have a lookup")
         if self.lookup is not None:
             raise DefinitionError(f"step {self.name!r} is already looked up by {self.lookup.call.method.full_name}")
+
         check_call(call, f"the lookup of step {self.name!r}")
         if call.method.child or child_of(self):
             raise DefinitionError(f"step {self.name!r}: a child saga needs no lookup, and cannot be one")
@@ -368,6 +370,7 @@ class Step(Generic[Req, Res]):
             )
         if call.method.full_name == self.action.call.method.full_name:
             raise DefinitionError(f"step {self.name!r} is looked up by its own action, which would run it twice")
+
         options = CallOptions(timeout=timeout, retry=retry, guarantee=guarantee)
         readable = Readable(steps=ancestors_of(self.after) | {self.name}, own_step=self.name)
         self.lookup = self._side_call(call, options, f"the lookup of step {self.name!r}", readable)
@@ -389,6 +392,7 @@ class Step(Generic[Req, Res]):
         options.check(where)
         check_sources(self._scope, call.template.sources, where, readable)
         call.template.check_reusable(self._scope, where)
+
         if child := call.method.child:
             given = options.by_name()
             if not self.has_action or child_of(self):
@@ -397,6 +401,7 @@ class Step(Generic[Req, Res]):
             self._scope.children += (child.scope,)
         elif options.by_key and child_of(self):
             raise DefinitionError(f"{where} takes no by_key, because no participant sees the key of a child saga")
+
         self._scope.changes += 1
         return StepCall(call, options)
 
@@ -458,6 +463,7 @@ def participant_of(scope: Scope, given: object, where: str) -> tuple[str, str]:
             return "", ""
         check_identifier("participant", given)
         return cast("str", given), ""
+
     if source.scope is not scope:
         raise DefinitionError(f"{where}: participant is {source} of {source.scope!r}, but this is {scope!r}")
     if source.root != "input" or not source.shape.fits(STRING):

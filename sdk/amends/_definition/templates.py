@@ -75,6 +75,7 @@ class Template(Unbuilt):
         """Reject a literal that Python would compute anew for each saga, and warn of one that it might."""
         if scope.runs_once:
             return
+
         for default in self.computed:
             owner = default.codec.kind.cls.__name__
             name = default.name
@@ -84,6 +85,7 @@ class Template(Unbuilt):
                     f"returned when the saga was defined. Bind it to a reference, such as an input field. For a fixed "
                     f"value, write step.bind({owner})({name}=...) or nested({owner})({name}=...)"
                 )
+
             if isinstance(default, FrozenDefault) or default.was_passed():
                 continue
             advice = (
@@ -126,10 +128,12 @@ class Template(Unbuilt):
             detached_marks = detach(literals)
             if not are_marks_implied:
                 template.literal_marks.CopyFrom(detached_marks)
+
         # Partial, because bindings may fill the required fields.
         if serialized := literals.SerializePartialToString(deterministic=True):
             template.literals.type_url = f"type.googleapis.com/{literals.DESCRIPTOR.full_name}"
             template.literals.value = serialized
+
         template.bindings.extend(source.binding(target) for target, source in self.sources)
         template.bindings.extend(
             saga_definition_pb2.Binding(target=target, default_value=saga_definition_pb2.DefaultValue())
@@ -171,15 +175,18 @@ def make_template(
         raise DefinitionError(
             f"{where} takes its fields by name: write field=value. A method takes a whole message in with_request()"
         )
+
     if codec := codec_of(payload_type):
         names_by_alias = {field.declared.alias: name for name, field in codec.fields.items()}
         given = {names_by_alias.get(name, name): value for name, value in fields.items()}
         return _class_template(codec, where, given)
+
     message_type = message_class(payload_type)
     descriptor = descriptor_of(message_type)
     arguments = [(find_field(descriptor, name), value) for name, value in fields.items()]
     arguments.sort(key=_field_number)
     _check_oneofs(arguments, where)
+
     references = _References(where)
     literals = message_type()
     defaults = list[str]()
@@ -208,19 +215,23 @@ def template_of(payload_type: type, where: str, request: object) -> Template:
     codec = codec_of(payload_type)
     descriptor = descriptor_of(message_type)
     names = sorted(descriptor.fields_by_name)
+
     if isinstance(request, Template) and descriptor_of(request.message_type).full_name == descriptor.full_name:
         return request
     source = source_of(request)
     if source is not None and not source.shape.fits(shape_of_message(descriptor)):
         raise DefinitionError(f"{where} takes {descriptor.full_name}, but {source} is of type {source.shape}")
+
     if codec and source is not None:
         template = _class_template(codec, where, {name: getattr(request, name) for name in names})
         return replace(template, forwards_message=bool(names) and _must_forward(codec, source))
     if codec and codec.kind.accepts(request):
         return _instance_template(codec, where, request)
+
     if source is not None:
         sources = tuple((name, source.field(name)) for name in names)
         return Template(message_type, sources, literals=message_type(), defaults=())
+
     serialized = to_message(payload_type, request, f"the request of {where}").SerializeToString()
     literals = message_type.FromString(serialized)
     filled = {field.name for field, _ in literals.ListFields()}
@@ -257,6 +268,7 @@ def _class_template(codec: Codec, where: str, given: Mapping[str, object]) -> Te
     descriptor = descriptor_of(codec.message)
     # This also rejects a given name that is not a field.
     field_descriptors = {name: find_field(descriptor, name) for name in (*given, *codec.fields)}
+
     literals = codec.message()
     marks = PayloadMarks()
     references = _References(where)
@@ -267,6 +279,7 @@ def _class_template(codec: Codec, where: str, given: Mapping[str, object]) -> Te
                 continue
         elif field.required:
             references.required.add(name)
+
         try:
             value = given[name] if name in given else _default_value(field, where)
             literal = references.extract(field_descriptors[name], value, field)
@@ -276,9 +289,11 @@ def _class_template(codec: Codec, where: str, given: Mapping[str, object]) -> Te
                 codec.put(literals, marks, name, [] if is_marked_empty else literal)
         except VALUE_ERRORS as error:
             raise DefinitionError(f"{where}: {name}: {error}") from error
+
         is_empty = literal is None or (field.container and not literal)
         if is_empty and not holds_references(value):
             empty.append(name)
+
     if codec.kind.form != UNION:
         add_marks(literals, marks)
     return Template(
@@ -304,12 +319,15 @@ def _use_default(codec: Codec, field: FieldCodec, references: _References, marks
     default_kind = field.rule.default_kind
     if not declared.has_default:
         raise DefinitionError(f"{references.where}: {declared.name} is missing and has no default")
+
     is_timestamp = declared.name in codec.timestamps
     if field.is_computed and not is_timestamp and (field.default_class is None or declared.varies):
         references.computed.append(ComputedDefault(codec, declared.name))
+
     has_no_value = declared.default is None or declared.default is NO_KEY
     if default_kind == PayloadField.DEFAULT_PRIVATE and (codec.kind.config is not None or has_no_value):
         return False
+
     if has_constant_factory(field):
         references.computed.append(FrozenDefault(codec, declared.name))
     if codec.kind.config is not None or is_timestamp:
@@ -343,15 +361,19 @@ class _References:
             _check_enums(source, codec, f"{self.where}: {field.name}")
             self.add(field.name, source, shape)
             return None
+
         if not is_repeated(field):
             return self._single(field.name, field, value, codec)
+
         if shape.item is not None and issubclass(kind, (list, tuple)):
             targets = [f"{field.name}[{index}]" for index in range(len(value))]
             if not (codec and _takes_none(codec)):
                 self.required.update(targets)
             return [self._single(target, field, item, codec) for target, item in zip(targets, value, strict=True)]
+
         if shape.item is not None or field.message_type is None or not issubclass(kind, Mapping):
             raise self._mismatch(field.name, shape, f"not this {kind.__name__}")
+
         entries = dict[object, object]()
         entry_fields = field.message_type.fields_by_name
         for given_key, item in value.items():
@@ -372,6 +394,7 @@ class _References:
         where = f"{self.where}: {target}"
         source = source_of(value)
         item_codec = codec.item if codec else None
+
         if source is not None and item_codec is not None and item_codec.tag == JSON.tag:
             self.add(target, source, source.shape if _is_json_scalar(source) else shape)
             return JSON.encode(None)
@@ -381,9 +404,11 @@ class _References:
         ):
             self.add(target, source, shape)  # The placeholder keeps the positions of later list elements.
             return empty_scalar(field) if shape.message is None else GetMessageClass(shape.message)()
+
         if not holds_references(value):
             self.computed += computed_fields(value)
             return item_codec.checked(value) if item_codec else value
+
         if shape.message is not None and item_codec is None and issubclass(value.__class__, Mapping):
             value = make_template(GetMessageClass(shape.message), where, (), value)
         elif isinstance(item_codec, Codec) and not item_codec.is_named:
@@ -395,6 +420,7 @@ class _References:
         given_shape = shape_of_message(descriptor_of(value.message_type))
         if not given_shape.fits(shape):
             raise self._mismatch(target, shape, f"not {given_shape}")
+
         self.sources += [(f"{target}.{inner_target}", inner_source) for inner_target, inner_source in value.sources]
         is_optional = source is not None and codec is not None and not (codec.required or codec.container)
         if not is_optional:
@@ -439,6 +465,7 @@ def _wrapped(wrapper: Codec, value: object, where: str) -> dict[str, object]:
         else:
             shape = shape_of_message(descriptor_of(cast("Template", value).message_type))
             source_rule = None
+
         rule = source_rule or PayloadField()
         for name, member in wrapper.fields.items():
             field = descriptor_of(wrapper.message).fields_by_name[name]
@@ -447,6 +474,7 @@ def _wrapped(wrapper: Codec, value: object, where: str) -> dict[str, object]:
             if shape.fits(shape_of_field(field)) and format_of(rule.value) == format_of(member.rule.value):
                 return {name: value}
         raise DefinitionError(f"{where} takes {' or '.join(wrapper.fields)}, not {shape}")
+
     if source is not None and wrapper.kind.form != BOX:
         raise DefinitionError(f"{where} takes a tuple of other types than {source}")
     return wrapper.kind.values(value)

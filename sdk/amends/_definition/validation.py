@@ -52,10 +52,13 @@ def checked_step(
         if rejected_if is not None:
             response = action.call.method.descriptor.output_type
             options.form.action.rejected_if.CopyFrom(response_condition(rejected_if, response, f"{where}: rejected_if"))
+
     check_name(new, steps)
     dependencies = followed_by(new, steps, after)
     if not new.begins_once_compensated:
         check_order(new, steps, dependencies)
+
+    # A rollback may begin before any step, so an `on_compensated` step may find any response missing.
     optional = {step.name for step in steps if new.begins_once_compensated or step.is_optional}
     if options.when is not None:
         when = condition_of(options.when, f"{where}: when")
@@ -64,6 +67,7 @@ def checked_step(
     elif action is not None:
         optional -= {step.name for step in steps if step.begins_once_compensated}
         _check_optional(steps, action.call.template, optional, where)
+
     if action is not None:
         action.options.check(where)
         action.call.template.check_reusable(scope, where)
@@ -72,9 +76,11 @@ def checked_step(
     participant, participant_input = participant_of(scope, options.participant, where)
     check_sources(scope, reads, where, _readable(steps, new, dependencies))
     options = replace(options, participant=participant, participant_input=participant_input)
+
     if action is not None and (child := action.call.method.child):
         given = action.options.by_name() | _options_of_action(new, options)
         check_child(scope, child, where, given, may_detach=new.kind is StepKind.RETRIABLE)
+
     step_class = Step[Any, Any] if options.item is None else ForEach[Any, Any, Any]
     return step_class(
         scope,
@@ -174,9 +180,11 @@ def handler_step(
                 f"{where} is the plain function {handler.__name__}, which the coordinator cannot call: decorate it with"
                 " a service's step"
             )
+
     call = call_of(handler, lambda: message_reference(scope, "input", "", descriptor_of(DeadLetterNotice)), where)
     if call.method.child is not None:
         raise DefinitionError(f"{where} must be a method or a function step, not a saga")
+
     new = NewStep(scope.saga, "on_dead_letter", StepKind.RETRIABLE)
     action = StepCall(call, options or CallOptions())
     step_options = StepOptions(participant=participant)

@@ -81,6 +81,7 @@ def wait_form(message: Descriptor, where: str, wait: Wait) -> pb.Step:
             answer_fields(message)
         except ValueError as error:
             raise DefinitionError(f"{where}: {error}") from None
+
     signal = pb.Signal(
         message_type=message.full_name,
         timeout=duration_message(wait.timeout),
@@ -115,6 +116,7 @@ def check_timers(steps: Sequence[Step[Any, Any]], input_type: Descriptor, timeou
             messages[step.name] = descriptor_of(message_class(options.signal_class))
         elif step.has_action:
             messages[step.name] = step.action.call.method.descriptor.output_type
+
     timeout_us = (timeout or DEFAULT_SAGA_TIMEOUT) // timedelta(microseconds=1)
     overrun = Branches(outlines, messages.get).overrun(timeout_us)
     if overrun is not None:

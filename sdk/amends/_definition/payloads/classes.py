@@ -203,6 +203,7 @@ class Dataclass(PayloadClass):
     def attributes(self, instance: Any) -> Values:
         if not self.has_hooks:
             return {}
+
         slots = (
             name
             for base in self.cls.__mro__
@@ -212,6 +213,7 @@ class Dataclass(PayloadClass):
         kind: type = instance.__class__  # The fields and cached properties of a subclass stay behind.
         non_fields = {*getattr(instance, "__dict__", ()), *slots} - _field_names(kind)
         names = (name for name in sorted(non_fields) if not isinstance(getattr(kind, name, None), cached_property))
+
         attributes = {name: getattr(instance, name) for name in names if hasattr(instance, name)}
         # Only the constructor can give a setter its value again, which no stored attribute could.
         return attributes | dict.fromkeys(self._setters, MISSING)
@@ -401,6 +403,7 @@ def _dataclass_fields(cls: type) -> list[Declared]:
     argument_names = inspect.signature(cls).parameters.keys()
     if unmatched := sorted(field_names ^ argument_names):
         raise DefinitionError(f"{cls.__name__}.{unmatched[0]} must be both a field and an __init__ argument")
+
     return [
         Declared(
             name=field.name,

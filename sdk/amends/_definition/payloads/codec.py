@@ -173,19 +173,23 @@ class FieldCodec:
             return None
         if self.container is None:
             return self._convert(self.item.checked, value)
+
         accepted: tuple[type, ...] = (Mapping,) if self.key else (Sequence, ValuesView, KeysView)
         if self.container in SETS:
             accepted += (AbstractSet,)
         if not issubclass(value.__class__, accepted) or issubclass(value.__class__, TEXTS):
             raise TypeError(f"expected {self.container.__name__}, got {type(value).__name__}")
+
         if self.key:
             entries = {self.key.checked(key): self._convert(self.item.checked, item) for key, item in value.items()}
             if len(entries) < len(value):
                 raise ValueError("two keys convert to the same key, so an entry would be lost")
             return entries
+
         items = [self._convert(self.item.checked, item) for item in value]
         if self.container in SETS and len(set(value)) < len(items):
             raise ValueError("a set would drop the repeated items")
+        # Python's order of a set can differ between processes, but equal values must give equal bytes.
         return sorted(items, key=_sort_key) if self.container in SETS else items
 
     def decode(self, stored: Any, reading: Reading, holder: Holder) -> object:
@@ -393,14 +397,17 @@ class Codec:
         """Encode an object, or raise one of `VALUE_ERRORS`."""
         values = self.kind.values(instance)
         message, marks = self.encode_fields(values)
+
         defaults = {*self.kind.default_fields(instance), *self._likely_defaults(values)}
         marks.default_fields.extend(sorted(self._numbers[name] for name in defaults))
         marks.MergeFrom(self._validated_marks)
+
         if attributes := self.kind.attributes(instance):
             marks.attributes = "" if self.holds_secrets else attributes_text(attributes)
             marks.sets_attributes = not marks.attributes  # They are not stored, so each reader must run the hooks.
         if marks.sets_attributes:
             self._require_repeatable(message, marks, next(iter(attributes)))
+
         if self.kind.form != UNION:
             add_marks(message, marks)
         return message
@@ -439,6 +446,7 @@ class Codec:
         marks = marks_of(message)
         if marks is not None and marks.error:
             raise UnreadablePayloadError(marks.error)
+
         is_validated = marks is not None and marks.validated
         inner_holder = self._inner_holder(holder, is_validated=is_validated)
         values = self._decode_fields(message, marks, reading, inner_holder)
@@ -446,6 +454,7 @@ class Codec:
             if len(values) != 1:
                 raise UnreadablePayloadError(f"expected one of {', '.join(self.fields)}")
             return self.kind.validate(values)
+
         defaults = [name for name in values if marks is not None and self._numbers[name] in marks.default_fields]
         given = values.keys() - defaults
         recomputes = reading is Reading.BUILD and not is_validated  # The coordinator's copy of a default may be stale.
@@ -455,6 +464,7 @@ class Codec:
             for name in defaults
             if recomputes or self._has_own_default(message, name, values[name])
         }
+
         if marks is not None and is_validated and not marks.sets_attributes:
             # The sender has run the validators, so the object is restored from its fields.
             kept_defaults = {
@@ -468,10 +478,12 @@ class Codec:
                 with suppress(UnreadablePayloadError):  # Only the attributes that a newer class sets are wanted.
                     attributes = self._apply_own_rules(message, marks, dict(values)) | attributes
             return self._restore(values | kept_defaults, given, attributes)
+
         runs_twice = self.kind.validates_again and self.changed_fields
         is_deferred = holder is Holder.DICTS or (holder is not Holder.PLAIN and runs_twice)
         if self.is_class and is_deferred and not is_validated:
             return self._left_to(holder, values)
+
         try:
             return self._validate(values)
         except UnreadablePayloadError:
@@ -492,6 +504,7 @@ class Codec:
             )
             if not is_refusal:
                 raise  # A library could not reach something, so the call is retried.
+
             sensitive = self.fields.keys() if _in_sensitive_field.get() else self._sensitive_fields
             # A logged traceback would print the cause.
             raise UnreadablePayloadError(self.kind.describe(error, sensitive)) from (None if sensitive else error)
@@ -501,8 +514,10 @@ class Codec:
 
         The sender's validators may be an older form of these, so the fields that they changed stay as they are.
         """
+        # A validator may change its argument in place, so it gets copies and `values` stays comparable.
         copies = self._decode_fields(message, marks, Reading.ACTION)
         instance = self._validate({name: copies[name] for name in values})
+
         is_rebuilt = {
             name: isinstance(field.item, Codec) and field.item.validates for name, field in self.fields.items()
         }
@@ -512,6 +527,7 @@ class Codec:
             if name not in values or not (is_rebuilt[name] or values[name] == getattr(instance, name))
         ]
         changed_twice = [name for name in differing if self._numbers[name] in marks.changed_fields]
+
         for name in differing:
             if name in changed_twice:
                 continue
@@ -535,6 +551,7 @@ class Codec:
             for name, field in self.fields.items()
             if field.rule.validator and field.number not in validated_by_sender
         ]
+
         result = dict(values)
         try:
             attributes = self._apply_own_rules(message, marks, result)
@@ -542,6 +559,7 @@ class Codec:
             if self.kind.breaks_declared_rule(error.__context__, unchecked, changed):
                 raise
             return {}
+
         with_own_validator = [name for name in unchecked if self.fields[name].declared.functions]
         values.update({name: result[name] for name in result if name not in values or name in with_own_validator})
         return attributes
@@ -583,12 +601,14 @@ class Codec:
         stored = {field.name: value for field, value in message.ListFields()}
         values: Values = {}
         lacking: list[str] = []
+
         for name, field in self.fields.items():
             why_absent = None
             if name not in stored:
                 why_absent = absence(message.DESCRIPTOR.fields_by_name[name], field.rule, marks)
             if why_absent is Absence.OMITTED or (why_absent is not None and marks is None):
                 lacking.append(name)
+
             try:
                 if why_absent is Absence.NULL:
                     if not field.rule.nullable:
@@ -598,6 +618,7 @@ class Codec:
                     values[name] = field.decode(stored.get(name, ()), reading, self._holder_of(field, holder))
             except VALUE_ERRORS as error:
                 raise UnreadablePayloadError(f"{self._prefix(name)}{error}") from error
+
         if self.kind.form != UNION:
             self._check_lacking(message, marks, lacking, values, needs_stable=reading is Reading.ACTION)
         return values
@@ -613,6 +634,7 @@ class Codec:
                 "does not declare. If a field was renamed, retyped or removed, restore it until older sagas have "
                 "ended; if one was added, update this process"
             )
+
         for name in lacking:
             if name not in values and not self.fields[name].rule.default_kind:
                 raise UnreadablePayloadError(f"the payload lacks {owner}.{name}: send it, or give the field a default")

@@ -79,6 +79,7 @@ def codec_of(cls: object, parents: tuple[type, ...] = ()) -> Codec | None:
         raise DefinitionError(
             f"{payload_class.__name__} contains itself: use a protobuf message or JSON for recursive data"
         )
+
     if known := _codecs.get(payload_class):
         return known
     codec = _class_codec(payload_class, (*parents, payload_class))
@@ -102,17 +103,20 @@ def _class_codec(cls: type, parents: tuple[type, ...]) -> Codec:
         kind = describe_class(cls)
     else:
         kind = KeyedDict(cls) if is_typed_dict(cls) else Dataclass(cls)
+
     declared = sorted(kind.fields, key=lambda field: field.name)
     _check_field_names(cls, [field.name for field in declared])
     field_codecs = {field.name: _Resolver(kind, field, parents).resolve() for field in declared}
     codec = Codec(kind, field_codecs, tag="dataclass")
     what = f"{'dataclass' if kind.form == DATACLASS else 'model'} {cls.__name__}"
     codec.removed_fields = _removed_fields(cls, codec)
+
     if defaulted := [field for field in codec.fields.values() if field.declared.has_default]:
         # The descriptor holds the encoded defaults, so a copy without them must come first.
         codec.message = _wrapper_class(codec, "Defaults", what)
         for field in defaulted:
             _describe_default(codec, field, parents)
+
     codec.message = _message_class(codec, _full_name(cls), what)
     if codec.removed_fields:
         _removals[codec.message] = PayloadMarks(removed_fields=codec.removed_fields)
@@ -175,10 +179,12 @@ class _Resolver:
         if declared.validator == CHANGES:  # The validator may make a value fit its constraints, or the reverse.
             self._config = None
             field = self._field(declared)
+
         rule = field.rule
         rule.validator = declared.validator
         rule.validator_type = declared.validator_type
         rule.validates_default = declared.validates_default
+
         # The first payload format had no sets, no optional collections, and only strings and integers as keys.
         has_new_container = field.container in SETS or (field.container is not None and rule.nullable)
         has_new_key = field.key is not None and field.key.tag not in ("str", "int")
@@ -200,6 +206,7 @@ class _Resolver:
                 field.rule.max_item_count = constraints.pop("max_length")
             if constraints:  # Only Python can check the constraints that remain.
                 self._declared.add_validator(CHECKS)
+
         field.rule.nullable = nullable and (container is not None or field.item is not JSON)
         for name, part in (("value", field.item), ("key", field.key)):
             if part is not None and part.rule.ListFields():
@@ -254,6 +261,7 @@ class _Resolver:
             item = JSON
         else:
             item = codec_of(hint, self._parents) or self._value(hint)
+
         if self._config is None:
             return item
         from amends._definition.payloads.pydantic_classes import constrains_dataclass, value_constraints
@@ -265,6 +273,7 @@ class _Resolver:
                 self._declared.add_validator(CHANGES)
                 self._declared.takes_dicts = True
             return item
+
         checkable = value_constraints(item, constraints, self._config, self._declared)
         if not checkable:
             return item
@@ -284,6 +293,7 @@ class _Resolver:
         else:
             config = self._owner.config or {}
             item = value_type(hint, enum_values=bool(config.get("use_enum_values")))
+
         if item is None:
             raise self._unsupported(f"use {SUPPORTED}")
         return item
@@ -300,6 +310,7 @@ class _Resolver:
             if member_class is object or name in members:
                 raise self._unsupported("the members of a union must be different classes; each TypedDict is a dict")
             members[name] = hint, accepted
+
         choice = Choice(dict(sorted(members.items())))
         message_name = "Or".join(map(camel_case, sorted(members)))
         return self._wrapper(choice, message_name)
@@ -322,6 +333,7 @@ class _Resolver:
         self._depth += 1
         if self._depth > MAX_NESTING:
             raise self._unsupported("the type contains itself")
+
         if kind.form == UNION:
             fields = {field.name: _member(field, self._element(field.hint)) for field in kind.fields}
             tag = "union"
@@ -330,6 +342,7 @@ class _Resolver:
             signatures = ", ".join(field.signature for field in fields.values())
             tag = f"{name}({signatures})"
         self._depth -= 1
+
         codec = Codec(kind, fields, tag)
         codec.message = _wrapper_class(codec, name, name)
         return codec
@@ -382,6 +395,7 @@ def _describe_default(codec: Codec, field: FieldCodec, parents: tuple[type, ...]
     rule = field.rule
     if not declared.has_default:
         return
+
     factory = declared.factory if _needs_analysis(declared.factory) else None
     if not declared.varies and factory is not None and reads_configuration(factory, _returns_setting):
         rule.default_kind = PayloadField.DEFAULT_PRIVATE
@@ -389,6 +403,7 @@ def _describe_default(codec: Codec, field: FieldCodec, parents: tuple[type, ...]
     if declared.varies or (factory is not None and not is_constant(factory, lambda cls: _is_constant(cls, parents))):
         rule.default_kind = PayloadField.DEFAULT_COMPUTED
         return
+
     rule.default_kind = PayloadField.DEFAULT_PRIVATE
     if declared.factory_reads_fields or declared.default is NO_KEY:
         return
@@ -397,6 +412,7 @@ def _describe_default(codec: Codec, field: FieldCodec, parents: tuple[type, ...]
         message, marks = codec.encode_fields({declared.name: default})
     except Exception:  # noqa: BLE001 - a factory may raise anything, and a default need not have its field's type
         return
+
     is_secret = declared.redacted or field.item.secret or (isinstance(field.item, Codec) and field.item.holds_secrets)
     if marks.ListFields():
         rule.default_kind = PayloadField.DEFAULT_NULL if marks.null_fields else PayloadField.DEFAULT_EMPTY
@@ -476,6 +492,7 @@ def _descriptor(codec: Codec, full_name: str) -> DescriptorProto:
     message.options.Extensions[annotations_pb2.payload_form] = codec.kind.form
     if codec.kind.form == UNION:
         message.oneof_decl.add(name="one_of")
+
     for name, field in codec.fields.items():
         added = _add_value(message, name, field.number, field.item)
         if field.declared.alias and field.declared.alias not in _taken_names(codec, name):
@@ -485,6 +502,7 @@ def _descriptor(codec: Codec, full_name: str) -> DescriptorProto:
             added.options.debug_redact = True
         if field.rule.ListFields():
             added.options.Extensions[annotations_pb2.payload_field].CopyFrom(field.rule)
+
         if field.key:
             entry = message.nested_type.add(name=f"{camel_case(name)}Entry")
             entry.options.map_entry = True
@@ -492,6 +510,7 @@ def _descriptor(codec: Codec, full_name: str) -> DescriptorProto:
             _add_value(entry, "value", 2, field.item)
             added.type = added.TYPE_MESSAGE
             added.type_name = f".{full_name}.{entry.name}"
+
         if field.container:
             added.label = added.LABEL_REPEATED
         elif codec.kind.form == UNION:

@@ -100,6 +100,7 @@ class _Pydantic(PayloadClass):
             if sensitive:  # It may come from the validator of a nested class, which Pydantic runs too.
                 return f"invalid {self.cls.__name__}: {without_values(error)}"
             return super().describe(error)
+
         fields = {name: field for field in self.fields for name in (field.name, *field.aliases)}
         problems: list[str] = []
         for detail in error.errors():
@@ -143,6 +144,7 @@ class _Pydantic(PayloadClass):
                 if {field.name, "*"} & set(validator.info.fields):
                     field.validates_default |= getattr(validator.info, "always", False)
                     _add_function(field, validator.func, is_after=validator.info.mode == "after")
+
         self.validates_again = (self.config or {}).get("revalidate_instances") == "always"
         for validator in decorators.model_validators.values():
             self.validates_again |= validator.info.mode != "before"
@@ -163,13 +165,16 @@ class Model(_Pydantic):
         if cls.__private_attributes__:
             name = next(iter(cls.__private_attributes__))
             raise DefinitionError(f"{cls.__name__}.{name} is a private attribute, which would be lost: make it a field")
+
         try:
             cls.model_rebuild()
         except (pydantic.PydanticUserError, pydantic.PydanticUndefinedAnnotation) as error:
             raise DefinitionError(f"cannot resolve the annotations of {cls.__name__}: {error.message}") from error
+
         self.config = cls.model_config
         super().__init__(cls, list(_fields(cls, cls.model_fields, cls.model_config)))
         self._add_validators()
+
         if cls.__pydantic_post_init__:
             self.add_hook(cls.model_post_init)
         if cls.__pydantic_custom_init__:
@@ -180,12 +185,14 @@ class Model(_Pydantic):
         if extra := getattr(instance, "model_extra", None):
             name = next(iter(extra))
             raise ValueError(f"{name!r} is not a declared field, so it would be lost")
+
         is_row = hasattr(instance.__class__, "__mapper__")  # The declared class may be the base of a table.
         for field in self.fields:
             if field.name not in vars(instance) and is_row:
                 _load_column(instance, field.name)
             if field.name not in vars(instance):
                 raise ValueError(f"{field.name} has no value")
+
         if is_row:
             for relationship in instance.__mapper__.relationships:
                 key = relationship.key
@@ -243,6 +250,7 @@ def pydantic_type(hint: Any, field: Declared) -> ValueType | None:
             return plain.checked(value.get_secret_value() if isinstance(value, hint) else value)
 
         return replace(plain, accepted=(hint, *plain.accepted), encode=reveal, decode=hint, secret=True)
+
     if hint in _DATES:
         field.add_validator(CHECKS, hint.__name__)
         return BUILTIN[_DATES[hint]]
@@ -299,10 +307,12 @@ def value_constraints(value: ValueType, given: Mapping[str, Any], config: Mappin
     if tag == "str":
         configured = {name: config[f"str_{name}"] for name in (*LENGTHS, *TRANSFORMS) if config.get(f"str_{name}")}
         constraints = configured | constraints
+
     if tag in ("float", "decimal"):
         constraints.setdefault("allow_inf_nan", config.get("allow_inf_nan", tag == "float"))
         if tag == "float" and constraints["allow_inf_nan"]:
             del constraints["allow_inf_nan"]
+
     needs_python = isinstance(constraints.get("pattern"), re.Pattern) or config.get("regex_engine") == "python-re"
     checkable = set(_CONSTRAINTS.get(tag, ()))
     if needs_python:
@@ -325,6 +335,7 @@ def _fields(cls: type, fields: Mapping[str, FieldInfo], config: Mapping[str, Any
         elif factory is None and type(default).__hash__ is None:
             factory = partial(deepcopy, default)  # as Pydantic copies an unhashable default
             default = MISSING
+
         aliases = _aliases(f"{cls.__name__}.{name}", info, config)
         yield Declared(
             name=name,

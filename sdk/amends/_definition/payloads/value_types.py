@@ -255,6 +255,7 @@ def value_type(hint: Any, *, enum_values: bool = False) -> ValueType | None:
         return _literal(get_args(hint), enum_values=enum_values)
     if hint is OffsetDatetime:
         return _WITH_OFFSET
+
     if not isinstance(hint, type):
         return None
     if hint in BUILTIN:
@@ -298,6 +299,7 @@ def _literal(members: tuple[object, ...], *, enum_values: bool) -> ValueType | N
     holds_values = enum_values and issubclass(kind, Enum)
     if holds_values and not issubclass(kind, str | int):
         return None  # Pydantic stores the member's value, and then refuses that value as input.
+
     choice = _choice((object,) if holds_values else (kind,), members, enum_values=holds_values)
     if choice is None or kind is str:
         return choice
