@@ -69,6 +69,7 @@ def trace_headers() -> dict[str, str]:
     headers: dict[str, str] = {}
     if not context.get_current():  # neither a span nor baggage
         return headers
+
     _TRACE_CONTEXT.inject(headers)
     if baggage.get_all():
         from opentelemetry import propagate  # loads plugins, and honours OTEL_PROPAGATORS

@@ -135,6 +135,7 @@ class SagaClient:
         check_duration("unavailable_timeout", unavailable_timeout)
         if not isinstance(credentials, Credentials | None):
             _check_type("credentials", credentials, grpc.ChannelCredentials)
+
         self.target = target
         self._credentials = credentials
         self._options = dict(options).items()
@@ -144,6 +145,7 @@ class SagaClient:
             watch_unavailable_s=unavailable_timeout.total_seconds() if unavailable_timeout else math.inf,
             busy_s=0.0 if unavailable_timeout else BUSY_LIMIT_S,
         )
+
         self._new_saga_id = new_saga_id
         self._new_requests: Callable[[str], StepRequests] = StepRequests
         self._transport: Transport | None = None
@@ -241,15 +243,18 @@ class SagaClient:
         check_duration("wait_timeout", wait_timeout)
         timeout = either(wait_timeout=wait_timeout, timeout=timeout)
         deadline_s = deadline_after(timeout)
+
         transport = self._connection()
         request = start_request(saga, input, self._new_saga_id() if saga_id is None else saga_id, labels, metadata)
         handle = self.handle(saga, request.saga_id, output=output)
+
         if len(request.input.value) > LARGE_INPUT_BYTES:  # The coordinator would hold the request while it waits.
             request.wait_timeout.SetInParent()
         elif timeout is None or timeout.total_seconds() > START_WAIT_S:
             request.wait_timeout.seconds = START_WAIT_S
         else:
             request.wait_timeout.FromTimedelta(timeout)
+
         with saga_wait(actions_of(saga)), transport.notices.waiting_for(request.saga_id):
             current = await self._start(saga, request, deadline_s)
             if current.state not in OUTCOMES:
@@ -379,6 +384,7 @@ class SagaClient:
         for option, value in {"idle_timeout": idle_timeout, "saga_timeout": timeout}.items():
             if create and value is None:
                 raise invalid_argument(option, "is required with create=True", "Allow for the longest wait.")
+
         session = self._session(
             saga_id,
             compensation_failure_policy,
@@ -587,6 +593,7 @@ class SagaClient:
         waits = request.HasField("wait_timeout")
         if isinstance(saga, str):
             return (await transport.start(request, trace, waits=waits, deadline_s=deadline_s)).saga
+
         # Read the cache without the lock, so that a slow registration does not delay other definitions.
         request.definition_version = self._versions.get(saga.fingerprint()) or await self._register(saga, deadline_s)
         try:

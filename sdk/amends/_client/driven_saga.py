@@ -150,6 +150,7 @@ class DrivenSaga(SagaReferences, ABC):
         session = self._running()
         given_compensation: Any = either(compensation=compensation, undo=undo)
         execute = self._requests.execute(name, method, request, given_compensation, lookup, options)
+
         with (
             saga_wait([method.method.full_name]),
             session.transport.notices.waiting_for(self.saga_id),
@@ -168,6 +169,7 @@ class DrivenSaga(SagaReferences, ABC):
                     self._claims.claim([name])
                     await self._claims.record(name)
                     return unpack(response.intent.response, method.method.response, f"the response of step {name!r}")
+
                 if response.intent.state == Intent.STATE_PARKED:
                     await session.transport.notices.check(self.saga_id)
                 await asyncio.sleep(max(0.0, sent_s + PROBE_WAIT_S - session.now()))  # never poll in a tight loop
@@ -248,9 +250,11 @@ class DrivenSaga(SagaReferences, ABC):
                 reason="STEPS_OPEN",
                 status_code=grpc.StatusCode.FAILED_PRECONDITION,
             )
+
         self._claims.claim(step.name for step in request.message.steps)
         unclaimed = await self._check_unclaimed()
         request.message.unproven = bool(unclaimed) or self._claims.is_assumed
+
         try:
             response = await session.send(session.rpcs.CommitSaga, request.message, "committing", request.descriptors)
             saga = response.saga
@@ -258,11 +262,13 @@ class DrivenSaga(SagaReferences, ABC):
             saga = await session.read()
             if saga.point_of_no_return_passed:
                 raise  # an earlier run committed with other steps
+
         if unclaimed and not saga.HasField("failure"):
             session.transport.notices.warn(
                 f"saga {self.saga_id!r} commits steps that this run never requested or awaited: "
                 f'{cut(", ".join(unclaimed), 1_000)}; claim them with saga.keep(), or roll back with resume="rerun"'
             )
+
         outcome = await self._wait(saga)
         if not isinstance(outcome, Committed):
             raise rollback_error(outcome)

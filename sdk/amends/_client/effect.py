@@ -147,6 +147,7 @@ class Effects:
             intent, deadline_s = await self._begin(prepared)
             if intent.state == Intent.STATE_REJECTED or intent.resolution == RESOLUTION_DID_NOT_HAPPEN:
                 raise _rejected(request.step, intent.last_error)
+
             is_new = intent.state == Intent.STATE_PENDING
             request_id = request.request_id if is_new else ""
             report = ReportStepRequest(step=request.step, request_id=request_id, outcome_unknown=True)
@@ -160,6 +161,7 @@ class Effects:
                 if is_new or not report.outcome_unknown:
                     await self._report_after(error, report, is_only_attempt=is_new and intent.attempt_count == 1)
                 raise
+
             if not report.outcome_unknown:
                 response = await _outlast_cancellation(self._session.spawn(self._send(report)))
                 await self._check(report, response)
@@ -179,6 +181,7 @@ class Effects:
                 status_code=grpc.StatusCode.ALREADY_EXISTS,
                 what_to_do="Give each effect its own name.",
             ) from None
+
         try:
             yield
         finally:
@@ -213,8 +216,10 @@ class Effects:
             report.error_message = describe(error)
             attributes = {"amends.saga.id": self._session.saga_id, "amends.step": report.step}
             record_exception(trace.get_current_span(), error, details=wants_exception_details(), attributes=attributes)
+
         is_interrupted = not isinstance(error, Exception)  # as by a cancellation or Ctrl-C
         in_doubt = _is_rejection(report) and not is_interrupted and not is_only_attempt
+
         sending = self._session.spawn(self._send(report))
         try:
             async with asyncio.timeout(CLEANUP_TIMEOUT_S if is_interrupted else None):
@@ -228,6 +233,7 @@ class Effects:
                 raise
             error.add_note(f"Step {report.step!r} could not be reported: {describe(unsent)}")
             return
+
         if _is_rejection(report) and not is_interrupted and response.intent.state != Intent.STATE_REJECTED:
             await self._check(report, response)
 

@@ -154,11 +154,13 @@ class SagaHandle(Generic[Out]):
         if not name:
             raise errors.DefinitionError("step_response needs a step or its name")
         declared: type[object] = response or self._response_class(step)
+
         deadline_s = deadline_after(timeout)
         transport = self._connection()
         with saga_wait(actions_of(self._saga)), transport.notices.waiting_for(self.saga_id):
             request = build_request(WaitSagaRequest, saga_id=self.saga_id, step=name)
             waited = await _wait(transport, request, deadline_s, timeout)
+
         if waited.saga.state in OUTCOMES and waited.saga.state != saga_pb2.Saga.STATE_COMMITTED:
             raise rollback_error(rollback_of(waited.saga))
         return _response_of(waited, declared)
@@ -204,6 +206,7 @@ class SagaHandle(Generic[Out]):
         name += "" if item is None else f".{item}"
         definition = self._child_definition(step, name, compensation=compensation)
         wanted = (name, saga_pb2.DIRECTION_COMPENSATION if compensation else saga_pb2.DIRECTION_ACTION)
+
         deadline_s = deadline_after(timeout)
         what = f"the child of step {name!r}"
         try:
@@ -216,6 +219,7 @@ class SagaHandle(Generic[Out]):
                         return SagaHandle(self._connection, definition or named, call.child_saga_id)
         except TimeoutError:
             raise errors.WaitTimeoutError(f"saga {self.saga_id!r} has not started {what} after {timeout}") from None
+
         raise errors.SagaNotFoundError(
             f"saga {self.saga_id!r} has ended without {what}, or retention has removed its steps",
             reason="SAGA_NOT_FOUND",
@@ -450,8 +454,10 @@ async def _wait(
     now = asyncio.get_running_loop().time
     doing = f"waiting for saga {saga_id!r}"
     outage = None
+
     while True:
         sent_s = now()
+        # After an outage the wait is short, so that a response arrives before any proxy times out.
         longest_wait_s = PROBE_WAIT_S if outage else transport.timeouts.long_poll_s
         wait_s = max(0.001, min(deadline_s - sent_s, longest_wait_s))
         request.wait_timeout.FromTimedelta(timedelta(seconds=wait_s))
@@ -466,14 +472,18 @@ async def _wait(
             raise errors.WaitTimeoutError(
                 f"the state of saga {saga_id!r} is unknown after {timeout}: {error}"
             ) from error
+
+        # An older coordinator ignores `step`, and waits for the whole saga.
         if request.step != response.step.step:
             raise errors.NotYetError(
                 "this coordinator cannot wait for one step; upgrade it",
                 reason="NOT_YET",
                 status_code=grpc.StatusCode.UNIMPLEMENTED,
             )
+
         if response.saga.state in OUTCOMES or response.step.state:
             return response
+
         transport.notices.report_dead_letters(response.saga)
         next_poll_s = min(sent_s + PROBE_WAIT_S, deadline_s)  # never poll in a tight loop
         await asyncio.sleep(max(0.0, next_poll_s - now()))
@@ -493,6 +503,7 @@ async def watch_saga(transport: Transport, saga_id: str) -> AsyncGenerator[saga_
     outage = None
     write_count = None
     limit_s = transport.timeouts.unavailable_s
+
     while True:
         accepted = False
         try:

@@ -60,6 +60,7 @@ class Claims:
             self.guard(name)
         if read_only:
             self.read_only.add(name)
+
         self._running[name] += 1
         try:
             yield

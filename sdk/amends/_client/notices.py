@@ -46,10 +46,12 @@ class Notices:
         self.cli_address = target
         self.max_tick_s = FIRST_CHECK_S
         self._get_saga = get_saga
+
         self._seen_letters = OrderedDict[str, None]()
         self._letter_counts = Counter[tuple[str, str, int]]()
         self._window_end_s = 0.0
         self._in_outage = False
+
         self._waits: dict[_Wait, None] = {}
         self._next_check_s = 0.0
         self._interval_s = FIRST_CHECK_S
@@ -83,12 +85,14 @@ class Notices:
         if now_s >= self._window_end_s:
             self._letter_counts.clear()
             self._window_end_s = now_s + LETTER_WINDOW_S
+
         for letter in _open_letters(saga):
             if letter.dead_letter_id in self._seen_letters:
                 continue
             self._seen_letters[letter.dead_letter_id] = None
             if len(self._seen_letters) > REMEMBERED_LETTERS:
                 self._seen_letters.popitem(last=False)
+
             cause = (saga.definition_name, letter.step.partition(".")[0], letter.reason)  # without a fan-out's index
             self._letter_counts[cause] += 1
             if self._letter_counts[cause] <= LETTERS_PER_CAUSE:
@@ -111,6 +115,7 @@ class Notices:
                 return f"{cause}; repair it, then {wait_again}"
             awaited = next((intent.waits_for for intent in saga.intents if intent.waits_for), saga.waits_for)
             return f"it waits for {cut(awaited, LONGEST_WAIT)}; {wait_again}" if awaited else wait_again
+
         more = f". It has {len(letters)} open dead letters" if len(letters) > 1 else ""
         goes_on = f". The saga continues; {wait_again}" if _reason(letters[0]) in INFORMATIONAL else ""
         return f"it {self._describe(letters[0])}{more}{goes_on}"
@@ -136,11 +141,13 @@ class Notices:
             self._timer = None
             self._interval_s = FIRST_CHECK_S
             return
+
         loop = asyncio.get_running_loop()
         wait = next(iter(self._waits))
         waited_s = loop.time() - wait.started_s
         tick_s = min(max(FIRST_CHECK_S, waited_s / 10), self.max_tick_s)
         self._timer = loop.call_later(tick_s, self._tick)
+
         if self._in_outage or loop.time() < max(self._next_check_s, wait.started_s + FIRST_CHECK_S):
             return
         self._waits[wait] = self._waits.pop(wait)  # round robin
@@ -169,10 +176,12 @@ class Notices:
         holder_id = waiter.blocking_saga_id or next(iter(names), "")  # an older coordinator follows no chain
         if not holder_id:
             return ""
+
         try:
             holder = await self._get_saga(holder_id)
         except AmendsError:
             return ""  # the holder may belong to another team
+
         letters = _open_letters(holder)
         cause = f"saga {holder.saga_id!r} {self._describe(letters[0])}" if letters else blocked_message(holder)
         if not cause:

@@ -85,6 +85,7 @@ async def _fill(saga_id: str, batch: Sequence[_Omitted], fetch: _Fetch) -> int:
             for omitted, payload in zip(batch, (response.payload, *response.further_payloads), strict=False):
                 omitted.payload.CopyFrom(payload)
             return 1 + len(response.further_payloads)
+
         chunks = [response.chunk]
         while response.next_offset:
             response = await fetch(GetSagaPayloadRequest(saga_id=saga_id, name=names[0], offset=response.next_offset))

@@ -146,6 +146,7 @@ class OpenSaga(DrivenSaga):
             return
         self._exited = True
         self._session.stop_heartbeat()
+
         # A cancelled task must end soon, and an outage that has ended one call would also end this one.
         waits = isinstance(error, Exception) and not isinstance(error, CoordinatorUnavailableError)
         try:
@@ -157,6 +158,7 @@ class OpenSaga(DrivenSaga):
         except (AmendsError, TimeoutError) as failed:
             error.add_note(f"The rollback of saga {self.saga_id!r} is not confirmed: {describe(failed)}")
             return
+
         if not isinstance(outcome, Committed) and _only_reports_rollback(error):
             raise rollback_error(outcome) from error
         if isinstance(outcome, CompensationFailed):

@@ -78,6 +78,7 @@ class SendWindow:
                     sent_s = now()
                     await asyncio.sleep(0)  # the admitted requests go first
                     await self._probe()
+
                     is_fast = now() - sent_s < FAST_PROBE_S
                     size = self._size * (1.25 if is_fast else 0.5)
                     self._size = min(max(size, self._least_size), MAX_GROWTH * self._least_size)

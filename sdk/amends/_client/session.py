@@ -132,15 +132,18 @@ class Session:
         request.saga_id = self.saga_id
         if hasattr(request, "driver"):
             request.driver = self._driver
+
         limit_s = self._outage_limit_s
         is_long_poll = rpc is cast("object", self.rpcs.ExecuteStep)
         while True:
             attempt = DrivenAttempt(descriptors, outage is not None, self.now())
             timeout_s = transport.timeouts.call_s
             if is_long_poll:
+                # After an outage the wait is short, so that a response arrives before any proxy times out.
                 wait_s = PROBE_WAIT_S if outage else poll_s
                 request.wait_timeout.seconds, request.wait_timeout.nanos = divmod(round(wait_s * 1e9), 1_000_000_000)
                 timeout_s += wait_s
+
             try:
                 call = transport.call_once(
                     rpc, request, doing=doing, timeout_s=timeout_s, trace=trace_headers(), driven=attempt
@@ -189,6 +192,7 @@ class Session:
         # A short deadline leaves time to reach another node if this one is frozen.
         timeout_s = min(max(interval_s, MIN_HEARTBEAT_DEADLINE_S), transport.timeouts.call_s)
         urgent = interval_s < transport.timeouts.call_s  # a frozen node keeps the send window shut for that long
+
         delay_s = 0.0
         while True:
             await asyncio.sleep(delay_s)
@@ -201,6 +205,7 @@ class Session:
             except CoordinatorError:
                 delay_s = min(interval_s / HEARTBEATS_PER_TIMEOUT, MAX_BACKOFF_S)
                 continue
+
             if not is_open(response.saga):
                 return
             delay_s = interval_s

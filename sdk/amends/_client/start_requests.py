@@ -28,6 +28,7 @@ def start_request(
         input_class = saga.input_class
     else:
         raise DefinitionError(f"saga must be a Saga, got {type(saga).__name__}")
+
     payload = to_repeatable(
         input_class, message, f"the input of saga {name!r}", sends_descriptors=isinstance(saga, Saga)
     )

@@ -112,6 +112,7 @@ class StartBatcher:
         """Make one attempt of a start. `unary` makes the fallback call."""
         self._in_flight += 1
         try:
+            # A batch of one costs more than a unary call, so only overlapping starts use the stream.
             may_batch = self._enabled and self._in_flight > self.min_in_flight and "baggage" not in trace
             stream = self.open() if may_batch else None
             if stream is not None:
@@ -146,6 +147,7 @@ class StartBatcher:
             if response is not None:
                 return response
             attempt.sent_s = asyncio.get_running_loop().time()
+
         if attempt.descriptors is not None:
             request = copy.deepcopy(request)
             request.descriptors.MergeFromString(attempt.descriptors.data)
@@ -168,13 +170,16 @@ class StartBatcher:
                 fields["descriptors_digest"] = descriptors.digest
             elif descriptors is not None:
                 fields["descriptors"] = descriptors.data
+
             size_bytes = _size_bytes(data, fields)
             stream = self.open()
             if not (stream and stream.client_driven and len(data) <= LARGEST_STEP_BYTES and stream.accepts(size_bytes)):
                 return None
+
             fields["method"] = method
             if descriptors is None:
                 return await stream.drive(data, fields, size_bytes, timeout_s)
+
             if len(sent) >= REMEMBERED_DIGESTS:
                 oldest_digest = next(iter(sent))
                 del sent[oldest_digest]
@@ -193,12 +198,14 @@ class StartBatcher:
                 self._stream.drain()
             self._stream = self._next
             self._next = None
+
         identity = self._identity()
         now = asyncio.get_running_loop().time
         if self._stream is not None and self._stream.identity != identity:
             self._stream.drain()
             self._stream = None
             self._reopen_at_s = now() + REOPEN_DELAY_S  # a token may change with every call
+
         is_needed = self._next is None and (self._stream is None or self._stream.is_half_full)
         if is_needed and len(self._streams) < MAX_STREAMS and now() >= self._reopen_at_s:
             with untraced():  # the stream outlives this request, and carries others
@@ -276,6 +283,7 @@ class StartStream(ClientStream[_Start, pb.End, pb.OpenStartsResponse]):
             raise
         finally:
             self._driven_ids.discard(request_id)
+
         if end.status and self._has_stale_token(end):
             raise StreamEndedError(written=False)
         if end.status and _has_code(end, grpc.StatusCode.UNAVAILABLE):

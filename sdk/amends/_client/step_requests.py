@@ -194,12 +194,14 @@ class StepRequests:
         sides = _pop_side_calls(given, compensation, lookup)
         step = add(fragment, name, as_call(action, f"step {name!r}"), **given)
         sides.add_to(step)
+
         if step.kind is StepKind.COMPENSATABLE and not can_be_undone(step):
             last_resort = "use pivot() or retriable()" if self.scope.is_function else "run the step in commit()"
             raise DefinitionError(
                 f"step {name!r} can't be undone: pass compensation= or read_only=True, declare a compensation for "
                 f"{action.full_name}, or {last_resort}"
             )
+
         built = self.build(fragment)
         return Prepared(built.message[0], built.descriptors)
 
@@ -208,6 +210,7 @@ class StepRequests:
     ) -> Prepared[AnnounceStepRequest]:
         if compensation is None:
             raise DefinitionError(f"step {name!r} can't be undone: pass compensation=")
+
         fragment = Fragment(self.scope)
         given = dict[str, Any](options)
         timeout = given.pop("timeout", None)
@@ -215,9 +218,11 @@ class StepRequests:
         ignore = given.pop("ignore_database_writes", False)
         if not isinstance(ignore, bool):
             raise DefinitionError(f"step {name!r}: ignore_database_writes must be a bool, got {ignore!r}")
+
         undo = as_call(compensation, f"the compensation of step {name!r}")
         sides = _pop_side_calls(given, undo, lookup=None)
         fragment.effect(name, sides, **given)
+
         built = self.build(fragment)
         step = built.message[0]
         request = build_request(
@@ -284,6 +289,7 @@ def _reused_step(
         return None
     if not _IMMUTABLE_OPTIONS.issuperset(map(type, options.values())):
         return None
+
     try:
         check_identifier("step", name, "_")
         return _cached_step(action, compensation_method, lookup_method, kind, **options)

@@ -525,6 +525,7 @@ def check_django_transactions() -> None:
 
     if not settings.configured:
         return
+
     for connection in connections.all(initialized_only=True):
         if connection.vendor == "postgresql" and connection.connection is not None and not connection.autocommit:
             _warn_of_open_transaction(connection.alias)

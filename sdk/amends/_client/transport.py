@@ -106,9 +106,11 @@ class Outage:
         if self._spare_count and error.reason in _NODE_FAILURES and not may_stay and self._loop.time() < deadline_s:
             self._spare_count -= 1  # each other node gets one attempt, without delay and whatever the limit
             return True
+
         if left_s <= 0:
             return False
         refuse_frozen_retry(error, self._loop.time())
+
         self._failures += 1
         if self._failures > 1:  # a single failure is routine: proxies close idle calls
             self._notices.unavailable(error)
@@ -138,24 +140,29 @@ class Transport:
         self.target = target
         self.timeouts = timeouts
         self._secure = uses_tls(target, credentials)
+
         self.failover = FailoverChannel(
             target, lambda address, extra: open_channel(address, credentials, [*extra, *overrides.items()])
         )
         self.channel = channel or self.failover.for_stubs()
         self.spare_count = 0 if channel else self.failover.spare_count
         self._is_on_network = channel is None
+
         self.sagas = SagaServiceStub(self.channel)
         may_batch = (batching or channel is None) and allows_batching(overrides)
         self.batcher = StartBatcher(self.channel, enabled=may_batch, identity=partial(_identity, credentials))
         self.notices = Notices(self._outline, target)
+
         # Without this header, the coordinator omits payloads to fit gRPC's default limit of 4 MiB.
         limit = overrides.get("grpc.max_receive_message_length", -1)
         max_response_bytes = 2**31 - 1 if limit < 0 else limit
         self._metadata = ((headers.MAX_RESPONSE_BYTES, str(max_response_bytes)),)
         self.takes_outlines: bool = limit < 0  # Chunks lack a payload's marks, and so do an outline's placeholders.
+
         self._streams: set[grpc.aio.UnaryStreamCall[Any, Any]] = set()
         self._large_starts = asyncio.Semaphore(LARGE_START_COUNT)
         self._window = SendWindow(self._probe, math.inf if channel else WINDOW_SIZE)
+
         self._closed = False
         self._answered_s = -math.inf
         self._probed_s = -math.inf
@@ -192,10 +199,12 @@ class Transport:
         timeout_s = timeout_s or self.timeouts.call_s
         if self._closed:
             raise _closed_error(doing)
+
         unary = partial(self._unary, rpc, timeout_s, trace or {})
         send: Callable[[], Awaitable[Response]] = partial(unary, request)
         if driven is not None:
             send = partial(self.batcher.drive, request, driven, timeout_s=timeout_s, trace=trace or {}, unary=unary)
+
         if urgent:
             return await self._attempt(send, doing)
         if isinstance(request, _LONG_POLLS):
@@ -333,6 +342,8 @@ class Transport:
                 limit_s = math.inf if waits and maybe_started else self._retry_limit_s(error)
                 if not await outage.back_off(error, limit_s=limit_s, deadline_s=deadline_s):
                     raise
+
+            # A retry waits only briefly, so that its response arrives before any proxy times out.
             if request.HasField("wait_timeout") and len(request.input.value) <= LARGE_INPUT_BYTES:
                 wait.FromMilliseconds(int(PROBE_WAIT_S * 1_000))
 
@@ -346,9 +357,11 @@ class Transport:
         """Make one attempt of a server-streaming call. The caller must close the generator."""
         if self._closed:
             raise _closed_error(doing)
+
         with untraced():  # a watch can last for days
             call = rpc(request, metadata=self._metadata)
         self._streams.add(call)
+
         read = partial(self._attempt, call.read, doing)
         try:
             while (response := await django_pools.wait(read, doing)) is not grpc.aio.EOF:
@@ -447,6 +460,7 @@ class Transport:
             # gRPC swallows a cancellation that arrives just as the call ends.
             if task.cancelling() > cancellations:
                 raise asyncio.CancelledError
+
         self._answered_s = time.monotonic()
         self.notices.available()
         return response
@@ -523,6 +537,7 @@ def _translate(error: grpc.aio.AioRpcError, target: str, prefix: str, *, secure:
     reason = next((info.reason for info in _details(error, ErrorInfo) if info.domain == "amends"), "")
     if not reason:
         reason, message = _classify(error.code(), grpc_message, target, secure=secure)
+
     violations = [violation for detail in _details(error, BadRequest) for violation in detail.field_violations]
     error_type = _ERROR_TYPES.get(reason, CoordinatorError)
     return error_type(
