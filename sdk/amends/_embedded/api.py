@@ -128,6 +128,7 @@ def embedded_sync(
     client = _Client(node)
     blocking = _SyncClient(node, client)
     _ExitWatcher(blocking).start()
+
     try:
         loop.run(lambda: node.start(client, relay and partial(relay, client=client)))
     except BaseException:

@@ -52,6 +52,7 @@ class DirectCalls:
         """Return the response and the trailers, or raise `AioRpcError`. Cancelling the caller cancels the handler."""
         if not self._is_open:
             raise _error(grpc.StatusCode.UNAVAILABLE, "the server has stopped", ((headers.EXECUTED, "no"),))
+
         deadline_s = self._loop.time() + timeout_s
         context = _DirectContext(tuple(map(header_of, metadata)), request, deadline_s)
         work = context.run(self._select, path, request)
@@ -59,6 +60,7 @@ class DirectCalls:
         context.task = task
         self._running[task] = context
         task.add_done_callback(self._running.pop)
+
         timer = self._loop.call_at(deadline_s, context.interrupt, _EXPIRED)
         try:
             code, message, trailers, response = await context.result
@@ -66,6 +68,7 @@ class DirectCalls:
             timer.cancel()
             if context.result.cancelled():
                 task.cancel()
+
         if code is not None:
             raise _error(code, message, trailers)
         if len(response) > limit_bytes:

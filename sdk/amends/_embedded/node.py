@@ -88,14 +88,17 @@ class Node:
     def __init__(self, options: Options) -> None:
         if any(node.inherited for node in _running()):
             raise forked_error()
+
         self._name = options.name
         self._services = arguments.items(options.services)
         stop_dry_import(served for service in self._services for served in read_servicer(service))
+
         self._settings, self._identity = identify(options.url, options.settings)
         self._sockets = NodeSockets(self._identity)
         self._pid = os.getpid()
         self.address = address_of(self._sockets.api)
         self.cli_address = address_of(self._sockets.link)  # Unlike `address`, it is the same after a restart.
+
         self._server = LocalServer(
             options.name,
             coordinator=self.address,
@@ -106,6 +109,7 @@ class Node:
         self._server.socket_address = address_of(self._sockets.participant)
         for service in self._services:
             self._server.add(service)
+
         self._started = asyncio.Event()
         self._stop_requested = asyncio.Event()
         self._stopping = asyncio.Event()
@@ -145,9 +149,11 @@ class Node:
         is_sqlite = self._identity.startswith("/")  # its identity is the file's path
         if is_sqlite and any(node._identity == self._identity for node in _running()):  # noqa: SLF001 - same class
             raise EmbeddedError(f"this process already embeds {self._identity}: share that client, or close it first")
+
         EMBEDDED_NODES.add(self)
         # In a new context, or every step would inherit the caller's span and request state.
         self._task = asyncio.create_task(self._run(client, relay), name="amends-node", context=contextvars.Context())
+
         try:
             await _either(self._task, self._started)
         except asyncio.CancelledError:
@@ -171,13 +177,16 @@ class Node:
         from amends_coordinator import bootstrap
 
         async with AsyncExitStack() as stack:
+            # The stack unwinds in reverse, so the order below also sets the order of shutdown.
             stack.callback(EMBEDDED_NODES.discard, self)
             stack.enter_context(bootstrap.standard_logging())
             stack.callback(self._sockets.remove)
             self._sockets.remove_stale()
             await stack.enter_async_context(client)
+
             if self._services:
                 await stack.enter_async_context(self._server)
+
             ready = asyncio.Event()
             with untraced():  # The application's instrumentation would trace the ledger's statements.
                 serving = asyncio.create_task(self._serve(ready), name="amends-coordinator")
@@ -185,17 +194,23 @@ class Node:
             await _either(serving, ready)
             if not ready.is_set():
                 serving.result()
+
+            # This unwinds before `_stop_serving`, because the coordinator must record the end of each run.
             stack.push_async_callback(self._server.hand_over_runs)
             await self._server.register_definitions()
+
             self._sockets.take_link()
             keeping = asyncio.create_task(self._sockets.keep_link(), name="amends-socket-link")
             stack.push_async_callback(_cancel, keeping)
+
             if self._services:
                 checking = asyncio.create_task(self._check_code(), name="amends-code-check")
                 stack.push_async_callback(_cancel, checking)
                 await asyncio.wait([checking], timeout=CHECK_WAIT_S)
+
             if relay is not None:
                 await stack.enter_async_context(relay())
+
             log.info("the CLI reaches this application with --coordinator %s", self.cli_address)
             self._started.set()
             await _either(serving, self._stop_requested)
@@ -218,6 +233,7 @@ class Node:
             open_direct_api=self._open_api,
             close_direct_api=self._close_api,
         )
+
         loop = asyncio.get_running_loop()
         limit_s = loop.time() + self._settings.stop_grace_s + LOCK_SLACK_S
         while True:

@@ -123,12 +123,14 @@ def _directory() -> Path:
     path = Path(expand_home(variable(DIRECTORY_VARIABLE) or default)).absolute()
     if len(os.fsencode(path)) > MAX_DIRECTORY_BYTES:
         raise _unusable(path, f"its path has more than {MAX_DIRECTORY_BYTES} bytes")
+
     try:
         with suppress(FileExistsError):
             path.mkdir(mode=0o700)
         status = path.lstat()
     except OSError as error:
         raise _unusable(path, f"it cannot be created ({error.strerror})") from error
+
     if not stat.S_ISDIR(status.st_mode):
         raise _unusable(path, "it is a link or a file")
     if status.st_uid != os.geteuid():
