@@ -35,6 +35,7 @@ async def log_incompatibilities(registry: RegistryServiceStub, code: RegisterPar
         name=code.name, services=code.services, descriptors=code.descriptors, payload_classes=code.payload_classes
     )
     add_declared_sagas(request)
+
     try:
         response = require_response(await registry.ListIncompatibilities(request, timeout=CHECK_TIMEOUT_S))
     except (grpc.aio.AioRpcError, CredentialsError) as error:
@@ -42,6 +43,7 @@ async def log_incompatibilities(registry: RegistryServiceStub, code: RegisterPar
         if cause != "UNIMPLEMENTED":  # an older coordinator
             log.warning("participant %s could not compare its code with the unfinished sagas: %s", code.name, cause)
         return
+
     for line in finding_lines(response.incompatibilities):
         log.warning("%s", line)
 
@@ -61,6 +63,7 @@ def add_declared_sagas(request: ListIncompatibilitiesRequest) -> None:
         if class_rules(descriptor) is not None:
             saga.output_type = descriptor.full_name
             files.append(descriptor.file)
+
     for (step, _), names in declaring_sagas.copy().items():
         for name in names.copy():
             request.sagas[name].signal_steps.append(step)

@@ -221,6 +221,7 @@ class StepContext:
             "".join(required)  # the cheapest check that all are text
         except TypeError:
             raise KeyError(_first_binary(said)) from None
+
         self._metadata = said
         self.remaining = remaining
         self.state = CallState()
@@ -229,6 +230,7 @@ class StepContext:
             raise ValueError(f"{ATTEMPT} must be at least 1, got {self._attempt}")
         self._kind = _KINDS.get(kind) or _member(_KINDS, kind)
         self._direction = _DIRECTIONS.get(direction) or _member(_DIRECTIONS, direction)
+
         self._target: ActionTarget | None = None
         if ACTION_TARGET in said and (target := _header(said, ACTION_TARGET)):
             self._target = _member(_TARGETS, target)
@@ -237,8 +239,10 @@ class StepContext:
                 self._target = ActionTarget.SAME
             if direction.lower() == CONDITIONAL and REJECTED_IF not in said:
                 raise KeyError(REJECTED_IF)
+
         step_time = said.get(STEP_TIME)
         self._step_time = datetime.fromisoformat(step_time) if step_time and isinstance(step_time, str) else None
+
         self.ledger_key = _key_id((ledger, key))
         action_key = ACTION_KEY in said and _header(said, ACTION_KEY)
         self.ledger_key_of_action = _key_id((ledger, action_key)) if action_key else None

@@ -87,6 +87,7 @@ class Rejected(NotDone):
                 f"{code!r} is not a rejection code: use a grpc.StatusCode from {allowed}, or raise TryLater for a "
                 "temporary failure"
             )
+
         super().__init__(message)
         # Untyped callers may pass an exception as the message. It must still arrive as a rejection.
         self.message = str(message)

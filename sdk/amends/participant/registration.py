@@ -100,6 +100,7 @@ class Announcer:
         self._credentials = credentials
         self._has_capacity = capacity is not None
         capacity = 0 if capacity is None else arguments.integer("capacity", capacity, 0, arguments.MAX_CAPACITY)
+
         served = [service for servicer in arguments.items(servicers) for service in read_servicer(servicer)]
         if functions := saga_functions_of(served):
             raise InvalidParticipantError(NEEDS_WORKER.format(functions[0].name))
@@ -111,6 +112,7 @@ class Announcer:
             arguments.check_type("descriptors", descriptors, descriptor_pb2.FileDescriptorSet)
         if not known and not named:
             raise InvalidParticipantError(f"participant {name} serves nothing: pass servicers= or services=")
+
         files = files_of(known.values())
         files.MergeFrom(descriptors or descriptor_pb2.FileDescriptorSet())
         self._request = RegisterParticipantRequest(
@@ -121,6 +123,7 @@ class Announcer:
             payload_classes=payload_classes(files) if descriptors is None else None,
             instance=ParticipantInstance(address=address, capacity=capacity),
         )
+
         self._coordinator = coordinator
         self._running: Registration | None = None
 
@@ -260,6 +263,7 @@ class Registration:
         self._coordinator = coordinator
         self._secure = uses_tls(coordinator, credentials)
         self._name = f"participant {request.name} at {request.instance.address}"
+
         self._channel = FailoverChannel(
             coordinator, lambda address, options: open_channel(address, credentials, options)
         )
@@ -267,6 +271,7 @@ class Registration:
         self._disconnected = asyncio.Event()
         self._last_code: grpc.StatusCode | None = None
         self._warned: set[tuple[grpc.StatusCode, str]] = set()  # since the last success; nodes can fail differently
+
         self._renewer = self._spawn(self._keep_registered(), "announce")
         self._watcher = self._spawn(self._watch_connection(), "watch")
         self._checker: asyncio.Task[None] | None = None
@@ -325,12 +330,15 @@ class Registration:
                 log.warning("%s is not announced: %s; retrying", self._name, error)
                 await asyncio.sleep(backoff.next_s())
                 continue
+
             self._on_accepted(development=response.development)
             self._check_code()
             lease_s = response.lease_timeout.ToTimedelta().total_seconds() or DEFAULT_LEASE_S
             backoff = Backoff()
+
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(max(lease_s / 3, MIN_RENEWAL_S)):
+                    # A lost connection causes an early renewal, but a proxy may disconnect after every call.
                     await asyncio.sleep(RECONNECT_RENEWAL_S)
                     await self._disconnected.wait()
 

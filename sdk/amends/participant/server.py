@@ -158,6 +158,7 @@ class ParticipantServer:
         arguments.check_credentials(credentials)
         if server_credentials is not None:
             arguments.check_type("server_credentials", server_credentials, grpc.ServerCredentials)
+
         self._credentials = credentials
         self._server_credentials = server_credentials
         self._name = name
@@ -175,6 +176,7 @@ class ParticipantServer:
             arguments.check_type("exception_details", exception_details, bool)
         self._call_streams = call_streams
         self._exception_details = exception_details
+
         self._services: dict[str, ServedService] = {}
         self._running: _Running | None = None
         self._thread_jobs: set[Future[Any]] = set()
@@ -278,6 +280,7 @@ class ParticipantServer:
             self._name, capacity=self._capacity, in_flight=in_flight, threads=self._threads, exception_details=details
         )
         threads = HandlerThreads(self._threads, pool_class=partial(ThreadPool, unfinished=self._thread_jobs))
+
         masking = ErrorMaskingInterceptor(self._name, exception_details=details)
         interceptors = (masking, *self._interceptors) if self._interceptors else ()
         served = ServedCalls(calls, services=self._services.values(), threads=threads)
@@ -285,10 +288,12 @@ class ParticipantServer:
         server = grpc.aio.server(options=SERVER_OPTIONS, interceptors=(streams, *interceptors) if interceptors else ())
         server.add_generic_rpc_handlers((served, streams))
         health.add_to(server)
+
         port = self._listen(server)
         worker = self._new_worker(calls)
         with outside_trace():  # every handler inherits this context
             await server.start()
+
         files = descriptors_of(self._services.values())
         request = RegisterParticipantRequest(
             name=self._name,
@@ -301,6 +306,7 @@ class ParticipantServer:
         if worker is not None and self._registers_definitions:
             worker.register()
         calls.streaming_instance_id = registration.instance_id if self._call_streams else None
+
         return _Running(
             server=server,
             guard=ShutdownGuard(server),

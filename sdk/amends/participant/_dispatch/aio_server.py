@@ -141,11 +141,13 @@ def _step_handler(
             executor = Executor(bounded)
         call = Call(method, metadata, request, message, executor)
         verdict = await calls.answer(call)
+
         text, trailers = call.trailers(verdict)
         offer = metadata.get(headers.CALL_STREAM)
         if offer and offer == calls.streaming_instance_id:
             trailers = (*trailers, (headers.CALL_STREAM, offer))
         context.set_trailing_metadata(trailers)
+
         if not isinstance(verdict, wire.Refusal):
             if is_step:
                 context.set_details("")  # the coordinator ignores a message with OK, and a long one would overflow

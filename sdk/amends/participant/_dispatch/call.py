@@ -130,8 +130,10 @@ class Call:
                 trailers = (*trailers, (headers.ABORT, verdict.abort_reason))
             if verdict.unguarded:
                 trailers = (*trailers, (headers.SEALED, "0"))
+            # Without this trailer the coordinator must assume an older barrier, and marks the saga `unproven`.
             if headers.IF_UNRECORDED in self.metadata and self.metadata.get(headers.ACTION_TARGET) == "other":
                 trailers = (*trailers, (headers.ROW_CHECKED, "1"))
+
         if (text or trailers) and headers.SAGA_ID in self.metadata:
             return wire.fit(text, trailers)
         return text, trailers

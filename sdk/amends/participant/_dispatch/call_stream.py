@@ -101,16 +101,19 @@ class _Stream(ServerStream[_Result]):
         # The fastest frame so far gives the best estimate of when the coordinator opened the stream, on our clock.
         self._opened_s = min(self._opened_s, self._loop.time() - frame.elapsed_s)
         written_s = self._opened_s + frame.elapsed_s
+
         for call_id in frame.cancelled_call_ids:
             self._cancel(call_id)
         for call in frame.calls:
             if self._is_full():
                 await self._wait_for_capacity()
+
             call_id = call.call_id
             method = call.method
             deadline_s = written_s + call.timeout_s
             if call_id in self._in_flight or not deadline_s < written_s + MAX_TIMEOUT_S:
                 raise DecodeError(f"call {call_id} is already running or has an invalid timeout")
+
             context = _StreamedContext(self._metadata(call.metadata), deadline_s=deadline_s)
             context.stream = self
             context.call_id = call_id

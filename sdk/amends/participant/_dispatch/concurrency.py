@@ -131,10 +131,12 @@ class KeyMemory:
                     f"key {step.key} of ledger {step.ledger!r} was used for another request, so this call did not "
                     "run; if the ledger was recreated, use new saga ids or restart this participant"
                 )
+
             conflict = key if is_running else step.ledger_key_of_action
             if conflict not in self._running:
                 self._running[key] = fingerprint
                 return None
+
             ended: Future[None] = Future()
             self._waiting.setdefault(conflict, []).append(ended)
             return ended
@@ -155,6 +157,7 @@ class KeyMemory:
             else:
                 self._ended.pop(key, None)  # An earlier attempt may have ended before it opened its guard.
             waiters = self._waiting.pop(key, ()) if self._waiting else ()
+
         for waiter in waiters:
             if waiter.set_running_or_notify_cancel():
                 waiter.set_result(None)
@@ -220,12 +223,15 @@ class HandlerThreads:
         ended = asyncio.wrap_future(submitted)
         if pool is self._pool:
             self._free_count -= 1
+
         try:
             return await asyncio.shield(ended)
         except asyncio.CancelledError:
             if submitted.cancel():
                 work.close()
                 raise
+
+            # Python cannot stop a thread, so the caller must wait for work that has started.
             abandoned()
             await wait_uninterrupted(ended)
             if not ended.cancelled():

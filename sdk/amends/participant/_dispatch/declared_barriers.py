@@ -160,11 +160,13 @@ class DeclaredBarrier:
         step = served_step()
         if step is None or not lacks_response(step, undo_request):
             return await behaviour(undo_request, context)
+
         state = step.state
         reader = state.action_reader
         assert reader is not None
         if threaded and not reader.threaded:
             raise self._cannot_read(step.step)
+
         read: Any = reader.read()
         try:
             if reader.threaded == threaded:
@@ -173,6 +175,7 @@ class DeclaredBarrier:
                 never_ran = await asyncio.to_thread(run_sync, read)
         except UndecidedError as error:
             return fail(context, grpc.StatusCode.ABORTED, str(error))
+
         state.restarts_with_action = never_ran  # Two factories with one URL can still differ, as in their schema.
         try:
             if state.stored_action is not None:
@@ -181,6 +184,7 @@ class DeclaredBarrier:
         except Decided:
             if state.guard is not None:
                 raise
+
         text = f"the barrier of step {step.step} has a response that the barrier= of {self._service} lacks: correct it"
         return fail(context, grpc.StatusCode.INTERNAL, text)
 

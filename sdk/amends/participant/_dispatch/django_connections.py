@@ -61,8 +61,10 @@ def around_sync_call() -> Generator[None]:
     _watch_if_needed(before)
     with _lock:
         _idle.difference_update(before)
+
     in_transaction = [connection for connection in before if connection.in_atomic_block]
     _for_each([connection for connection in before if connection not in in_transaction], _recycle)
+
     try:
         with django_pools.running_handler(django_pools.own_connections().copy):
             yield
@@ -157,10 +159,12 @@ def _queue(work: Callable[[], None]) -> bool:
         others = list(_others)
     if not shared:
         connection_created.connect(_on_connection)
+
     for connection in others:
         if not connection.in_atomic_block and connection not in shared:
             connection.health_check_enabled |= connection.errors_occurred
             connection.health_check_done = False
+
     if shared and all(connection.connection is None for connection in (*shared, *others)):
         return False
     task = asyncio.create_task(sync_to_async(work)(), name="amends-django-connections")

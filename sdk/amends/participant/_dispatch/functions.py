@@ -80,9 +80,11 @@ def service_handler(service: Service | object) -> grpc.GenericRpcHandler:
         instance = service
     if not services:
         raise InvalidParticipantError(f"expected a Service or an instance whose methods are steps, got {service!r}")
+
     handlers: dict[str, grpc.RpcMethodHandler[Any, Any]] = {}
     for added in services:
         handlers.update(_handlers(added, instance))
+    # This is a separate loop, so that no service counts as served if another one is invalid.
     for added in services:
         added.is_served = True
     return ServiceHandler(services[0].name, handlers)
@@ -110,6 +112,7 @@ def _handlers(service: Service, instance: object) -> Iterator[tuple[str, grpc.Rp
     behaviours[ANY_BUILDER_RPC] = partial(_build_any, service), ()
     types = {method.name: (method.input_type, method.output_type) for method in served_methods(service)}
     types[ANY_BUILDER_RPC] = any_pb2.Any.DESCRIPTOR, any_pb2.Any.DESCRIPTOR
+
     for rpc, (behaviour, limits) in behaviours.items():
         messages = tuple(map(GetMessageClass, types[rpc]))
         request, response = messages
@@ -179,6 +182,7 @@ def _behaviours(step: FunctionStep[Any, Any], declared: DeclaredBarrier | None) 
     behaviours: dict[str, Behaviour] = {}
     do = step.function
     undo = step.compensation_function
+
     if step.is_transaction and declared is not None:
         do = declared.in_transaction(step, do)
         undo = undo and declared.in_transaction(step, undo)
@@ -186,6 +190,7 @@ def _behaviours(step: FunctionStep[Any, Any], declared: DeclaredBarrier | None) 
     behaviours[""] = _adapt(do, calls.action, returns_rows=returns_rows)
     if step.lookup_function:
         behaviours[LOOKUP] = _adapt(step.lookup_function, calls.lookup)
+
     if undo:
         compensation = _adapt(undo, calls.compensation)
         if declared is None:
@@ -194,6 +199,7 @@ def _behaviours(step: FunctionStep[Any, Any], declared: DeclaredBarrier | None) 
             behaviours[COMPENSATE] = stored.compensation(compensation)
         else:
             behaviours[COMPENSATE] = declared.compensation(step, compensation)
+
     for prefix, behaviour in behaviours.items():
         is_covered = step.is_transaction and not (prefix == LOOKUP and step.lookup_function)
         yield prefix, behaviour if declared is None else declared.enforced(behaviour, is_covered=is_covered)
@@ -276,11 +282,14 @@ class _Calls:
         step = current_step_or_none()
         if step is None or self._codec is None or not self._codec.completes:
             return _decode(self._step.request, message, reading), None
+
         received = message.SerializeToString(deterministic=True)
         key = step.ledger, step.action_key or step.key, hashlib.sha256(received).digest()
         if (accepted := self._accepted.get(key)) is not None:
             return _decode(self._step.request, message.FromString(accepted), Reading.UNDO), accepted
+
         request = _decode(self._step.request, message, reading)
+        # Encoding would drop the fields of a newer class, which later steps may read.
         if _has_newer_fields(message):
             return request, None
         try:
@@ -289,8 +298,10 @@ class _Calls:
             return request, None
         if accepted == received:
             return request, None
+
         if reading is Reading.UNDO and self._codec.varies:
             self._require_same(request, _decode(self._step.request, message, reading))
+
         with self._lock:
             self._accepted[key] = accepted
             while (
@@ -372,6 +383,7 @@ def _unfinished_work(result: object, unused: list[tuple[object, str]]) -> str:
     if type(result) in (list, tuple, set) and not unused:
         problems = [_unfinished_work(element, []) for element in cast("Iterable[object]", result)]
         return next(filter(None, problems), "")
+
     for _, name in unused:  # only the first one is reported
         return _describe_unused_call(name)
     if isinstance(result, Call | FunctionStep):

@@ -70,10 +70,12 @@ class LateResults:
             run = self._pop(step)
         if run.verdict is None or step.attempt <= min(run.attempts):
             return None
+
         unknown_attempts = set((step.header(headers.UNKNOWN_ATTEMPTS) or "").split())
         run_attempts = set(map(str, run.attempts))
         if not run.is_lost and unknown_attempts.isdisjoint(run_attempts):
             return None  # The reply arrived, and this is the next poll or an operator's retry.
+
         covers_unknown = bool(unknown_attempts) and unknown_attempts <= run_attempts
         if isinstance(run.verdict, Answer) or step.direction is not Direction.ACTION or not covers_unknown:
             return run.verdict

@@ -110,6 +110,7 @@ class Limiter:
         declared = tuple(map(self._usage, method.limits))
         rank = (is_action, next(self._arrivals))
         permit = Permit(declared, threads, rank, loop)
+
         if loop is not None and (self._queues or self._take(permit) is not None):
             remaining_s = None if step is None else step.time_remaining()
             wait_s = None if remaining_s is None else min(MAX_WAIT_S, remaining_s * MAX_WAIT_FRACTION)
@@ -117,6 +118,7 @@ class Limiter:
             if wait_s is not None:
                 _refuse_late_start(permit, len(self._queues.get(key, ())), wait_s)
             await self._wait(permit, key, wait_s)
+
         if not permit.is_held and (reached := self._take(permit)) is not None:
             rate = None if reached.is_full or reached.limit.rate == math.inf else reached.limit.rate / RATE_MARGIN
             delay_s = max(0.0, reached.next_start_s - _now_s(permit))
@@ -204,6 +206,7 @@ class Limiter:
                 wake_s = min(wake_s, reached.next_start_s)
             if reached is not None or not first_queue:
                 del queues[0]
+
         if self._timer is not None:
             self._timer.cancel()
         self._timer = None if wake_s == math.inf else asyncio.get_running_loop().call_at(wake_s, self._serve)
@@ -233,6 +236,7 @@ def _refuse_endless_wait(permit: Permit, methods: Iterable[str]) -> None:
                     f"this step cannot wait for a saga that calls {method}: both count against the concurrency= of "
                     f"{min(shared)}, so the waiting steps could take every slot. Limit only steps that do not wait"
                 )
+
     if permit.threads and permit.threads[0].saga_waits >= MAX_SAGA_WAITS:
         raise UnsupportedRuntimeError(
             f"{MAX_SAGA_WAITS} `def` steps already wait for sagas, and each keeps a thread. Start the saga without "

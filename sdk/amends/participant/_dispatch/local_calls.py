@@ -167,6 +167,7 @@ class UnaryContext(LocalContext, abc.ABC):
             handler: Any = await select(CallDetails(method, self.metadata))  # Any: the stubs describe sync handlers
             if handler is None or handler.unary_unary is None:
                 await self.abort(grpc.StatusCode.UNIMPLEMENTED, "Method not found!")
+
             parse = handler.request_deserializer
             serialize = handler.response_serializer
             response = await handler.unary_unary(request if parse is None else parse(request), self)

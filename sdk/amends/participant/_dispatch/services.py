@@ -56,6 +56,7 @@ def read_servicer(servicer: object) -> list[ServedService]:
         raise InvalidParticipantError(
             f"{servicer.__name__} is a class: give add() an instance of it, add({servicer.__name__}(...))"
         )
+
     served: dict[str, ServedService] = {}
     if services := services_in(type(servicer)):
         served = {service.name: service for service in function_services(services, servicer)}
@@ -66,6 +67,7 @@ def read_servicer(servicer: object) -> list[ServedService]:
         served[service.name] = service
         if not getattr(servicer, "ignore_database_writes", False) and "amends.http" in sys.modules:
             database_writes.watch_sqlalchemy()
+
     if not served:
         name = type(servicer).__name__
         raise InvalidParticipantError(

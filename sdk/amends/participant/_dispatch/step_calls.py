@@ -108,6 +108,7 @@ class StepCalls:
         self.participant = participant
         self._capacity = arguments.integer("capacity", capacity)
         self.exceptions = ExceptionReporter(participant, details=exception_details)
+
         self._in_flight = in_flight
         self._keys = KeyMemory()
         self._limiter = Limiter(threads)
@@ -115,6 +116,7 @@ class StepCalls:
         self._watchdog = Watchdog(is_enabled=not virtual_time)
         self._slow_methods: set[str] = set()
         self._guarded_methods: set[str] = set()
+
         self.streaming_instance_id: str | None = None  # set if the server accepts call streams
         self.launch: Callable[..., Awaitable[None]] | None = None  # set if it runs saga functions
         engine_events.attach()
@@ -132,10 +134,12 @@ class StepCalls:
             run = self._run_within_limits if method.sync or method.limits else self._run_timed
             if step is None:
                 return await run(call, None)
+
             while (other := self._keys.begin(step, method.name, call.request.sent)) is not None:
                 if method.sync:
                     self._late_results.join(step)
                 await call.executor.wait(other, step)
+
             try:
                 if step.attempt == 1:
                     return await run(call, step)
@@ -167,6 +171,7 @@ class StepCalls:
             step = step_of(call.metadata, time_remaining=call.executor.context.time_remaining)
         except NotInStep as error:
             raise MalformedStepError(str(error)) from error
+
         if step is not None and 0 < self._capacity < self._in_flight.count:
             raise LimitReachedError("capacity", delay_s=0.0, rate=None)
         if not call.request.readable:
@@ -174,6 +179,7 @@ class StepCalls:
                 f"the request's bytes don't parse as the input of {call.method.name}: "
                 "the coordinator and this participant have different protos"
             )
+
         if step is not None:
             step.state.served = ServedCall(
                 self.participant, call.method.name, call.request.sent, call.method.sync, self.launch
@@ -201,6 +207,7 @@ class StepCalls:
         """Run the handler in its span, and deal with a timeout that is too short for it."""
         if step is None:
             return await self._invoke(call, None)
+
         context = call.executor.context
         timeout_s = step.time_remaining() or 0.0
         call.timeout_s = timeout_s
@@ -213,6 +220,7 @@ class StepCalls:
             left_s = step.time_remaining() or 0.0
             if left_s < timeout_s / 50:  # The coordinator cancels a call just before our clock's deadline.
                 self._warn_of_timeout(call, step, timeout_s)
+
         is_lost = isinstance(context, BufferedContext) and context.has_ended()
         if (is_lost or left_s < timeout_s / 2) and step.state.guard is None:  # A barrier stores the result itself.
             self._keep_for_retry(step, verdict, context, is_lost=is_lost)
@@ -329,6 +337,8 @@ async def _run(call: Call, step: StepContext | None) -> Verdict:
         returned = await _run_handler(call, step)
     except BaseException as raised:  # noqa: BLE001 - everything is raised again, below
         error = refusal_in(raised)
+
+    # The review comes before the guard, which must not record a refusal that the handler's writes contradict.
     if step is not None and step.state.writes is not None:
         if isinstance(error, NotDone | grpc.aio.AbortError) or _code(call.executor.context) != 0:
             try:
@@ -338,10 +348,12 @@ async def _run(call: Call, step: StepContext | None) -> Verdict:
         error = step.state.writes.review(error)
         if error is None or isinstance(error, grpc.aio.AbortError):
             error = doubt_of_status(step, _context_status(call.executor.context).code) or error
+
     if step is not None and step.state.guard is not None:
         verdict = await _conclude(step.state.guard, call, step, returned, error)
         if verdict is not None:
             return verdict
+
     if error is not None:
         raise error
     return _encode_response(call, step, returned)
@@ -355,12 +367,14 @@ async def _run_handler(call: Call, step: StepContext | None) -> object:
         token = CURRENT_STEP.set(step)
         if method.sync:
             step.state.thread_id = threading.get_ident()
+
     try:
         returned = method.behaviour(call.message, call.executor.context)
         if not inspect.isawaitable(returned):
             return returned
         if method.sync:
             raise _not_async(call, returned)
+
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + call.timeout_s
         fired_s: list[float] = []
@@ -438,14 +452,17 @@ async def _guarded(
     """Return the guard's verdict, or None to reply as if there were no guard."""
     if guard.verdict is not None and (error is None or not _must_propagate(error, call)):
         return guard.verdict
+
     if error is None and isinstance(returned, call.method.response) and _code(call.executor.context) == 0:
         try:
+            # A rehearsal raises from this hook to simulate a crash before the commit.
             if (hook := about_to_commit.get()) is not None:
                 hook()
         except BaseException as crash:
             await _finish_guard(guard.raised(crash))
             raise
         return await _finish_guard(guard.returned(returned, abort_reason=step.state.abort_reason))
+
     ended_by_context = error is None or isinstance(error, grpc.aio.AbortError)
     refused = _context_rejection(call.executor.context, step) if ended_by_context else None
     return await _finish_guard(
@@ -468,6 +485,7 @@ def _encode_response(call: Call, step: StepContext | None, returned: object) -> 
         text = f"the handler of {method.name} returned {actual} instead of {method.response.DESCRIPTOR.full_name}{hint}"
         log.error("%s: %s%s", source_location(method.behaviour), text, _log_suffix(step))
         return wire.status(grpc.StatusCode.INTERNAL, text)
+
     try:
         response = returned.SerializeToString()
     except Exception as error:

@@ -136,6 +136,7 @@ class StoredResponses:
             await self._replay_action(step, undo_request, context)
         state = step.state
         never_ran = await self._read_action(step)
+
         if not _has_found(step):
             state.restarts_with_action = self._needs_stored_action()
             try:
@@ -150,9 +151,11 @@ class StoredResponses:
                 if not _has_found(step):
                     skipped = result is not None and self._may_have_skipped(step, never_ran=never_ran)
                     return self._fail(context) if skipped else result
+
             # This is like a new attempt.
             state.restarts_with_action = False
             state.writes = None
+
         return await behaviour(completed(undo_request, step), context)
 
     def _needs_stored_action(self) -> bool:
@@ -182,6 +185,7 @@ class StoredResponses:
         }
         for name in (headers.ACTION_KEY, headers.ACTION_KEY_UUID, headers.ACTION_TARGET, headers.MAY_REPLAY):
             metadata.pop(name, None)
+
         replay = StepContext(metadata, step.remaining)
         state = replay.state
         state.served = step.state.served
@@ -189,6 +193,7 @@ class StoredResponses:
         state.restarts_with_action = True
         state.forbids_remote_writes = True
         state.marks_attached = True
+
         request = marked(_copy(undo_request), step).action_request
         with suppress(Decided, NotDone, Exception), step_context(replay):  # The compensation runs in any case.
             # A result is dropped: an action that sees its own work may return early, with another response.

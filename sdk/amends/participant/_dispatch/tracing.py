@@ -75,6 +75,7 @@ class StepSpan:
             if step.baggage:
                 self._context = W3CBaggagePropagator().extract({"baggage": step.baggage}, self._context)
             return
+
         unsampled = _UNSAMPLED.fullmatch(step.traceparent or "")
         if unsampled and not step.tracestate:  # the common case needs no propagator
             parent = trace.SpanContext(int(unsampled["trace_id"], 16), int(unsampled["span_id"], 16), is_remote=True)
@@ -83,6 +84,7 @@ class StepSpan:
             self._context = _propagator.extract({"traceparent": step.traceparent, "tracestate": step.tracestate or ""})
         if step.baggage:
             self._context = W3CBaggagePropagator().extract({"baggage": step.baggage}, self._context)
+
         skipped = _follows_parent(trace.get_tracer_provider()) if unsampled else not step.traceparent
         self._span = None if skipped else _start(method, step, self._context)
         # Without an SDK the span can be invalid. It would then hide the remote context from downstream calls.

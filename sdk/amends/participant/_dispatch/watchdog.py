@@ -66,6 +66,7 @@ def _warn(call: Call, step: StepContext, running_s: float) -> None:
     if step.state.guard is not None:
         held.append("a barrier transaction")
     held += [f"a slot of {limit.name}" for limit in call.method.limits if limit.concurrency < math.inf]
+
     log.warning(
         "the handler of %s has outlived its deadline: the %s of step %r in saga %r has run for %.1f s with a timeout "
         "of %.1f s. Until it returns, it holds %s. Give its blocking calls a timeout, or restart this process",
