@@ -24,10 +24,11 @@ from amends._definition.options import (
     check_type,
     declared_limits,
 )
-from amends._definition.payloads import codec_of, message_class
-from amends._definition.payloads.classes import type_hints, without_none
+from amends._definition.payloads import message_class
+from amends._definition.payloads.classes import without_none
 from amends._definition.proto_files import DerivedService, camel_case, new_file, proto_sources, register_service
 from amends._definition.saga_functions import SagaDecorator, SagaFunction
+from amends._definition.signatures import hints_fit, is_same_type, signature_of
 from amends._definition.templates import template_of
 from amends._definition.unused_calls import note_described
 from amends._inference import database_writes
@@ -342,17 +343,8 @@ class Service(BaseService):
                     await saga.wait_for("approved", Approval)
                 return await saga.pivot("pay", charge(bill))
 
-        The result is a `SagaFunction`. A plain `def` takes a `SyncRunningSaga`. Serve it with `embedded` or
-        `ParticipantServer`, which also register its definition. `renew` takes the method name `RunRenew`.
-
-        After each wait or crash, the function runs again from the top, and its recorded steps return their outcomes.
-        It must ask for the same steps with the same requests, or the run fails with `HISTORY_MISMATCH`. So do all I/O
-        in steps, and read clocks and random values in read-only steps.
-
-        Returning commits the saga. `Rejected` or an uncaught `StepRejected` rolls it back, but only before the point of
-        no return. Any other exception fails the run with `FUNCTION_RAISED`, and 10 s without a step fails it with
-        `FUNCTION_SILENT`. A failed run is retried, and then opens a dead letter. That has the exception's type, and
-        the log has its text.
+        See `SagaFunction`, the result, for the rules. A plain `def` takes a `SyncRunningSaga`. Serve it with `embedded`
+        or `ParticipantServer`, which also register its definition. `renew` takes the method name `RunRenew`.
 
         Args:
             timeout: As for `Saga`. It includes the waits, and the time that a dead letter is open.
@@ -364,9 +356,7 @@ class Service(BaseService):
                 Default: 10 failures, 1 s to 60 s apart.
             concurrency: The most live runs in one process. A waiting saga has none. Further runs wait at the
                 coordinator. The service's own limits count only steps. Default: 1,000, or 100 for a plain `def`.
-            lock_timeout: As for `Saga`.
-            compensation_failure_policy: As for `Saga`.
-            built_by: As for `Saga`.
+            lock_timeout: As for `Saga`, like `compensation_failure_policy` and `built_by`.
             participant: The participant that runs the function, if several serve this service.
             aliases: Former names of the function, for the sagas that started before a rename.
 
@@ -380,7 +370,7 @@ class Service(BaseService):
         declared_limits(self.name, concurrency, None)
 
         def declare(function: Callable[..., Any]) -> SagaFunction[Any, Any]:
-            parameters, result, is_method = _signature(function, 2)
+            parameters, result, is_method = signature_of(function, 2)
             if is_method:
                 raise DefinitionError(f"the saga function {function.__name__} cannot be a method, but its steps can")
             saga = SagaFunction[Any, Any](
@@ -429,7 +419,7 @@ class Service(BaseService):
         *,
         is_transaction: bool,
     ) -> FunctionStep[Any, Any]:
-        step_class: Any = MethodStep if _signature(function, 1).is_method else FunctionStep
+        step_class: Any = MethodStep if signature_of(function, 1).is_method else FunctionStep
         step: FunctionStep[Any, Any] = step_class(self, function, self._reserve, aliases, is_transaction=is_transaction)
         step.limits = declared_limits(f"{self.name}/{step.rpc}", concurrency, rate) + self._limits
 
@@ -552,7 +542,7 @@ class FunctionStep(Generic[Req, Res]):
         *,
         is_transaction: bool = False,
     ) -> None:
-        parameters, response, _ = _signature(function, 1)
+        parameters, response, _ = signature_of(function, 1)
         self.service = service
         self.function = function
         self.name = function.__name__
@@ -602,7 +592,7 @@ class FunctionStep(Generic[Req, Res]):
         self._reserve_rpcs(self.name, function, [prefix + rpc for rpc in self.rpcs])
 
     def _types_of(self, function: Callable[..., object], count: int) -> tuple[list[Any], Any]:
-        parameters, result, is_method = _signature(function, count)
+        parameters, result, is_method = signature_of(function, count)
         if is_method and not isinstance(self, MethodStep):
             raise DefinitionError(f"{function.__name__} is a method, so its step {self.name} must be a method too")
         return parameters, result
@@ -635,7 +625,7 @@ class FunctionStep(Generic[Req, Res]):
 
         Each field is a reference or a literal. It works for every kind of request class.
         """
-        if not _is_same_type(request, self.request):
+        if not is_same_type(request, self.request):
             raise DefinitionError(f"{self.name} takes {self.request.__name__}, not {request!r}")
         return cast("Method[P, Req, Res]", self.method)
 
@@ -658,7 +648,7 @@ class FunctionStep(Generic[Req, Res]):
         parameters, _ = self._types_of(function, 2)
         expected = [self.request, cast("Any", self.response) | None]
         parameter_count = 3 if self.takes_session else 2
-        if len(parameters) != parameter_count or not _fits(parameters[:2], expected):
+        if len(parameters) != parameter_count or not hints_fit(parameters[:2], expected):
             response = "None" if self.response is NoneType else f"{self.response.__name__} | None"
             raise DefinitionError(
                 f"compensation {function.__name__} must take (request: {self.request.__name__}, response: {response}"
@@ -677,7 +667,7 @@ class FunctionStep(Generic[Req, Res]):
         parameters, response = self._types_of(function, 1)
         if self.response is NoneType:
             raise DefinitionError(f"{self.name} must return a value to have a lookup, where None means not found")
-        if not _fits([*parameters, without_none(response)], [self.request, self.response]):
+        if not hints_fit([*parameters, without_none(response)], [self.request, self.response]):
             raise DefinitionError(
                 f"lookup {function.__name__} must be (request: {self.request.__name__}) -> "
                 f"{self.response.__name__} | None"
@@ -788,7 +778,7 @@ def bound_step(step: FunctionStep[Any, Any], instance: object) -> FunctionStep[A
 
     for attribute, parameter_count in (("compensation_function", 2), ("lookup_function", 1)):
         function = getattr(bound, attribute)
-        if function is None or not _signature(function, parameter_count).is_method:
+        if function is None or not signature_of(function, parameter_count).is_method:
             continue
         if id(function) in names_by_id:
             setattr(bound, attribute, getattr(instance, names_by_id[id(function)]))
@@ -855,60 +845,6 @@ def _checked_aliases(name: str, aliases: Collection[str], pattern: str, *, examp
     if len(set(all_names)) < len(all_names):
         raise DefinitionError(f"{name}: each alias must differ from the name and from the other aliases")
     return tuple(sorted(aliases))
-
-
-class _Signature(NamedTuple):
-    """A function's types, without `self`. A missing annotation is None, and `None` is `NoneType`."""
-
-    parameters: list[Any]
-    result: Any
-    is_method: bool
-
-
-def _signature(function: Callable[..., object], count: int) -> _Signature:
-    """Describe a function that should have `count` parameters, or a method that has `self` before them."""
-    if not inspect.isroutine(inspect.unwrap(function)):
-        raise DefinitionError(f"expected a function or a bound method, got {function!r}")
-    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
-        raise DefinitionError(f"{function.__name__} has a `yield`, so calling it would not run its body")
-
-    hints = type_hints(function)
-    parameters = inspect.signature(function).parameters.values()
-    for parameter in parameters:
-        if parameter.kind not in (parameter.POSITIONAL_ONLY, parameter.POSITIONAL_OR_KEYWORD):
-            raise DefinitionError(
-                f"parameter {parameter.name} of {function.__name__} must be a plain positional parameter"
-            )
-
-    names = [parameter.name for parameter in parameters]
-    is_method = len(names) > count and names[0] == "self"
-    if is_method:
-        names = names[1:]
-    return _Signature([hints.get(name) for name in names], hints.get("return"), is_method)
-
-
-def _fits(hints: list[Any], expected: list[Any]) -> bool:
-    """Return whether each annotation is the expected type, is missing, or accepts anything."""
-    if len(hints) != len(expected):
-        return False
-    return all(
-        hint in (None, Any, object) or _is_same_type(hint, wanted) for hint, wanted in zip(hints, expected, strict=True)
-    )
-
-
-def _is_same_type(given: Any, wanted: Any) -> bool:
-    """A notebook that runs a class's cell again makes a new class, which has the same message."""
-    if given == wanted:
-        return True
-    given_class = without_none(given)
-    wanted_class = without_none(wanted)
-    given_codec = codec_of(given_class)
-    wanted_codec = codec_of(wanted_class)
-    given_allows_none = given_class is not given
-    wanted_allows_none = wanted_class is not wanted
-    if given_allows_none != wanted_allows_none:
-        return False
-    return bool(given_codec and wanted_codec and given_codec.message is wanted_codec.message)
 
 
 def _messages(*payload_types: type) -> list[Descriptor]:

@@ -33,6 +33,15 @@ class SagaDecorator(Protocol):
 class SagaFunction(Saga[In, Out]):
     """A saga whose steps a function adds while it runs. `Service.saga` creates it.
 
+    After each wait or crash, the function runs again from the top, and its recorded steps return their outcomes.
+    It must ask for the same steps with the same requests, or the run fails with `HISTORY_MISMATCH`. So do all I/O
+    in steps, and read clocks and random values in read-only steps.
+
+    Returning commits the saga. `Rejected` or an uncaught `StepRejected` rolls it back, but only before the point of
+    no return. Any other exception fails the run with `FUNCTION_RAISED`, and 10 s without a step fails it with
+    `FUNCTION_SILENT`. A failed run is retried, and then opens a dead letter. That has the exception's type, and
+    the log has its text.
+
     Start it, or call it as a child, like any `Saga`. It also has `lock` and `on_dead_letter`. The methods that declare
     steps raise `DefinitionError`.
 

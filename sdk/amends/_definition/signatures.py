@@ -1,0 +1,65 @@
+"""Reads and compares the annotations of the functions that a service declares."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+from amends._definition.payloads import codec_of
+from amends._definition.payloads.classes import type_hints, without_none
+from amends.errors import DefinitionError
+
+
+class Signature(NamedTuple):
+    """A function's types, without `self`. A missing annotation is None, and `None` is `NoneType`."""
+
+    parameters: list[Any]
+    result: Any
+    is_method: bool
+
+
+def signature_of(function: Callable[..., object], count: int) -> Signature:
+    """Describe a function that should have `count` parameters, or a method that has `self` before them."""
+    if not inspect.isroutine(inspect.unwrap(function)):
+        raise DefinitionError(f"expected a function or a bound method, got {function!r}")
+    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+        raise DefinitionError(f"{function.__name__} has a `yield`, so calling it would not run its body")
+
+    hints = type_hints(function)
+    parameters = inspect.signature(function).parameters.values()
+    for parameter in parameters:
+        if parameter.kind not in (parameter.POSITIONAL_ONLY, parameter.POSITIONAL_OR_KEYWORD):
+            raise DefinitionError(
+                f"parameter {parameter.name} of {function.__name__} must be a plain positional parameter"
+            )
+
+    names = [parameter.name for parameter in parameters]
+    is_method = len(names) > count and names[0] == "self"
+    if is_method:
+        names = names[1:]
+    return Signature([hints.get(name) for name in names], hints.get("return"), is_method)
+
+
+def hints_fit(hints: list[Any], expected: list[Any]) -> bool:
+    """Return whether each annotation is the expected type, is missing, or accepts anything."""
+    if len(hints) != len(expected):
+        return False
+    return all(
+        hint in (None, Any, object) or is_same_type(hint, wanted) for hint, wanted in zip(hints, expected, strict=True)
+    )
+
+
+def is_same_type(given: Any, wanted: Any) -> bool:
+    """A notebook that runs a class's cell again makes a new class, which has the same message."""
+    if given == wanted:
+        return True
+    given_class = without_none(given)
+    wanted_class = without_none(wanted)
+    given_codec = codec_of(given_class)
+    wanted_codec = codec_of(wanted_class)
+    given_allows_none = given_class is not given
+    wanted_allows_none = wanted_class is not wanted
+    if given_allows_none != wanted_allows_none:
+        return False
+    return bool(given_codec and wanted_codec and given_codec.message is wanted_codec.message)
