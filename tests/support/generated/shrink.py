@@ -7,6 +7,7 @@ import zlib
 from dataclasses import MISSING, fields, is_dataclass, replace
 
 from tests.support.generated import scenario as model
+from tests.support.generated.functions import syntax
 
 LIMIT_S = 60
 
@@ -27,8 +28,14 @@ def shrink(scenario, fails):
     return scenario
 
 
+def has_functions(scenario):
+    return any(isinstance(saga, syntax.Case) for saga in scenario.sagas)
+
+
 def _is_valid(scenario):
     """A step whose participant lacks its service, or a refused definition, would fail for a reason of its own."""
+    if has_functions(scenario):
+        return True
     steps = [step for saga in scenario.sagas for step in saga.all_steps()]
     sagas = [*scenario.sagas, *(child for step in steps for child in (step.child, step.undo_child) if child)]
     is_served = all(step.guard in model.PARTICIPANTS[step.participant] for step in steps)
@@ -81,7 +88,8 @@ def encode(scenario):
 
 def decode(word):
     def typed(found):
-        kind = getattr(model, found.pop(""))
+        class_name = found.pop("")
+        kind = getattr(model if hasattr(model, class_name) else syntax, class_name)
         return kind(**{name: tuple(value) if isinstance(value, list) else value for name, value in found.items()})
 
     return json.loads(zlib.decompress(base64.urlsafe_b64decode(word)), object_hook=typed)

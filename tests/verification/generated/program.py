@@ -1,6 +1,7 @@
 """Runs seeded random sagas on the real engine under random faults, and checks the participants' data.
 
 Every third seed also compares a pair: one saga run whole, and with a run of its steps in a child saga.
+The same seeds run saga functions.
 """
 # ruff: noqa: T201 - this is a command line program
 
@@ -11,33 +12,46 @@ import zlib
 from collections import Counter
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import nullcontext
+from functools import partial
 
 from tests.support.generated.draw import draw_scenario, has_locks
 from tests.support.generated.evidence import count_outcomes
+from tests.support.generated.functions.draw import draw_function_scenario, draw_killed_scenario
 from tests.support.generated.locks import WAITER_COUNTS, count_waiters
-from tests.support.generated.shrink import decode, describe, encode, shrink
+from tests.support.generated.shrink import decode, describe, encode, has_functions, shrink
+from tests.verification.generated.functions import simulate_functions
 from tests.verification.generated.nesting import compare
 from tests.verification.generated.pairs import draw_pair
 from tests.verification.generated.simulation import simulate
 
 PAIR_EVERY = 3
+FUNCTIONS_EVERY = 3
+KILLS_EVERY = 30
+"""One seed in this many kills its function at every point, which costs several times as much."""
+
+
+def draw_functions(seed):
+    return draw_function_scenario(seed) if seed % KILLS_EVERY else draw_killed_scenario(seed)
 
 
 def check(scenario, *, trace=False):
     """Return the scenario's violations, and the counts of its sagas and their outcomes."""
+    run = simulate_functions if has_functions(scenario) else simulate
     try:
-        report = simulate(scenario, trace=trace)
+        report = run(scenario, trace=trace)
     except Exception as error:
         error.add_note(replay_command(scenario))
         raise
     if trace:
         print(describe(scenario), report.trace, sep="\n")
+    if has_functions(scenario):
+        return report.violations, report.counts
     waiters = count_waiters(scenario, report.evidences)
     return report.violations, {"sagas": len(report.evidences), **count_outcomes(report.evidences), **waiters}
 
 
-def check_seed(seed):
-    return check(draw_scenario(seed))
+def check_seed(draw, seed):
+    return check(draw(seed))
 
 
 def replay_command(scenario):
@@ -46,7 +60,7 @@ def replay_command(scenario):
 
 def print_shrunk(scenario, rule):
     def breaks_rule(candidate):
-        return [each for each in simulate(candidate).violations if each.rule == rule]
+        return [each for each in check(candidate)[0] if each.rule == rule]
 
     small = shrink(scenario, breaks_rule)
     print(f"seed {scenario.seed} shrinks to:", describe(small), *breaks_rule(small)[:1], sep="\n")
@@ -60,17 +74,17 @@ def in_workers(function, seeds, workers):
         yield from zip(seeds, pool.map(function, seeds, chunksize=8) if pool else map(function, seeds), strict=True)
 
 
-def run_seeds(seeds, options):
+def run_seeds(draw, seeds, options):
     """Yield the result of each seed. Print each failure, and shrink the first of each rule."""
     shrunk = set()
-    for seed, (violations, counts) in in_workers(check_seed, seeds, options.workers):
+    for seed, (violations, counts) in in_workers(partial(check_seed, draw), seeds, options.workers):
         yield violations, counts
         if not violations:
             continue
         print(f"seed {seed}:", *violations[:3], sep="\n  ", flush=True)
         if violations[0].rule not in shrunk and len(shrunk) < options.shrink:
             shrunk.add(violations[0].rule)
-            print_shrunk(draw_scenario(seed), violations[0].rule)
+            print_shrunk(draw(seed), violations[0].rule)
         else:
             print(f'  replay: make generated SEEDS=1 ARGS="--first {seed}"')
 
@@ -103,7 +117,32 @@ def report_pairs(results):
     return different
 
 
-def main(arguments=None) -> int:
+def add_up(results):
+    """Return the totals of the counts, and the number of violations of each rule."""
+    totals = Counter()
+    rules = Counter()
+    for violations, counts in results:
+        totals.update(counts)
+        rules.update(violation.rule for violation in violations)
+    return totals, rules
+
+
+def report_verdict(saga_count, rules):
+    """Print the last line, and return the exit code."""
+    unfinished = rules["unfinished"]
+    print(f"generated: sagas={saga_count} violations={rules.total() - unfinished} unfinished={unfinished}")
+    return int(bool(rules))
+
+
+def report_functions(seeds, options):
+    """Run saga functions and print their counts. Return their number, and the violations of each rule."""
+    seeds = [seed for seed in seeds if options.only_functions or seed % FUNCTIONS_EVERY == 0]
+    totals, rules = add_up(run_seeds(draw_functions, seeds, options))
+    print("functions:", *(f"{name}={count}" for name, count in totals.items()))
+    return totals["sagas"], rules
+
+
+def parse_options(arguments):
     parser = argparse.ArgumentParser(prog="make generated", description=__doc__)
     parser.add_argument("--seeds", type=int, default=300, help="how many seeds to run")
     parser.add_argument("--first", type=int, default=0, help="the first seed")
@@ -111,37 +150,43 @@ def main(arguments=None) -> int:
     parser.add_argument("--shrink", type=int, default=3, metavar="N", help="shrink at most N failures")
     parser.add_argument("--replay", metavar="SCENARIO", help="run a printed scenario, and show every call and write")
     parser.add_argument("--only-pairs", action="store_true", help="run only the comparison with child sagas")
-    parser.add_argument("--only-locks", action="store_true", help="skip the seeds without locks, and the pairs")
+    parser.add_argument("--only-locks", action="store_true", help="run only the declared sagas with locks")
+    parser.add_argument("--only-functions", action="store_true", help="run only saga functions, in every seed")
     parser.add_argument("--replay-pair", type=int, metavar="SEED", help="run one pair, and show every call and write")
     options = parser.parse_args(arguments)
     if options.seeds < 1:
         parser.error("--seeds must be at least 1")
-    if options.replay_pair is not None:
-        return report_pairs([(options.replay_pair, check_pair(options.replay_pair, trace=True))])
-    seeds = range(options.first, options.first + options.seeds)
-    pair_seeds = [seed for seed in seeds if seed % PAIR_EVERY == 0]
-    if options.only_locks:
-        seeds = list(filter(has_locks, seeds))
-        pair_seeds = []
-    pairs = in_workers(check_pair, pair_seeds, options.workers)
-    if options.only_pairs:
-        return int(bool(report_pairs(pairs)))
-    if options.replay is None:
-        results = run_seeds(seeds, options)
-    else:
+    if options.replay is not None:
         try:
-            scenario = decode(options.replay)
+            options.replay = decode(options.replay)
         except (ValueError, TypeError, zlib.error) as error:
             parser.error(f"--replay needs the whole word that a failure printed: {error}")
-        results = [check(scenario, trace=True)]
-        print(*results[0][0], sep="\n")
-    totals, rules = Counter(), Counter()
-    for violations, counts in results:
-        totals.update(counts)
-        rules.update(violation.rule for violation in violations)
-    sagas, unfinished = totals.pop("sagas", 0), rules.pop("unfinished", 0)
+    return options
+
+
+def main(arguments=None) -> int:
+    options = parse_options(arguments)
+    if options.replay_pair is not None:
+        return report_pairs([(options.replay_pair, check_pair(options.replay_pair, trace=True))])
+    if options.replay is not None:
+        violations, counts = check(options.replay, trace=True)
+        print(*violations, sep="\n")
+        return report_verdict(counts["sagas"], Counter(violation.rule for violation in violations))
+
+    seeds = other_seeds = range(options.first, options.first + options.seeds)
+    if options.only_locks:
+        seeds = list(filter(has_locks, seeds))
+        other_seeds = []
+    pairs = in_workers(check_pair, [seed for seed in other_seeds if seed % PAIR_EVERY == 0], options.workers)
+    if options.only_pairs:
+        return int(bool(report_pairs(pairs)))
+    if options.only_functions:
+        return report_verdict(*report_functions(other_seeds, options))
+
+    totals, rules = add_up(run_seeds(draw_scenario, seeds, options))
+    saga_count = totals.pop("sagas", 0)
     print("lock waiters:", *(f"{name}={totals.pop(name, 0)}" for name in WAITER_COUNTS))
     print("outcomes:", *(f"{name}={count}" for name, count in totals.items()))
-    different = options.replay is None and report_pairs(pairs)
-    print(f"generated: sagas={sagas} violations={rules.total()} unfinished={unfinished}")
-    return int(bool(rules or unfinished or different))
+    function_count, function_rules = report_functions(other_seeds, options)
+    different = report_pairs(pairs)
+    return report_verdict(saga_count + function_count, rules + function_rules) or int(bool(different))

@@ -1,0 +1,269 @@
+"""Plays one case: its client, the sender of its signals, and an operator who reads the participant's rows."""
+
+import asyncio
+import traceback
+from collections import Counter, defaultdict
+from contextlib import suppress
+from dataclasses import dataclass, field
+
+import grpc
+
+from amends._definition.payloads import to_message
+from amends.errors import AbortPendingError, PastPointOfNoReturnError, SagaNotFoundError, SignalNotExpectedError
+from amends.v1 import operator_service_pb2 as pb
+from amends.v1 import saga_pb2
+from amends.v1.saga_pb2 import DeadLetter
+from tests.support.generated.actors import AUDIT, ENDED
+from tests.support.generated.evidence import BY_HAND
+from tests.support.generated.functions.service import SIGNAL, Job, Result
+from tests.support.generated.functions.syntax import mix
+from tests.support.generated.shrink import encode
+
+LAUNCH = "amends_run"
+RESOLVABLE = ("Reserve", "Release", "Settle", "Charge")
+"""The methods whose outcome the operator can read from the rows."""
+FIRST_VALUE = 1
+OPERATOR_OUTPUT = -1
+SIGNAL_BOUND_S = 30
+"""Shorter than the downtime of a restore that loses writes, so that no signal overtakes the step that asks for it."""
+
+
+@dataclass
+class Record:
+    """What the actors know of one saga.
+
+    Attributes:
+        saga: Its last state before any purge.
+        events: The commands that were sent, and their replies.
+        skipped: The steps that the operator resolved as not having happened.
+        steps_at_abort: Its steps when an abort was first known to wait for a pivot.
+        run_errors: The reasons for which its runs have failed.
+    """
+
+    saga: saga_pb2.Saga = field(default_factory=saga_pb2.Saga)
+    events: set[str] = field(default_factory=set)
+    skipped: set[str] = field(default_factory=set)
+    steps_at_abort: set[str] | None = None
+    run_errors: set[str] = field(default_factory=set)
+
+    @property
+    def open_letters(self):
+        return [letter for letter in self.saga.dead_letters if not letter.HasField("close_time")]
+
+    @property
+    def is_settled(self):
+        return self.saga.state in ENDED and not self.open_letters and not self.saga.HasField("due_time")
+
+
+class Family:
+    """A case's saga with its descendants and its rerun. `play` fills in `records`, by saga id."""
+
+    def __init__(self, host, application, case, account="shared"):
+        self.case = case
+        self.account = account
+        self.records = defaultdict(Record)
+        self.started_s = host.now()
+        self.is_finished = False
+        self.error = ""
+
+        self._host = host
+        self._application = application
+        self._unsent = list(case.commands)
+        self._signalled = set()
+        self._first_seen_s = {}
+
+    async def play(self):
+        try:
+            await self._start()
+            await self._attend(self.case.name)
+            if self._host.restore:
+                await asyncio.wait([self._host.restore])
+                await self._attend(self.case.name)
+            if self.case.rerun:
+                await self._rerun()
+            if self._host.purges:
+                await self._start_after_purge()
+        except Exception:  # noqa: BLE001 - the oracle reports it
+            self.error = traceback.format_exc()
+        self.is_finished = True
+
+    def forget(self):
+        """Drop what a restore has made false."""
+        self.records.clear()
+        self._signalled.clear()
+
+    async def _start(self):
+        job = Job(encode(self.case.program), FIRST_VALUE, self.account)
+        await self._host.client.start(self._application.saga_of(self.case.program), job, saga_id=self.case.name)
+
+    async def _start_after_purge(self):
+        while not (await self._host.client.get(self.case.name)).purged:  # noqa: ASYNC110 - on virtual time
+            await asyncio.sleep(60)
+        self.records[self.case.name].events.add("purged")
+        await self._start()
+
+    async def _rerun(self):
+        by_filter = self.case.rerun == "by_filter"
+        request = pb.RerunSagaRequest(saga_id=self.case.name, by_filter=by_filter, allow_unproven=True, **AUDIT)
+        reply = await self._host.command("RerunSaga", request)
+        events = self.records[self.case.name].events
+        if isinstance(reply, grpc.aio.AioRpcError):
+            events.add("rerun_refused")
+        elif not reply.left_out:
+            events.add("rerun")
+            self._unsent.clear()
+            await self._attend(reply.rerun_saga_id)
+
+    async def _attend(self, root_id):
+        """Poll a saga and its descendants until they have no work left."""
+        delay_s = 0.1
+        async with asyncio.TaskGroup() as commands:
+            while not self.records[root_id].is_settled or self._unsettled_ids():
+                for saga_id in self._unsettled_ids():
+                    await self._inspect(saga_id, commands)
+                await asyncio.sleep(delay_s)
+                delay_s = min(delay_s * 1.4, self._host.quiet_s / 3)
+
+    def _unsettled_ids(self):
+        return [saga_id for saga_id, record in self.records.items() if not record.is_settled]
+
+    async def _inspect(self, saga_id, commands):
+        try:
+            saga = await self._host.client.get(saga_id)
+        except SagaNotFoundError:  # Its parent has not started it yet, and may never do so.
+            self.records.pop(saga_id, None)
+            return
+        record = self._remember(saga)
+
+        for command in [each for each in self._unsent if not each.trigger or getattr(saga, each.trigger)]:
+            self._unsent.remove(command)
+            commands.create_task(self._send(command, self.case.name if command.hits_root else saga_id))
+        with suppress(SignalNotExpectedError, TimeoutError):
+            async with asyncio.timeout(SIGNAL_BOUND_S):
+                await self._send_signals(saga)
+        for letter in record.open_letters:
+            await self._settle(letter, record)
+
+    def _remember(self, saga):
+        record = self.records[saga.saga_id]
+        if saga.purged:
+            assert saga.state == record.saga.state, f"{saga.saga_id} was purged before the operator saw its end"
+            record.saga.ClearField("due_time")
+            return record
+
+        record.saga = saga
+        if record.steps_at_abort is None and saga.abort_pending:
+            record.steps_at_abort = {intent.step for intent in saga.intents}
+        for intent in saga.intents:
+            if intent.child_saga_id:
+                self.records.setdefault(intent.child_saga_id, Record())
+            if intent.step == LAUNCH:
+                record.run_errors |= {attempt.error_reason for attempt in intent.attempts}
+        return record
+
+    async def _send_signals(self, saga):
+        """Answer each step that asks for signals. The first signal is sent twice."""
+        for intent in saga.intents:
+            name, _, count = intent.step.partition("_ask_")
+            if count and (saga.saga_id, name) not in self._signalled:
+                for number in (*range(int(count)), 0):
+                    await self._host.client.signal(saga.saga_id, SIGNAL, Result(mix(name, number)))
+                self._signalled.add((saga.saga_id, name))
+
+    async def _send(self, command, saga_id):
+        await asyncio.sleep(command.delay_s)
+        self.records[saga_id].events.add(command.kind)
+        match command.kind:
+            case "abort":
+                await self._abort(saga_id)
+            case "abandoned_abort":  # Nobody repeats it, so the coordinator must remember it.
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(self._abort(saga_id), 1)
+            case "terminate":
+                await self._host.command("TerminateSaga", pb.TerminateSagaRequest(saga_id=saga_id, **AUDIT))
+            case "run_now":
+                await self._host.command("RunSagaNow", pb.RunSagaNowRequest(saga_id=saga_id, **AUDIT))
+            case "start":
+                await self._start()
+
+    async def _abort(self, saga_id):
+        record = self.records[saga_id]
+        try:
+            await self._host.client.abort(saga_id, "generated")
+            record.events.add("abort_accepted")
+        except PastPointOfNoReturnError:
+            record.events.add("abort_refused")
+        except AbortPendingError:
+            saga = await self._host.client.get(saga_id)
+            record.steps_at_abort = record.steps_at_abort or {intent.step for intent in saga.intents}
+
+    async def _settle(self, letter, record):
+        first_seen_s = self._first_seen_s.setdefault(letter.dead_letter_id, self._host.now())
+        resolves = self.case.operator in ("resolve", "by_hand")
+        if letter.reason in (DeadLetter.REASON_ABORT_TOO_LATE, DeadLetter.REASON_TIMED_OUT):
+            await self._resolve(letter, saga_pb2.RESOLUTION_HAPPENED)
+        elif letter.step == LAUNCH:
+            await self._settle_launch(letter, record)
+        elif not (resolves and record.saga.function and letter.method.endswith(RESOLVABLE)):
+            await self._retry(letter)
+        elif self._host.now() >= first_seen_s + self._host.quiet_s:
+            await self._resolve_step(letter, record)
+
+    async def _settle_launch(self, letter, record):
+        """Fix the code and retry. Supply the output if that did not help, or if this operator works by hand."""
+        is_bug = letter.error_reason in ("FUNCTION_RAISED", "HISTORY_MISMATCH")
+        if is_bug and ("fix" in record.events or self.case.operator == "by_hand"):
+            record.events.add("resolve_launch")
+            await self._resolve(letter, saga_pb2.RESOLUTION_HAPPENED, Result(OPERATOR_OUTPUT))
+            return
+
+        if is_bug:
+            record.events.add("fix")
+            with self._application.database.account(letter.saga_id, "") as account:
+                account.add("fix")
+        await self._retry(letter)
+
+    async def _resolve_step(self, letter, record):
+        is_undo = letter.direction == saga_pb2.DIRECTION_COMPENSATION
+        with self._application.database.account(letter.saga_id, letter.step) as account:
+            done = account.rows("do")
+            if is_undo and done and not account.rows("undo"):
+                account.add("undo", BY_HAND)
+
+        record.events.add("resolve")
+        if is_undo:
+            await self._resolve(letter, saga_pb2.RESOLUTION_UNDONE_BY_HAND)
+        elif done:
+            await self._resolve(letter, saga_pb2.RESOLUTION_HAPPENED, Result(mix(letter.step, done[0].detail)))
+        else:
+            record.skipped.add(letter.step)
+            await self._resolve(letter, saga_pb2.RESOLUTION_DID_NOT_HAPPEN)
+
+    async def _retry(self, letter):
+        forced = self.case.operator == "force"
+        self.records[letter.saga_id].events.add("force" if forced else "retry")
+        request = pb.RetryDeadLetterRequest(dead_letter_id=letter.dead_letter_id, forced=forced, **AUDIT)
+        await self._host.command("RetryDeadLetter", request)
+
+    async def _resolve(self, letter, resolution, response=None):
+        request = pb.ResolveDeadLetterRequest(dead_letter_id=letter.dead_letter_id, resolution=resolution, **AUDIT)
+        if response is not None:
+            request.response.Pack(to_message(Result, response, "the response"))
+        await self._host.command("ResolveDeadLetter", request)
+
+
+def count_functions(families):
+    """Return how many saga functions, children included, met each feature and each command."""
+    counts = Counter(sagas=0, committed=0)
+    for record in (record for family in families for record in family.records.values() if record.saga.function):
+        saga = record.saga
+        counts["sagas"] += 1
+        counts["committed"] += saga.state == saga_pb2.Saga.STATE_COMMITTED
+        counts["children"] += bool(saga.parent_saga_id)
+        counts["parents"] += any(intent.child_saga_id for intent in saga.intents)
+        counts["lock_waiters"] += saga.lock_time.ToMicroseconds() > saga.create_time.ToMicroseconds()
+        counts["mismatches"] += "HISTORY_MISMATCH" in record.run_errors
+        counts["silent_runs"] += "FUNCTION_SILENT" in record.run_errors
+        counts["abort_in_pivot"] += record.steps_at_abort is not None
+        counts.update(sorted(record.events))
+    return counts

@@ -1,0 +1,218 @@
+"""Draws programs, and the commands and incidents that they meet."""
+
+import itertools
+from typing import NamedTuple
+
+from tests.support.generated.draw import Dice
+from tests.support.generated.functions import syntax
+from tests.support.generated.functions.syntax import Block, Call, Case, Child, Gather, Program, Request, Sleep, Try
+from tests.support.generated.scenario import Incident, Scenario
+
+RETENTION_S = 150
+DEFINITIONS = ("signalled", "signalled", "signalled", "plain", "plain", "locked", "blocking")
+COMMANDS = ("abort", "abort", "abandoned_abort", "terminate", "terminate", "run_now", "start")
+TRIGGERS = ("", "", "pivot_open", "suspended", "parent_saga_id", "attention_required", "point_of_no_return_passed")
+
+
+class Scope(NamedTuple):
+    """What a block may contain, so that timing cannot change its result.
+
+    Attributes:
+        is_caught: An outer statement goes on after a rejection, so no branch may be left running.
+        has_signals: Only one of several parallel branches waits for signals.
+    """
+
+    depth: int
+    may_reject: bool
+    has_signals: bool
+    has_lock: bool
+    is_async: bool
+    is_caught: bool = False
+    is_final: bool = False
+
+
+class FunctionDice(Dice):
+    """Draws programs.
+
+    Attributes:
+        trouble: At 0, a program has one possible set of effects, and needs no operator.
+        is_repeatable: Every saga commits, and sends the same requests again after a restore that loses writes.
+        theme: "pivots" are slow and meet aborts. "locks" and "reruns" select the definitions that allow them.
+            "terminate" adds that command.
+    """
+
+    is_repeatable = False
+    durations_s = (0.3, 1, 1, 3, 20)
+
+    def __init__(self, seed):
+        super().__init__(seed)
+        self._labels = (f"s{number}" for number in itertools.count())
+
+    def case(self, name):
+        commands = [self._command() for _ in range(self.choice((0, 1, 1, 2)))]
+        if self.theme == "pivots":
+            commands[:1] = [Request(self.choice(("abort", "abandoned_abort")), 0, "pivot_open", self.chance(0.6))]
+        if self.theme == "terminate":
+            commands.append(Request("terminate", 0, self.choice(TRIGGERS), self.chance(0.5)))
+        rerun = self.maybe(1 if self.theme == "reruns" else 0.2, ("by_id", "by_id", "by_filter"))
+        operator = self.choice(("retry", "force", "resolve", "resolve", "by_hand"))
+        return Case(name, self.program(), tuple(commands), operator, rerun)
+
+    def _command(self):
+        delay_s = min(self.maybe(0.6, (self.moment(),), 0), max(self.durations_s))
+        return Request(self.choice(COMMANDS), delay_s, self.choice(TRIGGERS), self.chance(0.5))
+
+    def program(self, outer=None):
+        definition = self._definition(outer)
+        scope = Scope(
+            depth=outer.depth + 1 if outer else 0,
+            may_reject=not self.is_repeatable and (outer is None or outer.may_reject),
+            has_signals=definition not in ("plain", "locked"),
+            has_lock=definition == "locked" or bool(outer and outer.has_lock),
+            is_async=definition != "blocking",
+        )
+
+        body = (self._call("on_compensated"),) * self.chance(0.3) + self._block(scope)
+        if scope.may_reject and self.chance(0.15):
+            body += (syntax.Reject(),)
+        elif self.chance(0.6) or self.theme == "pivots":
+            final = scope._replace(depth=scope.depth + 1, may_reject=False, is_final=True)
+            body += (self._point_of_no_return(scope), *self._block(final))
+        parents = ("step", "pivot") + ("declined",) * scope.may_reject
+        return Program(body, definition, self.maybe(0.2, parents))
+
+    def _definition(self, outer):
+        favorites = {"locks": ("locked",), "reruns": ("plain", "plain", "locked")}.get(self.theme)
+        may_time_out = bool(self.trouble) and (outer is None or outer.may_reject)
+        definition = self.maybe(0.8, favorites) or self.choice(DEFINITIONS + ("short",) * may_time_out)
+        if definition == "locked" and (self.is_repeatable or (outer and outer.has_lock)):
+            return "plain"
+        return definition
+
+    def _point_of_no_return(self, scope):
+        """Return a pivot or a retriable step, which may follow pivots that are rejected."""
+        form = self.choice(("pivot", "pivot", "pivot", "retriable"))
+        may_reject = scope.may_reject and form == "pivot"
+        if scope.depth < 2 and self.chance(0.15):
+            statement = Child(next(self._labels), form, self.program(scope._replace(may_reject=may_reject)))
+        else:
+            statement = self._call(form, is_rejected=may_reject and self.chance(0.15))
+        if scope.is_async and self.trouble and self.chance(0.15):
+            branches = [Block((statement,)), Block((Call(next(self._labels), "call"),))]
+            statement = Gather(tuple(self.sample(branches, 2)), "raise")
+
+        for _ in range(self.choice((0, 0, 1, 2)) or self.theme == "pivots"):
+            pause = (self._wait(scope),) * self.chance(0.5)
+            statement = Try((self._call("pivot", is_rejected=True),), (*pause, statement))
+        return statement
+
+    def _block(self, scope):
+        count = self.choice((1, 1, 2) if scope.depth else (1, 2, 3))
+        return tuple(self._statement(scope) for _ in range(count))
+
+    def _statement(self, scope):
+        if self.chance(0.55 - 0.22 * scope.depth):
+            return self._compound(scope)
+        if self.chance(0.35):
+            return self._wait(scope)
+        if not scope.is_caught and self.chance(0.05 * self.trouble):
+            return syntax.Bug()
+        is_rejected = scope.may_reject and self.chance(0.35 if scope.is_caught else 0.05)
+        return self._call(self.choice(("call", "call", "call", "read")), is_rejected=is_rejected)
+
+    def _compound(self, scope):
+        inner = scope._replace(depth=scope.depth + 1)
+        caught = inner._replace(is_caught=True, may_reject=not scope.is_final)
+        match self.choice(("loop", "if", "try", "child") + ("gather", "gather") * scope.is_async):
+            case "loop":
+                return syntax.Loop(self._block(inner), self.choice((2, 3)))
+            case "if":
+                return syntax.If(self._block(inner), self._block(inner))
+            case "try":
+                cleanup = (self._call("call"),) * self.chance(0.4)
+                return Try(self._block(caught), self._block(inner._replace(is_caught=True)), cleanup)
+            case "child":
+                form = self.choice(("call", "detached")) if scope.is_final else "call"
+                return Child(next(self._labels), form, self.program(scope), races=scope.is_async and self.chance(0.3))
+
+        may_raise = self.trouble and not (scope.is_caught or scope.is_final)
+        style = self.choice(("collect", "raise", "group")) if may_raise else "collect"
+        first = caught if style == "collect" else inner
+        scopes = [first] + [first._replace(has_signals=False)] * self.choice((1, 1, 2))
+        branches = tuple(Block(self._block(branch)) for branch in scopes)
+        return Gather(branches, style, reports_order=not self.is_repeatable)
+
+    def _call(self, form, *, is_rejected=False):
+        is_slow = self.chance(0.8 if form == "pivot" and self.theme == "pivots" else 0.08)
+        flaw = self.choice(("slow", "slow", "lost" if self.trouble and form == "pivot" else "slow")) * is_slow
+        edit = ""
+        if form != "read":
+            flaw = flaw or self.maybe(0.12 * self.trouble, syntax.FAILING + ("stuck",) * (form == "call"))
+            edit = self.maybe(0.08 * self.trouble, ("rename", "rename", "remove", "change", "insert"))
+        return Call(next(self._labels), form, is_rejected, flaw, edit)
+
+    def _wait(self, scope):
+        label = next(self._labels)
+        seconds = self.choice(self.durations_s)
+        races = scope.is_async and self.chance(0.4)
+        if not scope.has_signals:
+            return Sleep(label, seconds, "sleep" * races)
+
+        receive = syntax.Receive(label, self.choice((1, 2)), self.choice((0, 0, seconds)), races)
+        sleep = Sleep(next(self._labels), seconds, "signal" * scope.is_async)
+        expire = syntax.Expire(seconds, "fail" if scope.may_reject and self.chance(0.3) else "continue")
+        return self.choice((receive, receive, sleep, expire, Block((sleep, receive))))
+
+    def incidents(self, case, *, purges):
+        """With retention, no outage is so long that the operator would first see a saga's end after its purge."""
+        kinds = ("kill_worker", "kill_node", "lose_write_reply", "repeat_launch", "down")
+        incidents = [self._fault(self.choice(kinds)) for _ in range(self.choice((0, 1, 1, 2)))]
+        if self.chance(0.25):
+            target = self.choice(("", "left", "worker", case.program.definition))
+            incidents.append(Incident("hold", self.moment(), duration_s=self.choice((2, 60)), participant=target))
+        elif self.chance(0.25):
+            downtime_s = 1 if purges else self.choice((1, 100))
+            incidents.append(Incident("restore", self.moment(), duration_s=downtime_s, amount_s=self.choice((1, 40))))
+        return tuple(incidents)
+
+    def _fault(self, kind):
+        if kind == "down":
+            participant = self.choice(("left", "worker"))
+            return Incident(kind, self.moment(), duration_s=self.choice((2, 20)), participant=participant)
+        return Incident(kind, at_count=self.randint(1, {"repeat_launch": 3, "lose_write_reply": 20}.get(kind, 50)))
+
+
+def draw_function_scenario(seed):
+    """Draw functions that meet operators and faults. The scenario's `sagas` are of the class `Case`."""
+    dice = FunctionDice(f"functions {seed}")
+    if dice.chance(0.08):
+        dice.trouble = 0
+        dice.is_repeatable = True
+        restore = Incident("restore", dice.moment(), duration_s=100, lost_s=dice.choice((0.1, 1, 10)))
+        return Scenario(seed, (Case("f0", dice.program()),), (restore,))
+
+    dice.trouble = dice.choice((0, 1, 1, 2))
+    dice.theme = dice.maybe(0.6, ("pivots", "pivots", "terminate", "locks", "reruns"))
+    purges = dice.chance(0.12)
+    dice.durations_s += (2 * RETENTION_S,) * purges
+    cases = tuple(dice.case(f"f{number}") for number in range(2 if dice.theme == "locks" else 1))
+    incidents = dice.incidents(cases[0], purges=purges)
+    capacity = dice.maybe(0.1, (1, 2), None)
+    return Scenario(seed, cases, incidents, capacity, retention_s=RETENTION_S if purges else None)
+
+
+def draw_killed_scenario(seed):
+    """Draw a function whose worker, coordinator or both die at every point."""
+    dice = FunctionDice(f"kills {seed}")
+    dice.trouble = 0
+    kinds = dice.choice((["kill_worker"], ["kill_node"], ["kill_worker", "kill_node"]))
+    return Scenario(seed, (Case("f0", dice.program()),), tuple(Incident(kind, at_count=0) for kind in kinds))
+
+
+def draw_real_time_case(seed, name):
+    """Draw a function that ends within seconds."""
+    dice = FunctionDice(f"real time {seed}")
+    dice.durations_s = (0.3, 1)
+    dice.trouble = dice.choice((0, 0, 1))
+    dice.theme = dice.maybe(0.3, ("pivots", "locks", "reruns"))
+    return dice.case(name)

@@ -1,0 +1,224 @@
+"""Compares the participant's rows and the sagas' final states with the `Reference` of each program.
+
+* `duplicated`: an effect or its compensation happened twice.
+* `wrong-effect`: an effect or a child is not in the program, has another value, or comes before a wait has ended.
+* `effect-lost`: the saga went on without an effect, or committed and undid one.
+* `effect-left`: the saga rolled back and kept an effect, or undid one that never happened.
+* `wrong-order`: a compensation or an `on_compensated` step ran too early.
+* `wrong-outcome`: the output is wrong, or a rollback has no cause. A crash, a bug or an edit is never one.
+* `failed-run`: a run failed although its code was correct and its processes were alive.
+* `abort-ignored`: the outcome contradicts an abort's reply, or another pivot began after a stored abort.
+* `rerun-unsafe`, `rerun-refused`: see docs/reference/operations.md.
+* `lock-overlap`: the effects of two sagas with one lock are interleaved.
+* `unfinished`, `client-error`: the actors did not get to their end.
+"""
+
+import itertools
+from collections import Counter, defaultdict
+
+from amends._client.handle import unpack
+from amends.v1.saga_pb2 import DIRECTION_ACTION, Intent, Saga
+from tests.support.generated.evidence import BY_HAND
+from tests.support.generated.functions.actors import FIRST_VALUE, OPERATOR_OUTPUT
+from tests.support.generated.functions.reference import Reference
+from tests.support.generated.functions.service import Result
+from tests.support.generated.functions.syntax import SHORT_TIMEOUT_S, Child
+from tests.support.generated.oracle import Violation
+
+RUN_ERRORS = {"FUNCTION_RAISED", "FUNCTION_SILENT", "HISTORY_MISMATCH", "STEP_CANCELLED"}
+ABORTS = {"abort", "abandoned_abort"}
+
+
+def judge_functions(families, rows, *, has_faults):
+    """Return the violations. `rows` are in the order of their commits."""
+    rows_by_saga = defaultdict(list)
+    for row in rows:
+        if row.kind in ("do", "undo"):
+            rows_by_saga[row.saga_id].append(row)
+
+    counts = Counter((row.saga_id, row.step, row.kind) for own in rows_by_saga.values() for row in own)
+    repeated = [key for key, count in counts.items() if count > 1]
+    violations = [Violation("duplicated", saga_id, f"{step} has two {kind} rows") for saga_id, step, kind in repeated]
+    for family in families:
+        violations += _judge_family(family, rows_by_saga, has_faults)
+    return violations + list(_lock_overlaps(families, rows))
+
+
+def outcome_of(saga):
+    """Return the value of a saga's output, or the reason of its failure."""
+    if saga.state == Saga.STATE_COMMITTED:
+        return unpack(saga.output, Result, "the output").value
+    return saga.failure.reason
+
+
+def _judge_family(family, rows_by_saga, has_faults):
+    name = family.case.name
+    if family.error:
+        yield Violation("client-error", name, family.error)
+        return
+    if not family.is_finished:
+        unsettled = [saga_id for saga_id, record in family.records.items() if not record.is_settled]
+        yield Violation("unfinished", name, f"these sagas have work left: {unsettled}")
+        return
+
+    unjudged = {*family.records, *(saga_id for saga_id in rows_by_saga if saga_id.partition("~")[0] == name)}
+    roots = [record for record in family.records.values() if not record.saga.parent_saga_id]
+    queue = [(record, family.case.program, FIRST_VALUE) for record in roots]
+    while queue:
+        record, program, value = queue.pop()
+        saga_id = record.saga.saga_id
+        oracle = _SagaOracle(family, record, program, value, rows_by_saga.get(saga_id, ()))
+        yield from (Violation(rule, saga_id, text) for rule, text in oracle.check(has_faults=has_faults))
+        queue += oracle.expected_children()
+        unjudged.remove(saga_id)
+    yield from (Violation("wrong-effect", saga_id, "no program starts this saga") for saga_id in sorted(unjudged))
+    yield from (Violation(rule, name, text) for rule, text in _check_rerun(family))
+
+
+def _check_rerun(family):
+    root = family.records[family.case.name]
+    originals = [record.saga for saga_id, record in family.records.items() if "~re-run" not in saga_id]
+    names = [saga.definition_name for saga in originals]
+    takes_signals = not all(name.endswith(("plain", "locked")) for name in names)
+    is_unwanted = family.case.rerun == "by_filter" and "abort_accepted" in root.events
+    is_safe = root.saga.state == Saga.STATE_COMPENSATED and not takes_signals
+    if "rerun" in root.events and (is_unwanted or not is_safe):
+        yield "rerun-unsafe", "it has committed, takes signals or was aborted"
+
+    # A child that never started may still be in the history, with its signals.
+    child_ids = {intent.child_saga_id for saga in originals for intent in saga.intents} - {""}
+    if (
+        is_safe
+        and child_ids <= family.records.keys()
+        and root.events & {"rerun_refused", "purged"} == {"rerun_refused"}
+    ):
+        yield "rerun-refused", "it may run again, and has no work left"
+
+
+def _lock_overlaps(families, rows):
+    """An `on_compensated` step runs without the lock, so a saga that rolls back holds it until its last undo."""
+    holders = {
+        saga_id: (family.account, record.saga.state)
+        for family in families
+        for saga_id, record in family.records.items()
+        if record.saga.definition_name == "locked"
+    }
+    undone = {(row.saga_id, row.step) for row in rows if row.kind == "undo"}
+    writers = defaultdict(list)
+    for row in rows:
+        account, state = holders.get(row.saga_id, (None, None))
+        if account and (state == Saga.STATE_COMMITTED or (row.saga_id, row.step) in undone):
+            writers[account].append(row.saga_id)
+
+    for account, saga_ids in writers.items():
+        for saga_id, turns in Counter(saga_id for saga_id, _ in itertools.groupby(saga_ids)).items():
+            if turns > 1:
+                yield Violation("lock-overlap", saga_id, f"another saga ran meanwhile on {account}")
+
+
+class _SagaOracle:
+    """Judges one saga. A child counts as an effect once it has committed or, if it is detached, started."""
+
+    def __init__(self, family, record, program, value, rows):
+        self._family = family
+        self._record = record
+        self._saga = record.saga
+        self._rows = rows
+        self._is_committed = self._saga.state == Saga.STATE_COMMITTED
+
+        # An operator's retry can start a second child for one step. The later one counts.
+        self._children = [child for child in family.records.values() if child.saga.parent_saga_id == self._saga.saga_id]
+        outcomes = {child.saga.parent_step: outcome_of(child.saga) for child in self._children}
+        actions = [intent for intent in self._saga.intents if intent.direction == DIRECTION_ACTION]
+        rejected = {action.step for action in actions if action.state == Intent.STATE_REJECTED}
+        self._reference = Reference(program, value, outcomes, record.skipped, rejected)
+        self._steps = self._reference.steps
+
+        self._undone = {row.step for row in rows if row.kind == "undo"}
+        self._done = {row.step for row in rows if row.kind == "do"}
+        self._done |= {step for step, outcome in outcomes.items() if isinstance(outcome, int)}
+        self._done |= self._with_form("detached") & outcomes.keys()
+        self._notices = self._with_form("on_compensated")
+
+    def expected_children(self):
+        for child in self._children:
+            expected = self._steps.get(child.saga.parent_step)
+            if expected and isinstance(expected.statement, Child):
+                yield child, expected.statement.program, expected.value
+
+    def check(self, *, has_faults):
+        yield from self._check_effects()
+        yield from self._check_commit() if self._is_committed else self._check_rollback()
+
+        excused = self._reference.run_errors | ({"FUNCTION_SILENT"} if has_faults else set())
+        for reason in sorted(self._record.run_errors & RUN_ERRORS - excused):
+            yield "failed-run", f"a run failed with {reason}"
+
+    def _with_form(self, *forms):
+        return {name for name, expected in self._steps.items() if expected.statement.form in forms}
+
+    def _check_effects(self):
+        for row in (row for row in self._rows if row.kind == "do"):
+            expected = self._steps.get(row.step)
+            if expected is None or expected.value != row.detail:
+                yield "wrong-effect", f"{row.step} ran with {row.detail}, but the program has {expected}"
+            elif row.time_s < self._family.started_s + expected.slept_s:
+                yield "wrong-effect", f"{row.step} did not wait for {expected.slept_s} s"
+
+        commits = Counter(child.saga.parent_step for child in self._children if not child.saga.HasField("failure"))
+        yield from (("duplicated", f"{step} has two children") for step, count in commits.items() if count > 1)
+
+        required = {earlier for name in self._done & self._steps.keys() for earlier in self._steps[name].after}
+        if outcome_of(self._saga) in (self._reference.output, "GIVEN_UP", "SCRIPTED", "SIGNAL_TIMED_OUT"):
+            required |= self._reference.required
+        if self._is_committed:
+            required -= self._notices
+        if lost := required - self._done:
+            yield "effect-lost", f"it went on without {sorted(lost)}"
+
+    def _check_commit(self):
+        events = self._record.events
+        output = outcome_of(self._saga)
+        if output != self._reference.output and not (output == OPERATOR_OUTPUT and "resolve_launch" in events):
+            yield (
+                "wrong-outcome",
+                f"it returned {output} instead of {self._reference.output or self._reference.reasons}",
+            )
+        if rolled_back := self._undone | (self._done & self._notices):
+            yield "effect-lost", f"it committed, but ran the rollback of {sorted(rolled_back)}"
+
+        if "abort_accepted" in events:
+            yield "abort-ignored", "it committed after an accepted abort"
+        steps_at_abort = self._record.steps_at_abort
+        if steps_at_abort is not None and not steps_at_abort & self._done & self._with_form("pivot"):
+            yield "abort-ignored", "an abort waited for a pivot that was rejected, and the saga went on"
+
+    def _check_rollback(self):
+        if not self._has_cause():
+            yield "wrong-outcome", f"it rolled back with {self._saga.failure.reason}: {self._saga.failure.message}"
+        if "abort_refused" in self._record.events and self._saga.function:
+            yield "abort-ignored", "it rolled back after an abort was too late"
+        if unbalanced := (self._done - self._notices) ^ self._undone:
+            yield "effect-left", f"{sorted(unbalanced)} were not both done and undone"
+
+        rollback = [row for row in self._rows if row.kind == "undo" or row.step in self._notices]
+        for first, second in itertools.combinations(rollback, 2):
+            is_overridden = "force" in self._record.events or BY_HAND in (first.ticket, second.ticket)
+            is_earlier = second.step in self._steps and first.step in self._steps[second.step].after
+            if second.kind == "undo" and (first.kind == "do" or (is_earlier and not is_overridden)):
+                yield "wrong-order", f"the rollback reached {first.step} before {second.step}"
+
+    def _has_cause(self):
+        failure = self._saga.failure
+        if failure.reason in self._reference.reasons or failure.step in self._reference.failing:
+            return True
+
+        parent = self._family.records.get(self._saga.parent_saga_id)
+        age_s = (failure.failure_time.ToMicroseconds() - self._saga.create_time.ToMicroseconds()) / 1e6
+        causes = {
+            "ABORTED": self._record.events & ABORTS or (parent and parent.saga.HasField("failure")),
+            "TERMINATED": "terminate" in self._record.events,
+            "TIMED_OUT": self._saga.definition_name == "short" and age_s >= SHORT_TIMEOUT_S,
+            "RESOLVED_DID_NOT_HAPPEN": failure.step in self._record.skipped,
+        }
+        return bool(causes.get(failure.reason))

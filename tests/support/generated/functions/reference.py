@@ -1,0 +1,176 @@
+"""Evaluates a program in plain Python: once, in order, and without the SDK."""
+
+from dataclasses import dataclass, replace
+from typing import NamedTuple
+
+from tests.support.generated.functions import syntax
+from tests.support.generated.functions.syntax import Call, Child, mix
+
+
+class Expected(NamedTuple):
+    """A step that takes effect if the saga gets that far.
+
+    Attributes:
+        value: The value in its request.
+        after: The steps that precede it.
+        slept_s: How long the function has waited before it.
+    """
+
+    statement: Call | Child
+    value: int
+    after: frozenset[str]
+    slept_s: float
+
+
+@dataclass
+class _Path:
+    value: int
+    done: frozenset[str] = frozenset()
+    slept_s: float = 0
+
+
+class _RejectedError(Exception):
+    """Its arguments are the possible reasons. It has none if the saga never started a child that comes next."""
+
+
+class Reference:
+    """What a program does if nothing stops it.
+
+    Args:
+        program: The program, or with `Program.parent` the declared saga that calls it.
+        value: The first value.
+        children: The output or the failure's reason of each child, by step. The oracle judges children separately.
+        skipped: The steps that an operator has declared not to have happened.
+        rejected: The steps that the ledger shows as rejected. This counts only for those that use up their retries.
+
+    Attributes:
+        steps: The `Expected` steps by name.
+        required: The steps that must take effect before the function returns or rejects.
+        output: What it returns, or None.
+        reasons: Why it may reject. Parallel branches can give several.
+        failing: The steps that use up their retries.
+        run_errors: Why a run may fail.
+    """
+
+    def __init__(self, program, value, children, skipped, rejected):
+        self._rejected = rejected
+        self._children = children
+        self._skipped = skipped
+        self.steps = {}
+        self.failing = set()
+        self.run_errors = set()
+        self.output = None
+        self.reasons = ()
+
+        path = _Path(value)
+        try:
+            self._block(_declared_body(program) if program.parent else program.body, path, "")
+            self.output = path.value
+        except _RejectedError as rejection:
+            self.reasons = rejection.args
+        self.required = path.done
+        if "RESOLVED_DID_NOT_HAPPEN" in self.reasons:  # It cannot roll back past its point of no return.
+            self.run_errors.add("FUNCTION_RAISED")
+
+    def _block(self, body, path, suffix):
+        for statement in body:
+            getattr(self, f"_evaluate_{type(statement).__name__.lower()}")(statement, path, suffix)
+
+    def _evaluate_block(self, block, path, suffix):
+        self._block(block.body, path, suffix)
+
+    def _evaluate_call(self, call, path, suffix):
+        name = call.name(suffix)
+        if call.flaw in syntax.FAILING:
+            self.failing.add(name)
+        if call.edit:
+            self.run_errors.add("HISTORY_MISMATCH")
+
+        if name in self._skipped and call.form == "on_compensated":
+            return
+        if name in self._skipped:
+            raise _RejectedError("RESOLVED_DID_NOT_HAPPEN")
+        if call.is_rejected or (name in self.failing and name in self._rejected):
+            raise _RejectedError("SCRIPTED")
+
+        if call.form != "read":
+            self.steps[name] = Expected(call, path.value, path.done, path.slept_s)
+            path.done |= {name}
+        if call.form != "on_compensated":
+            path.value = mix(name, path.value)
+
+    def _evaluate_child(self, child, path, suffix):
+        name = child.label + suffix
+        self.steps[name] = Expected(child, path.value, path.done, path.slept_s)
+        if name not in self._children:
+            raise _RejectedError
+        if child.form != "detached":
+            if isinstance(self._children[name], str):
+                raise _RejectedError(self._children[name])
+            path.value = self._children[name]
+        path.done |= {name}
+
+    def _evaluate_sleep(self, sleep, path, _suffix):
+        path.slept_s += sleep.seconds
+
+    def _evaluate_receive(self, receive, path, suffix):
+        path.slept_s += receive.delay_s
+        for number in range(receive.count):
+            path.value = mix(path.value, mix(receive.label + suffix, number))
+
+    def _evaluate_expire(self, expire, path, _suffix):
+        path.slept_s += expire.seconds
+        if expire.on_timeout == "fail":
+            raise _RejectedError("SIGNAL_TIMED_OUT")
+
+    def _evaluate_loop(self, loop, path, suffix):
+        for number in range(loop.count):
+            if number == 0 or path.value % 4:
+                self._block(loop.body, path, f"{suffix}_{number}")
+
+    def _evaluate_if(self, branch, path, suffix):
+        self._block((branch.even, branch.odd)[path.value % 2], path, suffix)
+
+    def _evaluate_try(self, attempt, path, suffix):
+        try:
+            self._block(attempt.body, path, suffix)
+        except _RejectedError as rejection:
+            if not rejection.args:
+                raise
+            path.value = mix(path.value, "caught")
+            self._block(attempt.handler, path, suffix)
+        finally:
+            self._block(attempt.cleanup, path, suffix)
+
+    def _evaluate_gather(self, gather, path, suffix):
+        forks = [replace(path) for _ in gather.branches]
+        rejections = []
+        for branch, fork in zip(gather.branches, forks, strict=True):
+            try:
+                self._block(branch.body, fork, suffix)
+            except _RejectedError as rejection:
+                rejections.append(rejection.args)
+
+        if rejections and gather.style != "collect":
+            raise _RejectedError(*(reason for reasons in rejections for reason in reasons))
+        if not all(rejections):
+            raise _RejectedError
+        path.value = mix(*(fork.value for fork in forks))
+        for fork in forks:
+            path.done |= fork.done
+            path.slept_s = max(path.slept_s, fork.slept_s)
+
+    def _evaluate_reject(self, _reject, _path, _suffix):
+        raise _RejectedError("GIVEN_UP")
+
+    def _evaluate_bug(self, _bug, _path, _suffix):
+        self.run_errors.add("FUNCTION_RAISED")
+
+
+def _declared_body(program):
+    inner, last = ("pivot", "retriable") if program.parent == "pivot" else ("call", "pivot")
+    return (
+        Call("first", "call"),
+        Child("inner", inner, replace(program, parent="")),
+        Call("last", last, is_rejected=program.parent == "declined"),
+    )

@@ -1,0 +1,180 @@
+"""The programs that generated saga functions run.
+
+A program has one variable, its *value*. Each request carries the value, and each response or signal replaces it. A
+wrong outcome therefore changes every later request. A program stays valid if it loses a statement, or if a field takes
+its default, which is all that the shrinker does.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from zlib import crc32
+
+SHORT_TIMEOUT_S = 12
+FAILING = ("broken", "lost")
+FAILING_ATTEMPTS = 2
+"""A step with one of those flaws fails this often, which is its whole retry budget."""
+
+
+def mix(*parts):
+    return crc32(repr(parts).encode()) % 1_000_000
+
+
+@dataclass(frozen=True)
+class Call:
+    """A step that calls a method.
+
+    Attributes:
+        form: "call", "read", "pivot", "retriable" or "on_compensated".
+        flaw: The handler raises ("broken"), or the compensation does ("stuck"). On virtual time, the replies may be
+            "lost", or so "slow" that the run suspends.
+        edit: Once the step has run, a deployment changes the code until an operator reverts it. It may "rename" or
+            "remove" the step, "change" its request, or "insert" another before it.
+    """
+
+    label: str
+    form: str
+    is_rejected: bool = False
+    flaw: str = ""
+    edit: str = ""
+
+    def name(self, suffix):
+        """The name ends with the flaw, because the network cannot read requests."""
+        return f"{self.label}{suffix}_{self.flaw}".rstrip("_")
+
+
+@dataclass(frozen=True)
+class Child:
+    """A step that is a saga. `form` may also be "detached". With `races`, it wins against a long sleep."""
+
+    label: str
+    form: str
+    program: Program
+    races: bool = False
+
+
+@dataclass(frozen=True)
+class Sleep:
+    """With a `rival`, it wins against a long "sleep" or against a wait for a "signal" that nobody sends yet."""
+
+    label: str
+    seconds: float = 1
+    rival: str = ""
+
+
+@dataclass(frozen=True)
+class Receive:
+    """Asks for `count` signals in a read-only step, and takes them. They queue during the sleep of `delay_s`."""
+
+    label: str
+    count: int = 1
+    delay_s: float = 0
+    races: bool = False
+
+
+@dataclass(frozen=True)
+class Expire:
+    """A wait for a signal that times out."""
+
+    seconds: float = 1
+    on_timeout: str = "continue"
+
+
+@dataclass(frozen=True)
+class Loop:
+    """Repeats its body, but stops early once the value is a multiple of four."""
+
+    body: tuple
+    count: int = 1
+
+
+@dataclass(frozen=True)
+class If:
+    odd: tuple
+    even: tuple
+
+
+@dataclass(frozen=True)
+class Try:
+    """Runs `handler` after a `StepRejected`, and `cleanup` in a `finally` block."""
+
+    body: tuple
+    handler: tuple = ()
+    cleanup: tuple = ()
+
+
+@dataclass(frozen=True)
+class Block:
+    body: tuple
+
+
+@dataclass(frozen=True)
+class Gather:
+    """Runs blocks in parallel.
+
+    Attributes:
+        style: "collect" uses `return_exceptions=True`. "raise" does not, and "group" uses a `TaskGroup`.
+        reports_order: Later requests list the branches in the order in which they ended, which a replay must repeat.
+    """
+
+    branches: tuple[Block, ...]
+    style: str = "collect"
+    reports_order: bool = False
+
+
+@dataclass(frozen=True)
+class Reject:
+    """Raises `Rejected`."""
+
+
+@dataclass(frozen=True)
+class Bug:
+    """Raises another exception, until an operator fixes the code."""
+
+
+@dataclass(frozen=True)
+class Program:
+    """One saga function.
+
+    Attributes:
+        definition: "plain" and "locked" take no signals, so they can be rerun. "short" has `SHORT_TIMEOUT_S`.
+            "blocking" uses `SyncRunningSaga`.
+        parent: A declared saga runs the function between two steps, as its "step" or its "pivot". With "declined", it
+            is a step, and the pivot after it is rejected.
+    """
+
+    body: tuple
+    definition: str = "signalled"
+    parent: str = ""
+
+
+@dataclass(frozen=True)
+class Request:
+    """A request from outside.
+
+    Attributes:
+        kind: "abort", "abandoned_abort", "terminate", "run_now" or "start".
+        trigger: The delay begins once a saga of the family has this field of `amends.v1.Saga`, or else at the start.
+        hits_root: Whether it goes to the first saga of the family, or to the one that met the trigger.
+    """
+
+    kind: str
+    delay_s: float = 0
+    trigger: str = ""
+    hits_root: bool = True
+
+
+@dataclass(frozen=True)
+class Case:
+    """One start of a program.
+
+    Attributes:
+        operator: What the operator prefers for a dead letter: "retry", "force", "resolve" or "by_hand".
+        rerun: The operator asks for a rerun "by_id" or "by_filter".
+    """
+
+    name: str
+    program: Program
+    commands: tuple[Request, ...] = ()
+    operator: str = "retry"
+    rerun: str = ""
