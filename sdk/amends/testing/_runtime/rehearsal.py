@@ -262,7 +262,7 @@ class Rehearsal:
         worker.on_failure = self._run_failed
         if isinstance(self._fault, RunFactory):
             worker.new_run = self._fault.new_run
-            worker.after_step = lambda *_: True
+            worker.after_step = lambda _request, _response: True
         return worker
 
     def _run_failed(self, saga_id: str, error: Exception) -> None:
