@@ -21,6 +21,7 @@ from amends._shared.inputs import clean
 from amends._shared.missing_responses import condition_warnings
 from amends._shared.saga_functions import LAUNCH_STEP
 from amends.cli.commands.definition_files import Descriptors, Includes, Protos, described_types
+from amends.cli.commands.replays import launch_methods, replay_sagas
 from amends.cli.commands.targets import Candidate, candidates
 from amends.cli.commands.version_changes import with_version_warnings
 from amends.cli.connection import call, is_ledger_url
@@ -132,17 +133,21 @@ def check(  # noqa: PLR0913 - one argument for each option
     if as_data:
         typer.echo(dump_json(report))
     else:
-        print_report(results, console())
-        for note in notes:
-            typer.echo(note)
-        if findings is not None:
-            typer.echo("\n".join(finding_lines(findings)) or "No unfinished saga needs anything that this code lacks.")
-        if any(warning.path in ("locks", "signals") for checked in results for warning in checked.warnings):
-            typer.echo("An older version has other locks or waits. Follow the warnings above before you deploy.")
+        _print_results(results, notes, findings)
     if any(checked.source.lower().endswith(".json") and checked.lacks_types for checked in results):
         typer.echo("Types that a definition file doesn't carry come from --descriptors FILE or --proto FILE.", err=True)
     has_errors = any(checked.faults or (strict and checked.warnings) for checked in results)
     raise typer.Exit(1 if findings or has_errors else 0)
+
+
+def _print_results(results: Sequence[Checked], notes: Sequence[str], findings: list[Incompatibility] | None) -> None:
+    print_report(results, console())
+    for note in notes:
+        typer.echo(note)
+    if findings is not None:
+        typer.echo("\n".join(finding_lines(findings)) or "No unfinished saga needs anything that this code lacks.")
+    if any(warning.path in ("locks", "signals") for checked in results for warning in checked.warnings):
+        typer.echo("An older version has other locks or waits. Follow the warnings above before you deploy.")
 
 
 def _with_condition_warnings(checked: Checked, missing_ok: Container[str]) -> Checked:
@@ -157,8 +162,6 @@ def _with_condition_warnings(checked: Checked, missing_ok: Container[str]) -> Ch
 
 def _replay(functions: Sequence[Function], address: str, report: dict[str, object]) -> list[Incompatibility]:
     """Return a finding for each problem, which names its first sagas. `report` gets every saga."""
-    from amends.cli.commands.replays import replay_sagas
-
     typer.echo("Replaying the running sagas. This runs each saga function's own code, but calls no step.", err=True)
     findings: list[Incompatibility] = []
     problems: dict[str, str] = {}
@@ -184,8 +187,6 @@ def _older_functions(
 
     That also counts the parents that have yet to start it.
     """
-    from amends.cli.commands.replays import launch_methods
-
     latest = {function.name: function for function in functions}
     for function in functions:
         if function is latest[function.name]:

@@ -26,7 +26,6 @@ from amends.errors import PermissionDeniedError
 from amends.participant._runs.replay import replay
 from amends.v1.saga_pb2 import Saga
 from amends.v1.saga_service_pb2 import GetSagaDefinitionRequest, GetSagaHistoryRequest, ListSagasRequest
-from amends_coordinator.definitions.versions.repeated_steps import StepComparer
 
 if TYPE_CHECKING:
     from collections.abc import Generator, Sequence
@@ -70,6 +69,9 @@ def launch_methods(function: Function) -> set[str]:
 
 class _Replayer:
     def __init__(self, api: Connection, functions: Sequence[Function]) -> None:
+        # Imported here, so that other commands start without loading the coordinator.
+        from amends_coordinator.definitions.versions.repeated_steps import StepComparer
+
         self._api = api
         self._functions = {method: function for function in functions for method in launch_methods(function)}
         self._definitions: dict[tuple[str, str], SagaDefinition] = {}
