@@ -223,6 +223,10 @@ bench-growth: $(VENV)/.ready ## Measure growth with concurrency, steps, payloads
 bench-limits: $(VENV)/.ready ## Run every limit at a tenth, in full and past it, in 512 MiB; ARGS="'fan_out*'" selects cases
 	@$(RUN)/python -m benchmarks.bench_limits $(ARGS)
 
+.PHONY: bench-waits
+bench-waits: $(VENV)/.ready ## Measure 100,000 sleeping saga functions, and loops with 100 and 1,000 waits
+	@$(RUN)/python -m benchmarks.bench_waits $(ARGS)
+
 .PHONY: bench-report
 bench-report: $(BENCH_VENV)/.ready ## Redraw the performance page from the last bench, bench-peers, bench-growth and bench-cost
 	@$(BENCH_VENV)/bin/python -m benchmarks.report

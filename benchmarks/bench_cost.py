@@ -19,12 +19,14 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from benchmarks.counter import ProcessCounter
+from benchmarks.function_worker import function
 from benchmarks.load import client_driven, declared
 from benchmarks.measuring import Figures, OneOrder, publish
 from benchmarks.scratch import scratch
 from benchmarks.testbed import running
 
-CASES = ("declared", "client_driven", "embedded")
+ORDERS = {"declared": declared, "client_driven": client_driven, "function": function}
+CASES = (*ORDERS, "embedded")
 RECORD = Path(__file__).with_name("recorded_cost.json")
 PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
 MARGIN = 0.1
@@ -99,7 +101,10 @@ async def count_case(case: str, *, in_flight: int, rounds: int, postgres: bool, 
                     "client",
                     {"coordinator": [node.process.pid], "participant": node.other_pids["participants"]},
                 )
-                order = (declared if case == "declared" else client_driven)(node.clients[0])
+                if case == "function":
+                    await testbed.add_worker(node)
+                    pids["worker"] = node.other_pids["worker"]
+                order = ORDERS[case](node.clients[0])
             counted = [await count_round(order, in_flight, counter, own, pids, Path(folder)) for _ in range(rounds + 1)]
     return min(counted[1:], key=Round.bytecodes)
 

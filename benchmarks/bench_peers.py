@@ -16,6 +16,7 @@ import socket
 import subprocess
 import sys
 
+from benchmarks.function_worker import function
 from benchmarks.load import client_driven
 from benchmarks.measuring import Figures, Load, Measured, Rounds, closed_loop, progress, publish
 from benchmarks.testbed import Testbed, has_postgres, running
@@ -27,6 +28,7 @@ RESTATE_GLOB = ".tools/restate/node_modules/@restatedev/restate-server-*/bin/res
 REPLY_TIMEOUT_S = 60
 COMPARED = {
     "client_driven_": "postgres_client_driven",
+    "function_": "postgres_function",
     "embedded_": "postgres_embedded",
     "unary_": "postgres_unary",
     "": "postgres_stream",
@@ -107,6 +109,8 @@ async def measure(*, in_flight: int, seconds: float, rounds: int) -> Figures:
                 node = await testbed.node(CALL_STREAMS=str(transport == "stream"), **ledger)
                 loads[f"{database}_{transport}"] = node.load()
             loads[f"{database}_client_driven"] = node.load(client_driven)
+            await testbed.add_worker(node)
+            loads[f"{database}_function"] = node.load(function)
         if has_postgres():
             loads["postgres_embedded"] = closed_loop(await testbed.embedded(testbed.database()))
         for name, start in (("restate", restate), ("dbos", dbos)):
@@ -122,7 +126,7 @@ async def measure(*, in_flight: int, seconds: float, rounds: int) -> Figures:
 def report(busy: Rounds, alone: Rounds, in_flight: int) -> Figures:
     """`ratio_vs_PEER` compares amends on PostgreSQL with streams, and `ratio_unary_vs_PEER` without.
 
-    `ratio_client_driven_vs_PEER` compares the style that the peers have: steps that ordinary code chooses.
+    `ratio_function_vs_PEER` compares the style that the peers have: ordinary code that survives a crash.
     `ratio_embedded_vs_PEER` compares the layout that DBOS has: a library in the client's process.
     Each ratio of throughput has a ratio of a lone saga's latency, named `latency_` instead of `ratio_`.
     """

@@ -20,6 +20,8 @@ SYSTEMS = {
     "postgres_unary": "amends, PostgreSQL, unary calls",
     "sqlite_client_driven": "amends, SQLite, client-driven, call streams",
     "postgres_client_driven": "amends, PostgreSQL, client-driven, call streams",
+    "sqlite_function": "amends, SQLite, saga function, call streams",
+    "postgres_function": "amends, PostgreSQL, saga function, call streams",
     "postgres_embedded": "amends, PostgreSQL, embedded, unary calls",
     "restate": "Restate {restate_version}, unary calls",
     "dbos": "DBOS {dbos_version}, PostgreSQL, unary calls",
@@ -37,6 +39,7 @@ Round by round, amends on PostgreSQL has these multiples of a peer's throughput:
 | Call streams | {ratio_vs_restate} | {ratio_vs_dbos} |
 | Unary calls | {ratio_unary_vs_restate} | {ratio_unary_vs_dbos} |
 | Client-driven, call streams | {ratio_client_driven_vs_restate} | {ratio_client_driven_vs_dbos} |
+| Saga function, call streams | {ratio_function_vs_restate} | {ratio_function_vs_dbos} |
 """
 BENCH = """`make bench` ({method}; {machine}) gives throughput as a ratio to direct calls, with 64 in flight:
 
@@ -77,6 +80,9 @@ COST = """`make bench-cost` ({machine}) counts the work of one saga on SQLite, w
 | {declared_statements} | {declared_messages} |
 | Client-driven | {client_driven_coordinator_bytecodes} | {client_driven_participant_bytecodes} \
 | {client_driven_client_bytecodes} | {client_driven_statements} | {client_driven_messages} |
+| Saga function | {function_coordinator_bytecodes} | {function_participant_bytecodes} \
+| {function_client_bytecodes}, and {function_worker_bytecodes} in the worker | {function_statements} \
+| {function_messages} |
 | Embedded, all in one process | {embedded_application_bytecodes} | | | {embedded_statements} | {embedded_messages} |
 """
 

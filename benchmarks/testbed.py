@@ -91,6 +91,13 @@ class Testbed:
             pids["database"] = [int((self._postgres.folder / "data" / "postmaster.pid").read_text().split()[0])]
         return Node(process, await self._clients(process.address, int(settings.get("WORKERS", 1))), pids)
 
+    async def add_worker(self, node: Node) -> None:
+        """Start the process that runs a coordinator's saga functions."""
+        command = [*self._launcher, "benchmarks.function_worker", node.process.address]
+        process = Process(command, self._environment, self.folder / f"worker-{node.process.pid}.log")
+        await self._start(process)
+        node.other_pids["worker"] = [process.pid]
+
     async def embedded(self, url: str | None = None, *, own_steps: bool = False) -> OneOrder:
         """Embed a coordinator in this process, by default on a new SQLite ledger.
 

@@ -197,7 +197,7 @@ class Trial:
 async def run_case(case: Case, *, cap_bytes: int = MEMORY_CAP_BYTES) -> Result:
     """Measure a case. An error, a timeout or too much memory is the result's `failure`."""
     result = Result()
-    async with _started(case, cap_bytes) as trial:
+    async with started(case, cap_bytes) as trial:
         try:
             async with asyncio.TaskGroup() as tasks:
                 cap = tasks.create_task(trial.enforce_cap())
@@ -212,7 +212,7 @@ async def run_case(case: Case, *, cap_bytes: int = MEMORY_CAP_BYTES) -> Result:
 
 
 @asynccontextmanager
-async def _started(case: Case, cap_bytes: int) -> AsyncGenerator[Trial]:
+async def started(case: Case, cap_bytes: int) -> AsyncGenerator[Trial]:
     with tempfile.TemporaryDirectory(prefix="limits-", dir=scratch()) as folder:
         async with AsyncExitStack() as stack:
             testbed = Testbed(stack, Path(folder))

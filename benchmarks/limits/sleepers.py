@@ -102,17 +102,18 @@ async def _sleepers(trial: Trial, count: int, job: Job) -> list[str]:
     first = (await trial.client.start(waiter, job)).saga_id
     await until(trial, WAITING, 1)
     copies = [uuid.uuid4().hex for _ in range(count - 1)]
-    await asyncio.to_thread(_copy, trial, first, copies)
+    await asyncio.to_thread(copy_saga, trial, first, copies)
     return [first, *copies]
 
 
-def _copy(trial: Trial, original: str, copies: list[str]) -> None:
+def copy_saga(trial: Trial, original: str, copies: list[str]) -> None:
     with closing(_connect(trial)) as connection:
-        for table, key in (("saga", "id"), ("intent", "saga_id")):
+        placeholder = "?" if isinstance(connection, sqlite3.Connection) else "%s"
+        for table, key in (("saga", "id"), ("intent", "saga_id"), ("saga_step", "saga_id")):
             names = [column[0] for column in connection.execute(f"SELECT * FROM {table} LIMIT 0").description]
-            for copy in copies:
-                values = ", ".join(f"'{copy}'" if name == key else name for name in names)
-                connection.execute(f"INSERT INTO {table} SELECT {values} FROM {table} WHERE {key} = '{original}'")
+            values = ", ".join(placeholder if name == key else name for name in names)
+            statement = f"INSERT INTO {table} SELECT {values} FROM {table} WHERE {key} = '{original}'"
+            connection.cursor().executemany(statement, [(copy,) for copy in sorted(copies)])
         connection.commit()
 
 

@@ -1,0 +1,62 @@
+"""`make bench-waits`: measures what saga functions cost while they sleep, and how their replays grow."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import time
+from datetime import timedelta
+
+from amends import Committed, Saga
+from benchmarks.limits import functions
+from benchmarks.limits.harness import MEMORY_CAP_BYTES, started
+from benchmarks.limits.sleepers import query
+from benchmarks.limits.steps import Work, work
+from benchmarks.measuring import Figures, peak_rss_bytes, publish
+
+IDLE_S = 10
+LEDGER_BYTES = "SELECT page_count * page_size FROM pragma_page_count(), pragma_page_size()"
+
+sleeping_saga = Saga("sleeping", input=functions.Loop, timeout=timedelta(days=2))
+sleeping_saga.step("first", work(Work()))
+sleeping_saga.sleep("night", timedelta(days=1))
+
+
+async def sleepers(name: str, saga: Saga, count: int) -> Figures:
+    async with started(functions.CASES[0], MEMORY_CAP_BYTES) as trial:
+        await functions.add_sleepers(trial, saga, count)
+        with trial.measure("sleep", IDLE_S):
+            await asyncio.sleep(IDLE_S)
+        return {
+            f"{name}_cpu_ms_per_s": trial.take_costs()["sleep"] * 1e3,
+            f"{name}_rss_mib": peak_rss_bytes(trial.node.process.pid) / 2**20,
+            f"{name}_bytes_per_saga": query(trial, LEDGER_BYTES) // count,
+        }
+
+
+async def loop(count: int) -> Figures:
+    async with started(functions.CASES[0], MEMORY_CAP_BYTES) as trial:
+        await functions.serve(trial)
+        await trial.client.run(functions.waiting_loop, functions.Loop(1))
+
+        began_s = time.monotonic()
+        end = await trial.client.run(functions.waiting_loop, functions.Loop(count))
+        assert isinstance(end, Committed), end
+        return {f"loop_{count}_s": time.monotonic() - began_s}
+
+
+async def measure(*, sagas: int, waits: int) -> Figures:
+    figures = await sleepers("declared", sleeping_saga, sagas)
+    figures |= await sleepers("function", functions.sleeping_function, sagas)
+    return figures | await loop(waits // 10) | await loop(waits)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--sagas", type=int, default=100_000)
+    parser.add_argument("--waits", type=int, default=1_000, help="of the longer loop")
+    publish("bench-waits", asyncio.run(measure(**vars(parser.parse_args()))))
+
+
+if __name__ == "__main__":
+    main()
