@@ -234,7 +234,7 @@ groups:
       - alert: AmendsRequestsRefused
         expr: >-
           sum by (job, reason) (amends:api_errors:increase5m{
-          method=~".*/ExecuteStep|.*/AnnounceStep|.*/ReportStep|.*/CommitSaga|.*/KeepSagaAlive|.*/SignalSaga",
+          method=~".*/ExecuteStep|.*/AnnounceStep|.*/ReportStep|.*/CommitSaga|.*/KeepSagaAlive|.*/SignalSaga|.*/EndRun",
           reason=~"unauthenticated|jwks_unavailable|permission_denied|overloaded|invalid_.*|coordinator_fault"}) > 0
         for: 15m
         labels:

@@ -321,7 +321,8 @@ class CommandRunner:
             version = await self._context.ledger.append_command(_write(decision, seen.version, audit), audit)
         self._request_reload(seen.saga.id)
         self._context.telemetry.saga_written(seen.saga, decision)
-        if audit is None:  # a child's report, which ends an attempt
+        # A child's report ends an attempt, and a function's signal ends a wait. No executor reports those changes.
+        if audit is None or (audit.verb == SIGNAL_METHOD and seen.saga.plan.is_function):
             for intent in decision.records.intents:
                 self._context.telemetry.intent_moved(decision.saga, intent)
         self._context.emit(decision, before=seen.saga.state)

@@ -19,7 +19,7 @@ class Telemetry(Protocol):
     """Receives each engine event once. Saga ids and error texts belong in logs, never in metric labels."""
 
     records_attempts: bool
-    """Whether the engine must call `saga_written` and `attempt_ended`."""
+    """Whether the engine must call `saga_written` and `attempt_ended`. A saga function always gets the first."""
 
     def saga_started(self, saga: Saga) -> None:
         """A saga is durable."""

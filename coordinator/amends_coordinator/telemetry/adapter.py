@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 from amends_coordinator.logger import get_logger
 from amends_coordinator.telemetry import names
+from amends_coordinator.telemetry.runs import began_run
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -41,6 +42,9 @@ class ExportingTelemetry:
             self._safely(self._traces.saga_started, saga)
 
     def saga_written(self, before: Saga, decision: Decision) -> None:
+        if before.plan.is_function:
+            self._inner.saga_written(before, decision)
+            self._safely(self._metrics.function_written, before, decision.saga)
         if self._traces is not None:
             self._safely(self._traces.saga_written, before, decision)
 
@@ -53,7 +57,8 @@ class ExportingTelemetry:
 
     def attempt_ended(self, saga: Saga, intent: Intent, attempt: Attempt, ended_time: Instant) -> None:
         self._inner.attempt_ended(saga, intent, attempt, ended_time)
-        self._safely(self._metrics.attempt_ended, intent, attempt, ended_time)
+        if not (saga.plan.is_function and began_run(intent, attempt)):  # `function_written` counts those
+            self._safely(self._metrics.attempt_ended, intent, attempt, ended_time)
 
     def dead_letter_opened(self, saga: Saga, letter: DeadLetter) -> None:
         self._inner.dead_letter_opened(saga, letter)

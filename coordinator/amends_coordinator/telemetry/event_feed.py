@@ -10,13 +10,16 @@ import asyncio
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, TypeAlias
 
+from amends_coordinator.core import guards
 from amends_coordinator.core.model.states import Outcome
 from amends_coordinator.telemetry.logs import LogTelemetry
+from amends_coordinator.telemetry.runs import began_run, run_change
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from amends_coordinator.core.model.answer import AttemptResult
+    from amends_coordinator.core.model.decision import Decision
     from amends_coordinator.core.model.ids import Instant, StepName
     from amends_coordinator.core.model.saga import DeadLetter, Intent, Saga
     from amends_coordinator.core.model.states import DeadLetterReason, Direction, IntentState, Outcome, SagaState
@@ -53,6 +56,19 @@ class EventFeed(LogTelemetry):
         self._emit(SagaStarted(saga_id=saga.id, definition=saga.plan.name))
         self._report_queued_calls(saga)
 
+    def saga_written(self, before: Saga, decision: Decision) -> None:
+        saga = decision.saga
+        run = run_change(before, saga)
+        if run and run.has_failed:
+            error = f"{run.launch.last_error} [{run.attempt.reason}]"
+            self._emit(FunctionChanged(saga_id=saga.id, change=f"run {run.attempt.number} failed", error=error))
+        elif run and run.has_begun:
+            self._waiting.get(saga.id, set()).discard(run.launch.key)
+            self._emit(FunctionChanged(saga_id=saga.id, change=f"run {run.attempt.number} launched"))
+
+        if guards.may_defer_abort(before) and guards.pivot_is_open(saga) and not guards.may_defer_abort(saga):
+            self._emit(FunctionChanged(saga_id=saga.id, change="abort pending until the pivot has an outcome"))
+
     def saga_moved(self, saga: Saga) -> None:
         failure = saga.failure
         until = saga.updated_time if saga.ended_time is None else saga.ended_time
@@ -75,12 +91,15 @@ class EventFeed(LogTelemetry):
     def intent_moved(self, saga: Saga, intent: Intent) -> None:
         attempts = intent.attempts
         if intent.in_flight:
-            if len(attempts) > 1 and attempts[-1].node != attempts[-2].node:
+            if len(attempts) > 1 and attempts[-1].node != attempts[-2].node and not began_run(intent, attempts[-2]):
                 self._emit_retry(saga, intent)
             return
         if intent.waits_for:
             self._emit_queued(saga, intent)
             return
+        if attempts and began_run(intent, attempts[-1]):
+            return  # reported by `saga_written`
+
         outcome = attempts[-1].outcome if attempts else None
         if intent.waiting and outcome in (Outcome.NOT_SENT, None):
             return  # reported by `call_not_sent`
@@ -207,6 +226,15 @@ class SagaStarted:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class FunctionChanged:
+    """A run of a saga function began or failed with `error`, or an abort was stored."""
+
+    saga_id: str
+    change: str
+    error: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class CallEnded:
     """An attempt ended, or a call's state changed.
 
@@ -301,6 +329,7 @@ class ParticipantLeft:
 
 FeedEvent: TypeAlias = (
     SagaStarted
+    | FunctionChanged
     | CallEnded
     | CallRetried
     | CallBlocked

@@ -16,6 +16,7 @@ from amends._shared.repair import cause_name, repair_advice
 from amends_coordinator.core.model.states import IntentState, SagaState
 from amends_coordinator.logger import get_logger
 from amends_coordinator.telemetry import names
+from amends_coordinator.telemetry.runs import run_change
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -59,7 +60,11 @@ class LogTelemetry:
                 self.intent_moved(saga, intent)
 
     def saga_written(self, before: Saga, decision: Decision) -> None:
-        """Log nothing: `saga_moved` and `intent_moved` cover it."""
+        """Log a failed run. `saga_moved` and `intent_moved` cover the other changes."""
+        run = run_change(before, decision.saga)
+        if run and run.has_failed and self._is_first_in_a_minute(f"{before.plan.name} {run.attempt.reason}"):
+            cause = {names.REASON: run.attempt.reason, names.ERROR: run.launch.last_error[:TEXT_LIMIT]}
+            self._log.warning(names.RUN_FAILED, **_saga_fields(before), **cause)
 
     def saga_moved(self, saga: Saga) -> None:
         if saga.state.ended:

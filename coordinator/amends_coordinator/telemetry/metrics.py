@@ -17,6 +17,7 @@ from amends_coordinator.core.locks import LOCK_TIMED_OUT
 from amends_coordinator.core.model.states import DeadLetterReason, Direction, Outcome, SagaState
 from amends_coordinator.ports.ledger.holds import HoldScope
 from amends_coordinator.telemetry import names
+from amends_coordinator.telemetry.runs import run_change
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -79,6 +80,7 @@ class Metrics:
     def __init__(self, meter: Meter, gauges: Gauges, local: LocalAggregates | None = None) -> None:
         self._definitions = Label()
         self._methods = Label()
+        self._run_reasons = Label()
         counter = meter.create_counter
 
         def histogram(name: str, unit: str, description: str, bounds: tuple[float, ...]) -> Record:
@@ -93,6 +95,7 @@ class Metrics:
         self._ended = saga_counter(names.METRIC_ENDED, "Sagas that reached an outcome.")
         self._unproven = counter(names.METRIC_UNPROVEN, "{saga}", "Sagas whose outcome rests on an assumption.")
         self._given_up = counter(names.METRIC_GIVEN_UP, "{saga}", "Sagas rolled back by a timeout or a failing call.")
+        self._run_failed = counter(names.METRIC_RUN_FAILED, "{run}", "Failed runs of saga functions.")
         self._duration = histogram(names.METRIC_DURATION, "s", "Time from a saga's start to its end.", SAGA_BOUNDS_S)
         self._compensation = histogram(
             names.METRIC_COMPENSATION_DURATION, "s", "Time from a saga's failure to COMPENSATED.", SAGA_BOUNDS_S
@@ -139,6 +142,15 @@ class Metrics:
             self._compensation(spent_s, {names.LABEL_DEFINITION: definition})
             if reason := _give_up_reason(saga):
                 self._given_up.add(1, {names.LABEL_DEFINITION: definition, names.LABEL_REASON: reason})
+
+    def function_written(self, before: Saga, saga: Saga) -> None:
+        """Count a launch when its run begins. The run's first request often comes before the launch's answer."""
+        run = run_change(before, saga)
+        if run and run.has_begun:
+            self.attempt_ended(run.launch, run.attempt, saga.updated_time)
+        if run and run.has_failed:
+            reason = self._run_reasons.of(run.attempt.reason.lower())
+            self._run_failed.add(1, {names.LABEL_DEFINITION: self._definition(saga), names.LABEL_REASON: reason})
 
     def _definition(self, saga: Saga) -> str:
         """Return the saga's label. Its rare events start at 0, so that Prometheus sees the reset after a restart."""

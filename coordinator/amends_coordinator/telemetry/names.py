@@ -46,6 +46,8 @@ SAGA_NEEDS_ATTENTION = "saga can't go on without a person"
 """Warning: A saga is `COMPENSATION_FAILED` and needs an operator."""
 STEP_FAILED = "best-effort step failed"
 """Warning: The saga continues without the step."""
+RUN_FAILED = "run of a saga function failed"
+"""Warning: `error` names the exception or step. Logged once a minute per definition and `reason`."""
 DEAD_LETTER_OPENED = "dead letter opened"
 """Warning: A call needs an operator's decision. `error` has the cause, and `repair` the command."""
 CALL_NOT_SENT = "call not sent"
@@ -162,6 +164,7 @@ METRIC_STARTED = "amends.saga.started"
 METRIC_ENDED = "amends.saga.ended"
 METRIC_UNPROVEN = "amends.saga.unproven"
 METRIC_GIVEN_UP = "amends.saga.given_up"
+METRIC_RUN_FAILED = "amends.run.failed"
 METRIC_STALLED_OLDEST_AGE = "amends.saga.stalled.oldest_age"
 METRIC_HOLD_OLDEST_AGE = "amends.hold.oldest_age"
 METRIC_LOCK_WAIT_OLDEST_AGE = "amends.lock.wait.oldest_age"
@@ -204,6 +207,7 @@ LABELS: Mapping[str, tuple[str, ...]] = {
     METRIC_ENDED: (LABEL_DEFINITION, LABEL_OUTCOME),
     METRIC_UNPROVEN: (LABEL_DEFINITION,),
     METRIC_GIVEN_UP: (LABEL_DEFINITION, LABEL_REASON),
+    METRIC_RUN_FAILED: (LABEL_DEFINITION, LABEL_REASON),
     METRIC_HOLD_OLDEST_AGE: (LABEL_SCOPE,),
     METRIC_LOCK_WAIT_OLDEST_AGE: (LABEL_LOCK,),
     METRIC_RUNNING: (LABEL_STATE,),

@@ -30,7 +30,8 @@ from opentelemetry.trace import Link, SpanContext, SpanKind, Status, StatusCode,
 
 from amends._shared.tracing import EXCEPTION_EVENT, EXCEPTION_TYPE
 from amends_coordinator.core.decide import ORPHANED_MESSAGE
-from amends_coordinator.core.model.client import ClientPlan
+from amends_coordinator.core.guards import is_suspended
+from amends_coordinator.core.model.client import LAUNCH, ClientPlan
 from amends_coordinator.core.model.ids import Instant, StepName, declared_name
 from amends_coordinator.core.model.saga import FIRST_ATTEMPTS_KEPT
 from amends_coordinator.core.model.states import DeadLetterReason, Direction, IntentState, Outcome, SagaState
@@ -39,6 +40,7 @@ from amends_coordinator.ports.ledger import LedgerError, UnreadableSagaError
 from amends_coordinator.ports.ledger.filters import SagaFilter, Span
 from amends_coordinator.telemetry import names
 from amends_coordinator.telemetry.config import sampling_of
+from amends_coordinator.telemetry.runs import began_run
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
@@ -242,6 +244,8 @@ def _new_spans(before: Saga, decision: Decision) -> Iterator[_SpanData]:
         elif is_moved:
             yield from _saga_spans(saga, has_root=True, was_running=False)
     affected = {intent.key: intent for changed in records.intents for intent in _related(saga, changed)}
+    if saga.plan.is_function and (launch := saga.intent(LAUNCH, Direction.ACTION)):
+        affected[launch.key] = launch  # a suspension ends a run without changing this row
     for key, intent in affected.items():
         old = before.intent(*key)
         if old is None:
@@ -275,7 +279,7 @@ def _spans_written_in(saga: Saga, nodes: set[str], window: Span) -> Iterator[_Sp
 
 def _export_time(intent: Intent, attempt: Attempt) -> Instant:
     """The first attempts are exported when they end. The last ones wait until the call ends or is parked."""
-    if attempt.number <= FIRST_ATTEMPTS_KEPT and attempt.end_time:
+    if (attempt.number <= FIRST_ATTEMPTS_KEPT or intent.step == LAUNCH) and attempt.end_time:
         return attempt.end_time
     return intent.updated_time
 
@@ -297,6 +301,9 @@ def _related(saga: Saga, intent: Intent) -> Sequence[Intent]:
 
 def _finished_attempts(saga: Saga, intent: Intent) -> Sequence[Attempt]:
     """Only the first and the last attempts get spans. Which are the last is known when the call ends or is parked."""
+    if intent.step == LAUNCH:
+        return _finished_launches(saga, intent)
+
     is_last_open = intent.in_flight or intent.state is IntentState.WAITING
     ended = intent.attempts[:-1] if is_last_open else intent.attempts
     if intent.attempt <= FIRST_ATTEMPTS_KEPT:
@@ -309,6 +316,14 @@ def _finished_attempts(saga: Saga, intent: Intent) -> Sequence[Attempt]:
     return [
         attempt for attempt in ended if attempt.number <= FIRST_ATTEMPTS_KEPT or (attempt.end_time or 0) <= parked_time
     ]
+
+
+def _finished_launches(saga: Saga, launch: Intent) -> Sequence[Attempt]:
+    """Every run gets a span, as the parent of the function's own spans. It waits for the run's end, which may fail."""
+    is_live = launch.state is IntentState.WAITING and not is_suspended(saga, launch)
+    is_last_open = launch.in_flight or (is_live and began_run(launch, launch.attempts[-1]))
+    ended = launch.attempts[:-1] if is_last_open else launch.attempts
+    return [attempt for attempt in ended if attempt.number <= FIRST_ATTEMPTS_KEPT or began_run(launch, attempt)]
 
 
 def _letters_of(saga: Saga, call: Intent) -> Iterator[DeadLetter]:
@@ -453,7 +468,7 @@ def _step_span(saga: Saga, action: Intent) -> _SpanData:
 def _error_message(saga: Saga, intent: Intent, attempt: Attempt) -> str:
     """An intent keeps only its latest error, even after a success. A dead letter keeps its error unchanged."""
     later = [other for other in intent.attempts if other.number > attempt.number]
-    if all(other.outcome in (None, Outcome.SUCCEEDED) for other in later):
+    if all(other.outcome in (None, Outcome.SUCCEEDED) and not other.reason for other in later):
         return intent.last_error
     letters = (letter for letter in _letters_of(saga, intent) if letter.opened_time == attempt.end_time)
     is_unanswered = not attempt.status_code and attempt.outcome is Outcome.UNKNOWN and not intent.by_client
@@ -483,8 +498,9 @@ def _attempt_spans(saga: Saga, intent: Intent, attempts: Iterable[Attempt]) -> I
         end_time = attempt.end_time or intent.updated_time
         error = None
         message = ""
-        if attempt.status_code != "OK" or outcome is not Outcome.SUCCEEDED:
-            error = attempt.status_code or outcome.value.lower()
+        run_error = attempt.reason if began_run(intent, attempt) else ""
+        if run_error or attempt.status_code != "OK" or outcome is not Outcome.SUCCEEDED:
+            error = run_error or attempt.status_code or outcome.value.lower()
             attributes[names.ERROR_TYPE] = error
             message = _error_message(saga, intent, attempt)
             if not attempt.status_code and message.startswith(ORPHANED_MESSAGE):
@@ -494,7 +510,7 @@ def _attempt_spans(saga: Saga, intent: Intent, attempts: Iterable[Attempt]) -> I
             events.append(_Event(names.EVENT_ERROR, end_time, {names.TRACE_MESSAGE: message[:TEXT_LIMIT]}))
         exception_pattern = _EFFECT_EXCEPTION if intent.by_client else _HANDLER_EXCEPTION
         raised = exception_pattern.match(message)
-        if raised and outcome is Outcome.UNKNOWN:  # the process that raised it may have no OpenTelemetry SDK
+        if raised and (run_error or outcome is Outcome.UNKNOWN):  # its own process may have no OpenTelemetry SDK
             events.append(_Event(EXCEPTION_EVENT, end_time, {EXCEPTION_TYPE: raised[1]}))
         span_id = attempt_span_id(saga, intent.step, intent.direction, attempt.number)
         name = intent.method

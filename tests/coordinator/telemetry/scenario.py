@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import grpc
 import pytest
 
-from amends import Retry, Saga
+from amends import ParticipantServer, Retry, RunningSaga, Saga, Service
 from amends.v1 import operator_service_pb2, operator_service_pb2_grpc, saga_service_pb2
 from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.support.processes import free_port
@@ -55,7 +55,7 @@ class AlertScenario:
 
 @asynccontextmanager
 async def alert_scenario(data: Path) -> AsyncGenerator[AlertScenario]:
-    """Produce a committed, a compensated, an unproven and a dead-lettered saga, and a refused start."""
+    """Produce a committed, a compensated, an unproven and a dead-lettered saga, a failed run and a refused start."""
     metrics_port = free_port()
     settings: dict[str, object] = {
         "prometheus_port": metrics_port,
@@ -64,6 +64,7 @@ async def alert_scenario(data: Path) -> AsyncGenerator[AlertScenario]:
         "connect_gate_s": 20,
     }
     async with in_process_coordinator(data, **settings) as coordinator, raw_steps() as participant:
+        await fail_one_run(coordinator)
         await coordinator.announce("steps", participant.address)
         await run(coordinator, "order-1042")
         participant.plan["b/action"] = [NO]
@@ -79,6 +80,22 @@ async def alert_scenario(data: Path) -> AsyncGenerator[AlertScenario]:
         letters = (await operator.ListDeadLetters(operator_service_pb2.ListDeadLettersRequest())).dead_letters
         (letter,) = (each.dead_letter_id for each in letters)
         yield AlertScenario(coordinator=coordinator, participant=participant, metrics_port=metrics_port, letter=letter)
+
+
+async def fail_one_run(coordinator: InProcessCoordinator) -> None:
+    """Commit a saga function in its second run."""
+    service = Service("alerts.Functions", barrier=False)
+    bugs = [KeyError()]
+
+    @service.saga(timeout=BOUND, retry=replace(SOON, maximum_refusal_count=2))
+    async def flaky(saga: RunningSaga, request: ScenarioInput) -> None:
+        if bugs:
+            raise bugs.pop()
+
+    server = ParticipantServer("functions", coordinator=coordinator.address, stop_grace_s=0)
+    server.add(service)
+    async with server:
+        await coordinator.client.run(flaky, ScenarioInput())
 
 
 def locking(lock_timeout: timedelta | None = None) -> Saga[ScenarioInput, None]:

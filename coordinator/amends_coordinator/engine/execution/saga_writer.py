@@ -174,7 +174,7 @@ class SagaWriter:
     def _report(self, event: Event, before: Saga, decision: Decision) -> None:
         saga = decision.saga
         telemetry = self._context.telemetry
-        if telemetry.records_attempts:
+        if telemetry.records_attempts or saga.plan.is_function:
             telemetry.saga_written(before, decision)
         for intent in decision.records.intents:
             telemetry.intent_moved(saga, intent)

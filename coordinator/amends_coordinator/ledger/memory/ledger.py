@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from amends_coordinator.core import guards, locks
 from amends_coordinator.core.given_up import may_be_given_up
+from amends_coordinator.core.model.client import LAUNCH
 from amends_coordinator.core.model.ids import Instant, declared_name
 from amends_coordinator.core.model.locks import LockId, name_of
 from amends_coordinator.core.model.progress import SagaProgress, progress_of
@@ -589,14 +590,16 @@ def _oldest_lock_wait_times(records: Sequence[Record]) -> dict[str, Instant]:
 
 
 def _retries(saga: Saga) -> bool:
-    """Whether the saga repeats a call of which no attempt has succeeded."""
+    """Whether the saga repeats a launch, or a call of which no attempt has succeeded."""
     repeated = (
         intent
         for intent in saga.intents
         if (intent.waiting and intent.attempt) or (intent.in_flight and intent.attempt > 1)
     )
     return any(
-        call.method and all(attempt.outcome is not Outcome.SUCCEEDED for attempt in call.attempts) for call in repeated
+        call.step == LAUNCH
+        or (call.method and all(attempt.outcome is not Outcome.SUCCEEDED for attempt in call.attempts))
+        for call in repeated
     )
 
 

@@ -12,7 +12,14 @@ from cachetools import LRUCache
 from msgspec.structs import replace
 from sqlalchemy import Select, and_, bindparam, case, false, func, literal, select, text, true, tuple_
 
-from amends_coordinator.core.model.client import DECLARED_ROLES, TEMPLATE_NAME, ClientPlan, FunctionPlan, StepRole
+from amends_coordinator.core.model.client import (
+    DECLARED_ROLES,
+    LAUNCH,
+    TEMPLATE_NAME,
+    ClientPlan,
+    FunctionPlan,
+    StepRole,
+)
 from amends_coordinator.core.model.ids import DefinitionVersion, SagaId, StepName
 from amends_coordinator.core.model.saga import FORMAT, ON_HOLD, STEP_DONE
 from amends_coordinator.core.model.states import Direction, IntentState, Outcome, SagaState
@@ -581,7 +588,8 @@ def measure(connection: Connection, now: Instant, moving_lines: frozenset[str]) 
 def _oldest_stalled_time(connection: Connection, moving_lines: frozenset[str]) -> Instant | None:
     """Return the earliest progress time among the sagas that retry a call.
 
-    Only a poll is still pending after a successful attempt. The subquery keeps ended sagas' intents unread.
+    A poll is still pending after a successful attempt, and does not count. The launch of a saga function counts
+    despite its earlier runs. The subquery keeps ended sagas' intents unread.
     """
     saga = schema.saga
     intent = schema.intent
@@ -589,7 +597,7 @@ def _oldest_stalled_time(connection: Connection, moving_lines: frozenset[str]) -
         select(intent.c.position)
         .where(intent.c.saga_id == saga.c.id, intent.c.state == IntentState.PENDING.value, intent.c.method != "")
         .where((intent.c.attempt > 1) | ((intent.c.attempt == 1) & intent.c.next_attempt_time.is_not(None)))
-        .where(~intent.c.attempts.contains(f'"{Outcome.SUCCEEDED.value}"'))
+        .where(~intent.c.attempts.contains(f'"{Outcome.SUCCEEDED.value}"') | (intent.c.step == LAUNCH))
         .limit(1)
         .scalar_subquery()
     )
