@@ -31,7 +31,7 @@ from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.support.api.client_driven import NamedSteps
 from tests.support.postgres import NOT_TESTED, PostgresServer, find_package
 from tests.support.scenarios.processes import coordinator
-from tests.verification.fuzz.requests import SAGAS, Requests
+from tests.verification.fuzz.requests import SAGAS, Requests, functions
 
 CONCURRENCY = 16
 TIMEOUT_S = 2  # waits and watches legitimately run into it
@@ -117,6 +117,7 @@ async def fuzz(url, folder, count, seed, *, authenticates):
     try:
         server = ParticipantServer("steps", coordinator=node.address, credentials=credentials)
         server.add(NamedSteps())
+        server.add(functions)
         client = SagaClient(node.address, credentials=credentials)
         async with server, client, grpc.aio.insecure_channel(node.address) as channel:
             for saga in SAGAS:

@@ -1,11 +1,12 @@
 """Builds a plausible request for every RPC from field names, then mutates it."""
 
+import asyncio
 from datetime import timedelta
 
 from google.protobuf.message import DecodeError
 from google.protobuf.message_factory import GetMessageClass
 
-from amends import Retry, Saga
+from amends import Retry, RunningSaga, Saga, Service
 from amends._shared.batching import DescriptorSet
 from amends.internal.v1alpha1 import start_service_pb2
 from amends.v1 import operator_service_pb2, registry_service_pb2, saga_service_pb2
@@ -38,14 +39,35 @@ def locking(name, lock_timeout):
     return saga
 
 
+functions = Service("scenario.fuzz.Functions", barrier=False)
+
+
+@functions.saga(timeout=timedelta(seconds=20), signals={"a": DoResponse}, retry=Retry(maximum_refusal_count=1))
+async def function(saga: RunningSaga, request: ScenarioInput) -> DoResponse:
+    """Each run stays live for a moment, so that the fuzzer's requests can act for it."""
+    await asyncio.sleep(1)
+    await saga.wait_for("a", DoResponse, timeout=timedelta(milliseconds=200), on_timeout="continue")
+    return await saga.pivot("b", Do(name="a"))
+
+
 SAGAS = (
     steps("a", "b"),
     steps("a", "rejected"),
     steps("stuck", "rejected", undo_retry=Retry(maximum_refusal_count=1)),
     locking("waiting", timedelta(seconds=5)),
     locking("refusing", timedelta(0)),
+    function,
 )
 LOCK_FILTERS = ({}, {"lock_name": "other"}, {"lock_name": "account", "lock_value": "0"})
+WAITS = [{"step": "a-1"}, {"step": "c", "timeout": {"nanos": 1_000}}, {"step": "d", "end_time": {"seconds": 1}}]
+ENDINGS = (
+    {},
+    {"output": packed(DoResponse())},
+    {"rejection": {"reason": "NO", "step": "a"}},
+    {"error": {"reason": "FUNCTION_RAISED"}},
+    {"suspension": {"waits": WAITS}},
+)
+STEP_OPTIONS = ({}, {"kind": "STEP_KIND_PIVOT"}, {"kind": "STEP_KIND_RETRIABLE"})
 
 
 class Requests:
@@ -94,6 +116,25 @@ class Requests:
         data = request.SerializePartialToString(deterministic=True)
         return start_service_pb2.Start(start_id=start_id, timeout_ms=1000, method=method, request=data, **descriptors)
 
+    def _for_function(self, epoch):
+        """Return the fields that direct a request at a saga function."""
+        rng = self._rng
+        values = {
+            "saga_id": f"{function.name}-{epoch}",
+            "dead_letter_id": f"{function.name}-{epoch}/amends_run/action/1",
+            "definition_name": function.name,
+            "resolution": "RESOLUTION_HAPPENED",
+            "response": packed(DoResponse()),
+            "driver": rng.choice((0, 1, 1, 1, 2)),
+            "function": True,
+            "options": rng.choice(STEP_OPTIONS),
+            **rng.choice(ENDINGS),
+        }
+        if rng.random() < 0.2:
+            child = {"kind": "STEP_KIND_PIVOT", "action": {"saga": rng.choice(SAGAS).definition()}}
+            values |= {"method": "", "request": packed(ScenarioInput()), "options": child}
+        return values
+
     def _plausible(self, descriptor):
         rng, kind = self._rng, descriptor.name.removesuffix("Request")
         if kind == "RegisterParticipant":
@@ -128,6 +169,8 @@ class Requests:
             "compensation_request": packed(UndoRequest(effect_id="e")),
             **rng.choice(LOCK_FILTERS),
         }
+        if rng.random() < (0.9 if kind in {"EndRun", "GetSagaHistory"} else 0.3) and kind != "OpenSaga":
+            values |= self._for_function(epoch)
         return GetMessageClass(descriptor)(
             **{name: values[name] for name in descriptor.fields_by_name if name in values}
         )
