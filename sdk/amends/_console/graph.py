@@ -6,8 +6,9 @@ from collections import Counter, defaultdict
 from dataclasses import dataclass
 
 from amends._console.rendering import label, word
-from amends._operator.labels import intent_state
+from amends._operator.labels import intent_state, is_launch, is_sleep
 from amends._operator.summary import Fold, summarize
+from amends._shared.saga_functions import LAUNCH_STEP, signal_of
 from amends._shared.step_forms import Form, form_of
 from amends.v1.saga_definition_pb2 import SagaDefinition, Step
 from amends.v1.saga_pb2 import DIRECTION_ACTION, DIRECTION_COMPENSATION, RESOLUTION_UNDONE_BY_HAND, Intent, Saga
@@ -47,34 +48,40 @@ def step_states(saga: Saga) -> dict[str, str]:
     states = {
         intent.step: "COMPENSATED" if intent.resolution == RESOLUTION_UNDONE_BY_HAND else intent_state(intent)
         for intent in saga.intents
-        if intent.direction == DIRECTION_ACTION
+        if intent.direction == DIRECTION_ACTION and not (saga.function and is_launch(intent))
     }
     undos = (intent for intent in saga.intents if intent.direction == DIRECTION_COMPENSATION)
     return states | {intent.step: _UNDO_STATES.get(intent.state, "COMPENSATING") for intent in undos}
 
 
 def _client_steps(saga: Saga, states: dict[str, str]) -> dict[str, Node]:
-    """Place a client's steps in rows. The actions of a fold share one node for each state."""
+    """Place the steps of a client or a function in rows. The actions of a fold share one node for each state."""
     numbers = {name: number for number, name in enumerate(states, 1)}
     nodes = dict[str, Node]()
     for row in summarize(saga).rows:
         by_state = defaultdict[str, list[str]](list)
         intents = row.intents if isinstance(row, Fold) else (row,)
         for intent in intents:
-            if intent.direction == DIRECTION_ACTION:
+            if intent.direction == DIRECTION_ACTION and intent.step in states:
                 by_state[states[intent.step]].append(intent.step)
         for state, (name, *others) in by_state.items():
-            kind = f"{len(others) + 1:,} steps" if others else f"Step {numbers[name]}"
+            kind = f"{len(others) + 1:,} steps" if others else _added_kind(intents[0], numbers[name])
             title = f"{name}, …" if others else name
             grid_row, column = divmod(len(nodes), CLIENT_COLUMNS)
             nodes[name] = Node(title, kind, state, column, grid_row)
     return nodes
 
 
+def _added_kind(intent: Intent, number: int) -> str:
+    if is_sleep(intent):
+        return "Sleep"
+    return "Signal" if signal_of(intent.step) else f"Step {number}"
+
+
 def layout(definition: SagaDefinition, saga: Saga) -> dict[str, Node]:
     """Place each step. A fan-out is one node, in the state of its most urgent item."""
     states = step_states(saga)
-    if saga.client_driven:  # the client's code holds the dependencies, so there are no edges
+    if saga.client_driven or saga.function:  # the user's code holds the dependencies, so there are no edges
         return _client_steps(saga, states)
     nodes: dict[str, Node] = {}
     for steps, role in ((definition.steps, ""), (definition.on_compensated, "After rollback")):
@@ -97,6 +104,8 @@ def layout(definition: SagaDefinition, saga: Saga) -> dict[str, Node]:
 
 
 def _kind(step: Step) -> str:
+    if step.name == LAUNCH_STEP:
+        return "function"
     match form_of(step):
         case Form.CALL | Form.UNDO_ONLY:
             return "for_each" if step.HasField("for_each") else word(step, "kind")

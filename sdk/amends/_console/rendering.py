@@ -10,10 +10,12 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from jinja2 import Environment, PackageLoader, StrictUndefined
 
 from amends._operator.filters import as_filter
+from amends._operator.functions import function_notes
 from amends._operator.labels import (
     awaits_locks,
     ignored_label,
     intent_state,
+    is_launch,
     letter_advice,
     letter_cause,
     unheld_label,
@@ -64,9 +66,11 @@ def environment() -> Environment:
         "awaits_locks": awaits_locks,
         "cut_middle": cut_middle,
         "duration": duration,
+        "function_notes": function_notes,
         "ignored_label": ignored_label,
         "instant": instant,
         "intent_state": intent_state,
+        "is_launch": is_launch,
         "label": label,
         "letter_advice": letter_advice,
         "letter_cause": letter_cause,

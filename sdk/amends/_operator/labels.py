@@ -2,10 +2,32 @@
 
 from amends._shared.formats import duration, enum_word
 from amends._shared.repair import LOCK_CHAIN_LIMIT, cause_name, resolution_advice
-from amends.v1.saga_pb2 import DeadLetter, Direction, Intent, Saga
+from amends._shared.saga_functions import LAUNCH_STEP, is_queued_step, signal_of
+from amends.v1.saga_pb2 import OUTCOME_SUCCEEDED, Attempt, DeadLetter, Direction, Intent, Outcome, Saga
 
 MAX_IGNORED_SIGNALS = 10
 """The coordinator stops counting here."""
+
+LAUNCH_ADVICE = (
+    "fix the cause and retry. Resolving it as happened commits the saga without the function's remaining steps, "
+    "and the response becomes its output"
+)
+
+
+def is_launch(call: Intent | DeadLetter) -> bool:
+    return call.step == LAUNCH_STEP
+
+
+def run_error(attempt: Attempt) -> str:
+    """Return why a launch's run failed, or "". No other successful attempt has an error reason."""
+    return attempt.error_reason if attempt.outcome == OUTCOME_SUCCEEDED else ""
+
+
+def outcome_label(intent: Intent, attempt: Attempt) -> str:
+    """Return an attempt's outcome in lower case, or "" if it has none yet."""
+    if is_launch(intent) and attempt.outcome == OUTCOME_SUCCEEDED:
+        return "run failed" if attempt.error_reason else "launched"
+    return enum_word(Outcome.DESCRIPTOR, attempt.outcome).lower().replace("_", " ") if attempt.outcome else ""
 
 
 def is_sleep(intent: Intent) -> bool:
@@ -48,11 +70,13 @@ def ignored_label(intent: Intent) -> str:
 
 
 def work_label(intent: Intent) -> str:
-    """Return the method that an intent calls, its child saga, or the length of its sleep."""
+    """Return the method that an intent calls, its child saga, its signal, or the length of its sleep."""
     if intent.child_saga_id:
         return f"{intent.method}  child {intent.child_saga_id}"
     if is_sleep(intent):
         return f"(a sleep of {duration(intent.sleep_duration.ToMicroseconds())})"
+    if signal := signal_of(intent.step):
+        return f"({'an early' if is_queued_step(intent.step) else 'a wait for the'} signal {signal})"
     return intent.method
 
 
@@ -84,7 +108,9 @@ def letter_cause(letter: DeadLetter) -> str:
 
 
 def letter_advice(letter: DeadLetter) -> str:
-    """Say how to resolve an open dead letter. Return "" unless its cause decides that."""
+    """Say how to resolve an open dead letter. Return "" unless its step or cause decides that."""
     if letter.HasField("close_time"):
         return ""
+    if is_launch(letter):
+        return LAUNCH_ADVICE
     return resolution_advice(letter_cause(letter), enum_word(Direction.DESCRIPTOR, letter.direction))

@@ -26,6 +26,7 @@ from amends._client.transport import Transport
 from amends._operator.class_json import mark_nulls, natural_json, proto_json
 from amends._operator.errors import CommandError
 from amends._operator.json_input import fill_message, load_json, parse_json
+from amends._operator.labels import is_launch
 from amends._shared.inputs import clean, expand_home
 from amends._shared.payloads.marks import attach, table_in_any
 from amends._shared.payloads.rules import payload_form
@@ -115,7 +116,7 @@ def pack_payload(
             raise CommandError(f"Step {signal!r} is a sleep, which takes no signal.", "It ends when its time is up.")
         if signal not in types:
             hint = f"Its signals: {', '.join(types) or 'none'}."
-            if any(step.action.HasField("saga") for step in definition.steps):
+            if definition.function or any(step.action.HasField("saga") for step in definition.steps):
                 hint += " If a child saga waits for it, signal the child. `amends saga list --parent ID` shows its id."
             raise CommandError(f"The saga has no signal {signal!r}.", hint)
         name = types[signal]
@@ -155,8 +156,12 @@ async def pack_response(api: Transport, saga: Saga, letter: DeadLetter, value: J
     definition = (await api.call(api.sagas.GetSagaDefinition, request)).definition
     if saga.client_driven and not letter.method:  # an effect's response is the request of its compensation
         return pack_payload(definition, value, request_of=definition.steps[0].compensation.method)
+    if saga.function and is_launch(letter):
+        return pack_payload(definition, value, response_type=definition.output_type or "google.protobuf.Empty")
+
     for step in (*definition.steps, *definition.on_compensated):
-        if step.name == letter.step.partition(".")[0] and step.action.HasField("saga"):
+        is_parked = saga.function or step.name == letter.step.partition(".")[0]  # a function's template has one step
+        if is_parked and step.action.HasField("saga"):
             output_type = "" if step.action.detached else step.action.saga.output_type
             return pack_payload(definition, value, response_type=output_type or "google.protobuf.Empty")
     return pack_payload(definition, value, response_of=letter.method)
@@ -179,12 +184,20 @@ class SagaEncoder:
     async def encode(self, saga: Saga, *, indent: int | None = None) -> str:
         return dump_json(await self.to_dict(saga), indent=indent)
 
+    async def function_input(self, saga: Saga) -> str:
+        """Return a saga function's input as one line of JSON, or "" for any other saga."""
+        if not (saga.function and saga.HasField("input")):
+            return ""
+        fields = payload_json(saga.input, await self._pool(saga.definition_name, saga.definition_version))
+        fields.pop("@type", None)
+        return dump_json(fields, indent=None)
+
     async def to_dict(self, saga: Saga) -> dict[str, Json]:
         pool = await self._pool(saga.definition_name, saga.definition_version)
         bare = Saga()
         bare.CopyFrom(saga)
         saga_payloads = _pop_payloads(bare, ("input", "output"), pool)
-        steps = step_definitions(saga) if saga.client_driven else {}
+        steps = step_definitions(saga) if saga.client_driven or saga.function else {}
         template_pools = {key: await self._pool(*key) for key in set(steps.values())}
         step_pools = {step: template_pools[key] for step, key in steps.items()}
         row_payloads = [

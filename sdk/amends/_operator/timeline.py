@@ -12,9 +12,19 @@ from enum import Enum, auto
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from amends._operator.labels import due_label, intent_state, is_sleep, letter_cause, state_note
+from amends._operator.labels import (
+    due_label,
+    intent_state,
+    is_launch,
+    is_sleep,
+    letter_cause,
+    outcome_label,
+    run_error,
+    state_note,
+)
 from amends._operator.summary import Fold, Summary
-from amends._shared.formats import enum_word, instant, micros
+from amends._shared.formats import instant, micros
+from amends._shared.saga_functions import signal_of
 from amends.v1.saga_pb2 import (
     DIRECTION_ACTION,
     DIRECTION_COMPENSATION,
@@ -27,7 +37,6 @@ from amends.v1.saga_pb2 import (
     Attempt,
     DeadLetter,
     Intent,
-    Outcome,
     Saga,
 )
 
@@ -58,6 +67,7 @@ class Mark(Enum):
     UNKNOWN = auto()
     NOT_SENT = auto()
     WIRING_FAULT = auto()
+    FAILED = auto()
     RUNNING = auto()
     DEAD_LETTER = auto()
 
@@ -188,7 +198,7 @@ def _attempt_lane(intent: Intent, before: Attempt | None, attempt: Attempt, end:
         number=f"#{attempt.number}",
         spans=tuple(spans),
         duration_us=call.end - call.begin,
-        note=_outcome(attempt.outcome),
+        note=outcome_label(intent, attempt) or "running",
         mark=call.mark,
     )
 
@@ -197,7 +207,8 @@ def _call(intent: Intent, attempt: Attempt, end: int) -> Span:
     begin = micros(attempt.start_time)
     if not attempt.HasField("end_time"):
         return Span(_kind(intent), begin, max(begin, end), Mark.RUNNING)
-    return Span(_kind(intent), begin, max(begin, micros(attempt.end_time)), MARKS.get(attempt.outcome))
+    mark = Mark.FAILED if run_error(attempt) else MARKS.get(attempt.outcome)
+    return Span(_kind(intent), begin, max(begin, micros(attempt.end_time)), mark)
 
 
 def _collapsed_lane(
@@ -217,7 +228,7 @@ def _collapsed_lane(
         number=f"#{first}-{first + count - 1}",
         spans=(Span(Kind.WAIT, begin, max(begin, finish)), *calls),
         duration_us=max(0, finish - begin),
-        note=f"{count} attempts",
+        note=f"{count} {'launches' if is_launch(intent) else 'attempts'}",
         hides_attempts=bool(attempts),
     )
 
@@ -260,8 +271,9 @@ def _is_dropped_fan_out(intent: Intent) -> bool:
 
 def _has_waited(intent: Intent) -> bool:
     """Whether an intent did nothing but wait from its creation to its last update."""
-    has_slept = is_sleep(intent) and intent.state in (Intent.STATE_SUCCEEDED, Intent.STATE_DROPPED)
-    return has_slept or intent.state == Intent.STATE_TIMED_OUT
+    if intent.state in (Intent.STATE_SUCCEEDED, Intent.STATE_DROPPED):
+        return is_sleep(intent) or bool(signal_of(intent.step))
+    return intent.state == Intent.STATE_TIMED_OUT
 
 
 def _dead_letter_lane(letter: DeadLetter, end: int) -> Lane:
@@ -287,12 +299,6 @@ def _waiting_since(intent: Intent, before: Attempt | None) -> int | None:
 
 def _kind(intent: Intent) -> Kind:
     return KINDS.get(intent.direction, Kind.ACTION)
-
-
-def _outcome(outcome: Outcome.ValueType) -> str:
-    if not outcome:
-        return "running"
-    return enum_word(Outcome.DESCRIPTOR, outcome).lower().replace("_", " ")
 
 
 @dataclass(frozen=True, slots=True)

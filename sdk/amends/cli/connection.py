@@ -82,7 +82,7 @@ ADVICE = {
     "KEY_EXPIRED": "Find out whether the call took effect, then run `amends deadletter resolve`, or use --force.",
     "RESPONSE_REQUIRED": "Pass the response with --response JSON.",
     "ACTION_HAPPENED": "Check the saga with `amends saga get`.",
-    "SAGA_BUSY": "Nothing was changed; try again.",
+    "SAGA_BUSY": "It is safe to repeat the command.",
     "TOO_MANY_WATCHERS": "Use `amends saga get`, or try again later.",
     "LEDGER_UNAVAILABLE": "Check the coordinator's database. The coordinator's log has the driver's error.",
     "JWKS_UNAVAILABLE": "Try again when the identity provider is available.",
@@ -159,7 +159,8 @@ def _explain(error: CoordinatorError, address: str, source: str) -> Iterator[str
         is_embedded = error.reason == "NO_COORDINATOR" and address.startswith("unix:") and "/ledger-" in address
         yield FIND_EMBEDDED if is_embedded else TRANSPORT_ADVICE[error.reason]
         return
-    yield f"{source} refused: {message} ({error.reason})"
+    verb = "answered" if error.reason == "SAGA_BUSY" else "refused"  # it may have stored an abort
+    yield f"{source} {verb}: {message} ({error.reason})"
     for field in error.fields:
         if field.description not in message:
             yield f"  {cut(field.path)}: {cut(field.description, 512)}"

@@ -19,8 +19,8 @@ def require_calls(saga: Saga, patterns: Sequence[str]) -> None:
 
 
 async def require_declared(api: Connection, saga: Saga, patterns: Sequence[str]) -> None:
-    """Raise `CommandError` if the saga's definition rules a pattern out. A client-driven saga may add any step."""
-    if saga.client_driven:
+    """Raise `CommandError` if the saga's definition rules a pattern out. A client or a function may add any step."""
+    if saga.client_driven or saga.function:
         return
     uncalled = _uncalled(saga, patterns)
     if not uncalled:

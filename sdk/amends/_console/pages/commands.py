@@ -16,6 +16,7 @@ from amends._operator.json_input import load_json
 from amends._operator.payloads import pack_payload, pack_response, pool_of
 from amends._shared.step_forms import Form, form_of
 from amends._shared.waits import answer_fields
+from amends.errors import CoordinatorError
 from amends.v1.operator_service_pb2 import ListDeadLettersRequest, ResolveDeadLetterRequest, RetryDeadLetterRequest
 from amends.v1.saga_pb2 import DeadLetter, Resolution
 from amends.v1.saga_service_pb2 import AbortSagaRequest, SignalSagaRequest
@@ -26,7 +27,12 @@ async def abort(visit: Visit) -> Response:
 
     async def apply(reason: str) -> None:
         request = AbortSagaRequest(saga_id=saga.saga_id, reason=reason, claimed_actor=ACTOR)
-        await visit.api.call(visit.api.sagas.AbortSaga, request)
+        try:
+            await visit.api.call(visit.api.sagas.AbortSaga, request)
+        except CoordinatorError as error:
+            # A stored abort is no failure, and the saga's page shows it.
+            if error.reason != "SAGA_BUSY" or not (await visit.api.get(saga.saga_id)).abort_pending:
+                raise
 
     return await confirm(visit, "abort", apply, back=f"/sagas/{saga.saga_id}", saga=saga)
 

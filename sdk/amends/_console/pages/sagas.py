@@ -22,7 +22,7 @@ from amends._console.visit import Visit
 from amends._operator.connection import Connection
 from amends._operator.errors import CommandError
 from amends._operator.filters import saga_filters
-from amends._operator.labels import awaits_child
+from amends._operator.labels import awaits_child, is_launch
 from amends._operator.payloads import SagaEncoder
 from amends._operator.summary import Summary, excerpt, has_failed, selected_steps, summarize
 from amends._operator.timeline import Timeline, timeline
@@ -84,9 +84,14 @@ async def _current_step(visit: Visit, saga: Saga) -> str:
     if key not in cache and saga.state not in (Saga.STATE_COMMITTED, Saga.STATE_COMPENSATED):
         with suppress(CoordinatorError):  # one unreadable saga must not hide the list
             intents = (await visit.api.get(saga.saga_id)).intents
-            names = (intent.step.partition(".")[0] for intent in intents if intent.state in OPEN_STATES)
+            names = (intent.step.partition(".")[0] for intent in intents if _is_current(intent))
             cache[key] = some_of(list(dict.fromkeys(names)))
     return cache.get(key, "")
+
+
+def _is_current(intent: Intent) -> bool:
+    """The launch of a healthy function waits for as long as its saga runs."""
+    return intent.state in OPEN_STATES and not (is_launch(intent) and intent.state == Intent.STATE_WAITING)
 
 
 async def saga_detail(visit: Visit) -> Response:
@@ -107,7 +112,7 @@ async def saga_detail(visit: Visit) -> Response:
         nested_children(api, saga, summary, now),
     )
     events = timeline(saga, now, summary)
-    settled = {intent.step for intent in saga.intents if intent.state not in OPEN_STATES}
+    settled = {intent.step for intent in saga.intents if intent.state not in OPEN_STATES and not saga.function}
     pending = [intent for intent in saga.intents if intent.state == Intent.STATE_PENDING]
     return visit.render(
         "saga",
@@ -116,7 +121,7 @@ async def saga_detail(visit: Visit) -> Response:
         timeline=events,
         positions=_positions(events, *(child.timeline for child in nested.values())),
         nested=nested,
-        has_child_steps=any(child_calls(definition)),
+        has_child_steps=any(child_calls(definition)) or any(intent.child_saga_id for intent in saga.intents),
         payloads=payloads,
         audit=audit,
         offline=offline,

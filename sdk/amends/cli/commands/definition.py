@@ -140,7 +140,7 @@ def _cells(definition: SagaDefinition, is_default: bool) -> list[Text]:
     return [
         Text(cut(definition.name, LONGEST_NAME), "bold"),
         Text(cut(definition.version, LONGEST_NAME)),
-        Text(str(steps)),
+        Text("function" if definition.function else str(steps)),
         Text(instant(definition.create_time)),
         Text("default" if is_default else ""),
     ]

@@ -3,6 +3,7 @@
 import asyncio
 import shlex
 from contextlib import suppress
+from dataclasses import replace
 from typing import Annotated
 
 import typer
@@ -140,7 +141,8 @@ def get(
                 typer.echo(await SagaEncoder(api).encode(saga, indent=2))
                 return
             require_calls(saga, steps or ())
-            console().print(SagaDetail(saga, display))
+            input_json = await SagaEncoder(api).function_input(saga)
+            console().print(SagaDetail(saga, replace(display, input_json=input_json)))
 
     asyncio.run(show())
 
@@ -189,6 +191,8 @@ def abort(saga_id: SagaId, reason: Reason, coordinator: Coordinator = DEFAULT_CO
     """Roll a saga back, and its rerun too. This fails past the point of no return, and is safe to repeat.
 
     Filters never rerun an aborted saga, even if it had rolled back before the abort.
+
+    While the pivot of a saga function has no outcome, the abort is stored and the command exits with 1.
     """
     request = AbortSagaRequest(saga_id=saga_id, reason=reason, claimed_actor=login_name())
     saga = call(coordinator, lambda api: api.sagas.AbortSaga, request).saga
@@ -225,7 +229,7 @@ def run_now(saga_id: SagaId, reason: Reason = "", coordinator: Coordinator = DEF
     wait = wait_text(waiter)
     result = f"due now, but still {wait}" if wait else "due now"
     sleeps = [intent for intent in before.intents if is_sleep(intent) and intent.state == intent.STATE_WAITING]
-    if sleeps:
+    if sleeps or before.function:
         ends = (f"step {sleep.step} still sleeps until {instant(sleep.next_attempt_time)}" for sleep in sleeps)
         has_calls = any(intent.state == intent.STATE_PENDING for intent in before.intents)
         if not has_calls:

@@ -5,6 +5,7 @@ import signal
 import threading
 from collections.abc import AsyncGenerator, Awaitable, Sequence
 from contextlib import aclosing, suppress
+from dataclasses import replace
 from typing import Annotated
 
 import typer
@@ -87,6 +88,7 @@ async def follow_saga(address: str, saga_id: str, display: Display, steps: Seque
                     continue
                 if is_first:
                     await require_declared(api, saga, steps)
+                    view.display = replace(display, input_json=await encoder.function_input(saga))
                     is_first = False
                 view.show_saga(saga)
     if not as_json:

@@ -60,6 +60,7 @@ LETTERS = {
     Mark.UNKNOWN: ("?", BACKWARD),
     Mark.NOT_SENT: ("o", QUIET),
     Mark.WIRING_FAULT: ("w", BAD),
+    Mark.FAILED: ("f", BAD),
     Mark.RUNNING: (">", BUSY),
     Mark.DEAD_LETTER: ("!", BAD),
 }
@@ -72,6 +73,7 @@ LEGEND: Mapping[Kind | Mark, str] = {
     Mark.UNKNOWN: "unknown",
     Mark.NOT_SENT: "not sent",
     Mark.WIRING_FAULT: "wiring fault",
+    Mark.FAILED: "run failed",
     Mark.RUNNING: "running",
     Mark.DEAD_LETTER: "dead letter",
 }

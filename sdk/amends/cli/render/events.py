@@ -8,8 +8,10 @@ from typing import TYPE_CHECKING
 
 from rich.text import Text
 
+from amends._operator.labels import LAUNCH_ADVICE
 from amends._shared.formats import LONGEST_ERROR, LONGEST_NAME, cut, duration
 from amends._shared.repair import cause_name, resolution_advice
+from amends._shared.saga_functions import LAUNCH_STEP
 from amends.cli.render.show import BACKWARD, BAD, BUSY, GOOD, OUTCOME_STYLES, QUIET, STATE_STYLES, console
 
 if TYPE_CHECKING:
@@ -66,6 +68,9 @@ class EventPrinter:
         match event:
             case feed.SagaStarted():
                 yield _saga_prefix(event.saga_id).append(f"started  {cut(event.definition, LONGEST_NAME)}")
+            case feed.FunctionChanged():
+                line = _saga_prefix(event.saga_id).append(event.change, BAD if event.error else QUIET)
+                yield line.append(f"  {cut(event.error, LONGEST_ERROR)}".rstrip())
             case feed.CallEnded():
                 yield from self._call_lines(event)
             case feed.CallRetried():
@@ -77,8 +82,7 @@ class EventPrinter:
             case feed.DeadLetterOpened():
                 yield from self._dead_letter(event)
             case feed.SagaStateChanged():
-                if event.state in FINAL_STATES:
-                    self._last_errors.pop(event.saga_id, None)
+                self._forget_if_ended(event)
                 yield _state_line(event)
             case feed.ParticipantJoined():
                 served = ", ".join(cut(service, 2 * LONGEST_NAME) for service in event.services)
@@ -88,6 +92,10 @@ class EventPrinter:
                 line = Text("- ", BACKWARD).append(cut(event.participant), "bold").append("  ")
                 how = "lost its lease" if event.lease_expired else "deregistered"
                 yield line.append(f"at {cut(event.address)} {how}")
+
+    def _forget_if_ended(self, saga: feed.SagaStateChanged) -> None:
+        if saga.state in FINAL_STATES:
+            self._last_errors.pop(saga.saga_id, None)
 
     def _call_lines(self, call: feed.CallEnded) -> Iterator[Text]:
         """Render a finished call. A repeated error is abbreviated."""
@@ -117,7 +125,9 @@ class EventPrinter:
         advice = resolution_advice(cause, letter.direction or "")
         if not advice:
             yield self._command("amends deadletter retry", letter, "--reason 'fixed'")
-        if letter.direction:
+        if letter.step == LAUNCH_STEP:
+            yield Text(f"    {LAUNCH_ADVICE}", QUIET)
+        elif letter.direction:
             yield self._command("amends deadletter resolve", letter, "RESOLUTION --reason 'looked it up'")
             yield Text(f"    {advice}" if advice else f"    where RESOLUTION is {RESOLUTIONS[letter.direction]}", QUIET)
 

@@ -88,6 +88,7 @@ def progress(saga: Saga, output: Console) -> Text:
 def _note(saga: Saga, *, shows_progress_time: bool) -> Text:
     notes = [
         Text("attention required", BAD) if saga.attention_required else Text(),
+        Text("abort pending", BACKWARD) if saga.abort_pending else Text(),
         Text("unproven", BACKWARD) if saga.unproven else Text(),
         Text("purged", QUIET) if saga.purged else Text(),
         Text(f"sleeps until {instant(saga.sleep_end_time)}", QUIET) if saga.HasField("sleep_end_time") else Text(),

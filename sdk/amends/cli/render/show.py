@@ -16,6 +16,7 @@ from rich.console import Console
 from rich.text import Text
 from rich.tree import Tree
 
+from amends._operator.functions import function_notes
 from amends._operator.labels import (
     awaits_child,
     due_label,
@@ -23,6 +24,8 @@ from amends._operator.labels import (
     intent_state,
     letter_advice,
     letter_cause,
+    outcome_label,
+    run_error,
     unheld_label,
     waiters_label,
     work_label,
@@ -42,7 +45,7 @@ from amends._shared.formats import (
     some_of,
     trace_id_of,
 )
-from amends.v1.saga_pb2 import Attempt, DeadLetter, Direction, Failure, Intent, Outcome, Resolution, Saga, SagaLock
+from amends.v1.saga_pb2 import Attempt, DeadLetter, Direction, Failure, Intent, Resolution, Saga, SagaLock
 
 # Piped output is not wrapped, so that grep finds whole lines.
 PIPE_WIDTH = 2 * LONGEST_ERROR
@@ -82,6 +85,8 @@ OUTCOME_STYLES = {
     "unknown": BACKWARD,
     "not sent": QUIET,
     "wiring fault": BAD,
+    "launched": GOOD,
+    "run failed": BAD,
 }
 
 
@@ -125,11 +130,17 @@ def columns(titles: Sequence[str], rows: Sequence[Sequence[Text]], *, may_break:
         yield line
 
 
-def saga_tree(saga: Saga, summary: Summary | None = None, *, trace_url: str = "") -> Tree:
+def saga_tree(saga: Saga, summary: Summary | None = None, *, trace_url: str = "", input_json: str = "") -> Tree:
     """Render a saga with its intents in ledger order. `trace_url` has the placeholder {trace_id}."""
     tree = Tree(_headline(saga), guide_style=QUIET)
     summary = summary or summarize(saga)
-    for line in (*_link_lines(saga), *_queue_line(saga), *_lock_lines(saga), *_notes(saga)):
+    for line in (
+        *function_lines(saga, input_json),
+        *_link_lines(saga),
+        *_queue_line(saga),
+        *_lock_lines(saga),
+        *_notes(saga),
+    ):
         tree.add(line)
     if trace_id := trace_id_of(saga):
         is_active = saga.state in (Saga.STATE_RUNNING, Saga.STATE_COMPENSATING)
@@ -188,6 +199,13 @@ def _headline(saga: Saga) -> Text:
     return line
 
 
+def function_lines(saga: Saga, input_json: str = "") -> Iterator[Text]:
+    if input_json:
+        yield Text(f"input: {cut(input_json)}")
+    for title, text in function_notes(saga):
+        yield Text(f"{title}: {escape(text)}", BUSY)
+
+
 def _link_lines(saga: Saga) -> Iterator[Text]:
     if saga.parent_saga_id:
         role = f"step {saga.parent_step}" if saga.parent_step else "on_dead_letter"
@@ -237,7 +255,7 @@ def _notes(saga: Saga) -> Iterator[Text]:
         yield Text(f"open: rolls back if its client is idle for {duration(saga.idle_timeout.ToMicroseconds())}")
     if saga.abort_requested:
         yield Text("abort requested")
-    if saga.point_of_no_return_passed and not saga.HasField("end_time"):
+    if saga.point_of_no_return_passed and not (saga.pivot_open or saga.HasField("end_time")):
         yield Text("past the point of no return")
     if saga.purged:
         yield Text("purged: payloads and ledger rows were removed by retention", QUIET)
@@ -297,10 +315,10 @@ class _IntentColumns:
 def _intent_lines(saga: Saga, intent: Intent, *, expanded: bool) -> Iterator[Text]:
     first, between, last = split_attempts(intent, expanded=expanded)
     shown = (*first, *last)
-    rows = [_attempt_cells(saga, attempt) for attempt in shown]
+    rows = [_attempt_cells(saga, intent, attempt) for attempt in shown]
     widths = [max(len(cell) for cell in column) for column in zip(*rows, strict=True)]
     lines = [_attempt_line(attempt, row, widths) for attempt, row in zip(shown, rows, strict=True)]
-    left_out = Counter(intent.attempts_left_out) + Counter(attempt.status_code for attempt in between)
+    left_out = Counter(intent.attempts_left_out) + Counter(map(_code, between))
     if left_out:
         lines.insert(len(first), _left_out_line(left_out))
     yield from lines
@@ -328,15 +346,17 @@ def wait_text(waiter: Saga | Intent) -> str:
     return f"waits for {cut(waiter.waits_for, LONGEST_WAIT)}" if waiter.waits_for else ""
 
 
-def _attempt_cells(saga: Saga, attempt: Attempt) -> list[str]:
+def _attempt_cells(saga: Saga, intent: Intent, attempt: Attempt) -> list[str]:
     started = _offset(saga, attempt.start_time) if attempt.HasField("start_time") else ""
     took = "-"
     if attempt.HasField("start_time") and attempt.HasField("end_time"):
         took = duration(micros(attempt.end_time) - micros(attempt.start_time))
-    outcome = enum_word(Outcome.DESCRIPTOR, attempt.outcome).lower().replace("_", " ")
-    if not attempt.outcome:
-        outcome = "not known yet"
-    return [f"#{attempt.number}", started, took, cut(attempt.status_code, LONGEST_NAME) or "-", outcome]
+    outcome = outcome_label(intent, attempt) or "not known yet"
+    return [f"#{attempt.number}", started, took, cut(_code(attempt), LONGEST_NAME) or "-", outcome]
+
+
+def _code(attempt: Attempt) -> str:
+    return run_error(attempt) or attempt.status_code
 
 
 def _attempt_line(attempt: Attempt, row: list[str], widths: list[int]) -> Text:

@@ -13,7 +13,15 @@ from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderR
 from rich.live import Live
 from rich.text import Text
 
-from amends._operator.labels import awaits_child, awaits_locks, ignored_label, intent_state, letter_cause, waiters_label
+from amends._operator.labels import (
+    awaits_child,
+    awaits_locks,
+    ignored_label,
+    intent_state,
+    is_launch,
+    letter_cause,
+    waiters_label,
+)
 from amends._operator.summary import WHOLE_INTENTS, Fold, Summary, has_failed, summarize
 from amends._operator.timeline import MAX_LANES, timeline
 from amends._shared.formats import LONGEST_ERROR, LONGEST_NAME, cut, enum_word, instant, micros
@@ -28,6 +36,7 @@ from amends.cli.render.show import (
     age,
     console,
     due_text,
+    function_lines,
     print_lines,
     saga_state,
     saga_tree,
@@ -47,13 +56,15 @@ class Display:
 
     expand: Sequence[str] = ()
     trace_url: str = ""
+    input_json: str = ""
+    """The input of a saga function, which decides its steps."""
 
 
 class TerminalView:
     """Redraws the bottom of a terminal. `final` stays on screen afterwards."""
 
     def __init__(self, live: Live, display: Display) -> None:
-        self._display = display
+        self.display = display
         self._live = live
         self._output = live.console
         self._in_outage = False
@@ -68,8 +79,8 @@ class TerminalView:
         self._draw()
 
     def show_saga(self, saga: Saga) -> None:
-        self._body = SagaDetail(saga, self._display, reserved_lines=1)
-        self.final = SagaDetail(saga, self._display)
+        self._body = SagaDetail(saga, self.display, reserved_lines=1)
+        self.final = SagaDetail(saga, self.display)
         self._draw()
 
     def show_list(self, sagas: list[Saga], *, shows_progress_time: bool) -> None:
@@ -94,7 +105,7 @@ class PipeView:
 
     def __init__(self, output: Console, display: Display) -> None:
         self._output = output
-        self._display = display
+        self.display = display
         self._fold_sizes: dict[str, int] = {}
         self._previous: Saga | None = None
         self._write_counts: dict[str, int] = {}
@@ -107,10 +118,10 @@ class PipeView:
             typer.echo(RECONNECTING, err=True)
 
     def show_saga(self, saga: Saga) -> None:
-        summary = summarize(saga, self._display.expand)
+        summary = summarize(saga, self.display.expand)
         has_moved = self._previous is None or self._previous.state != saga.state
         grown = {fold.id for fold in summary.folds if self._has_grown(fold, has_moved=has_moved)}
-        print_lines(_change_lines(self._previous, saga, summary, grown))
+        print_lines(_change_lines(self._previous, saga, summary, grown, self.display.input_json))
         self._previous = saga
 
     def _has_grown(self, fold: Fold, *, has_moved: bool) -> bool:
@@ -159,7 +170,7 @@ class SagaDetail:
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
         summary = summarize(self._saga, self._display.expand)
-        tree = saga_tree(self._saga, summary, trace_url=self._display.trace_url)
+        tree = saga_tree(self._saga, summary, trace_url=self._display.trace_url, input_json=self._display.input_json)
         bars = _bars(self._saga, summary, console)
         if bars is None:
             yield tree
@@ -187,7 +198,9 @@ def _bars(saga: Saga, summary: Summary, output: Console) -> Drawing | None:
     return draw(timeline(saga, time.time_ns() // 1_000, summary), width, glyphs)
 
 
-def _change_lines(before: Saga | None, saga: Saga, summary: Summary, grown: set[str]) -> Iterator[Text]:
+def _change_lines(
+    before: Saga | None, saga: Saga, summary: Summary, grown: set[str], input_json: str
+) -> Iterator[Text]:
     """Yield a line for each call, dead letter and state that changed since `before`, and for the `grown` folds."""
     if before is None:
         yield _line(saga.create_time, Text.assemble((cut(saga.saga_id), "bold"), f"  {cut(saga.definition_name)}"))
@@ -203,7 +216,7 @@ def _change_lines(before: Saga | None, saga: Saga, summary: Summary, grown: set[
         earlier = known_intents.get((row.step, row.direction), Intent())
         has_changed = (earlier.state, earlier.attempt_count) != (row.state, row.attempt_count)
         has_changed |= bool(row.waits_for) and not earlier.waits_for
-        has_changed |= awaits_child(row) and earlier.last_error != row.last_error
+        has_changed |= (awaits_child(row) or is_launch(row)) and earlier.last_error != row.last_error
         has_changed |= earlier.ignored_signal_count != row.ignored_signal_count
         if has_changed and (row.step in summary.expanded or _is_news(saga, earlier, row)):
             yield _call(row)
@@ -211,12 +224,16 @@ def _change_lines(before: Saga | None, saga: Saga, summary: Summary, grown: set[
     for letter in summary.letters:
         if was_closed.get(letter.dead_letter_id) != letter.HasField("close_time"):
             yield _dead_letter(letter)
+    known_lines = [] if before is None else list(function_lines(before, input_json))
+    yield from (_line(saga.update_time, line) for line in function_lines(saga, input_json) if line not in known_lines)
     if known.state != saga.state or (awaits_locks(saga) and known.waits_for != saga.waits_for):
         yield _state(saga)
 
 
 def _is_news(saga: Saga, earlier: Intent, intent: Intent) -> bool:
     """Skip first attempts in a large saga. Report a repeated error only when the number of attempts has doubled."""
+    if is_launch(intent) and not (intent.last_error or intent.waits_for):
+        return False  # `function_lines` reports the runs
     if intent.state != Intent.STATE_PENDING:
         return True
     if not has_failed(intent):

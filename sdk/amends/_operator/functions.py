@@ -1,0 +1,43 @@
+"""Describes the state of a saga function, for the CLI and the console."""
+
+from collections.abc import Iterator
+
+from amends._operator.labels import is_launch, is_sleep
+from amends._shared.formats import some_of
+from amends._shared.saga_functions import signal_of
+from amends.v1.saga_pb2 import DIRECTION_ACTION, Intent, Saga
+
+_AWAITED = (Intent.STATE_PENDING, Intent.STATE_WAITING, Intent.STATE_PARKED, Intent.STATE_UNKNOWN)
+
+
+def function_notes(saga: Saga) -> Iterator[tuple[str, str]]:
+    """Yield a title and a text for each fact about a running function that no single call shows."""
+    if not saga.function or saga.state != Saga.STATE_RUNNING:
+        return
+
+    awaited: list[str] = []
+    queued: list[str] = []
+    for intent in saga.intents:
+        if is_launch(intent) and intent.state == Intent.STATE_WAITING and not saga.suspended:
+            yield "running", f"run {intent.attempt_count} of the function is live"
+        elif intent.state == Intent.STATE_QUEUED:
+            queued.append(signal_of(intent.step))
+        elif intent.state in _AWAITED and intent.direction == DIRECTION_ACTION and not is_launch(intent):
+            awaited.append(_awaited(intent))
+
+    if saga.suspended:
+        yield "suspended", f"the function waits for {some_of(awaited)}"
+    if queued:
+        yield "queued signals", some_of(queued)
+    if saga.abort_pending:
+        yield "abort pending", "the saga rolls back if its pivot is rejected, and goes on if the pivot succeeds"
+    elif saga.pivot_open:
+        yield "pivot open", "an abort would wait for its outcome"
+
+
+def _awaited(intent: Intent) -> str:
+    if intent.child_saga_id:
+        return f"the child saga {intent.child_saga_id}"
+    if signal := signal_of(intent.step):
+        return f"the signal {signal}"
+    return f"the {'sleep' if is_sleep(intent) else 'step'} {intent.step}"

@@ -1,0 +1,1 @@
+"""What operators see of saga functions, and their commands."""

@@ -1,0 +1,168 @@
+"""The CLI and the console show saga functions, and their commands do what their advice says."""
+
+import html
+import json
+import re
+from collections import Counter
+
+import pytest
+
+from amends.cli.render.show import console
+from amends.cli.render.views import Display, PipeView
+from tests.support.scenarios.billing import MARKUP, Bill, Receipt, awaits_card, book, renew, world
+from tests.system.sagas.reruns.pages import link, submit
+
+pytestmark = pytest.mark.slow
+
+PARKED_COUNT = 20
+
+
+async def form(browser, button):
+    return await browser.get(link(await browser.get("/sagas/s"), button))
+
+
+async def test_a_function_is_started_signalled_and_shown(node, operator, cli, browser):
+    await cli(f"definition apply {renew.function.__module__}:renew")
+    bill = json.dumps({"card": "expired", "customer": MARKUP})
+    await cli(f"saga start renew --id s --input '{bill}'")
+    await operator.once(awaits_card)
+    await cli("""saga signal s coupon --payload '{"number": "1"}'""")
+    assert "Its signals: card_updated, coupon." in await cli("saga signal s card_updated-1 --payload {}", 1)
+    assert "no retries are scheduled" in await cli("saga run-now s")
+
+    shown = await cli("saga get s")
+    assert f"input: {bill}" in shown
+    assert "suspended: the function waits for the signal card_updated" in shown
+    assert "queued signals: coupon" in shown
+    assert re.search(r"#2 .* launched", shown)
+
+    page = (await browser.get("/sagas/s")).text
+    assert "the function waits for the signal card_updated" in page
+    assert html.escape(MARKUP) in page
+    assert MARKUP not in page
+    assert ">card_updated-1" in (await browser.get("/sagas")).text
+
+    await submit(browser, await form(browser, "Signal card_updated"), payload='{"number": "good"}')
+    watched = await cli("saga watch s --step mail")
+    assert f"input: {bill}" in watched
+    assert "child s~mail" in watched
+    assert "s~mail" in await cli("saga list --parent s")
+    assert "s~mail" in (await form(browser, "List all")).text
+    assert "base64" not in await cli("saga get s --json")
+
+
+async def test_a_definition_survives_an_export(node, cli, browser, tmp_path):
+    await node.client.run(renew, Bill("ann"))
+    (tmp_path / "renew.json").write_text(await cli("definition get renew --json"))
+    assert "unchanged" in await cli(f"definition apply {tmp_path}/renew.json")
+    assert "card_updated" in await cli("definition get renew")
+    assert re.search(r"renew +\w+ +function", await cli("definition list"))
+    assert "This saga is a function" in (await browser.get("/definitions/renew")).text
+
+
+@pytest.mark.parametrize("tool", ["cli", "console"])
+async def test_a_failed_run_shows_its_exception_and_a_resolution_gives_the_output(node, operator, cli, browser, tool):
+    world.is_broken = True
+    handle = await node.client.start(renew, Bill("ann"), saga_id="s")
+    letter = await operator.open_letter("amends_run")
+
+    if tool == "cli":
+        shown = await cli("saga get s")
+        assert re.search("FUNCTION_RAISED +run failed", shown)
+        assert "--response" in await cli(f"deadletter resolve {letter} happened --reason x", 1)
+        await cli(f"""deadletter resolve {letter} happened --reason x --response '{{"payment": "cash"}}'""")
+    else:
+        assert "launches the function again" in (await form(browser, "Retry")).text
+        resolving = await form(browser, "Resolve")
+        shown = resolving.text
+        assert "did-not-happen" not in shown
+        await submit(browser, resolving, resolution="happened", response='{"payment": "cash"}')
+
+    assert "the function raised KeyError" in shown
+    assert "the response becomes its output" in shown
+    assert (await handle.wait()).output == Receipt("cash")
+
+
+async def test_an_abort_during_a_pivot_is_reported_as_stored(node, operator, cli, capsys):
+    world.is_bank_slow = True
+    await node.client.start(renew, Bill("ann", "expired"), saga_id="s")
+    before = await operator.once(lambda saga: saga.pivot_open)
+
+    answer = await cli("saga abort s --reason x", 1)
+    assert "is stored" in answer
+    assert "refused" not in answer
+    assert "abort pending" in await cli("saga list")
+    assert "past the point of no return" not in await cli("saga get s")
+
+    view = PipeView(console(), Display())
+    for saga in (before, await operator.saga(), await operator.saga()):
+        view.show_saga(saga)
+    assert capsys.readouterr().out.count("abort pending") == 1
+
+    world.is_bank_slow = False
+    await operator.wait_for_state("COMPENSATED")
+    assert "waits for a signal" in await cli("saga rerun s --reason x", 1)
+
+
+async def test_the_consoles_advice_ends_a_saga_whose_pivot_hangs(node, operator, cli, browser):
+    world.is_bank_slow = True
+    await node.client.start(book, Bill("ann"), saga_id="s")
+    await operator.once(lambda saga: saga.pivot_open)
+    page = await submit(browser, await form(browser, "Abort"))
+    assert "Abort pending" in page.text
+
+    for command in re.findall("`amends (.*?)`", page.text):
+        await cli(command)
+    assert not (await operator.wait_for_state("COMPENSATED")).attention_required
+
+    world.is_bank_slow = False
+    await submit(browser, await form(browser, "Rerun"))
+    await operator.wait_for_state("COMMITTED", "s~re-run")
+
+
+async def test_a_hold_keeps_the_launch_back(node, operator, cli, browser):
+    await cli("hold place participant billing --reason maintenance")
+    await node.client.start(book, Bill("ann"), saga_id="s")
+    await operator.once(lambda saga: saga.waits_for)
+    assert "on hold" in await cli("saga get s")
+    assert "hold on participant billing" in (await browser.get("/sagas/s")).text
+    assert "book" in await cli("saga list --participant billing")
+
+    await cli("hold release participant billing --reason done")
+    await operator.wait_for_state("COMMITTED")
+
+
+async def test_a_terminated_function_takes_its_childs_outcome_after_a_retry(node, operator, cli):
+    await node.client.run(renew, Bill("ann"))
+    await cli("hold place definition notify --reason maintenance")
+    await node.client.start(renew, Bill("ann"), saga_id="s")
+    await operator.once(lambda saga: saga.suspended and saga.point_of_no_return_passed and not saga.pivot_open)
+    assert "the function waits for the child saga s~mail" in await cli("saga get s")
+
+    await cli("saga terminate s --reason x")
+    letter = await operator.open_letter("mail")
+    resolve = f"""deadletter resolve {letter} happened --reason x --response '{{"text": "by hand"}}'"""
+    assert "retry the dead letter to take its outcome" in await cli(resolve, 1)
+
+    await cli("hold release definition notify --reason done")
+    await cli("deadletter retry-all --saga s --reason x")
+    await operator.wait_for_state("COMMITTED")
+
+
+async def test_a_revert_and_one_command_finish_the_sagas_of_a_bad_deployment(node, operator, cli, caplog):
+    world.is_broken = True
+    saga_ids = [f"s-{number}" for number in range(PARKED_COUNT)]
+    for number, saga_id in enumerate(saga_ids):
+        await node.client.start(book, Bill("early" if number % 2 else "late"), saga_id=saga_id)
+    for saga_id in saga_ids:
+        await operator.open_letter("amends_run", saga_id=saga_id)
+
+    world.is_broken = False
+    report = await cli("deadletter retry-all --step amends_run --reason reverted")
+    for reason in ("FUNCTION_RAISED", "HISTORY_MISMATCH"):
+        assert f"{PARKED_COUNT // 2} of Billing/RunBook, {reason}" in report
+    for saga_id in saga_ids:
+        await operator.wait_for_state("COMMITTED", saga_id)
+
+    assert world.effects == Counter((saga_id, effect) for saga_id in saga_ids for effect in ("seat", "payment"))
+    assert len([record for record in caplog.records if record.exc_info]) == 2
