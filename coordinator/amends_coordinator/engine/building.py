@@ -130,6 +130,7 @@ class PayloadBuilder:
             compiled = await self._compiled(saga)
             if compiled is None:
                 return None
+
             build = partial(self._build_for, saga, step, compiled.request_type(step, ACTION), action.request)
             built = await build()
             built_again = await build()
@@ -186,17 +187,20 @@ async def _build_payload(
         parses=definition.parser_of(payload_type.full_name),
         metadata=request.metadata,
     )
+
     answer: AttemptResult | None
     if call.method in definition.payload_builders.values():
         answer = await _call_declared(context, definition, call)
     else:
         answer = await _ask_services(context, family, payload_type, call)
+
     if answer is None:
         return None
     if answer.outcome is Outcome.SUCCEEDED and answer.response is not None:
         return with_sent_digest(payload_type, answer.response, request.payload)
     if answer.outcome in _REJECTED:
         raise PayloadError(answer.message, path="payload" if request.step else "input")
+
     builder = definition.plan.built_by or "a service of the saga"
     problem = f"{builder} did not build the {payload_type.name}: {answer.message}"
     is_missing = answer.reason.startswith(CODE_MISMATCH) and call.method in answer.message
@@ -228,6 +232,7 @@ async def _ask_services(
     files = {key: file for member in family for key, file in member.function_services.items()}
     packed = Any(type_url=TYPE_URL_PREFIX + payload_type.full_name, value=call.request).SerializeToString()
     call = replace(call, request=packed, parses=family[0].parser_of(Any.DESCRIPTOR.full_name))
+
     failure = None
     likeliest_first = sorted(files, key=lambda key: not uses_class(files[key], payload_type))
     for service, participant in likeliest_first:
@@ -263,6 +268,7 @@ async def _call_in_turn(context: ExecutionContext, call: CallRequest) -> Attempt
     quota = QuotaKey(call.participant, Reach.SERVED, is_large=False)
     ticket = Ticket(line, quota, definition="", step=call.step, reservation=None, on_turn=turn.set)
     end_s = asyncio.get_running_loop().time() + call.timeout_us / 1e6
+
     while True:
         try:
             if full := context.lines.try_slot(ticket):
@@ -276,5 +282,6 @@ async def _call_in_turn(context: ExecutionContext, call: CallRequest) -> Attempt
             return AttemptResult(outcome=Outcome.NOT_SENT, message=f"the call still waits for {ticket.waits_for}")
         finally:
             context.lines.leave(ticket)
+
         if not answer.full_limit or asyncio.get_running_loop().time() >= end_s:
             return answer

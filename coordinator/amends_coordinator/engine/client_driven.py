@@ -110,6 +110,7 @@ class ClientRunner:
             saga = with_links(saga, None)
         if plan.needs_function_format:
             saga = replace(saga, format=FUNCTION_FORMAT)
+
         decision = decide(saga, Started(at))
         new = NewSaga(
             saga=decision.saga,
@@ -118,6 +119,7 @@ class ClientRunner:
             input_hash=input_hash(b""),
             input_hash_recipe=RECIPE,
         )
+
         self._supervisor.begin_insert(saga.id)
         try:
             started = await self._context.ledger.start(new)
@@ -128,6 +130,7 @@ class ClientRunner:
                     executor.expect_request()
         finally:
             self._supervisor.end_insert(saga.id)
+
         if started.started or not _is_large(started.stored):
             return started.stored
         del started  # the load below may wait for memory, so it must not hold a copy of the large saga
@@ -152,6 +155,7 @@ class ClientRunner:
         delay_s = RETRY_DELAY_S
         timeout_s = HEARTBEAT_BUSY_TIMEOUT_S if isinstance(request, KeepAlive) else BUSY_TIMEOUT_S
         end_s = clock.elapsed_s() + timeout_s
+
         while True:
             self._require_running()
             if self._supervisor.holds(saga_id):
@@ -161,6 +165,7 @@ class ClientRunner:
                 stored, is_paused = await self._load_and_deliver(saga_id, request, end_s)
             if stored is not None:
                 return stored
+
             left_s = end_s - clock.elapsed_s()
             if left_s < RETRY_DELAY_S:
                 cause = _PAUSED if is_paused else _BUSY
@@ -182,6 +187,7 @@ class ClientRunner:
         on_stored()
         if until(stored.saga) or timeout_s <= 0 or self._supervisor.stopping:
             return stored
+
         size_bytes = stored.saga.payload_bytes
         with self._watch_hub.subscribe(saga_id, until, reloads=True) as subscription:
             subscription.offer(stored)
@@ -192,6 +198,7 @@ class ClientRunner:
             await subscription.until(asyncio.get_running_loop().time() + timeout_s)
             if subscription.latest is not None:
                 return subscription.latest
+
         async with self._queued_calls:
             await self._loading.acquire(size_bytes)
         try:
@@ -224,12 +231,14 @@ class ClientRunner:
         is_paused = stored.paused_time is not None
         if is_paused or stored.owner != self._context.node:
             return None, is_paused
+
         if not _is_large(stored):
             await self._supervisor.adopt(stored, is_admitted=False)
         if self._supervisor.holds(saga_id) or self._supervisor.stopping:
             return await self._deliver(saga_id, request), False
         if self._record_heartbeat(stored.saga, request, end_s):
             return stored, False
+
         size_bytes = saga_bytes(stored.saga) + stored.omitted_bytes
         del stored  # the requests that wait for memory below must not hold their sagas meanwhile
         turn = self._queued_calls if _is_call(request) else nullcontext()
@@ -238,6 +247,7 @@ class ClientRunner:
                 await self._loading.acquire(size_bytes)
         except TimeoutError:
             return None, False
+
         try:
             must_load = not self._supervisor.holds(saga_id)
             if must_load:

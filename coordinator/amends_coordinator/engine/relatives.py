@@ -97,6 +97,7 @@ class Relatives:
         link = children.parent_link(parent, call)
         plan = children.plan_of(parent, call)
         aborter = parent_actor(parent.id) if guards.must_abort_child(parent, call) else None
+
         # A child that exists must be found even if its builder is down, or would now refuse the input.
         stored = await self._context.ledger.load_outline(call.child_id) if call.attempt > 1 else None
         if stored is None:
@@ -112,10 +113,12 @@ class Relatives:
             self._check_participants(request)
             if aborter:  # The aborted row keeps out an earlier start whose commit is still under way.
                 request = replace(request, abort=abort_failure(aborter.reason, self._context.clock.now()))
+
             await self._store(plan.definition)
             if parent.plan.on_dead_letter is not None:  # any node must find it, even after the parent is purged
                 await self._store(parent.plan.on_dead_letter)
             stored = (await self._runner.start(request)).stored
+
         if not guards.is_own_child(stored.saga, link):
             return AttemptResult(outcome=Outcome.REJECTED, message=f"an unrelated saga has the id {call.child_id}")
         if aborter and (guards.abort_applies(stored.saga) or guards.may_defer_abort(stored.saga)):
@@ -124,6 +127,7 @@ class Relatives:
                 stored = await self._commands.abort_or_defer(call.child_id, aborter) or stored
             except CommandRefusedError:
                 stored = await self._context.ledger.load_outline(call.child_id) or stored
+
         try:
             return await self._result_of(stored.saga)
         except BuilderUnavailableError as error:  # The child has committed, so the call must not count as unsent.
@@ -155,6 +159,7 @@ class Relatives:
                     label = f"dead-letter-{links.notified + 1}"
                     await self._start_handler(saga, handler, label, notice_of(saga, letter))
                     links = replace(links, notified=links.notified + 1)
+
             if links.parent is not None and children.owes_report(view):
                 report = ChildReport(links.parent.step, links.parent.direction, await self._result_of(saga))
                 await self._report(links.parent.saga_id, report)
@@ -212,6 +217,7 @@ class Relatives:
             trace = trace_of(parent, ratio=settings.trace_ratio, parent_based=settings.trace_parent_based)
             flags = "01" if trace.sampled else "00"
             traceparent = f"00-{trace.trace_id}-{span_id}-{flags}"
+
         return StartRequest(
             saga_id=saga_id,
             definition=definition,

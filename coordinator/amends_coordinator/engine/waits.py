@@ -113,6 +113,7 @@ class Waits:
             is_overdue = saga.due_time is not None and self._is_long_ago(saga.due_time)
             is_unclaimed = is_overdue and stored.owner is None and stored.paused_time is None
             return "a coordinator that has room for it" if is_unclaimed else ""
+
         if queue.kind is WaitKind.LINE:
             name = line_of(queue)
             if hold := self._hold_on(saga, name.participant):
@@ -129,6 +130,7 @@ class Waits:
             hold = self._hold_on(saga, call.participant)
             if hold:
                 return "", hold_message(hold)
+
         name = LineName(call.participant or service_of(call.method), call.method)
         line = self._lines.get(name)
         if call.was_held:  # The hold may be on the last participant of a call that has none now.
@@ -136,6 +138,7 @@ class Waits:
         else:
             is_outdated = line is not None and _has_moved_since_outage(line, call)
         last_error = "" if is_outdated else call.last_error
+
         if not call.waits_for:
             return "", last_error
         cause = call.waits_for if line is None else line.waits_for
@@ -240,6 +243,7 @@ def _merge(summaries: Sequence[LineSummary]) -> dict[LineName, LineReport]:
                 summary.name, wait.call_count, wait.oldest_time, wait.waits_for, moved_time, has_replies
             )
             waits[summary.name].append(report)
+
     merged: dict[LineName, LineReport] = {}
     for name, reports in waits.items():
         longest_still = min(reports, key=lambda report: (report.moved_time, not report.length))

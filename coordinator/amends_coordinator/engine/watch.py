@@ -162,6 +162,7 @@ class WatchHub:
                 stored = await subscription.until(deadline_s)
                 if stored is not None:
                     return stored
+
             subscription.reloads = False
             if subscription.version and (self._context.ledger.shared or subscription.latest is None):
                 stored = await self._snapshot(saga_id, subscription)
@@ -174,6 +175,7 @@ class WatchHub:
             raise StoppingError("this coordinator is stopping")
         if self._watcher_count >= self._context.settings.max_watchers:
             raise TooManyWatchersError(self._context.settings.max_watchers)
+
         self._watcher_count += 1
         try:
             with self.subscribe(saga_id, lambda _: True, takes_outlines=True) as subscription:
@@ -194,11 +196,13 @@ class WatchHub:
                         subscription.is_sending = False
                     if sent.is_finished:
                         return
+
                     if subscription.latest is None and subscription.version > sent.version:
                         subscription.version = sent.version  # after an outage, a poll finds the dropped version
                         with suppress(LedgerUnavailableError):
                             if await self._snapshot(saga_id, subscription) is None:
                                 raise UnknownSagaError(saga_id)
+
                     if sent.intent_count > UNPACED_INTENTS and (sent.is_due or subscription.latest is not None):
                         await self._pause(saga_id, sent, subscription)
                     stored = await subscription.newer_than(sent.version)

@@ -58,6 +58,7 @@ class LockGranter:
             if self._timer is not None:
                 self._timer.cancel()
                 self._timer = None
+
             try:
                 is_pending = (await self._sweeper.claim_granted()).locks_pending
             except LedgerUnavailableError:  # the sweeper reports an outage

@@ -69,6 +69,7 @@ class Membership:
                 self.last_round_failed = False
             except LedgerUnavailableError as error:
                 self.last_round_failed = True
+                # A database outage silences all nodes alike, so it must not count against any peer.
                 self._silence_s.clear()
                 self._next_heartbeat_s = float("-inf")
                 context.telemetry.ledger_unavailable(error)
@@ -90,10 +91,12 @@ class Membership:
         view = await self._context.ledger.cluster()
         if all(member.node_id != node for member in view.members):
             raise NodeFencedError(f"node {node} was fenced: it must drop its sagas and restart")
+
         if view.time is not None and isinstance(clock, LedgerClock):
             clock.synchronize(view.time, began_s)
         self.is_oldest = view.members[0].node_id == node
         self._context.progress.observe(view.lines_of_peers(node))
+
         any_left = self._context.uptime.record_members({member.node_id for member in view.members}, clock.now())
         if view.has_orphans or any_left:  # a node that stopped has released its sagas too
             self._on_orphans()
@@ -104,10 +107,12 @@ class Membership:
         context = self._context
         view = await self._read()
         peers = [member for member in view.members if member.node_id != context.node]
+
         previous_s = self._observed_s
         self._observed_s = context.clock.elapsed_s()
         normal_round_s = max(context.settings.heartbeat_interval_s, 2 * self._round_s)
         self._round_s = self._observed_s - previous_s
+
         earlier_silence_s = self._silence_s
         self._silence_s = {}
         for member in peers:

@@ -72,6 +72,7 @@ class Retention:
             self._context.lease.renew(began_s)
         if count or self._context.ledger.shared:  # another node may have purged them
             self._on_purge(ended_before)
+
         self._unreported += count
         has_more = count > 0  # the ledger shortens a batch of large sagas
         if self._unreported and (not has_more or self._unreported >= REPORT_EVERY):
@@ -85,19 +86,23 @@ class Retention:
         cutoff = self._cutoff(self._delete_after_us)
         after = Instant(0)
         unreported = 0
+
         while page := await ledger.find_expired(written_before=cutoff, after=after, limit=PURGE_BATCH_SIZE):
             for start in range(0, len(page.ids), PURGE_BATCH_SIZE):
                 began_s = self._context.clock.elapsed_s()
                 batch = page.ids[start : start + PURGE_BATCH_SIZE]
                 if not await ledger.delete_expired(batch, written_before=cutoff):
+                    # The rest of the page may have the parents of this batch, which must not be deleted first (S9).
                     break
                 unreported += len(batch)
                 await asyncio.sleep(self._pause_s(began_s))
+
             if unreported >= REPORT_EVERY:
                 self._context.telemetry.sagas_deleted(unreported)
                 unreported = 0
             after = page.last_time
             await asyncio.sleep(SHORTEST_PAUSE_S)
+
         if unreported:
             self._context.telemetry.sagas_deleted(unreported)
         return self._interval_s

@@ -186,6 +186,7 @@ class Sweeper:
             if limit <= 0:
                 self.backlogged = True
                 return
+
             queued_count = self._queued_count
             has_more = (await self._claim(limit)).has_more  # the next claim must not keep these sagas in memory
             if not has_more:
@@ -203,28 +204,34 @@ class Sweeper:
         queued_large_count = self._queued_large_count
         quotas = context.quotas
         holds = context.holds
+
         quotas.forget_silence(self._has_silence_ended)
         heads = quotas.begin_claim()
         room = {key: 0 if self._is_paused(key, heads) else free for key, free in heads.items()}
         left = {key.queue: free for key, free in room.items()}
         quota = ClaimQuota(each=max(1, context.settings.max_running_sagas // 2), each_line=LEAST_REFILL, left=left)
         quota = holds.restrict(self._supervisor.probation.restrict(quota))
+
         claimed = await self._context.ledger.claim(
             now=self._context.clock.now(),
             limit=limit,
             held=self._supervisor.held,
             room=memory.restrict(quota),
         )
+
         may_be_missed = queued_large_count != self._queued_large_count or (claimed.has_more and memory.large_backlogged)
         memory.large_backlogged = claimed.skipped_large or may_be_missed
         memory.oversized_backlogged = claimed.skipped_oversized
+
         taken = defaultdict[QuotaKey, list[int]](list)
         for stored in claimed:
             if stored.waits_for is not None and stored.waits_for.kind is WaitKind.LINE:
                 taken[QuotaKey.of_queue(stored.waits_for)].append(stored.saga.due_time or 0)
         quotas.backlogs.end_claim(room, taken, is_whole=not claimed.has_more)
+
         for stored in claimed:
             await self._adopt(stored)
+
         if memory.large_backlogged and memory.large.room_bytes > 0:  # memory was freed during the claim
             self.sweep_soon()
         if claimed.locks_pending:
@@ -242,6 +249,7 @@ class Sweeper:
         )
         for stored in claimed:
             await self._adopt(stored)
+
         if claimed.skipped_large or claimed.skipped_oversized:
             self.mark_large_backlog()
         elif claimed.has_more:

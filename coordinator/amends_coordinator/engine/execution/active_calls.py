@@ -75,6 +75,7 @@ class ActiveCalls:
         interrupted = False
         ticket = None
         call.has_begun = True
+
         try:
             intent = writer.stored.saga.intent(step, direction)
             assert intent is not None
@@ -87,6 +88,7 @@ class ActiveCalls:
                 intent = writer.stored.saga.intent(step, direction) or intent
                 now = context.clock.now()
             interrupted = now - intent.attempt_start_time > PAUSE_US  # by the lease or a slow insert
+
             if writer.stored.saga.plan.child_call_count and intent.is_child:
                 answer = await self._relatives.call(writer.stored.saga, intent)
             else:
@@ -106,6 +108,7 @@ class ActiveCalls:
             interrupted |= context.pauses.exit(pause_token, end_time)
             if call.is_cancelled and call in self._cancelling:
                 self._cancelling.pop(call).set_result(None)
+
         self.running.pop(call.key, None)
         at = context.event_context(end_time, interrupted)
         if ticket is not None and ticket.waiting_time is not None:

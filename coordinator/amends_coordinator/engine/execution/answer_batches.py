@@ -37,6 +37,7 @@ def batch_answers(
     joined = list[AttemptEnded]()
     if not before.plan.fan_outs or len(before.intents) <= UNBATCHED_INTENTS or first.saga.state is not before.state:
         return merged, joined
+
     earlier: list[Decision] = []
     answered = {intent.key for intent in first.records.intents}
     for answer in queued:
@@ -44,6 +45,7 @@ def batch_answers(
             break
         if merged.saga.payload_bytes - before.payload_bytes >= BATCH_BYTES:
             break
+
         try:
             decision = decide(merged.saga, answer)
         except Exception:  # noqa: BLE001 - it is raised again in its own turn, after the earlier answers are stored
@@ -52,10 +54,12 @@ def batch_answers(
             break
         if any(intent.key in answered for intent in decision.records.announced):
             break  # telemetry reports the end of an attempt from the row that its write stores
+
         answered.add((answer.step, answer.direction))
         joined.append(answer)
         earlier.append(merged)
         merged = merged.without_rows().followed_by(decision)
+
     if earlier:
         merged = merged.with_rows_of(earlier)
     return merged, joined

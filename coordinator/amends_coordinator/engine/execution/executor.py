@@ -64,6 +64,7 @@ class Executor:
         self._context = context
         self._relatives = relatives
         self._admission = admission
+
         self._events: deque[Event | Submission | None] = deque()  # None requests a reload
         self._calls = ActiveCalls(context, relatives, admission, self._events.append)
         self._writer = SagaWriter(
@@ -72,6 +73,7 @@ class Executor:
         self._timer = WakeTimer(context.clock)
         self._tasks = SagaTasks(stored.saga.id, context.telemetry)
         self._submissions = Submissions(context, admission.share)
+
         self._is_deciding = False
         self._is_delivering = False
         self._has_exited = False
@@ -101,6 +103,7 @@ class Executor:
                 if first is not None:
                     self._writer.loaded_s = self._context.clock.elapsed_s()
                     self._events.appendleft(first)  # ahead of any reload request that arrived earlier
+
                 await self._work()
                 while self._tasks.is_active and await self._tasks.wait_for_work():
                     await self._work()
@@ -194,9 +197,11 @@ class Executor:
         if event is None:
             await self._writer.reload()
             event = Woken(self._context.event_context())
+
         decision, before = await self._writer.write(event, self._events)
         if self._is_delivering and isinstance(event, Delivered):
             self._is_delivering = False
+
         if decision.changed:
             self._timer.time = None
             if decision.saga.state is not before.state:
@@ -251,6 +256,7 @@ class Executor:
             return admission.must_leave
         if (wake_time is None and not self._submissions.expects_request) or admission.must_yield:
             return True
+
         if self._submissions.lingers(self):
             return False
         saga = self.stored.saga

@@ -42,12 +42,14 @@ class Heartbeats:
         known = self._latest.get(saga.id)
         if session is None:
             return False
+
         idle_since = session.active_time
         if at.ledger_uptime is not None:
             idle_since = max(idle_since, at.ledger_uptime.since)
         is_late = known is None and session.node == at.node and at.now >= idle_since + session.idle_timeout_us
         if is_late and not client_awaits_call(saga.pending):
             return False
+
         known_active_time = 0 if known is None else known.active_time
         active_time = max(at.now + int(wait_s * 1e6), known_active_time)
         self._latest[saga.id] = _Heartbeat(Instant(active_time), session.idle_timeout_us)

@@ -108,6 +108,7 @@ def pending_keys(
     pending = intents.pending
     if queued:
         pending = {intent_key: route for intent_key, route in pending.items() if intent_key not in queued}
+
     last_on_route = dict(zip(pending.values(), pending, strict=True))
     keys: tuple[QuotaKey, ...] = ()
     for intent_key in last_on_route.values():

@@ -90,9 +90,11 @@ class Submissions:
         stored = None
         if result.cancelled():
             return
+
         self.stop_lingering()
         self.expects_request = True
         self.evicted = False
+
         try:
             await self._decide(executor, submission.request)
             stored = executor.stored

@@ -53,6 +53,7 @@ class IdleSagas:
             return False
         if share in self._entries:
             return True
+
         while len(self._entries) >= self._limit:
             self._release_oldest(evicted=True)
         loop = asyncio.get_running_loop()

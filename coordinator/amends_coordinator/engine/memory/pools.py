@@ -125,6 +125,7 @@ class MemoryBudget:
             self._count(share, size_bytes - share.size_bytes)
             share.size_bytes = size_bytes
             return
+
         self._count(share, -share.size_bytes)
         share.pool = pool
         share.size_bytes = size_bytes
@@ -132,6 +133,7 @@ class MemoryBudget:
             share.is_leaving = size_bytes > share.admitted_bytes * GROWTH_BEFORE_LEAVING
             if share.is_leaving and pool is self.large:
                 self.large_backlogged = True
+
         self._count(share, size_bytes)
         if pool.idle_bytes and pool.must_drop_idle:
             self.on_excess(pool)

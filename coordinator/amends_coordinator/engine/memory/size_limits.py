@@ -62,6 +62,7 @@ class SizeLimits:
                 least_bytes = size.request_bytes(saga, intent.step, measure=True)
                 self.check_request(intent, definition, least_bytes, bound="at least ")
                 is_large = least_bytes > LARGE_MESSAGE_BYTES
+
         request = definition.bind(saga, intent.step, intent.direction, is_large=is_large)
         if len(request) > self.payload_bytes:
             self.check_request(intent, definition, len(request))
@@ -102,6 +103,7 @@ class SizeLimits:
         # A client's steps were checked when it added them, and its commit must finish unless it copies much.
         if saga.client is not None and saga.point_of_no_return_passed and built_bytes <= self.payload_bytes:
             return
+
         if saga.client is not None or declared_name(action.step) in definition.plan.forward_only:
             problem = self._problem(own_bytes=0, total_bytes=stored_bytes)
         else:
@@ -198,6 +200,7 @@ def _forecast(
         if (size := definition.size_of(step.name, Direction.COMPENSATION)) is not None:
             compensation_bytes += len(calls) * size.shared_bytes(saga, measure=measure)
             compensation_bytes += size.own_bytes(saga, calls, measure=measure)
+
     output_bytes = definition.output_size.shared_bytes(saga, measure=measure)
     forward_bytes = stored_bytes + action_bytes
     must_succeed_bytes = max(compensation_bytes, forward_only_bytes + output_bytes)
@@ -214,6 +217,7 @@ def _calls(saga: Saga, step: StepPlan, *, is_current: bool) -> Sequence[StepName
     may_be_skipped = started.bypassed if started else step.when is not None
     if may_be_skipped:
         return ()
+
     if not isinstance(step.form, ForEachPlan):
         return (step.name,)
     try:

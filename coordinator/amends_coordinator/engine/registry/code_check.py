@@ -80,10 +80,12 @@ class CodeCheck:
         for deployment in history.deployments():
             services = history.codes[deployment.code_version].services
             ever_served[deployment.participant] = ever_served.get(deployment.participant, frozenset()) | services
+
         owners = {participant for participant, served in ever_served.items() if not remote or served & code.services}
         names = {name} if name else owners
         self.owners = sorted(owners) if name and name not in ever_served else []
         self.candidates = [] if names else sorted(ever_served)
+
         self._code = code
         self._names = names
         self._may_see = may_see
@@ -94,6 +96,7 @@ class CodeCheck:
         self._foreign_services = {service for participant in others for service in remote[participant]}
         self._deployments = [deployment for deployment in history.deployments() if deployment.participant not in others]
         self._deployed_codes = [history.codes[deployment.code_version] for deployment in self._deployments]
+
         self._definitions: dict[tuple[str, str], tuple[SagaDefinition, CompiledDefinition]] = {}
         self._problems: dict[tuple[object, ...], list[Problem]] = {}
 
@@ -132,6 +135,7 @@ class CodeCheck:
         template = version if name == TEMPLATE_NAME else ""
         if (handler := compiled.plan.on_dead_letter) is not None:
             yield from self._problems_of(_unstarted(handler, sagas), (handler.name, handler.version))
+
         calls = list(remaining_calls(sagas, definition, template, compiled.payload_builders))
         if builds_input and (builder := compiled.payload_builders.get("")):
             calls.append(RemainingCall(Step(name="(input)"), Direction.LOOKUP, Call(method=builder), frozenset()))
@@ -140,6 +144,7 @@ class CodeCheck:
                 caller = remaining.call.saga.name if template else remaining.step.name
                 yield from self._child_problems(sagas, remaining, caller)
                 continue
+
             method = remaining.call.method
             if not self._answers_for(method, remaining.step.participant):
                 continue
@@ -149,6 +154,7 @@ class CodeCheck:
                 ran = [code for code in self._deployed_codes[: sagas.period] if method in code.signatures]
                 earlier = [ran[-1], *self._deployed_codes] if ran else []
                 self._problems[cache_key] = list(call_problems(compiled, remaining, self._code, earlier))
+
             for problem in self._problems[cache_key]:
                 # This code can read a response that it has yet to return.
                 is_unanswered = problem.source in remaining.unanswered
@@ -171,6 +177,7 @@ class CodeCheck:
     def _client_problems(self, sagas: SagaProgress, key: tuple[str, str]) -> Iterator[tuple[str, Problem]]:
         if sagas.state is not SagaState.RUNNING:  # A saga that rolls back needs nothing more from its client.
             return
+
         name, version = key
         definition, compiled = self._definitions[key]
         if name != TEMPLATE_NAME:
@@ -178,6 +185,7 @@ class CodeCheck:
                 yield from declared_problems(sagas, definition, compiled.schema, declared, self._code)
             yield from self._function_output_problems(sagas, key)
             return
+
         for step in (*definition.steps, *definition.on_compensated):
             method = step.action.method
             signature = self._code.signatures.get(method)

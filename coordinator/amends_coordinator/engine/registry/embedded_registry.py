@@ -56,6 +56,7 @@ class EmbeddedRegistry(Registry):
         self._name = own.participant
         self._services = frozenset(own.services)
         self._descriptors = own.descriptors
+
         services = tuple(sorted(own.services))
         now = clock.now()
         self._code = own.code()
@@ -69,6 +70,7 @@ class EmbeddedRegistry(Registry):
             barrier_methods=barrier_methods(own.descriptors),
             code_version=code_digest(self._code),
         )
+
         stored = own.descriptors.SerializeToString(deterministic=True)
         row = ParticipantRow(name=self._name, services=services, descriptors=stored, created_time=now, updated_time=now)
         self._application = Announced(participant=row, instances=(instance,))
@@ -138,6 +140,7 @@ def unserved_calls(plan: Plan, participants: Sequence[Announced], own_services: 
     faults: list[str] = []
     if plan.built_by and not any(plan.built_by in row.services for row in rows):
         faults.append(f"this application does not serve {plan.built_by}: add it to services= of amends.embedded")
+
     for step in (*plan.steps, *plan.on_compensated):
         for _, call in step.calls():
             if call.method == EFFECT_METHOD:

@@ -168,6 +168,7 @@ class KnownParticipants:
                 for service in row.services or latest_services:
                     by_service.setdefault(service, []).append(row)
                     by_participant.setdefault((name, service), []).append(row)
+
         self._services = {name: self._collect_services(name) for name in self._participants}
         self._by_service = {service: tuple(rows) for service, rows in by_service.items()}
         self._by_participant = {key: tuple(rows) for key, rows in by_participant.items()}

@@ -85,6 +85,7 @@ class Registry:
         self._ledger = ledger
         self._clock = clock
         self._telemetry = telemetry
+
         self._lock = asyncio.Lock()
         self._known = KnownParticipants()
         self._stored_lease_ends: dict[tuple[str, str], Instant] = {}
@@ -123,6 +124,7 @@ class Registry:
         names, changed, instances = await self._ledger.registry_changes(self._seen)
         if changed:
             await self.history.load()
+
         before = {(row.participant, row.instance_id) for row in self._known.all_instances()}
         now = self._clock.now()
         for name in self._known.schemas(now).keys() - names:
@@ -134,6 +136,7 @@ class Registry:
                 self._known.put(participant)
             except DecodeError as error:
                 self._telemetry.participant_unreadable(participant.name, error)
+
         for row in self._known.all_instances():
             if row.connection is None:
                 self._known.drop_instance(row.participant, row.instance_id)
@@ -142,6 +145,7 @@ class Registry:
             if self._known.get(row.participant) is not None:
                 self._known.put_instance(row)
                 self._stored_lease_ends[row.participant, row.instance_id] = row.lease_end_time
+
         self._known.index()
         self._emit_changes(before, now)
 
@@ -181,6 +185,7 @@ class Registry:
                 barrier_methods=self._own_barrier_methods(announcement),
                 code_version=await self._record_code(announcement),
             )
+
             await self._remove_expired(now)
             is_unchanged = self._has_participant(participant) and self._has_instance(instance)
             # Instances of two versions overwrite each other in the participant's row with each renewal.
@@ -188,9 +193,11 @@ class Registry:
             digest = sha256(participant.descriptors).digest()
             has_same_types = announcement.descriptors is None or self._digests.get(key) == digest
             is_renewal = is_unchanged or (has_same_types and self._has_instance(instance))
+
             if self._ledger.shared or not is_unchanged or self._is_half_expired(instance, now):
                 await self._ledger.put_participant(participant, instance, None if is_renewal else audit)
                 self._stored_lease_ends[key] = instance.lease_end_time
+
             self._digests[key] = digest
             self._known.put(participant)
             self._known.put_instance(instance)
@@ -347,6 +354,7 @@ class Registry:
         known = self._known.get(name)
         if known is not None and known.connection is not None:
             raise NameTakenError(name, is_static=True)
+
         if announcement.descriptors is None:
             if known is None:
                 raise UnknownParticipantError(name)
@@ -355,6 +363,7 @@ class Registry:
         else:
             schema = announcement.descriptors
             descriptors = schema.SerializeToString(deterministic=True)
+
         services = tuple(sorted(set(announcement.services)))
         # While its lease was expired, another participant may have registered conflicting types.
         if known is None or descriptors != known.descriptors or not self._known.is_live(name, now):
@@ -362,6 +371,7 @@ class Registry:
             self._refuse_conflicts(name, schema, services, announcement.granted)
         elif services != known.services:
             load_services(schema, services)
+
         return ParticipantRow(
             name=name,
             services=services,
@@ -376,6 +386,7 @@ class Registry:
         services = tuple(sorted(set(static.services))) or callable_services(static.descriptors)
         load_services(static.descriptors, services)
         self._refuse_conflicts(name, static.descriptors, services, None)
+
         known = self._known.get(name)
         return ParticipantRow(
             name=name,

@@ -98,6 +98,7 @@ class VersionRouter:
         instances = self._registry.instances(service=request.method.partition("/")[0], participant=request.participant)
         if not (request.participant and instances):
             return request, None
+
         self._drop_stale_results()
         reads = () if request.direction is _COMPENSATION else definition.response_reads(request.step)
         versions = frozenset(map(_code_version, instances))
@@ -105,12 +106,14 @@ class VersionRouter:
         if not doubts:
             self._undoubted.add((request.participant, request.method, request.direction, reads))
             return request, None
+
         checked: set[int] = set()
         mismatches: dict[str, str] = {}
         for version, doubt in doubts:
             mismatch = doubt.mismatch or _mismatch(doubt.differences, stored, checked)
             if mismatch:
                 mismatches[version] = mismatch
+
         metadata = request.metadata
         if checked:
             field_numbers = ",".join(map(str, sorted(checked)))
@@ -119,6 +122,7 @@ class VersionRouter:
         request = replace(request, code_versions=versions, metadata=metadata)
         if not mismatches or capable_instances(instances, versions):
             return request, None
+
         version = min(mismatches)
         subject = "an instance at the same address" if versions else "the running code"
         text = f"waiting for an instance of {request.participant} that can serve this call: {subject} "
@@ -159,12 +163,14 @@ def _compare(
         return _Comparison()
     if method not in code.methods:
         return _Comparison(MISSING_METHOD.format(method=method))
+
     others = [other for other in others if method in other.signatures]
     for path in reads:
         in_code = response_difference(path, code, method, accepts_default=True)
         in_others = [response_difference(path, other, method, accepts_default=True) for other in others]
         if in_code is not None and None in in_others:  # only some versions lack the field
             return _Comparison(str(in_code))
+
     distinct: dict[tuple[object, str], Difference] = {}
     for other in others:
         input_type = other.signatures[method].input_type

@@ -48,10 +48,12 @@ class StaticParticipants:
         self._registry.require_name_for_static(request.participant)
         if faults := await to_thread(self._describing.faults, request.connection):
             raise UnusableConnectionError(faults)
+
         services = request.services
         descriptors = request.descriptors
         if descriptors is None:
             services, descriptors = await self._describing.describe(request.connection, services)
+
         return await self._registry.put_static(
             StaticParticipant(
                 participant=request.participant,
