@@ -100,12 +100,14 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
         record = self.store.records.get(new.saga.id)
         if record is not None:
             return Started(started=record.start_token == new.start_token, stored=self._readable(record.stored))
+
         plan = new.saga.plan
         if (plan.name, plan.version) not in self.store.definitions:
             raise WriteRefusedError(
                 f"saga {new.saga.id} was not stored: the ledger has no definition {plan.name} {plan.version}, "
                 "register it first"
             )
+
         if new.rerun is not None:
             original = self.store.records.get(new.rerun.original_id)
             if original is not None and original.stored.saga.abort_requested and not new.rerun.overrides_abort:
@@ -140,6 +142,7 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
             if record.write_number == write.number:
                 return write.seen_version + 1
             raise SupersededError(self._readable(stored))
+
         record.stored = replace(stored, saga=merged(stored.saga, write), version=stored.version + 1)
         record.goes_first = goes_first(write.saga)
         record.waits_for = write.waits_for
@@ -170,6 +173,7 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
             resumable = [record for record in self.store.records.values() if self._may_resume(record.stored)]
             for record in resumable[:limit]:
                 self._resume(record, node, now)
+
         due = sorted(
             (not record.goes_first, record.stored.saga.due_time, saga_id)
             for saga_id, record in self.store.records.items()
@@ -178,6 +182,7 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
             and record.stored.paused_time is None
             and (record.stored.owner == node or self._is_unowned(record.stored))
         )
+
         selector = ClaimSelector(limit=limit, held=held, room=room)
         for _, _, saga_id in due:
             record = self.store.records[saga_id]
@@ -202,6 +207,8 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
             record.stored = replace(
                 stored, saga=locks.granted(stored.saga, now), version=stored.version + 1, owner=None
             )
+
+        # A new waiter whose `lock_timeout` is already over is claimed too, so that it rolls back without a sweep.
         refused = [record for record in self.store.records.values() if _is_new_and_overdue(record, now)]
         selector = ClaimSelector(limit=limit, held=held, room=room)
         for record in (*granted, *refused):
@@ -234,6 +241,7 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
                 later = Instant(now + _UNREADABLE_PAUSE_US)
                 record.stored = replace(record.stored, saga=replace(record.stored.saga, due_time=later))
                 continue
+
             if stored.owner != node:
                 stored = replace(stored, owner=node, version=stored.version + 1)
             record.stored = replace(record.stored, owner=node, version=stored.version)
@@ -267,6 +275,7 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
         await self._writing()
         if self.store.is_restoring:
             return 0
+
         purgeable = sorted(
             (record.stored.saga.ended_time, saga_id)
             for saga_id, record in self.store.records.items()
@@ -274,6 +283,7 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
             and record.stored.saga.ended_time is not None
             and record.stored.saga.ended_time < ended_before
         )
+
         for _, saga_id in purgeable[:limit]:
             record = self.store.records[saga_id]
             record.stored = purged(record)
@@ -283,6 +293,7 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
 
     async def find_expired(self, *, written_before: Instant, after: Instant, limit: int) -> ExpiredPage | None:
         await self._reading()
+
         times: list[Instant] = []
         roots: list[tuple[SagaId, Instant, list[Child]]] = []
         children: list[Child] = []
@@ -321,6 +332,7 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
         await self._reading()
         if wanted.lock_id is not None:
             return self._list_queue(wanted, wanted.lock_id, limit=limit, after=before)
+
         matching = sorted(
             (
                 replace(record.stored, waits_for=record.waits_for)
@@ -332,6 +344,7 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
             key=_position,
             reverse=True,
         )
+
         shown = matching[:limit]
         next_position = _position(shown[-1]) if shown and len(matching) > limit else None
         return Page(sagas=tuple(self._summaries(shown)), next=next_position, steps_done=_steps_done(shown))
@@ -404,14 +417,17 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
         self, definition: StoredDefinition, *, make_default: bool = False, registrant: Registrant = ANONYMOUS
     ) -> StoredDefinition:
         await self._writing()
+        # A new version must be the newest of its name, even if the clock went back.
         times = [other.created_time for other in self.store.definitions.values() if other.name == definition.name]
         just_after_others = [Instant(time + 1) for time in times]
         created_time = max([definition.created_time, *just_after_others])
         newest = dataclasses.replace(definition, created_time=created_time)
+
         key = definition.name, definition.version
         stored = self.store.definitions.setdefault(key, newest)
         if stored is newest:
             self.store.never_default.add(key)
+
         change = registrant.change(
             stored,
             self.store.default_versions.get(stored.name),
@@ -558,11 +574,13 @@ def measures_of(records: Sequence[Record], now: Instant, moving_lines: frozenset
     sagas = [record.stored.saga for record in records]
     letters = (letter for saga in sagas for letter in saga.dead_letters)
     opened_times = [letter.opened_time for letter in letters if letter.closed_time is None]
+
     unheld = [record for record in records if record.is_running and not record.waits(WaitKind.HOLD)]
     may_stall = [record.stored.saga for record in unheld if not record.is_in_moving_line(moving_lines)]
     lines = [record.waits_for for record in records if record.waits_for and record.waits(WaitKind.LINE)]
     ready = [record for record in unheld if not record.waits(WaitKind.LINE)]
     due_times = [record.stored.saga.due_time for record in ready if record.stored.owner is None]
+
     compensating = (saga for saga in sagas if saga.state is SagaState.COMPENSATING)
     failure_times = (saga.failure.time for saga in compensating if saga.failure is not None)
     state_counts = Counter(saga.state for saga in sagas)

@@ -111,6 +111,7 @@ def _load_chunk(
     intents = _by_saga(connection, _INTENTS, chunk)
     letters = _by_saga(connection, _DEAD_LETTERS, chunk)
     steps = _by_saga(connection, _STEPS, chunk) if any(row["client_session"] for row in rows) else {}
+
     results: LoadResults = {}
     for row in rows:
         saga_id = SagaId(row["id"])
@@ -120,7 +121,9 @@ def _load_chunk(
         if row["format"] > FORMAT:
             results[saga_id] = of_later_format(saga_id, row["format"])
             continue
+
         if is_large:
+            # A list may have enlarged the cache, which large payloads would only fill.
             _set_page_cache(connection, DEFAULT_CACHE_KIB)
         is_whole = not (is_large and outline)
         reads_large_payloads = (is_large and is_whole) or has_large_output(row)
@@ -131,6 +134,7 @@ def _load_chunk(
             results[saga_id] = stored
             if isinstance(stored, StoredSaga):
                 live.add(stored.saga, is_whole=is_whole)
+
     locks.add_queue_facts(connection, results)
     return results
 
@@ -154,12 +158,14 @@ def load_steps(
             return {}
         if not steps:
             return {saga_id: _summary(connection, row, plans, live)}
+
         intents = connection.execute(_INTENTS.where(schema.intent.c.step.in_(names)), chunk).mappings().all()
         added_steps: list[RowMapping] = []
         if row["client_session"] is not None:
             added = connection.execute(_STEPS.where(schema.saga_step.c.step.in_(names)), chunk)
             # These depend on no step that is loaded.
             added_steps = [cast("RowMapping", {**step, "settled": ""}) for step in added.mappings()]
+
         children = ChildRows(intents, added_steps, ())
         if children.omitted_bytes > SMALL_SAGA_BYTES:
             _set_page_cache(connection, DEFAULT_CACHE_KIB)
@@ -219,11 +225,13 @@ def _saga(
     steps = children.steps
     if row["format"] > FORMAT:
         return of_later_format(saga_id, row["format"])
+
     try:
         plan = plans.get(connection, row["definition_name"], row["definition_version"])
         templates = [_template(connection, plans, plan, step) for step in steps]
     except UnreadableSagaError as error:
         return error
+
     try:
         check_types(schema.saga, (row,))
         check_types(schema.saga_label, labels)
@@ -243,6 +251,7 @@ def _saga(
         )
     except Exception as error:  # noqa: BLE001 - a manual edit can store anything
         return _damaged(saga_id, repr(error))
+
     if omitted_bytes := children.omitted_bytes:
         return replace(stored, omitted_bytes=omitted_bytes, omitted_intents=children.omitted_intents)
     return stored
@@ -276,11 +285,13 @@ def list_sagas(
         "sagas",
         lambda time_check: listing.find(connection, wanted, limit=limit, before=before, time_check=time_check),
     )
+
     count = _fitting_count(connection, [saga_id for _, saga_id in positions])
     if count < len(positions):
         next_position = positions[count - 1]
         positions = positions[:count]
     ids = [saga_id for _, saga_id in positions]
+
     readable: dict[SagaId, StoredSaga] = {}
     shared = live or LiveSagas()
     results = _in_chunks(ids, lambda part: _summaries(connection, part, plans, shared))
@@ -289,10 +300,12 @@ def list_sagas(
             _log.error("saga unreadable", saga_id=saga_id, error=str(stored))
         else:
             readable[saga_id] = stored
+
     steps: dict[SagaId, frozenset[StepName]] = {}
     unfinished = [saga_id for saga_id, stored in readable.items() if stored.saga.state is not SagaState.COMMITTED]
     for start in range(0, len(unfinished), CHUNK):
         steps |= _steps_done(connection, unfinished[start : start + CHUNK])
+
     sagas = tuple(readable[saga_id] for saga_id in ids if saga_id in readable)
     queue_positions = {saga_id: position for position, saga_id in positions} if wanted.lock_id else {}
     return Page(sagas=sagas, next=next_position, steps_done=steps, queue_positions=queue_positions)
@@ -377,6 +390,7 @@ def get_definition(connection: Connection, name: str, version: DefinitionVersion
     if version is not None:
         statement = statement.where(table.c.version == version)
     statement = statement.order_by(*_DEFAULT_FIRST)
+
     try:
         row = connection.execute(statement.limit(1)).mappings().first()
         if row is None:
@@ -424,10 +438,12 @@ def _list_definitions(
         keys = keys.where(tuple_(table.c.created_time, table.c.name, table.c.version) < position)
     newest_first = (table.c.created_time.desc(), table.c.name.desc(), table.c.version.desc())
     chosen = connection.execute(keys.order_by(*newest_first).limit(limit + 1)).all()
+
     shown = [(row.name, row.version) for row in chosen[:limit]]
     whole = select(table).where(tuple_(table.c.name, table.c.version).in_(shown)).order_by(*newest_first)
     rows = connection.execute(whole).mappings() if shown else ()
     definitions: tuple[StoredDefinition, ...] = tuple(decode.definition(row) for row in rows)
+
     last = definitions[-1] if len(chosen) > limit else None
     next_position = None if last is None else (last.created_time, last.name, last.version)
     return DefinitionPage(definitions=definitions, next=next_position)
@@ -475,6 +491,8 @@ def _readable(
     except Exception as error:
         if describe_corruption(error) is None:
             raise
+
+    # One corrupt value fails the whole query, so each row is now read alone.
     values: list[T] = []
     for row in connection.execute(select(*key).where(*where).order_by(*key)).all():
         try:
@@ -569,8 +587,10 @@ def measure(connection: Connection, now: Instant, moving_lines: frozenset[str]) 
     unfinished = saga.c.state.in_([state.value for state in UNFINISHED_STATES])
     by_state = connection.execute(select(saga.c.state, func.count()).where(unfinished).group_by(saga.c.state))
     counts = {SagaState(state): count for state, count in by_state}
+
     open_letters = select(func.count(), func.min(letter.c.opened_time)).where(letter.c.closed_time.is_(None))
     open_count, oldest_open_time = connection.execute(open_letters).one()
+
     compensating = select(func.min(saga.c.failure_time)).where(saga.c.state == SagaState.COMPENSATING.value)
     sizes = queues.sizes(connection, now)
     return Measures(
@@ -601,6 +621,7 @@ def _oldest_stalled_time(connection: Connection, moving_lines: frozenset[str]) -
         .limit(1)
         .scalar_subquery()
     )
+
     earliest = (
         select(func.min(saga.c.progress_time))
         .where(text(schema.ACTIVE), ~saga.c.waits_for.startswith(ON_HOLD))
