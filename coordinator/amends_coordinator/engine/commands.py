@@ -126,6 +126,7 @@ class CommandRunner:
                     return await self.abort_or_defer(saga_id, actor)
             origin = "" if latest.saga.id == saga_id else f"saga {saga_id} was rerun as {latest.saga.id}: "
             raise CommandRefusedError(Refusal.PAST_POINT_OF_NO_RETURN, origin + _refused_abort(latest.saga))
+
         if latest.paused_time is not None and latest.saga.plan.child_call_count:
             await self._abort_paused_children(latest.saga.id)
         return answer.stored
@@ -339,10 +340,12 @@ class CommandRunner:
         # No executor would run the lookup of a paused saga.
         if stored.paused_time is not None or not needs_lookup_first(stored.saga, letter_id):
             return None
+        # The decision is dropped. It only refuses an invalid resolution before the participant is asked.
         decide_command(stored.saga, make_command())
         letter = _letter(stored.saga, letter_id)
         if letter is None or letter.step is None:
             return None
+
         details = {**request.details, "participant_asked_first": True}
         await self._execute(
             replace(request, details=details), lambda: RequestLookup(at=self._context.event_context(), letter=letter_id)
@@ -430,6 +433,7 @@ def _settled_by_lookup(saga: Saga, letter_id: DeadLetterId, resolution: Resoluti
     action = saga.intent(letter.step, Direction.ACTION)
     if action is None or action.state not in (IntentState.SUCCEEDED, IntentState.REJECTED):
         return False
+
     happened = action.state is IntentState.SUCCEEDED
     if happened and resolution is not Resolution.HAPPENED:
         raise CommandRefusedError(

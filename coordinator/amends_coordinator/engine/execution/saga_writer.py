@@ -99,20 +99,24 @@ class SagaWriter:
             except UnbuiltRequestsError as error:
                 built |= {name: await self._relatives.build_request(before, name) for name in error.steps}
                 continue
+
             for step in decision.records.steps:
                 self._step_bytes += step_bytes(step)
             context.memory.update(admission.share, state_bytes(decision.saga) + self._step_bytes)
             at = joined[-1].at if joined else event.at
             decision = admission.admit(before, decision, at)
+
             try:
                 version = await self._append(decision)
             except SupersededError as superseded:
                 self._replace(superseded.current)  # its writer has reported its own state change
                 continue
+
             waited_us = (context.clock.now() - at.now) if decision.records.announced else 0
             if waited_us > SLOW_WRITE_US:
                 decision = postpone_attempts(decision, waited_us)
             self.stored = StoredSaga(saga=decision.saga, version=version, owner=context.node, waits_for=admission.queue)
+
             for answer in joined:
                 queued.popleft()
                 self._release_response(answer)
@@ -134,6 +138,8 @@ class SagaWriter:
             waits_for=self._admission.queue,
             size_bytes=self._admission.share.size_bytes - self._step_bytes,
         )
+
+        # Every retry sends the same `Write`, because the ledger recognises a stored one by its number.
         while True:
             began_s = context.clock.elapsed_s()
             try:
