@@ -82,6 +82,7 @@ class Catalog:
             if key in members:
                 continue
             members[key] = member
+
             plan = self.plan(member)
             if plan.child_call_count:
                 steps = [step.declared for step in plan.by_name.values()]

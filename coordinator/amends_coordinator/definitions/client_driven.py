@@ -76,9 +76,11 @@ class RequestedSteps:
         self._definition = empty_definition("template")
         self._steps = self._definition.on_compensated if role is StepRole.ON_COMPENSATED else self._definition.steps
         self._steps.extend(steps)
+
         self._literals: list[tuple[int, Direction, AnyMessage]] = []
         for index, step in enumerate(self._steps):
             if role is not StepRole.COMMIT:
+                # With a fixed name, steps that differ only in their names share a template.
                 step.name = TEMPLATE_STEP
             for direction, call in calls_of(step):
                 request = call.request
@@ -109,6 +111,7 @@ class RequestedSteps:
         except InvalidDefinitionError as error:
             faults = (Violation(_request_path(self._role, fault.path), fault.description) for fault in error.faults)
             raise InvalidDefinitionError(tuple(dict.fromkeys(faults))) from None
+
         for call in _all_calls(resolved):
             call.request.ClearField("literals")
             call.request.SetInParent()
@@ -244,12 +247,15 @@ class ClientDefinition(CompiledDefinition):
     def bind(self, saga: Saga, step: StepName, direction: Direction, *, is_large: bool = False) -> bytes:
         added = self._added[step]
         action = saga.intent(step, ACTION)
+        # The client's report of an effect is already the request of its compensation.
         report = None if action is None else action.effect_report
         if report is not None:
             return report
+
         template, name = self._template(step)
         if direction is ACTION and _is_whole_request(template, name, added.request):
             return added.request
+
         request = copy.deepcopy(template.request_template(name, direction))
         literals: bytes = getattr(added, _LITERALS[direction])
         request.literals.value = literals

@@ -101,7 +101,9 @@ class CompiledDefinition:
         self.version = self.plan.version
         self.input_type = definition.input_type
         self.output_type = definition.output_type or None
+
         self._types = _ByCall(_call_types(definition, schema))
+        # A replay repeats the action in place of a lookup, so it has the action's types.
         for step in self.plan.steps:
             if step.declared.replay is not None:
                 self._types[step.name, Direction.LOOKUP] = self._types[step.name, ACTION]
@@ -112,6 +114,7 @@ class CompiledDefinition:
             (key, (types.request, message_class(types.request).FromString)) for key, types in self._types.items()
         )
         self._parse_input = message_class(schema.message(definition.input_type)).FromString
+
         scope = BindingScope(
             ledger_name=ledger_name,
             input=schema.message(definition.input_type),
@@ -123,9 +126,11 @@ class CompiledDefinition:
         self._entry_checks = entry_checks(definition, schema)
         self.payload_builders = builders_of(definition, schema)
         self.function_services = function_services(definition, schema)
+
         self._requests = dict(_requests(definition, self.plan, self._types))
         self._builders = {key: Builder(template, place, scope) for key, (template, place) in self._requests.items()}
         self._output = _output_builder(definition, schema, scope)
+
         self._sizes = {
             (step, direction): TemplateSize(request.template, step, scope)
             for (step, direction), request in self._requests.items()
@@ -136,6 +141,7 @@ class CompiledDefinition:
         uses.append((self.output_size, 1))
         self._copy_count = sum(size.copy_count * count for size, count in uses)
         self._literal_bytes = sum(size.literal_bytes * count for size, count in uses)
+
         self._chosen = ChosenParticipants((*definition.steps, *definition.on_compensated), scope.input)
         self._named = {name: step.participant for name, step in self.plan.by_name.items() if name not in self._chosen}
         self._response_reads = {
@@ -236,6 +242,7 @@ class CompiledDefinition:
             raise PayloadError(
                 f"definition {self.name} takes {self.input_type}, not {quote(type_name)}; send that type"
             )
+
         try:
             parsed = self._parse_input(value)
             if self._has_python_input:
@@ -262,6 +269,7 @@ class CompiledDefinition:
             payloads = Payloads(value, _no_intent)
             assert isinstance(step.form, SleepPlan)
             assert step.form.read_us is not None
+
             try:
                 if step.when is not None and not step.when(payloads):
                     continue
@@ -270,6 +278,8 @@ class CompiledDefinition:
                     length_us -= now
             except UnreadableResponseError as error:
                 raise PayloadError(f"step {name} cannot sleep: {error}", path=path) from error
+
+            # Past the point of no return the timeout rolls nothing back, so only the general limit applies.
             if self.plan.is_forward_only(name):
                 if length_us >= LONGEST_SLEEP_US:
                     problem = f"step {name} would sleep beyond the limit of 400 days"
@@ -315,18 +325,23 @@ class CompiledDefinition:
             raise PayloadError(f"step {step} is a sleep, which takes no signal; signals: {listing(waits)}", path="step")
         if step not in waits:
             raise PayloadError(f"{self.name} has no signal {quote(step)}; its signals: {listing(waits)}", path="step")
+
         wanted = self._types[StepName(step), ACTION].response
         value = with_removed_fields(wanted, stored or b"", value)
         if not has_type(wanted, type_name, value, may_be_renamed=is_declared):
             raise PayloadError(f"step {step} waits for {wanted.full_name}, not {quote(type_name)}", path="payload")
+
         try:
             parsed = message_class(wanted).FromString(value)
             gaps = complete(parsed, "payload", sender=sender, constrained=not self.plan.built_by)
             canonical = parsed.SerializeToString(deterministic=True)
         except (DecodeError, EncodeError) as error:
             raise PayloadError(f"the bytes are not a valid {wanted.full_name}", path="payload") from error
+
+        # A repeat returns first, so that it succeeds even while the builder is down.
         if stored is not None and is_repeat(wanted, stored, canonical):
             return stored
+
         if unbuilt:
             require_builder(parsed, gaps, "payload")
         self._check_signal(step, parsed, gaps, canonical)
@@ -481,8 +496,10 @@ def _requests(
         is_on_compensated = name not in main_steps
         for direction, call in calls_of(step):
             call_plan = plan.by_name[name].declared.call(direction)
+            # A call by key or a lookup may run without its action's response.
             runs_unanswered = call_plan.by_key or direction is Direction.LOOKUP
             unanswered = frozenset({name} if runs_unanswered else ())
+            # A rollback can begin at any step, so an `on_compensated` step can rely on no main step's payload.
             place = BindingTarget(
                 target=types[name, direction].request,
                 step=name,

@@ -116,6 +116,7 @@ def explain(resolved: pb.SagaDefinition, explained: set[str] | None = None) -> E
     schema = Schema(resolved.descriptors)
     plan = plan_of(resolved, schema)
     warnings = list(_warnings(resolved, plan, schema))
+
     children = list[Explanation]()
     on_dead_letter = None
     for path, call in child_calls(resolved):
@@ -129,6 +130,7 @@ def explain(resolved: pb.SagaDefinition, explained: set[str] | None = None) -> E
         warnings += (
             replace(warning, path=warning.path.replace("steps[0]", "on_dead_letter")) for warning in handler.warnings
         )
+
     output: tuple[str, ...] = ()
     if resolved.output_type:
         output = tuple(origins(resolved.output, schema.message(resolved.output_type), schema.pool))
@@ -196,6 +198,7 @@ def _flow(step: pb.Step, plan: Plan) -> Iterator[str]:
         failure = "it is parked for an operator"
     else:
         failure = "the saga rolls back"
+
     if step.HasField("when"):
         yield f"only if {condition_text(step.when)}; else it is skipped, and fields that read it stay empty"
     if step.HasField("for_each"):
@@ -320,6 +323,7 @@ def when_unknown(step: StepPlan, plan: Plan) -> Iterator[str]:
     attempts = f" or until attempt {retry.maximum_attempts}" if retry.maximum_attempts else ""
     retried = f"retried with the same key for {readable(retry.total_timeout_us)}{attempts}{window}"
     yield "not retried (at_most_once)" if step.at_most_once else retried
+
     if step.best_effort:
         yield "else it is marked failed, and the saga continues"
     elif step.name in plan.forward_only:
@@ -351,11 +355,13 @@ def _looked_up(step: StepPlan, lookup: CallPlan) -> str:
 def _decided(step: StepPlan) -> str:
     if step.kind is StepKind.PIVOT:
         return "else parked for an operator; the saga stays RUNNING"
+
     undo = step.compensation
     is_saga = undo is not None and undo.child is not None
     if step.on_unknown is OnUnknown.PARK:
         why = ", by default PARK: a compensation that is a saga runs even if nothing happened" if is_saga else ""
         return f"else parked for an operator (on_unknown{why}); independent steps continue"
+
     if undo is None or not undo.finds_unanswered_work:
         name = "its compensation" if undo is None else method_name(undo)
         return f"else parked for an operator, and the saga rolls back: {name} needs the missing response"
@@ -364,6 +370,7 @@ def _decided(step: StepPlan) -> str:
         if step.replay is not None:
             first = f"{method_name(step.action)} is replayed to get its stored response, and "
         return f"else the saga rolls back: {first}{method_name(undo)} runs only if that response is no rejection"
+
     if is_saga:
         how = "runs even if nothing happened"
     elif undo.by_key:
@@ -435,6 +442,7 @@ def _warnings(resolved: pb.SagaDefinition, plan: Plan, schema: Schema) -> Iterat
         problem = f"the saga holds its locks through the sleep {name}, which may last over a day"
         yield Violation("locks[0]", f"{problem}; move the locks and the steps that need them into a child saga")
 
+    # A step that is polled may return an unfinished operation, so it gets no warning about its method.
     polls = [step for step in resolved.steps if form_of(step) is Form.POLL]
     polled = {binding.step_response.step for step in polls for binding in step.action.request.bindings}
     polled |= {name for step in polls for name in (step.name, step.for_each.step_response.step)}
@@ -471,6 +479,7 @@ def _step_warnings(step: pb.Step, planned: StepPlan, schema: Schema) -> Iterator
                 " make it run once per idempotency-key (GUARANTEE_KEY)"
             ),
         )
+
     is_pivot = planned.kind is StepKind.PIVOT and step.action.method
     if is_pivot and step.action.guarantee != annotations_pb2.GUARANTEE_BARRIER and planned.lookup is None:
         yield (
@@ -481,6 +490,7 @@ def _step_warnings(step: pb.Step, planned: StepPlan, schema: Schema) -> Iterator
                 " the barrier (@service.transaction, or GUARANTEE_BARRIER in a proto)"
             ),
         )
+
     if _parks_unknown(planned) and not step.action.HasField("saga"):
         yield (
             "compensation",
@@ -489,10 +499,13 @@ def _step_warnings(step: pb.Step, planned: StepPlan, schema: Schema) -> Iterator
                 " bind a request field or saga.action_key instead, set by_key, or use the barrier"
             ),
         )
+
     unchecked_poll = form_of(step) is Form.POLL and not step.action.HasField("rejected_if")
     if unchecked_poll and schema.method(step.action.method).output_type.full_name == "google.longrunning.Operation":
         yield "action.rejected_if", "a failed operation counts as success; add rejected_if=lambda op: is_set(op.error)"
+
     yield from (("compensation.request", text) for text in _copied_keys(step))
+
     for field, call in calls.items():
         if call.method and schema.method(call.method).output_type.full_name == "google.longrunning.Operation":
             or_poll = ", or add a poll step" if field == "action" else ""
@@ -511,6 +524,7 @@ def _short_windows(step: pb.Step, planned: StepPlan, plan: Plan) -> Iterator[tup
     undo = planned.compensation
     binds_action_key = any(binding.saga in keys for binding in step.compensation.request.bindings)
     by_key = undo is not None and (undo.by_key or binds_action_key)
+
     for field, call in (("action", planned.action), ("compensation", undo)):
         if call is None or not call.idempotency_window_us or planned.kind is StepKind.READ_ONLY:
             continue
@@ -532,6 +546,7 @@ def _copied_keys(step: pb.Step) -> Iterator[str]:
         for binding in step.action.request.bindings
         if binding.saga in _KEY_FIELDS
     }
+
     for binding in step.compensation.request.bindings:
         _, source_step, path = source_of(binding) or ("", "", "")
         for field, key in keys.items():

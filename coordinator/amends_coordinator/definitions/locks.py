@@ -32,6 +32,7 @@ class LockReader:
             saga_input = self._parse(serialized_input)
         except DecodeError as error:
             raise PayloadError("cannot find the saga's locks: the input does not parse") from error
+
         locks: dict[Lock, None] = {}
         for name, path in self._declared:
             place = f"input.{path}".removesuffix(".")

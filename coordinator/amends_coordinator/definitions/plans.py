@@ -110,6 +110,7 @@ def _steps_whose_response_is_read(definition: pb.SagaDefinition) -> Iterator[str
 
 
 def _step_plan(step: pb.Step, read_steps: frozenset[str], schema: Schema) -> StepPlan:
+    # The kind WAIT only keeps older nodes away. The core runs such a step as read-only.
     number = pb.STEP_KIND_READ_ONLY if step.kind == pb.STEP_KIND_WAIT else step.kind
     kind = StepKind(pb.StepKind.Name(number).removeprefix("STEP_KIND_"))
     guarantee = _guarantee(step)
@@ -162,6 +163,7 @@ def _with_flow(plan: StepPlan, step: pb.Step, flow: FlowReaders, schema: Schema)
             plan = replace(plan, form=SleepPlan(duration_us=duration_us, read_us=read_us, is_until=is_until))
         case Form.UNDO_ONLY:
             plan = replace(plan, form=UNDO_ONLY)
+
     if step.HasField("for_each"):
         items = flow.items(step.name)
         plan = plan.fanned_out(step.for_each.concurrency, lambda payloads: len(items(payloads)))
@@ -239,6 +241,7 @@ def _call_plan(
             with_default_marks=partial(with_default_marks, input_type),
             child=child,
         )
+
     already_done = _names(call.already_done_codes)
     method = schema.method(call.method)
     annotation = annotation_of(method)

@@ -139,6 +139,7 @@ class Builder:
                         mark_default(target, built)
             for put in self._puts:
                 put(saga, current_step, built)
+
             if is_large and (self._place.step is None or built.IsInitialized()):
                 return serialize_large(built)
             if is_partial or self._place.step is None:  # A missing field in the output must not block the commit.
@@ -254,6 +255,7 @@ def _copies(template: pb.MessageTemplate, place: BindingTarget, scope: BindingSc
         kind, step, path = source
         if _reads_all_items(step, place, scope.flow):
             continue
+
         fields = find_path(_source_type(kind, StepName(step), scope), path)
         if binding.target:
             target = Target(place.target, binding.target)
@@ -264,6 +266,7 @@ def _copies(template: pb.MessageTemplate, place: BindingTarget, scope: BindingSc
         if place.step is None:
             copy = _best_effort(copy)
         moves.setdefault((kind, step), []).append(copy)
+
     return tuple(
         (_root(kind, StepName(step), place, scope), copies, targets.get((kind, step), ()))
         for (kind, step), copies in moves.items()
@@ -303,6 +306,7 @@ def _root(kind: str, step: StepName, place: BindingTarget, scope: BindingScope) 
     parse = with_cache(parse_uncached, message) if is_shared else parse_uncached
     if kind == "input":
         return lambda saga, _: parse(saga.input)
+
     part = kind.removeprefix("step_")
     types = scope.steps[step]
     may_be_missing = step in (place.may_lack_request if part == "request" else place.may_lack_response)
@@ -316,6 +320,7 @@ def _root(kind: str, step: StepName, place: BindingTarget, scope: BindingScope) 
             return None
         if reuses_response and action is not None and action.response is not None:
             return parse_response(action.response)
+
         payload = None if action is None else stored_part(action, part, types.request, types.response)
         if payload is None and not may_be_missing:
             raise BindingError(f"cannot build {place.describe(current_step)}: step {source} has no {part}")
@@ -344,6 +349,7 @@ def _item_put(template: pb.MessageTemplate, binding: pb.Binding, place: BindingT
     if item_type is None:
         write = _writer(Target(place.target, binding.target))
         return lambda saga, item_step, built: write(built, item_at(saga, int(item_step.partition(".")[2])))
+
     source = find_path(item_type, binding.item)
     copy = _move(source, Target(place.target, binding.target)) if binding.target else _forward(template, source)
     list_path = flow.fan_outs[step].step_response.path or flow.fan_outs[step].input

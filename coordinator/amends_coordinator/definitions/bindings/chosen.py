@@ -35,6 +35,7 @@ def check_chosen(step: pb.Step, input_type: Descriptor | None, path: str, violat
         return
     if step.participant:
         violations.add(place, f"`participant` is already {quote(step.participant)}; set only one of the two")
+
     if input_type is None:
         return
     try:

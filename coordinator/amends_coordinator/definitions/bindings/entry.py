@@ -189,6 +189,7 @@ class EntryChecks:
         """Yield the fields that the coordinator tests for a step, then those that the step's calls receive."""
         is_optional = step.HasField("when") or step.best_effort
         must_succeed = not is_optional and step in definition.steps
+
         items = self._path(as_binding(step.for_each), items=None)
         tested = [self._path(as_binding(source), items=None) for source in (step.when, time_source(step))]
         if step.participant_input and not self._step:
@@ -199,6 +200,7 @@ class EntryChecks:
         for path in (items, *tested):
             if path is not None:
                 yield _Read(path, step.name, is_test=True)
+
         for call, is_action in ((step.action, True), (step.compensation, False), (step.lookup, False)):
             if call.method or call.HasField("saga"):
                 request = self._schema.signature(call).input_type
@@ -287,9 +289,11 @@ def _check_fit(message: Any, read: _Read, start: int = 0) -> None:
         for item in read_path(message, path[start:item_start]) or ():
             _check_fit(item, read, item_start)
         return
+
     value = read_path(message, path[start:])
     if not path or field_rule(path[0]) is None:
         return  # A definition without rules can only find a renamed field.
+
     is_item = is_repeated(path[-1]) and (target is None or target.shape.form == "single")
     if value is None:
         if target is None and not is_item:
@@ -311,6 +315,7 @@ def _check_value(value: Any, path: Sequence[FieldDescriptor], target: Target) ->
         values = value
     else:  # a map
         values = value.values()
+
     try:
         if target.shape.form != "single" and not rule.unique:
             check_item_count(len(value), rule)

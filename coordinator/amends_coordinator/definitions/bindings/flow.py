@@ -101,6 +101,7 @@ class FlowReaders:
         if not step:
             parse_input = with_cache(_parser(kind), kind)
             return lambda saga, index: read(parse_input(saga.input))[index]
+
         parse = without_request(_parser(kind), kind)
         if step not in self.fan_outs:
             parse = with_cache(parse, kind, is_response=True)
@@ -178,6 +179,7 @@ class FlowReaders:
         """Return a reader of the payloads of a step that has responded, or of its items that have."""
         if not step:
             return lambda saga: [saga.input]
+
         request = self._type(step, "request")
         response = self._type(step)
 
@@ -248,6 +250,7 @@ def _getter(path: Sequence[FieldDescriptor], *, needs_validation: bool = False) 
     get = attrgetter(".".join(field.name for field in path)) if path else reader(())
     if not path or not is_python_field(path[0]):
         return get
+
     python_path = [field for field in path if is_python_field(field)]
     protobuf_path = path[len(python_path) :]
     get_rest = attrgetter(".".join(field.name for field in protobuf_path)) if protobuf_path else None
@@ -258,6 +261,7 @@ def _getter(path: Sequence[FieldDescriptor], *, needs_validation: bool = False) 
             value = read_path(message, python_path, needs_validation=needs_validation)
         except UnreadableFieldError as error:
             raise UnreadableResponseError(str(error)) from error
+
         if value is None and keeps_none:
             raise UnreadableResponseError(f"{field_name(path[-1])} is None in one item, which the list does not allow")
         if value is None:

@@ -33,6 +33,7 @@ def move(source: Sequence[FieldDescriptor], target: Sequence[FieldDescriptor]) -
     """Return a function that copies `source` to `target`. An empty source path means the whole message."""
     if len(source) == 1 and len(target) == 1 and _is_plain(source[0]) and not target[0].message_type:
         return _plain_move(source[0].name, target[0].name)
+
     read = reader(source)
     write = writer(target)
     default = _declared_default(source, target)
@@ -43,6 +44,7 @@ def move(source: Sequence[FieldDescriptor], target: Sequence[FieldDescriptor]) -
         value = read(origin)
         if value is not ABSENT:
             write(built, value)
+        # The source's declared default is written only where an unset target would not read the same, or is required.
         elif default is not ABSENT and (required or read_target(built) != default):
             write(built, default)
 
@@ -72,6 +74,7 @@ def reader(path: Sequence[FieldDescriptor]) -> Read:
         return lambda origin: origin
     if is_python_field(path[0]):
         return lambda origin: _or_absent(read_path(origin, path))
+
     *parents, last = [field.name for field in path]
     has_presence = path[-1].has_presence
 

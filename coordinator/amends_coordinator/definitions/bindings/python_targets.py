@@ -73,6 +73,7 @@ def common_source(template: pb.MessageTemplate) -> pb.Binding | None:
         kind = binding.WhichOneof("source")
         if kind not in ("input", "item", "step_request", "step_response"):
             return None
+
         if kind in ("input", "item"):
             holder = whole
             path_attribute: str = kind
@@ -97,8 +98,10 @@ def added_fields_move(source: Sequence[FieldDescriptor]) -> Move:
         marks = marks_of(value)
         if marks is None or not has_undeclared_field(value, marks):
             return
+
         added = type(built).FromString(value.SerializePartialToString())
         declared = built.DESCRIPTOR.fields_by_number
+        # Once the declared fields are cleared, only the added ones remain, as unknown fields.
         for field in built.DESCRIPTOR.fields:
             added.ClearField(field.name)
         added_marks = PayloadMarks(
@@ -121,6 +124,7 @@ def mark_literals(literals: Any, template: pb.MessageTemplate, targets: Iterable
     cleared = {binding.target for binding in template.bindings if binding.HasField("default_value")}
     fields: list[tuple[Any, FieldDescriptor]] = []
     marks_are_implied = marks_of(literals) is None
+
     for target in filter(is_python_target, targets):
         *parents, last = target.segments[: _depth(target)]
         if last.key is None:
@@ -130,9 +134,11 @@ def mark_literals(literals: Any, template: pb.MessageTemplate, targets: Iterable
                 holder.SetInParent()
             holder.ClearField(last.field.name)
             fields.append((holder, last.field))
+
     for _, inner in python_messages(literals):
         if payload_form(inner.DESCRIPTOR) not in (0, UNION) and marks_of(inner) is None:
             add_marks(inner, implied_marks(inner))
+
     described = literals.DESCRIPTOR.fields
     fields += ((literals, field) for field in described if field.name in cleared and marks_are_implied)
     for holder, field in fields:
@@ -168,6 +174,7 @@ def python_writer(target: Target) -> Write:
             write(built, value)
 
         return write_value
+
     if target.shape.form == "single":
         return write
 

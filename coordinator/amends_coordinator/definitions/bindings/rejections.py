@@ -46,6 +46,7 @@ def rejection_reader(condition: pb.Condition, response: Descriptor) -> Callable[
     def read(payload: bytes) -> Rejection | None:
         if not matches(payload):
             return None
+
         reason = ""
         message = ""
         metadata: Metadata = ()

@@ -112,6 +112,7 @@ class _Source:
 
     def _payload_bytes(self, saga: Saga, steps: Sequence[StepName]) -> int:
         kind = self._kind
+        # An item has no payload of its own, so the payload that holds its list is measured.
         if kind == _ITEM:
             fan_outs = self._scope.flow.fan_outs
             list_step = StepName(fan_outs[self.step].step_response.step)  # empty if the list is in the input
@@ -121,6 +122,7 @@ class _Source:
                 return 0 if source is None else len(source.response or b"")
             kind = "step_response" if list_step else _INPUT
             steps = _calls_of(saga, list_step, self._scope)
+
         if kind == _INPUT:
             return len(saga.input)
         part = kind.removeprefix("step_")

@@ -83,6 +83,7 @@ def source_shape(
     copied = source_of(binding)
     if copied is not None:
         return _copied(SourceField(*copied, oneof=""), scope, path, violations)
+
     kind = binding.WhichOneof("source")
     if kind is None:
         violations.add(
@@ -95,6 +96,7 @@ def source_shape(
         return _failure(binding, scope, f"{path}.failure", violations), None
     if kind != "saga":
         return None, None
+
     if binding.saga == pb.SAGA_FIELD_UNSPECIFIED or binding.saga not in pb.SagaField.values():
         known = choices("SAGA_FIELD_", dict(pb.SagaField.items()))
         violations.add(f"{path}.saga", f"unknown SagaField {int(binding.saga)}; choose one of {known}")
@@ -131,7 +133,9 @@ def _copied(
         place = f"{path}.{source.kind}.path"
     if message is None:
         return None, None
+
     shape, field = _field(source, message, place, violations)
+    # Another step reads a fan-out as a list, with one value for each item.
     if shape is None or source.step in ("", scope.own) or not scope.steps[source.step].fans_out:
         return shape, field
     if shape.form != "single":
@@ -174,6 +178,7 @@ def _step_message(source: SourceField, scope: Scope, path: str, violations: Viol
         instead = did_you_mean(source.step, scope.steps) or "; name an earlier step"
         violations.add(path, f"there is no step {quote(source.step)}{instead}")
         return None
+
     if source.step == scope.own and source.step not in scope.readable:
         violations.add(path, f"the action of {source.step} cannot read its own step; name an earlier step")
         return None
@@ -186,6 +191,7 @@ def _step_message(source: SourceField, scope: Scope, path: str, violations: Viol
             f"{source.step} may not have run yet; add it to `after`",
         )
         return None
+
     if source.step == scope.own and source.kind == "step_response" and scope.awaits_response:
         violations.add(
             path,
@@ -215,6 +221,7 @@ def resolve_by_name(
         source = _same_field(field, sources)
         if source is None:
             continue
+
         template.bindings.append(_copy_binding(field.name, source))
         if oneof is not None:
             others = members.setdefault(oneof.name, [])
@@ -226,6 +233,7 @@ def resolve_by_name(
                         " give one `default_value`",
                     )
             others.append((field.name, source))
+
     if payload_form(target) and not (filled or left_empty):  # A Python object is passed on, not constructed again.
         copied = (source_of(binding) or ("", "", "") for binding in template.bindings)
         origins = {(kind, step) for kind, step, _ in copied}

@@ -77,6 +77,7 @@ class Target:
         """Return a function that overwrites the target."""
         if not self.has_subscript:
             return writer(self.fields)
+
         last = self.segments[-1]
         write_field = writer(self.fields[-1:])
 
@@ -99,6 +100,7 @@ class Target:
         if self.segments[-1].key is None:
             depth = 1 + max(index for index, segment in enumerate(self.segments) if segment.key is not None)
             return _inside(self.segments[:depth], move(source, self.fields[depth:]))
+
         read = reader(source)
         write = self.writer()
 
@@ -128,11 +130,13 @@ def _parse(message: Descriptor, path: str) -> list[Segment]:
         *parents, last = find_path(message, field_path)
         segments += map(Segment, parents)
         segments.append(Segment(last, _key(last, key_text)))
+
         rest = rest[subscript.end() :]
         inner = segments[-1].value_field.message_type
         if rest and inner is None:
             raise PathError(f"{quote(path)}: the elements of {last.full_name} have no fields")
         message = inner or message
+
     if len(segments) + rest.count(".") > LONGEST_PATH and segments:
         raise PathError(f"{quote(path)} has more than {LONGEST_PATH} names; shorten it")
     if "[" in rest:

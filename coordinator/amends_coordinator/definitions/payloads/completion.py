@@ -117,6 +117,7 @@ def template_gaps(literals: Any, bound: Collection[str], path: Path = ()) -> Ite
         is_default = field.number in marks.default_fields
         if rule.validator and field.number not in validated and (rule.validates_default or not is_default):
             yield Gap(Need.RUN_VALIDATOR, inner, place)
+
         if has_value(literals, field):
             if payload_form(field.message_type) and not is_repeated(field):
                 yield from template_gaps(getattr(literals, field.name), bound, inner)
@@ -136,11 +137,13 @@ def check_field(message: Any, path: Path, rule: PayloadField, place: str, *, con
     is_collection = is_repeated(field)
     stored = getattr(message, field.name)
     error_place = place
+
     try:
         if is_map:
             entries = [(key, _key(key, field, rule, constrained=constrained)) for key in sorted(stored)]
             if any(key != stored_key for key, stored_key in entries):
                 raise ValueError("a key is not written as Python writes it")
+
         keys = sorted(stored) if is_map else range(len(values_of(message, field)))
         for key in keys:
             if is_collection and not is_map:
@@ -169,10 +172,12 @@ class _Completion:
         assert rules is not None
         if rules.form == UNION and len(message.ListFields()) != 1:
             raise PayloadError(f"{_name(path)}: expected one of {', '.join(rules.fields)}", path=place)
+
         marks = _kept_marks(message, sent)
         validated = _validated_fields(message, sent)
         fields = message.DESCRIPTOR.fields
         known_fields = [field for field in fields if field.name not in unknown] if unknown else fields
+
         for field in known_fields:
             rule = rules.fields[field.name]
             inner = (*path, field)
@@ -184,6 +189,7 @@ class _Completion:
                 is_default |= self._fill(message, sent, marks, inner, field_place)
             if is_default:
                 marks.default_fields.append(field.number)
+
             is_validated = field.number in validated or (self._sender is Sender.SDK and rules.form == DATACLASS)
             if rule.validator and not is_validated and (rule.validates_default or not is_default):
                 self.gaps.append(Gap(Need.RUN_VALIDATOR, inner, field_place))
@@ -192,6 +198,7 @@ class _Completion:
                     check_item_count(len(getattr(message, field.name)), rule)
                 except ValueError as error:
                     raise PayloadError(f"{_name(inner)}: {error}", path=field_place) from error
+
         if rules.form != UNION:
             set_marks(message, marks)
 
@@ -214,6 +221,7 @@ class _Completion:
         assert rules is not None
         rule = rules.fields[field.name]
         cause = absence(field, rule, sent)
+
         if (cause is Absence.OMITTED or sent is None) and has_undeclared_field(message, sent):
             problem = f"{name} is missing, and the payload has a field that the definition does not know"
             raise PayloadError(
@@ -224,6 +232,7 @@ class _Completion:
             self.gaps.append(Gap(Need.TELL_ABSENCE, path, place))
         if cause is Absence.NULL and not rule.nullable:
             raise PayloadError(f"{name} must not be null", path=place)
+
         default_kind = rule.default_kind if cause is Absence.OMITTED else None
         if cause is Absence.NULL or default_kind == PayloadField.DEFAULT_NULL:
             marks.null_fields.append(field.number)
@@ -236,6 +245,7 @@ class _Completion:
             self.gaps.append(Gap(need, path, place))
         else:
             raise PayloadError(f"{name} is required", path=place)
+
         if default_kind is not None:
             return True
         return (
@@ -293,6 +303,7 @@ def make_unique(message: Any, field: FieldDescriptor, rule: PayloadField) -> Non
             first_by_value[value] = member
         members[:] = sorted(first_by_value.values())
         return
+
     serialized = [member.SerializeToString(deterministic=True) for member in members]
     distinct = {comparable(field.message_type, data): data for data in serialized}
     message.ClearField(field.name)

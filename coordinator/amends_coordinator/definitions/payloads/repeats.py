@@ -49,12 +49,14 @@ def without_added_defaults(kind: Descriptor, value: bytes) -> bytes:
             continue
         if added.intersection(marks.non_default.numbers):
             return value
+
         kept = message_class(inner.DESCRIPTOR)()  # `DiscardUnknownFields` would also change the messages inside.
         FieldMask(paths=[field.name for field, _ in inner.ListFields()]).MergeMessage(inner, kept)
         for numbers in (marks.null_fields, marks.empty_fields):
             numbers[:] = [number for number in numbers if number in declared]
         add_marks(kept, marks)
         inner.CopyFrom(kept)
+
     for _, inner in reversed(list(python_messages(message))):  # A set is sorted by its members' bytes.
         for field in inner.DESCRIPTOR.fields:
             rule = field_rule(field)
@@ -69,6 +71,7 @@ def with_removed_fields(kind: Descriptor, stored: bytes, sent: bytes) -> bytes:
         return sent
     if (sent_message := _parse_marked(kind, sent)) is None:
         return sent
+
     pairs = zip(python_messages(stored_message), python_messages(sent_message), strict=False)
     for (stored_path, old), (sent_path, new) in pairs:
         if stored_path != sent_path:
@@ -76,9 +79,11 @@ def with_removed_fields(kind: Descriptor, stored: bytes, sent: bytes) -> bytes:
         removed_names = (marks_of(new) or PayloadMarks()).removed_fields
         if not removed_names:
             continue
+
         removed = {field.number for field in old.DESCRIPTOR.fields if field.name in removed_names} - sent_fields(new)
         mask = FieldMask(paths=[field.name for field, _ in old.ListFields() if field.number in removed])
         mask.MergeMessage(old, new)
+
         marks = marks_of(old) or PayloadMarks()
         copied = PayloadMarks()
         for name in ("null_fields", "empty_fields", "default_fields"):
@@ -113,17 +118,20 @@ def is_repeat(kind: Descriptor, stored: bytes, sent: bytes) -> bool:
     """Return whether two payloads are equal, apart from removed fields and defaults that one of them lacks."""
     if stored == sent:
         return True
+
     stored_message = _parse_marked(kind, stored)
     sent_message = _parse_marked(kind, with_removed_fields(kind, stored, sent))
     digest = _sent_digest(stored_message)
     if digest and digest in (_digest(kind, sent), _digest(kind, without_added_defaults(kind, sent))):
         return True
+
     if stored_message is not None and sent_message is not None:
         for (_, old), (_, new) in zip(python_messages(stored_message), python_messages(sent_message), strict=False):
             if not (_drop_defaults(old, new) and _drop_defaults(new, old)):
                 return False
         stored = stored_message.SerializePartialToString(deterministic=True)
         sent = sent_message.SerializePartialToString(deterministic=True)
+
     if comparable(kind, stored) == comparable(kind, sent):
         return True
     stored_without_defaults = comparable(kind, without_added_defaults(kind, stored))

@@ -72,6 +72,7 @@ def _write_field(buffer: io.BytesIO, message: Any, field: FieldDescriptor, *, wi
     kind = value_field(field).message_type
     values: Any = value if is_repeated(field) else [value]
     without_marks = without_marks and kind is not None and class_rules(kind) is not None
+
     if value_field(field) is not field:
         _write_map(buffer, message, field, without_marks=without_marks)
     elif field.type == FieldDescriptor.TYPE_MESSAGE:
@@ -99,6 +100,7 @@ def _write_map(buffer: io.BytesIO, message: Any, field: FieldDescriptor, *, with
     for key in entries:
         getattr(keys, field.name)[key]  # creates the entry
     ordered = UnknownFieldSet(Empty.FromString(_serialized(keys, without_marks=False)))
+
     for index in range(len(ordered)):
         data = ordered[index].data
         single_entry_message = new.FromString(field_prefix(field.number, len(data)) + data)

@@ -38,6 +38,7 @@ def detached(value: bytes, kind: Descriptor) -> tuple[bytes, MarksTable | None]:
         message = message_class(kind).FromString(value)
     except DecodeError:
         return value, None
+
     is_large = len(value) > LARGE_MESSAGE_BYTES
     table = detach(message, removes=not is_large)
     if not table.runs:
@@ -63,10 +64,12 @@ def comparable(kind: Descriptor, value: bytes) -> bytes:
     """
     if not may_have_marks(value):
         return value
+
     try:
         message = message_class(kind).FromString(value)
     except DecodeError:
         return value
+
     for _, inner in python_messages(message):
         if (marks := marks_of(inner)) is not None:
             empty: list[int] = []

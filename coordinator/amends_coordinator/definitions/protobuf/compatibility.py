@@ -102,6 +102,7 @@ class _Comparison:
         elif isinstance(ours, ServiceDescriptorProto) and isinstance(theirs, ServiceDescriptorProto):
             methods = {method.name: method for method in theirs.method}
             for method in ours.method:
+                # A method that only one side has is compatible, so it is compared with itself.
                 other = methods.get(method.name, method)
                 if not (
                     method.client_streaming == other.client_streaming

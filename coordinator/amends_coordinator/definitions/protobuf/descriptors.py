@@ -114,6 +114,7 @@ def closure(names: Iterable[str], files: Mapping[str, FileDescriptorProto], *, s
         if name in ordered or name in skip:
             stack.pop()
         elif name in entered:
+            # This is the file's second visit, so its imports are already in the result.
             stack.pop()
             ordered[name] = None
         else:
@@ -146,6 +147,7 @@ def symbols_of(file: FileDescriptorProto) -> Iterator[tuple[str, Message]]:
         yield full_name, message
         yield from ((f"{full_name}.{enum.name}", enum) for enum in message.enum_type)
         pending += ((f"{full_name}.", nested) for nested in message.nested_type)
+
     for enum in file.enum_type:
         yield f"{prefix}{enum.name}", enum
     for service in file.service:

@@ -112,6 +112,7 @@ def find_path(message: Descriptor, path: str) -> tuple[FieldDescriptor, ...]:
     """Return the fields along a dotted path, or raise `PathError`. An empty path has no fields."""
     if path.count(".") >= LONGEST_PATH:
         raise PathError(f"{quote(path)} has more than {LONGEST_PATH} names; shorten it")
+
     fields: list[FieldDescriptor] = []
     scope: Descriptor | None = message
     names = path.split(".") if path else ()
@@ -121,6 +122,7 @@ def find_path(message: Descriptor, path: str) -> tuple[FieldDescriptor, ...]:
                 f"{quote(path)}: {fields[-1].full_name} is of type {field_shape(fields[-1])}, which has no field"
                 f" {quote(name)}; end the path before it"
             )
+
         field = scope.fields_by_name.get(name)
         if field is None:
             known = [declared.name for declared in scope.fields]

@@ -110,6 +110,7 @@ def owners_first(sources: Sequence[TypeSource]) -> list[TypeSource]:
     waits_for: dict[int, set[int]] = {}
     for index, ours in enumerate(nearness):
         waits_for[index] = {other for other, theirs in enumerate(nearness) if is_nearer(theirs, ours)}
+
     ordered: list[TypeSource] = []
     while waits_for:
         ready = (index for index, others in waits_for.items() if waits_for.keys().isdisjoint(others))
@@ -131,6 +132,7 @@ def without_copies(ordered: Sequence[TypeSource]) -> list[TypeSource]:
             owners = [earlier for earlier in ordered[:index] if earlier.nearness(file.package) > nearness]
             if not owners:
                 continue
+
             for kind in ("message_type", "enum_type", "service"):
                 for symbol in list(getattr(file, kind)):
                     if any(qualified_name(file, symbol.name) in owner.file_of for owner in owners):
@@ -184,6 +186,7 @@ class ParticipantTypes:
             nearness_to_calls = max(map(source.nearness, services), default=0)
             return is_called, source.nearness(name), nearness_to_calls
 
+        # A participant with limited grants must not supply another team's type to a saga that does not call it.
         trusted = [
             source
             for source in self._all

@@ -94,6 +94,7 @@ class Schema:
                 f"no participant that may serve {quote(full_name)} has registered it; start one, or send the file that"
                 " defines it"
             )
+
         service = self.service(service_name)
         method = service.methods_by_name.get(name)
         if method is None:
@@ -131,6 +132,7 @@ class Schema:
         bare = full_name.rpartition("/")[2].lstrip(".")
         if bare in self._file_of:
             return f"; write it as {bare!r}"
+
         scope, _, name = full_name.rpartition(".")
         in_scope: dict[str, str] = {}  # by short name, because a shared package makes all full names look similar
         candidates: list[str] = []
@@ -141,6 +143,7 @@ class Schema:
             if short_name == name:
                 candidates.append(symbol)
         candidates = candidates or [in_scope[near] for near in nearest(name, in_scope)]
+
         if candidates:
             return f": did you mean {candidates[0]!r}? Else send the file that defines it"
         return "; correct the name, or send the file that defines it"

@@ -99,9 +99,12 @@ class TypeIndex:
             raise DescriptorError("the file contains invalid UTF-8")
         if is_library_file(original.name) and original.name in self.files:
             return original.name
+
         file = deepcopy(original)
         file.dependency[:] = [names[name] for name in file.dependency]
         changed = self._extract_known(file)
+
+        # Unrelated packages may use one file name, so the second choice has the package as a prefix.
         for name in (file.name, f"{file.package or '_'}/{file.name}"):
             if name not in self.files:
                 changed[name] = deepcopy(file)
@@ -114,10 +117,12 @@ class TypeIndex:
                     getattr(target, kind).extend(getattr(file, kind))
             else:
                 continue
+
             with suppress(DescriptorError):
                 self._commit(changed)
                 return name
             break
+
         # Extending files can create an import cycle. A new file that only imports existing ones cannot.
         file.name = f"{file_digest(original)[:16]}/{file.name}"
         if file.name not in self.files:
@@ -138,6 +143,7 @@ class TypeIndex:
                     _merge_by_name(getattr(changed[owner], kind), [symbol])
                 getattr(file, kind).remove(symbol)
                 file.ClearField("source_code_info")
+
         # Unrelated teams often choose the same number for a custom option.
         for extensions in (file.extension, *(message.extension for message in messages_of(file))):
             for extension in list(extensions):
@@ -159,6 +165,8 @@ class TypeIndex:
         for name, file in changed.items():
             needed = {owners.get(reference) or self._owners.get(reference, name) for reference in _references(file)}
             file.dependency.extend(sorted(needed - _visible_files(file, merged)))
+
+        # A pool cannot replace a file that it has loaded, so a changed file needs a new pool.
         only_new = self.files.keys().isdisjoint(changed)
         if only_new:
             pool = self._pool
@@ -168,6 +176,7 @@ class TypeIndex:
             to_load = closure(merged, merged)
         for name in to_load:
             add_file(pool, merged[name])
+
         self.files = merged
         self._pool = pool
         self._owners |= owners
@@ -230,20 +239,25 @@ def _new_members(
 
 
 def _merge_fields(kept: DescriptorProto, other: DescriptorProto) -> None:
+    # A field is sensitive if either source marks it.
     marked = {field.number for field in other.field if field.options.debug_redact}
     for field in kept.field:
         if field.number in marked:
             field.options.debug_redact = True
+
+    # A new `required` field would make the messages of the kept version invalid.
     optional = [field for field in other.field if field.label != FieldDescriptorProto.LABEL_REQUIRED]
     new = _new_members(kept, kept.field, optional)
     if not new:
         return
+
     oneofs: dict[str, list[FieldDescriptorProto]] = {}
     for message, fields in ((kept, list(kept.field)), (other, new)):
         names = {index: oneof.name for index, oneof in enumerate(message.oneof_decl)}
         for field in fields:
             name = names.get(field.oneof_index, "") if field.HasField("oneof_index") else ""
             oneofs.setdefault(name, []).append(deepcopy(field))
+
     del kept.field[:], kept.oneof_decl[:]
     kept.field.extend(oneofs.pop("", []))
     # Strict clients require consecutive oneof members, and the synthetic oneofs of `optional` fields last.

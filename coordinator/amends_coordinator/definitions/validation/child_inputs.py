@@ -29,16 +29,19 @@ def unbuilt_inputs(resolved: pb.SagaDefinition) -> Iterator[Violation]:
         schema = Schema(call.saga.descriptors)
         for violation in unbuilt_inputs(child):
             yield Violation(f"{path}.saga.{violation.path}", violation.description)
+
         if child.built_by or call.request.forwards_message:
             continue
         kind = schema.message(child.input_type)
         if not payload_form(kind):
             continue
+
         bound = {binding.target for binding in call.request.bindings}
         gaps = list(template_gaps(prototype(call.request, kind)(), bound))
         first_problem = next(EntryChecks(child, schema, kind).problems(gaps), None)
         if first_problem is None:
             continue
+
         _, reason = first_problem
         family = (resolved, *descendants(resolved))
         files = (file for member in family for file in function_services(member, Schema(member.descriptors)).values())

@@ -27,6 +27,7 @@ def resolve_children(
 ) -> None:
     """Replace each child by its resolved definition, or raise `InvalidDefinitionError`."""
     _require_depth(definition)
+
     violations = ViolationList()
     size_bytes = 0
     for path, call in child_calls(definition):
@@ -46,10 +47,12 @@ def resolve_children(
             version = f" with version {quote(child.version)}" if child.version else ""
             problem = f"there is no definition {quote(child.name)}{version}; register it first, or give it whole"
             violations.add(f"{path}.saga", problem)
+
         size_bytes += child.ByteSize()
         if size_bytes > CHILDREN_LIMIT_BYTES:
             violations.add(f"{path}.saga", f"the children and their descriptors exceed {CHILDREN_LIMIT_BYTES} bytes")
             break
+
     violations.raise_if_any()
     _require_depth(definition)  # A reference brings its own children.
 
@@ -65,6 +68,7 @@ def check_child_options(step: pb.Step, path: str, violations: ViolationList) -> 
     """Report the options of a step that do not apply to a child saga, or apply only to one."""
     if step.lookup.HasField("saga"):
         violations.add(f"{path}.lookup.saga", "a lookup cannot be a saga; name a method")
+
     for name, call in (("action", step.action), ("compensation", step.compensation), ("lookup", step.lookup)):
         can_detach = call.HasField("saga") and name == "action"
         if call.detached and not can_detach:
@@ -72,12 +76,14 @@ def check_child_options(step: pb.Step, path: str, violations: ViolationList) -> 
         elif call.detached and step.kind != pb.STEP_KIND_RETRIABLE:
             problem = "nothing undoes a detached child; make the step retriable, or move it to on_compensated"
             violations.add(f"{path}.{name}.detached", problem)
+
         if not call.HasField("saga"):
             continue
         for field, _ in call.ListFields():
             if field.name not in _CHILD_FIELDS:
                 problem = "not allowed with `saga`, whose own steps have the methods and their options; remove it"
                 violations.add(f"{path}.{name}.{field.name}", problem)
+
     if step.action.HasField("saga") or step.compensation.HasField("saga"):
         _check_step_options(step, path, violations)
 
@@ -90,6 +96,7 @@ def _check_step_options(step: pb.Step, path: str, violations: ViolationList) -> 
         for name in sorted(given & {"lookup", "poll", "at_most_once", "settle_delay", "on_unknown PARK"}):
             problem = f"{name} is not allowed: a child saga starts once, and its outcome is never unknown"
             violations.add(f"{path}.{name.partition(' ')[0]}", problem)
+
         writes = [inner.name for inner in step.action.saga.steps if inner.kind not in _KINDS_WITHOUT_EFFECTS]
         if writes and step.kind == pb.STEP_KIND_READ_ONLY:
             problem = f"this step is read-only, so no rollback would undo step {quote(writes[0])} of its child saga"
@@ -99,6 +106,7 @@ def _check_step_options(step: pb.Step, path: str, violations: ViolationList) -> 
             violations.add(f"{path}.kind", f"{problem}; give it a compensation, or make it a pivot or retriable")
         if step.compensation.by_key:
             violations.add(f"{path}.compensation.by_key", "no participant sees the key of a child; bind the request")
+
     if not (step.action.method or step.compensation.method):
         for name in sorted(given & {"participant", "participant_input", "guarantee"}):
             violations.add(f"{path}.{name}", "this step calls no method; set it on the steps of the child saga")

@@ -68,10 +68,12 @@ def fill_action_codes(
     if not may_look_up:
         annotated = CodeSets(annotated.added, annotated.removed, frozenset())
     sets = CodeSets.of(call).before(annotated)
+
     _refuse_compensation_codes(call, path, violations)
     for name, codes in zip(ACTION_CODE_FIELDS, (sets.added, sets.removed, sets.done), strict=True):
         getattr(call, name)[:] = sorted(codes)
         _check_known(codes, f"{path}.{name}", violations)
+
     _check_overlaps(sets, path, violations)
     _check_barrier(sets.added, call, f"{path}.added_rejected_codes", violations)
     _check_barrier(sets.done, call, f"{path}.already_done_codes", violations)
@@ -87,6 +89,7 @@ def fill_compensation_codes(
 ) -> None:
     """Validate and fill a compensation's `nothing_to_undo_codes`."""
     _refuse_action_codes(call, path, violations)
+
     if not call.HasField("nothing_to_undo_codes"):
         if options is not None and options.HasField("nothing_to_undo_codes"):
             call.nothing_to_undo_codes.CopyFrom(options.nothing_to_undo_codes)
@@ -94,6 +97,7 @@ def fill_compensation_codes(
             call.nothing_to_undo_codes.codes.append(annotations_pb2.STATUS_CODE_NOT_FOUND)
     codes = call.nothing_to_undo_codes.codes
     codes[:] = sorted(set(codes))
+
     _check_known(codes, f"{path}.nothing_to_undo_codes", violations)
     _check_barrier(codes, call, f"{path}.nothing_to_undo_codes", violations)
     if annotations_pb2.STATUS_CODE_ABORTED in codes and call.guarantee == annotations_pb2.GUARANTEE_KEY:

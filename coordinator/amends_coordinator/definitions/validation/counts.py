@@ -26,8 +26,10 @@ def require_step_count(steps: int, on_compensated: int = 0) -> None:
 
 def has_too_many_entries(message: Message) -> bool:
     """Count the entries of a definition or descriptor set. Each list is counted before it is read."""
+    # Every entry takes at least one byte, so a small message needs no count.
     if message.ByteSize() <= MAX_ENTRIES:
         return False
+
     count = 0
     pending = [message]
     while pending:

@@ -56,9 +56,11 @@ class DurationRule:
             if self.default_us is not None:
                 duration.FromMicroseconds(self.default_us)
             return self.default_us
+
         if abs(duration.nanos) > 999_999_999 or duration.seconds * duration.nanos < 0:
             violations.add(self.path, "invalid duration: nanos must be under 1 s and have the same sign as seconds")
             return None
+
         duration_us = duration.seconds * SECOND_US + int(duration.nanos / 1_000)
         if not MILLISECOND_US <= duration_us <= self.longest_us:
             default = "" if self.default_us is None else f" for {readable(self.default_us)}"
@@ -99,6 +101,7 @@ def fill_retry(policy: pb.RetryPolicy, budget: Budget, path: str, violations: Vi
     """Validate a retry policy and fill its unset fields from `budget`."""
     initial = DurationRule(path=f"{path}.initial_delay", default_us=budget.initial_delay_us, longest_us=HOUR_US)
     initial_us = initial.fill(policy.initial_delay, violations, given=policy.HasField("initial_delay"))
+    # This precedes `maximum_delay`, because its default depends on whether the user has set that field.
     requested_us = None if policy.HasField("maximum_delay") else HOUR_US
     requested = DurationRule(path=f"{path}.maximum_requested_delay", default_us=requested_us, longest_us=HOUR_US)
     requested.fill(policy.maximum_requested_delay, violations, given=policy.HasField("maximum_requested_delay"))
@@ -109,10 +112,12 @@ def fill_retry(policy: pb.RetryPolicy, budget: Budget, path: str, violations: Vi
             f"{path}.maximum_delay",
             f"must be at least initial_delay ({readable(initial_us)}), got {readable(maximum_us)}",
         )
+
     total = DurationRule(
         path=f"{path}.total_timeout", default_us=budget.total_timeout_us, longest_us=budget.longest_total_us
     )
     total.fill(policy.total_timeout, violations, given=policy.HasField("total_timeout"))
+
     if not 0 <= policy.maximum_attempts <= MAX_ATTEMPTS:
         violations.add(f"{path}.maximum_attempts", f"must be from 1 to {MAX_ATTEMPTS}, got {policy.maximum_attempts}")
     if policy.maximum_refusal_count == 0:

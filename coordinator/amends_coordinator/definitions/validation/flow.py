@@ -56,6 +56,7 @@ def check_form(step: pb.Step, path: str, violations: ViolationList) -> None:
     for name in ("compensation", "lookup"):
         if getattr(step, name).HasField("rejected_if"):
             violations.add(f"{path}.{name}.rejected_if", "only allowed on an action")
+
     given = [field.name for field, _ in step.ListFields()]
     for name in given:
         kinds = _ALLOWED_KINDS.get(name, ())
@@ -63,6 +64,7 @@ def check_form(step: pb.Step, path: str, violations: ViolationList) -> None:
             violations.add(f"{path}.{name}", "not allowed on an on_compensated step")
         elif kinds and step.kind not in [pb.StepKind.Value(f"STEP_KIND_{kind}") for kind in kinds]:
             violations.add(f"{path}.{name}", f"only allowed on a step of kind {' or '.join(kinds)}")
+
         allowed = _ALLOWED_FIELDS.get(name, given)
         for other in given:
             if other not in allowed:
@@ -98,8 +100,10 @@ def check_flow_sources(step: pb.Step, scope: Scope, path: str, violations: Viola
             violations.add(f"{path}.when.timed_out", problem)
     elif step.HasField("when"):
         _check_when(step.when, scope, f"{path}.when", violations)
+
     _check_time_source(step, scope, path, violations)
     _check_own_conditions(step, scope.steps[step.name].response, path, violations)
+
     if not step.HasField("for_each"):
         return None
     if shape := _shape(step.for_each, scope, f"{path}.for_each", violations):
@@ -152,13 +156,16 @@ def _check_time_source(step: pb.Step, scope: Scope, path: str, violations: Viola
     is_until = step.HasField("sleep_until")
     if not (is_until or step.HasField("sleep_for")):
         return
+
     path += ".sleep_until" if is_until else ".sleep_for"
     wanted = "Timestamp" if is_until else "Duration"
     in_python = "datetime" if is_until else "timedelta"
     shape = _shape(source, scope, path, violations)
     if shape is None or shape == Shape(form="single", name=f"google.protobuf.{wanted}"):
         return
+
     read = source.step_response
+    # A Python datetime that keeps its offset is stored as a string.
     if is_until and shape == STRING:
         message = scope.steps[read.step].response if read.step else scope.input
         rule = field_rule(find_path(message, read.path or source.input)[-1]) if message else None
@@ -179,6 +186,7 @@ def _shape(
 
 
 def _check_test(condition: pb.Condition, shape: Shape, path: str, violations: ViolationList) -> None:
+    # The order of the values must not change the definition's version.
     condition.values[:] = sorted(set(condition.values))
     if not condition.values:
         if not condition.present and shape != _BOOL:
@@ -238,6 +246,7 @@ def _fill_timeout(
     """Limit a wait to the saga's timeout, which would otherwise end it early."""
     if violations.at("timeout"):
         return
+
     limit_us = definition.timeout.ToMicroseconds()
     if isinstance(holder, pb.Signal):
         timeout = holder.timeout
@@ -245,6 +254,7 @@ def _fill_timeout(
     else:
         timeout = holder.total_timeout
         given = holder.HasField("total_timeout")
+
     if timeout.seconds > definition.timeout.seconds:
         advice = timeout_advice(timeout.seconds * 1_000_000)
         violations.add(path, f"the wait is longer than the saga's timeout ({readable(limit_us)}); {advice}")

@@ -36,17 +36,21 @@ def check_locks(definition: pb.SagaDefinition, input_type: Descriptor | None, vi
     if len(definition.locks) > MAX_LOCKS:
         violations.add("locks", f"a saga may have at most {MAX_LOCKS} locks, got {len(definition.locks)}")
         return
+
     if not has_timeout:
         definition.lock_timeout.CopyFrom(definition.timeout)
+    # Zero means that the saga does not wait. `DurationRule` would refuse it.
     elif definition.lock_timeout.seconds or definition.lock_timeout.nanos:
         rule = DurationRule(path="lock_timeout", default_us=None, longest_us=LONGEST_SAGA_US)
         rule.fill(definition.lock_timeout, violations, given=True)
+
     for index, lock in enumerate(definition.locks):
         if not _NAME.fullmatch(lock.name):
             violations.add(f"locks[{index}].name", f"invalid lock name {quote(lock.name)}: expected {_NAME.pattern}")
         problem = _field_problem(input_type, lock.input) if input_type is not None and lock.input else ""
         if problem:
             violations.add(f"locks[{index}].input", problem)
+
     for child_name in awaited_with_locks(definition):
         problem = f"this saga would wait for {quote(child_name)} while both have locks, which can deadlock"
         violations.add("locks", f"{problem}; declare all the locks on one of them")

@@ -164,12 +164,15 @@ def _resolve(
 
     if has_too_many_entries(definition):
         raise InvalidDefinitionError((Violation("definition", TOO_MANY_ENTRIES),))
+
     resolved = pb.SagaDefinition()
     resolved.CopyFrom(definition)
     resolved.ClearField("version")
     resolved.ClearField("create_time")
     resolved.ClearField("explicit_timeout")
+    # The children come first, because the parent's schema includes their resolved files.
     resolve_children(resolved, resolve_child, registered or {})
+
     violations = ViolationList()
     schema = _schema_for(resolved, announced, violations)
     check_files(resolved.descriptors, violations)
@@ -178,8 +181,10 @@ def _resolve(
         violations.add("steps", "a saga must have 1 to 64 steps, got none")
     _Resolution(resolved, schema, violations, is_declared=steps_required).run(templates_used=templates_used)
     violations.raise_if_any()
+
     resolved.descriptors.CopyFrom(schema.used_files())
     resolved.version = version_of(resolved)
+
     # An export states the default timeout too. Only its version shows that no user has chosen that value.
     if definition.HasField("timeout") and definition.version != resolved.version and has_default_timeout(resolved):
         resolved.explicit_timeout = True
@@ -241,6 +246,7 @@ def _schema_for(definition: pb.SagaDefinition, announced: AnnouncedTypes, violat
         types.add_method(method)
     for name in (definition.input_type, definition.output_type, *(step.signal.message_type for step in steps)):
         types.add_type(name)
+
     parts = types.merged()
     sources = [part.files.file for part in parts]
     for name in clashing_classes(own_files, sources):
@@ -249,6 +255,7 @@ def _schema_for(definition: pb.SagaDefinition, announced: AnnouncedTypes, violat
         )
     for conflict in dict.fromkeys(types.conflicts(parts)):
         violations.add("descriptors", f"{conflict}; make the types wire-compatible, or rename a package")
+
     sources += (call.saga.descriptors.file for _, call in child_calls(definition))
     merged = FileDescriptorSet(file=TypeIndex(own_files.file, *sources).files.values() if sources else ())
     return Schema(own_files, merged, *types.others(), unserved=types.unserved)
@@ -277,6 +284,7 @@ class _Resolution:
         rule = DurationRule(path="timeout", default_us=default_timeout_us(definition), longest_us=LONGEST_SAGA_US)
         rule.fill(definition.timeout, self._violations, given=definition.HasField("timeout"))
         check_locks(definition, self._input, self._violations)
+
         for index, step in enumerate(definition.steps):
             path = f"steps[{index}]"
             check_form(step, path, self._violations)
@@ -289,6 +297,7 @@ class _Resolution:
             check_chosen(step, self._input, path, self._violations)
             must_succeed = definition.function or order.is_forward_only(index)
             self._fill_budgets(step, LONG_BUDGET if must_succeed else SHORT_BUDGET, path)
+
         for index, step in enumerate(definition.on_compensated):
             path = f"on_compensated[{index}]"
             check_form(step, path, self._violations)
@@ -297,6 +306,8 @@ class _Resolution:
             fill_options(step, path, self._violations)
             check_chosen(step, self._input, path, self._violations)
             self._fill_budgets(step, LONG_BUDGET, path)
+
+        # The templates come after both lists, because a binding needs the types of the step that it reads.
         if templates_used:
             self._resolve_templates(order)
         else:  # An unused template may be incomplete, but it is still compiled.
@@ -307,10 +318,14 @@ class _Resolution:
         if definition.HasField("on_dead_letter"):
             self._resolve_handler(definition.on_dead_letter, "on_dead_letter")
         check_builders(definition, self._schema, self._violations)
+
+        # These checks assume an otherwise valid definition.
         if not self._violations:
             check_child_types(definition, self._schema, self._violations)
             check_branches(definition, self._schema, self._violations)
             _mark_policy(definition)
+
+        # Waits are validated as read-only. Their own kind makes an older node refuse the definition.
         for step in filter(is_wait_kind, definition.steps):
             step.kind = pb.STEP_KIND_WAIT
 
@@ -322,6 +337,7 @@ class _Resolution:
                 "name",
                 f"invalid definition name {quote(definition.name)}: expected {DEFINITION_NAME.pattern}",
             )
+
         self._input = self._message(definition.input_type, "input_type")
         if definition.compensation_failure_policy == pb.COMPENSATION_FAILURE_POLICY_UNSPECIFIED:
             definition.compensation_failure_policy = pb.COMPENSATION_FAILURE_POLICY_CONTINUE
@@ -337,10 +353,12 @@ class _Resolution:
         notice = self._message(NOTICE_TYPE, path)
         if self._violations.at(f"{path}.action"):
             return
+
         types = self._calls.fill_on_compensated(step, path)
         request = step.action.request
         place = f"{path}.action.request"
         self._fill_budgets(step, LONG_BUDGET, path)
+
         scope = replace(self._scope(frozenset(), own=step.name), input=notice, steps={step.name: types})
         check_flow_sources(step, scope, path, self._violations)
         if types.request is not None and types.request.fields and not request.ByteSize():
@@ -387,8 +405,10 @@ class _Resolution:
         item = check_flow_sources(step, self._scope(before, own=step.name), path, self._violations)
         types = replace(self._types[step.name], item=item)
         self._types[step.name] = types
+
         if step.HasField("action"):
             self._resolve_action(step.action, self._scope(before, own=step.name), f"{path}.action.request")
+
         request = ("step_request", step.name, types.request)
         response = ("step_response", step.name, types.response)
         readable = before | {step.name}
@@ -422,6 +442,7 @@ class _Resolution:
         earlier_count = len(self._violations)
         place = f"{path}.request"
         self._check(call, scope, place)
+
         if target is not None and len(self._violations) == earlier_count:
             has_template = call.request.ByteSize() > 0
             resolve_by_name(call.request, target, sources, place, self._violations)
@@ -457,9 +478,12 @@ class _Resolution:
             if definition.HasField("output"):
                 self._violations.add("output", "output requires output_type; set both or neither")
             return
+
         target = self._message(definition.output_type, "output_type")
+        # A function returns its output, so it has no template.
         if definition.function:
             return
+
         if not definition.HasField("output"):
             self._violations.add("output", f"required with output_type; bind the fields of {definition.output_type}")
         elif target is not None:

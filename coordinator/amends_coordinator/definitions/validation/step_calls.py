@@ -64,18 +64,22 @@ class CallResolver:
             self._check_guarantee(step.guarantee, f"{path}.guarantee")
             self._fill_compensation(step, f"{path}.compensation", "", is_required=True)
             return self._child_types(step.action)
+
         action = self._method(step.action.method, f"{path}.action.method", "")
         options = annotation_of(action) if action is not None else None
+        # The origins are noted first, because the annotation then adds the calls that the step lacks.
         annotation = f" (named by the annotation of {step.action.method})"
         undo_origin = "" if step.HasField("compensation") else annotation
         lookup_origin = "" if step.HasField("lookup") else annotation
         if action is not None and options is not None:
             _add_annotated_calls(step, action, options)
+
         self._check_guarantee(step.guarantee, f"{path}.guarantee")
         self._fill_call(step.action, step, options, f"{path}.action")
         # An invalid method has no annotation to read.
         self._fill_compensation(step, f"{path}.compensation", undo_origin, is_required=action is not None)
         self._fill_lookup(step, action, f"{path}.lookup", lookup_origin)
+
         may_look_up = step.kind != pb.STEP_KIND_READ_ONLY
         fill_action_codes(step, options, f"{path}.action", self._violations, may_look_up=may_look_up)
         return _types_of(action)
@@ -122,14 +126,17 @@ class CallResolver:
     def _fill_lookup(self, step: pb.Step, action: MethodDescriptor | None, path: str, origin: str) -> None:
         if not step.HasField("lookup") or step.lookup.HasField("saga"):
             return
+
         if step.kind == pb.STEP_KIND_READ_ONLY:
             self._violations.add(path, "a read-only step has nothing to look up; remove the lookup")
         elif step.lookup.method and step.lookup.method == step.action.method:
             reason = "the lookup is the action itself, which would run again under another key"
             self._violations.add(f"{path}.method", f"{reason}; use a method that only reports the outcome")
+
         lookup = self._method(step.lookup.method, f"{path}.method", origin)
         self._fill_call(step.lookup, step, annotation_of(lookup) if lookup is not None else None, path)
         check_lookup_codes(step.lookup, path, self._violations)
+
         if lookup is None or action is None or lookup.output_type.full_name == action.output_type.full_name:
             return
         self._violations.add(
@@ -165,6 +172,7 @@ class CallResolver:
         if isinstance(method, DescriptorError):
             self._violations.add(path, f"{method}{origin}")
             return None
+
         if len(full_name) > LONGEST_METHOD:
             self._violations.add(
                 path,
@@ -235,10 +243,12 @@ def _check_settle_delay(step: pb.Step, path: str, violations: ViolationList) -> 
         violations.add(path, f"only allowed on a compensatable step: {NOT_COMPENSATABLE_REASONS[step.kind]}")
     elif not step.HasField("lookup"):
         violations.add(path, "settle_delay requires a lookup; add one, or remove the delay")
+
     rule = DurationRule(path=path, default_us=None, longest_us=LONGEST_SETTLE_DELAY_US)
     delay_us = rule.fill(step.settle_delay, violations, given=True)
     if delay_us is None or not step.action.HasField("idempotency_window"):
         return
+
     timeout_us = step.action.timeout.ToMicroseconds()
     window_us = step.action.idempotency_window.ToMicroseconds()
     if timeout_us + delay_us >= window_us:

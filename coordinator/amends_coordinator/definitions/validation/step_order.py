@@ -60,10 +60,12 @@ def fill_order(definition: pb.SagaDefinition, violations: ViolationList) -> Step
     for path, steps in (("steps", definition.steps), ("on_compensated", definition.on_compensated)):
         for index, step in enumerate(steps):
             check_names(step, f"{path}[{index}]", first_use, violations)
+
     for index, step in enumerate(definition.steps):
         _fill_kind(step, f"steps[{index}].kind", violations)
     for index, step in enumerate(definition.on_compensated):
         _fill_on_compensated_kind(step, f"on_compensated[{index}].kind", violations)
+
     order = StepOrder(
         steps=_fill_list("steps", definition.steps, first_use, violations),
         on_compensated=_fill_list("on_compensated", definition.on_compensated, first_use, violations),
@@ -115,14 +117,17 @@ def _fill_list(path: str, steps: Sequence[pb.Step], first_use: dict[str, str], v
     followed: set[int] = set()
     for index, step in enumerate(steps):
         places.setdefault(step.name, index)
+
     for index, step in enumerate(steps):
         direct = _direct(step, index, places, first_use, f"{path}[{index}]", violations)
         if direct is None:
+            # By default a step follows all earlier steps. It names only those that no other step follows.
             direct = set(range(index)) - followed
         followed |= direct
         indirect = [ancestors[predecessor] for predecessor in direct]
         ancestors.append(frozenset(direct).union(*indirect))
         step.after[:] = [steps[predecessor].name for predecessor in sorted(direct)]
+        # An empty `after` would get the default if the definition were resolved again.
         step.after_none = index > 0 and not direct
     return StepGraph(path, steps, tuple(ancestors))
 
@@ -137,12 +142,14 @@ def _direct(
         return set()
     if not step.after:
         return None
+
     direct: set[int] = set()
     for position, name in enumerate(step.after):
         dependency_index = places.get(name)
         if dependency_index is not None and dependency_index < index:
             direct.add(dependency_index)
             continue
+
         if dependency_index == index:
             reason = f"{name} cannot depend on itself"
         elif dependency_index is not None:
@@ -200,9 +207,11 @@ def _check_rejectable(graph: StepGraph, index: int, points: Sequence[int], viola
             f"nothing is compensated after the point of no return ({quote(graph.steps[passed[0]].name)}); move this"
             " step before it, or make it retriable or read-only",
         )
+
     parallel = [point for point in points if index not in graph.ancestors[point]]
     if passed or not parallel:
         return
+
     point = parallel[0]
     name = quote(step.name)
     of_point = quote(graph.steps[point].name)

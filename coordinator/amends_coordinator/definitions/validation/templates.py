@@ -88,6 +88,7 @@ def check_template(
     """Validate a template against its message type and canonicalize its literals."""
     if template.HasField("literals"):
         _check_literals(template, target, f"{path}.literals", violations)
+
     targets = Targets()
     for index, binding in enumerate(template.bindings):
         place = f"{path}.bindings[{index}]"
@@ -95,16 +96,19 @@ def check_template(
         shape, source = source_shape(binding, scope, place, violations)
         if bound is None:
             continue
+
         clash = targets.clash(bound, index)
         if clash is None and not binding.HasField("default_value"):
             clash = targets.oneof_clash(bound, source)
         if clash:
             violations.add(f"{place}.target", f"{quote(binding.target)}: {clash}")
+
         fits_as_json = shape in _JSON_SCALARS and takes_json(bound)
         misfit = None if shape is None or fits_as_json else mismatch(shape, bound.shape)
         if misfit:
             where = f"{place}.{binding.WhichOneof('source')}"
             violations.add(where, f"{quote(binding.target)}: {misfit}; bind a field of the target's type")
+
     if template.forwards_message:
         whole = forwarded_binding(template)
         shape = None
@@ -118,11 +122,13 @@ def check_python_fields(template: pb.MessageTemplate, target: Descriptor, path: 
     """Report each literal that a Python class would refuse, and each field that it needs and nothing fills."""
     if not payload_form(target):
         return
+
     literals = message_class(target).FromString(template.literals.value)
     filled, _ = mentioned_fields(template, target)
     attach(literals, template.literal_marks)
     marks = marks_of(literals)
     bound = {binding.target.partition("[")[0] for binding in template.bindings}
+
     for field in target.fields:
         rule = field_rule(field) or PayloadField()
         is_optional = rule.nullable or is_repeated(field) or rule.default_kind
@@ -157,12 +163,15 @@ def _check_literals(template: pb.MessageTemplate, target: Descriptor, path: str,
     if literals.type_url.rpartition("/")[2] != target.full_name:
         violations.add(path, f"expected {target.full_name}, got {quote(literals.type_url)}")
         return
+
     try:
         message = message_class(target).FromString(literals.value)
         value = message.SerializePartialToString(deterministic=True)
     except (DecodeError, EncodeError):
         violations.add(path, f"the bytes don't parse as {target.full_name}; send a message of that type")
         return
+
+    # Equal literals must have equal bytes, because the definition's version is a hash of its content.
     literals.type_url = f"{TYPE_URL_PREFIX}{target.full_name}"
     literals.value = value
     if not value:
@@ -188,6 +197,7 @@ def check_required(template: pb.MessageTemplate, target: Descriptor, path: str, 
     # Any: the stubs lack FindInitializationErrors.
     built: Any = message_class(target).FromString(template.literals.value)
     wholes: list[str] = []  # A message that is copied whole brings its own required fields.
+    # Each bound field gets a placeholder, so that protobuf itself can list the missing fields.
     for binding in template.bindings:
         bound = Target(target, binding.target)
         if binding.HasField("default_value"):
@@ -199,6 +209,7 @@ def check_required(template: pb.MessageTemplate, target: Descriptor, path: str, 
             bound.segments[-1].enter(bound.holder(built)).SetInParent()
         else:
             bound.writer()(built, empty_scalar(bound.segments[-1].value_field))
+
     for name in built.FindInitializationErrors():
         if not name.startswith(tuple(wholes)):
             violations.add(
@@ -220,6 +231,7 @@ def check_filled(
     identifying_fields = filled - failure_fields
     if call.by_key or (has_template and identifying_fields):
         return
+
     for name, choice in _choices(target):
         if not choice & (filled | left_empty):
             if call.saga.name:
@@ -257,6 +269,7 @@ def _unfilled_message(name: str, choice: set[str], method: str, *, is_undo: bool
         argument = "lookup"
         often = ", often to saga.action_key"
         or_else = ""
+
     return (
         f"nothing fills {what}: {origin} a field of that name and type;"
         f" bind it ({argument}={method}({field}=...))"

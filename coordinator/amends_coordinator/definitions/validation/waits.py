@@ -60,12 +60,14 @@ def check_branches(definition: pb.SagaDefinition, schema: Schema, violations: Vi
     waits = {step.name for step in definition.steps if is_wait_kind(step)}
     if not waits and not any(map(awaited_child, definition.steps)):
         return
+
     branches = _branches(definition, schema, {})
     message_of = FlowReaders(definition, schema).response_type
     overrun = branches.overrun(definition.timeout.ToMicroseconds())
     if overrun is not None:
         _, problem = overrun
         violations.add("timeout", problem)
+
     after_rollback = {step.name: step for step in definition.on_compensated}
     for reader, template, built, path in _templates(definition, schema):
         for binding in template.bindings:
@@ -73,7 +75,9 @@ def check_branches(definition: pb.SagaDefinition, schema: Schema, violations: Vi
             message = message_of(source.step) if source.step in waits else None
             if message is None:
                 continue
+
             outcomes = branches.outcomes(source.step, reader)
+            # A rollback may begin before the wait has ended.
             if reader in after_rollback and not _is_guarded(after_rollback[reader], source.step):
                 outcomes |= {NO_RESPONSE}
             if problem := _invented_value(binding, message, Target(built, binding.target), outcomes):
@@ -121,6 +125,7 @@ def _invented_value(binding: pb.Binding, message: Descriptor, target: Target, ou
         return ""
     if _shows_absence(target) and not (other_answers and fields[-1].has_default_value):
         return ""
+
     if TIMED_OUT in outcomes:
         why = "time out"
     elif other_answers:

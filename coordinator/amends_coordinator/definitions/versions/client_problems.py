@@ -65,6 +65,7 @@ def declared_problems(
                 yield step.name, Problem("", _MISSING_SIGNAL)
         elif step.action.method in code.methods and state not in ANSWERED:
             pending.add(step.name)
+
     if declared.output_type:
         written = schema.message(definition.output_type or "google.protobuf.Empty")
         read = declared.schema.message(declared.output_type)

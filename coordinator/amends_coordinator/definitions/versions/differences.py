@@ -135,6 +135,7 @@ def class_pairs(written: Descriptor, read: Descriptor) -> Iterator[ClassPair]:
     for pair in islice(pairs, MAX_CLASSES):  # the list grows
         if class_rules(pair.read) is not None:
             yield pair
+
         for field in pair.written.fields:
             read_field = pair.read.fields_by_number.get(field.number)
             if read_field is None:
@@ -174,6 +175,7 @@ def changed_defaults(written: Descriptor, read: Descriptor) -> Iterator[str]:
             written_field = pair.written.fields_by_number.get(read_field.number)
             if written_field is None:
                 continue
+
             written_rule = rule_of(written_field)
             read_rule = rule_of(read_field)
             inner = value_field(read_field).message_type
@@ -199,6 +201,7 @@ def response_difference(path: Path, code: Code, method: str, *, accepts_default:
         expected = field.containing_type
         if returned is None or expected is None or not payload_form(expected):
             break
+
         returned_field = returned.fields_by_number.get(field.number)
         if returned_field is None:
             is_subset = all(other.number in expected.fields_by_number for other in returned.fields)

@@ -72,6 +72,7 @@ def call_problems(
         missing = _MISSING_FUNCTION if remaining.step.name == LAUNCH else MISSING_METHOD
         yield Problem("", missing.format(method=method))
         return
+
     written = definition.schema.method(method).input_type
     earlier = [older for older in earlier if method in older.signatures]
 
@@ -82,6 +83,7 @@ def call_problems(
     current = differences_by_key(code)
     before = [differences_by_key(older) for older in earlier]
     for key, difference in current.items():
+        # If no earlier version read the field either, this code loses nothing by ignoring it.
         was_never_read = difference.kind is Kind.UNKNOWN and bool(before) and all(key in keys for keys in before)
         if (
             difference.kind is not Kind.REMOVED
@@ -89,10 +91,12 @@ def call_problems(
             and _may_affect(difference, call.request, definition, written)
         ):
             yield Problem(difference.field, str(difference), source_of(difference, call.request))
+
     if direction is not Direction.COMPENSATION:
         for path in definition.response_reads(StepName(remaining.step.name)):
             if lacking := response_difference(path, code, method, accepts_default=False):
                 yield Problem(lacking.field, str(lacking))
+
     if direction is ACTION and method in code.signatures:  # other calls accept what a validator refuses
         first = earlier[0] if earlier else None
         validated = first.signatures[method].input_type if first else written
@@ -134,6 +138,7 @@ def _validator_problems(pair: ClassPair, first: Code | None, code: Code) -> Iter
             name = f"{pair.read.name}.{field.name}"
             yield Problem(name, f"has a new constraint or validator for the field {name}, which may refuse its value")
             return
+
     old_version = pair.written.GetOptions().Extensions[code_changes_pb2.validator_version]
     new_version = pair.read.GetOptions().Extensions[code_changes_pb2.validator_version]
     digest = code.declared(pair.read).validator_digest

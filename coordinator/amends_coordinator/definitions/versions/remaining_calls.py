@@ -45,6 +45,7 @@ def remaining_calls(
     cleanups = {step.name for step in definition.on_compensated}
     answered = {progress.step.rstrip(".") for progress in begun if progress.action in ANSWERED}
     unanswered = frozenset(name for name, step in steps.items() if step.HasField("action")) - answered
+
     is_running = sagas.state is SagaState.RUNNING
     # The point of no return is passed before the pivot is called, and the pivot may still be rejected.
     awaits_pivot = any(steps[name].kind == pb.STEP_KIND_PIVOT for name in unanswered)
@@ -52,6 +53,7 @@ def remaining_calls(
     awaits_pivot |= any(step.role == StepRole.CALL and step.action in _UNDECIDED for step in sagas.steps)
     must_commit = is_running and sagas.point_of_no_return_passed and not awaits_pivot
     commits = sagas.state is SagaState.COMMITTED or must_commit
+
     for progress in (*begun, *(StepProgress("", "", name) for name in later)):
         step = steps[progress.step.rstrip(".")]
         is_cleanup = step.name in cleanups or progress.role == StepRole.ON_COMPENSATED
@@ -62,6 +64,7 @@ def remaining_calls(
         # A child that has started is an unfinished saga of its own. It may commit even if its parent rolls back.
         awaits_child = step.action.HasField("saga") and progress.action == IntentState.WAITING and not is_fan_out
         owes_undo = progress.compensation in _OPEN and progress.compensation != IntentState.WAITING
+
         is_needed = {
             Direction.ACTION: will_run and not awaits_child,
             Direction.LOOKUP: will_run or (progress.action == IntentState.UNKNOWN and not progress.compensation),
