@@ -34,10 +34,12 @@ class Authenticator:
         now_s = time.time()
         if len(token) > TOKEN_LIMIT_BYTES:
             raise UnauthenticatedError(f"the token has {len(token)} bytes; the limit is {TOKEN_LIMIT_BYTES}")
+
         if (entry := self._file.get().by_token(token)) is not None:
             if entry.is_expired(now_s):
                 raise UnauthenticatedError("the token has expired")
             return Principal(entry.name, (entry,))
+
         if self._jwts is None or token.count(".") != 2:
             raise UnauthenticatedError("the token is unknown or revoked")
         claims = await self._jwts.verify(token)

@@ -195,11 +195,14 @@ class JwtVerifier:
         header = jwt.get_unverified_header(token)
         if header.get("alg") not in ALGORITHMS:
             raise UnauthenticatedError(_UNKNOWN_KEY)
+
         if keys is not None:
             if claims := self._claims(token, header, keys):
                 return claims
             if any(key.key_id for key in keys.candidates(header)) and header.get("kid"):
                 raise UnauthenticatedError(_UNKNOWN_KEY)  # the key that it names did not sign it
+
+        # The issuer may have rotated its keys, so the token gets a second try with the current ones.
         current = await self._source.current()
         latest = current or self._source.get()  # an earlier fetch may have succeeded during the wait
         claims = None if latest is None else self._claims(token, header, latest)
@@ -222,6 +225,7 @@ class JwtVerifier:
                     leeway=CLOCK_SKEW_S,
                     options={"require": ["exp", "sub"]},
                 )
+
                 if not (0 < len(payload["sub"]) <= 255 and payload["sub"].isprintable()):
                     raise UnauthenticatedError("the JWT's subject must have 1 to 255 printable characters")
                 claims = Claims(payload["sub"], self._groups(payload), float(payload["exp"]), len(token))

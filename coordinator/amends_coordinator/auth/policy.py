@@ -60,8 +60,10 @@ def require_plans(principal: Principal | None, plans: Sequence[Plan], possible_s
     """
     if principal is None or principal.is_operator:
         return
+
     for plan in plans[1:]:
         principal.require("definitions", plan.name)
+
     for plan in plans:
         for lock_name in plan.lock_names:  # all definitions share these names, so one team could block another
             if not principal.is_granted("definitions", lock_name):

@@ -176,17 +176,21 @@ def create_token(path: Path, **fields: Any) -> str:
         Entry.model_validate(given)
     except ValidationError as error:
         raise CredentialsError(_describe(error)) from None
+
     table = "\n[[principal]]\n"
     for key, value in given.items():
         text = value.isoformat() if isinstance(value, datetime) else json.dumps(value, ensure_ascii=False)
         table += f"{key} = {text}\n"
+
     try:
         # One append keeps the file's comments and owner, and is safe beside another append.
         with open(path, "a+b", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
             file.seek(0)
             content = file.read()
             addition = encode_like(table, content)
+
             AuthFile(str(path), content)  # reports the errors that the file already has
+            # The result is parsed before it is written, so that a failure leaves the file as it was.
             try:
                 extended = AuthFile(str(path), content + addition)
             except CredentialsError:

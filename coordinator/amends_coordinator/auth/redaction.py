@@ -44,9 +44,11 @@ def redacted(type_name: str, value: bytes, schema: Schema, depth: int = 0) -> by
         message = kind.FromString(value)
     except (DecodeError, DescriptorError):
         return b""
+
     message.DiscardUnknownFields()
     if sensitive:
         redact(message, schema, depth)
+
     if len(value) > LARGE_MESSAGE_BYTES:
         return serialize_large(message)
     return message.SerializePartialToString(deterministic=True)
@@ -63,6 +65,7 @@ def redact(message: Any, schema: Schema, depth: int = 0) -> None:  # Any: the cl
         message.Clear()
     elif message.DESCRIPTOR.full_name == _ANY:
         message.value = redacted(message.type_url.rpartition("/")[2], message.value, schema, depth + 1)
+
     for field, value in message.ListFields():
         if field.GetOptions().debug_redact:
             _mask(message, field)
