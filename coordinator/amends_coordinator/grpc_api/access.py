@@ -96,6 +96,7 @@ class AccessControl:
         """Wrap the handler of "package.Service/Method", which must take and return bytes."""
         if not self._enabled:
             return handler
+
         kind = next(name for name in _HANDLER_KINDS if getattr(handler, name))
         behaviour = getattr(handler, kind)
 
@@ -123,9 +124,11 @@ class AccessControl:
         principal = await self._authenticate(context)
         usage = self._usage.of("" if principal is None else principal.name)
         usage.count_request()
+
         caller = Caller(usage=usage)
         if principal is not None:
             policy = policy_for(principal, method)
+            # A role of the policy admits the call by itself, so only other callers need grants.
             if policy.roles.isdisjoint(principal.roles):
                 await self._check_grants(principal, policy, _parse(method, data))
             audit = CallAudit(self._audit, method.partition("/")[2], principal.name)
@@ -140,6 +143,7 @@ class AccessControl:
             if policy.results and policy.scoped and not policy.creates and principal.is_operator:
                 saga_id = _parse(method, data).saga_id  # The handlers of starts know whether the saga is new.
                 await caller.audit_results(saga_id, await self._definition_of(saga_id))
+
         if method == REGISTER_PARTICIPANT and self._rules.allow_list is not None:
             address = _parse(method, data).instance.address
             if address and not self._rules.allow_list.allows(address):

@@ -68,6 +68,7 @@ def with_deferred_read(
             with suppress(grpc.aio.InternalError):
                 await boundary.refuse(context, error, method=method)
             raise asyncio.CancelledError
+
         if len(data) > CLEARED_BYTES:
             data = bytearray(data)
         return await behaviour(data, context)

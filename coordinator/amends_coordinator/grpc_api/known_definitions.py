@@ -105,6 +105,7 @@ class KnownDefinitions:
         if self._check_plan is not None:
             for plan in self.plans(definition):
                 self._check_plan(plan)
+
         parsed = parse_definition(definition)
         if needs_format_8(parsed):
             await self._refuse_beside_older_nodes(definition, FUNCTION_FORMAT)

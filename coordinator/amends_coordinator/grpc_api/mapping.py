@@ -117,6 +117,7 @@ def write_summary(
     message.abort_requested = saga.abort_requested
     message.node = stored.owner or ""
     message.traceparent = saga.traceparent
+
     if saga.client is not None:
         _write_session(message, saga, saga.client)
     if stored.purged is None and (saga.client is None or plan.is_function):
@@ -196,10 +197,12 @@ def _write_locks(message: saga_pb2.Saga, stored: StoredSaga, definition: Compile
         _write_time(message.lock_time, saga.lock_time)
     if stored.purged is not None:
         return
+
     try:
         locks = definition.locks.read(saga.input)
     except PayloadError:  # The input is damaged, or the saga was aborted before its start.
         return
+
     is_waiter = guards.awaits_locks(saga)
     is_holder = not is_waiter and not guards.has_left_queues(saga)
     blockers = {blocker.lock_id: blocker for blocker in saga.blockers} if is_waiter else {}
@@ -212,6 +215,7 @@ def _write_locks(message: saga_pb2.Saga, stored: StoredSaga, definition: Compile
             shown.holder_saga_id = blocker.saga_id
         elif blocker is not None:
             shown.next_saga_id = blocker.saga_id
+
     if is_waiter:
         message.blocking_saga_id = stored.blocking_saga_id or ""
         message.waits_for = _awaited_lock(message.locks, message.blocking_saga_id)
@@ -287,6 +291,7 @@ def definition_message(stored: StoredDefinition) -> saga_definition_pb2.SagaDefi
         message = saga_definition_pb2.SagaDefinition.FromString(stored.content)
     except DecodeError as error:
         raise UnreadableDefinitionError(stored.name, stored.version, str(error)) from error
+
     if current_caller.get().masked:  # literals are payloads too
         for definition in (message, *descendants(message)):
             schema = Schema(definition.descriptors)
@@ -294,6 +299,7 @@ def definition_message(stored: StoredDefinition) -> saga_definition_pb2.SagaDefi
             requests = (call.request for step in steps for _, call in calls_of(step))
             for template in (*requests, definition.output):
                 redact(template, schema)
+
     message.name = stored.name
     message.version = stored.version
     _write_time(message.create_time, stored.created_time)
@@ -307,6 +313,7 @@ def participant_message(announced: Announced) -> registry_service_pb2.Participan
     if connection is not None:
         for key in connection.headers:
             connection.headers[key] = ""
+
     return registry_service_pb2.Participant(
         name=participant.name,
         services=participant.services,
@@ -349,6 +356,7 @@ def intent_message(
         child_saga_id=intent.child_id,
         waits_for=intent.waits_for,
     )
+
     if isinstance(stored.saga.plan, ClientPlan) and stored.saga.plan.added[intent.step].role not in DECLARED_ROLES:
         message.template_version = stored.saga.plan.added[intent.step].template.version
     else:
@@ -358,6 +366,7 @@ def intent_message(
             message.sleep_duration.FromMicroseconds(form.duration_us or max(0, elapsed_us))
         elif isinstance(form, SignalPlan):
             message.ignored_signal_count = intent.ignored_signal_count
+
     if (intent.attempt or intent.waits_for) and not intent.by_client:  # otherwise the request was not built
         request_type = definition.request_type(intent.step, intent.direction)
         write_any(message.request, request_type, intent.request, definition.schema_of(intent.step))
@@ -399,6 +408,7 @@ def shown_payload(stored: StoredSaga, definition: CompiledDefinition, name: str)
     call, _, part = name.rpartition("/")
     step, _, direction = call.partition("/")
     intent = saga.intent(StepName(step), _DIRECTIONS_BY_NAME[direction]) if direction in _DIRECTIONS_BY_NAME else None
+
     if name == "input" and not saga.is_opened and stored.purged is None:
         type_name = definition.input_type
         value = saga.input
@@ -415,6 +425,7 @@ def shown_payload(stored: StoredSaga, definition: CompiledDefinition, name: str)
         value = intent.response
     else:
         return None
+
     head = AnyMessage()
     if intent is not None:
         schema = definition.schema_of(step)
@@ -435,6 +446,7 @@ def rejection_message(action: Intent) -> saga_pb2.Failure | None:
         return saga_pb2.Failure(step=action.step, reason="RESOLVED_DID_NOT_HAPPEN", message=message)
     if action.state is not IntentState.REJECTED:
         return None
+
     reason = "BINDING_FAILED"
     if action.attempts:
         reason = action.attempts[-1].reason or action.last_code or "REJECTED"

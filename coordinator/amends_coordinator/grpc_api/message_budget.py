@@ -111,18 +111,21 @@ class RequestBudget:
         _arrival_s.set(arrival_s)
         if any(key == headers.SMALL_REQUEST for key, _ in context.invocation_metadata() or ()):
             return await context.read()
+
         peer = context.peer()
         if (connection := self._connections.get(peer)) is None:
             connection = self._connections[peer] = _Connection()
         host = peer.rsplit(":", 1)[0]
         if self._unread[host] >= UNREAD_COUNT:
             return await context.read()
+
         self._unread[host] += 1
         try:
             async with connection.unread:
                 await self._wait_to_read(peer, connection, arrival_s)
         finally:
             self._unread -= Counter([host])  # unlike `[host] -= 1`, this drops a count of zero
+
         token = object()
         connection.reads[token] = loop.time()
         try:
@@ -148,6 +151,7 @@ class RequestBudget:
                 end_s = min(start_s, waiting_since_s) + LONGEST_READ_S
                 if now_s >= end_s:
                     return
+
             connection.changed.clear()
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(end_s):
@@ -159,6 +163,7 @@ class RequestBudget:
         if self._held_bytes >= self._limit_bytes:
             limit = f"{NodeOverloadedError.setting}={self._limit_bytes}"
             raise NodeOverloadedError(f"this node reached its limit of {limit} in large requests; retry later")
+
         reservation = Reservation(None)
 
         def release() -> None:

@@ -50,12 +50,14 @@ class ReadQueue:
         """
         if size_bytes <= SMALL_BYTES:
             return await self._budget.reserve(size_bytes), stored
+
         saga_id = stored.saga.id
         key = version_key(stored)
         kept = self._keep(key, stored)
         del stored  # only `_kept`, which has a size limit, may hold a saga while its read waits
         if kept is None:
             return await self._reserve_and_reload(saga_id, size_bytes, retries=retries)
+
         kept.read_count += 1
         try:
             return await self._budget.reserve(size_bytes), kept.stored

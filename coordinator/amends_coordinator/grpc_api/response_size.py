@@ -71,6 +71,7 @@ def serialize_response(
     limit_bytes = client_limit_bytes(context, unstated_limit)
     if len(data) <= limit_bytes:
         return data
+
     excess = len(data) - limit_bytes
     response = type(response).FromString(data)
     del data  # otherwise the oversized bytes would stay in memory beside their shrunk copy
@@ -160,11 +161,13 @@ def payload_response(
     elif not 0 <= request.offset <= len(value):
         checks.fault("offset", f"must be from 0 to {len(value)}, got {request.offset}")
     checks.raise_if_any()
+
     room_bytes = limit_bytes - (DEFAULT_LIMIT_BYTES - CHUNK_BYTES)
     if request.offset or len(value) > room_bytes:
         end = request.offset + CHUNK_BYTES
         next_offset = end if end < len(value) else 0
         return response_class(chunk=value[request.offset : end], next_offset=next_offset).SerializeToString()
+
     parts = payload_parts(response_class.PAYLOAD_FIELD_NUMBER, head, value)
     room_bytes = min(room_bytes, BATCH_BYTES) - sum(map(len, parts))
     for name in request.further_names:

@@ -154,6 +154,7 @@ class SagaEncoder:
         size = self._stored.omitted_intents.get(intent.key) or loaded_bytes
         if size <= OUTLINE_STEP_BYTES:
             return self._part(intent).serialized()
+
         empty = replace(intent, request=b"", response=None if intent.response is None else b"")
         part = self._intent_part(empty)
         payloads = named_payloads(part)
@@ -180,6 +181,7 @@ class SagaEncoder:
                 intent = replace(intent, request=b"")
                 large_name = f"{intent.step}/{intent.direction.lower()}/request"
             part = self._intent_part(intent)
+
         show_as_bytes(part, self._definition)
         large = shown_payload(self._stored, self._definition, large_name) if large_name else None
         if large is None:
@@ -204,11 +206,13 @@ class SagaEncoder:
             part = self._part(row)
             omitted += part.omit_payloads(index, keep=())
             parts.append(b"".join(part.serialized()))
+
         limit_bytes = room_bytes
         room_bytes -= sum(map(len, parts))
         if room_bytes < 0:
             yield from _without_oldest_rows(parts, -room_bytes)
             return
+
         kept: dict[int, set[str]] = {}
         needed = {payload.name for payload in omitted if keeps_responses and payload.name.endswith("/response")}
         omitted.sort(
@@ -221,6 +225,7 @@ class SagaEncoder:
                 room_bytes -= payload.saved_bytes + _GROWTH_BYTES
                 payload_room_bytes -= payload.size_bytes
                 kept.setdefault(payload.part, set()).add(payload.name)
+
         for index, row in enumerate(rows):
             if index in kept:
                 part = self._part(row)

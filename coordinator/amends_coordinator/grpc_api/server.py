@@ -170,6 +170,7 @@ def _listen(
             return server.add_insecure_port(settings.unix_address)
         except RuntimeError as error:
             raise CannotListenError(f"can't listen on {settings.unix_address}; set AMENDS_SOCKET_DIR") from error
+
     host = settings.host
     if not settings.shares_ports:  # Otherwise the supervisor has reserved the port.
         _probe(host, port).close()

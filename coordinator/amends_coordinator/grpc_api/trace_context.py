@@ -46,10 +46,13 @@ def trace_context(metadata: Iterable[tuple[str, str | bytes]] | None) -> TraceCo
             members.setdefault(key, []).extend(filter(None, parts))
     if not members:
         return NO_TRACE
+
+    # Baggage does not depend on a trace, so it survives an invalid `traceparent`.
     baggage = _join(filter(_BAGGAGE.fullmatch, members.get("baggage", ())), BAGGAGE_LIMIT_BYTES)
     parent = _TRACEPARENT.fullmatch(",".join(members.get("traceparent", ())))
     if parent is None or (parent["version"] == "00" and parent["further_fields"]):  # only later versions add fields
         return TraceContext(baggage=baggage)
+
     states = members.get("tracestate", [])
     is_valid = len(states) <= _TRACESTATE_MEMBERS and all(map(_TRACESTATE.fullmatch, states))
     tracestate = _join(states, TRACESTATE_LIMIT_BYTES) if is_valid else ""

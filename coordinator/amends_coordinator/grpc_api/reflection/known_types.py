@@ -157,6 +157,7 @@ class KnownTypes:
                     unread.append(stored)
                 else:
                     hidden.add((stored.name, stored.version))
+
             before = page.next
             limit = PAGE_SIZE
             if before is None or not fresh:

@@ -81,9 +81,11 @@ class Reflection:
             for service in self._services:
                 response.list_services_response.service.add(name=service)
             return response
+
         known = self._types.seen_by(current_caller.get().principal)
         types = await known.index()
         failure = grpc.StatusCode.NOT_FOUND, f"{kind}: not found"
+
         # Clients cache files by name, so the first copy must already have the types of old definitions.
         if not known.is_own(_find_file(request, kind, types)):
             try:
@@ -91,9 +93,11 @@ class Reflection:
             except LedgerError as error:
                 failure = grpc.StatusCode.UNAVAILABLE, f"cannot read the definitions: {error}"
             types = await known.index()
+
         name = _find_file(request, kind, types)
         if name is None:
             return _with_error(response, *failure)
+
         if kind == "all_extension_numbers_of_type":
             # Return an empty list for a type without extensions: clients take an error to mean an unknown type.
             numbers = response.all_extension_numbers_response
@@ -101,6 +105,7 @@ class Reflection:
             wanted = numbers.base_type_name.lstrip(".")
             numbers.extension_number[:] = sorted(number for extendee, number in types.extensions if extendee == wanted)
             return response
+
         size = 0
         # Clients take the first file to be the requested one.
         for file_name in reversed(closure([name], types.files)):
@@ -139,6 +144,7 @@ def _v1_file(alpha: FileDescriptorProto) -> FileDescriptorProto:
     file.ClearField("options")
     file.name = alpha.name.replace("v1alpha", "v1")
     file.package = "grpc.reflection.v1"
+
     for message in file.message_type:
         for field in message.field:
             if field.type_name:  # Strict clients reject a scalar field with a type name, even an empty one.

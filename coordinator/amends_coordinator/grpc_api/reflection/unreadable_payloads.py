@@ -109,11 +109,13 @@ def _fits_json(message: Message, schema: Schema) -> bool:
         rule = _RULES.get(current.DESCRIPTOR.full_name)
         if not current.IsInitialized() or (rule is not None and not rule(current)):
             return False
+
         if current.DESCRIPTOR.full_name == ANY:
             inner, parses = _unpacked(current, schema)
             if not parses:
                 return False
             pending += inner
+
         for field, value in current.ListFields():
             if field.type == FieldDescriptor.TYPE_STRING:
                 if not all(isinstance(text, str) for text in _values(field, value)):

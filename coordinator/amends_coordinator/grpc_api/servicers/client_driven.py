@@ -112,6 +112,7 @@ class TemplateCache:
             header.timeout.CopyFrom(request.timeout)
         if not request.HasField("on_dead_letter"):
             return await self._stored(header.SerializeToString(), partial(resolve_header, header))
+
         header.on_dead_letter.CopyFrom(request.on_dead_letter)
         descriptors = _descriptors(request, context)
 
@@ -191,8 +192,10 @@ class ClientDrivenService:
         checks.text("name", request.name or DEFAULT_NAME, NAME, example="checkout")
         checks.free_text("request_id", request.request_id, limit_bytes=REQUEST_ID_LIMIT_BYTES)
         checks.raise_if_any()
+
         caller = current_caller.get()
         caller.require_saga_id(request.saga_id)
+
         trace = trace_context(context.invocation_metadata()).restricted_to(self._propagators)
         start = StartRequest(
             saga_id=saga_id,
@@ -204,18 +207,22 @@ class ClientDrivenService:
             baggage=trace.baggage,
             metadata=tuple(sorted(request.metadata.items())) if request.metadata else (),
         )
+        # The token shows whether this request, or a retry of it, opened the saga. Another caller must resume it.
         token = request.request_id or self._sagas.new_token()
         stored = await self._sagas.open(start, token=token, idle_timeout_us=idle_timeout_us)
         require_start(caller.principal, stored.saga.plan.name)  # another caller may just have created it
+
         session = stored.saga.client if stored.saga.is_opened else None
         if session is None or (request.name and stored.saga.plan.name != start.definition.name):
             raise SagaIdInUseError(stored.saga.id, "definition" if session is None else "name")
         if stored.purged is None and start.metadata not in ((), stored.saga.metadata):
             raise SagaIdInUseError(stored.saga.id, "set of metadata")
+
         await caller.audit_results(stored.saga.id, stored.saga.plan.name, is_new=session.token == token)
         if request.resume and session.token != token:
             stored = await self._sagas.submit(stored.saga.id, Resume(token))
             session = stored.saga.client or session
+
         response = pb.OpenSagaResponse(
             driver=session.driver if request.resume or session.token == token else 0,
             read_only_steps=[step.name for step in stored.saga.plan.steps if step.kind is StepKind.READ_ONLY],
@@ -240,6 +247,7 @@ class ClientDrivenService:
         checks.size("request", len(request.request.value), limit_bytes=self._limit_bytes)
         wait_s = checks.wait_seconds("wait_timeout", request.wait_timeout if request.HasField("wait_timeout") else None)
         checks.raise_if_any()
+
         if by_run and current_caller.get().principal is not None:
             await self._runs.authorized(saga_id)
 
@@ -279,11 +287,13 @@ class ClientDrivenService:
         timeout_us = checks.timeout_us("effect_timeout", request.effect_timeout) if has_timeout else 0
         checks.free_text("request_id", request.request_id, limit_bytes=REQUEST_ID_LIMIT_BYTES)
         checks.raise_if_any()
+
         (added,) = await self._steps(RequestedSteps(StepRole.EFFECT, [step]), request, context)
         added = replace(added, effect_timeout_us=timeout_us)
         stored = await self._sagas.submit(saga_id, AddStep(request.driver, added, request.request_id))
         if is_abandoned(_action(stored.saga, name)):
             raise not_open(stored.saga)  # a client would take the pending intent as its turn
+
         response = pb.AnnounceStepResponse(intent=await self._intent(stored, name, context))
         remaining_us = effect_deadline(stored.saga, _action(stored.saga, name)) - self._clock.now()
         response.remaining_timeout.FromMicroseconds(max(0, remaining_us))
@@ -301,6 +311,7 @@ class ClientDrivenService:
             checks.fault("not_started", "requires outcome_unknown and request_id")
         checks.free_text("request_id", request.request_id, limit_bytes=REQUEST_ID_LIMIT_BYTES)
         checks.raise_if_any()
+
         if happened:
             stored = await self._sagas.with_step(saga_id, name)
             call = (announced_effect(stored.saga, name).name, Direction.COMPENSATION)
@@ -318,6 +329,7 @@ class ClientDrivenService:
                 outcome = Outcome.REJECTED
             message = clean_text(request.error_message)
             report = Report(name, outcome, message=message, request_id=request.request_id)
+
         stored = await self._sagas.submit(saga_id, report)
         return pb.ReportStepResponse(
             intent=await self._intent(stored, name, context), saga_failure=_saga_failure(stored.saga)
@@ -329,6 +341,7 @@ class ClientDrivenService:
         self._check_commit_steps(checks, request)
         wait_s = checks.wait_seconds("wait_timeout", request.wait_timeout)
         checks.raise_if_any()
+
         steps: tuple[AddedStep, ...] = ()
         if request.steps:
             steps = await self._steps(RequestedSteps(StepRole.COMMIT, request.steps), request, context)
@@ -378,6 +391,7 @@ class ClientDrivenService:
         for field, _ in step.ListFields():
             if field.name not in _STEP_FIELDS:
                 checks.fault(f"{prefix}{field.name}", "is not supported in a client-driven saga")
+
         for direction, call in calls_of(step):
             if call.HasField("saga") and not by_run:
                 checks.fault(f"{prefix}{direction.lower()}.saga", "is not supported in a client-driven saga")

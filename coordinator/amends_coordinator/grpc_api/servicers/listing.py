@@ -77,6 +77,7 @@ def saga_query(checks: Checks, request: pb.ListSagasRequest, *, now: Instant) ->
     if request.parent_saga_id and request.without_parent:
         checks.fault("without_parent", "cannot be combined with parent_saga_id")
     stalled_us = checks.stalled_us("stalled_for", request.stalled_for) if request.HasField("stalled_for") else None
+
     fingerprint = _fingerprint(request)
     return SagaQuery(
         filter=SagaFilter(
@@ -124,6 +125,7 @@ async def saga_page(
     saga_filter = replace(query.filter, served_by=served_by)
     if saga_filter.stalled_since is not None:
         saga_filter = replace(saga_filter, lines=waits.line_states(saga_filter.stalled_since))
+
     page = pb.ListSagasResponse()
     next_position = query.before
     page_bytes = 0
@@ -149,6 +151,7 @@ async def saga_page(
                 next_position = batch.next if number == len(batch.sagas) else batch.cursor_after(stored.saga)
                 break
         ends_early = ends_early or doubtful_count >= MAX_DOUBTFUL
+
     page.next_page_token = page_token((*next_position, query.fingerprint) if next_position else None)
     return page
 
@@ -208,12 +211,14 @@ async def definition_page(
     read_count = 0
     page_bytes = 0
     async for stored, next_position in _newest_first(ledger, before):
+        # The coordinator derives these definitions itself. No user has registered them.
         if stored.name.startswith((CLIENT_PREFIX, DEAD_LETTER_PREFIX)):
             continue
         message = _without_descriptors(stored)
         if message is not None:
             page.definitions.append(message)
             page_bytes += message.ByteSize()
+
         read_count += 1
         if read_count == size or page_bytes >= PAGE_LIMIT_BYTES:
             page.next_page_token = page_token(next_position)
@@ -270,6 +275,7 @@ class ParticipantFilter:
         """Return the filter for a participant, which need not be running."""
         await self._registry.refresh()
         await self._refresh()
+
         services = {
             service
             for announced in self._registry.participants()
@@ -281,6 +287,7 @@ class ParticipantFilter:
             for key, dependencies in self._dependencies.items()
             if participant in dependencies.participants or not services.isdisjoint(dependencies.services)
         }
+
         unserved = self._dependencies.keys() - served
         # A name stands for a definition if the participant serves all its versions.
         names = {name for name, _ in served} - {name for name, _ in unserved}

@@ -84,6 +84,7 @@ class OperatorService:
         size = checks.page_size("page_size", request.page_size)
         position = checks.text_page_token("page_token", request.page_token)
         checks.raise_if_any()
+
         after = None
         if position is not None:
             opened_time, letter_id = position
@@ -92,8 +93,10 @@ class OperatorService:
         groups: Sequence[LetterGroup] = ()
         if after is None:  # only the first page has groups
             groups = await self._ledger.group_dead_letters(letter_filter, detailed=request.detailed_groups)
+
         letters = fitting_page(map(found_letter_message, page.letters))
         next_position = page.next
+        # The size limit has cut the page, so the next one begins after the last dead letter that was sent.
         if len(letters) < len(page.letters):
             last = page.letters[len(letters) - 1].letter
             next_position = (last.opened_time, last.id)
@@ -124,6 +127,7 @@ class OperatorService:
                 checks.fault("response", "is allowed only with resolution HAPPENED")
         actor = command_actor(checks, request, context)
         checks.raise_if_any()
+
         found = await self._letter(letter_id)
         response = await self._response(request.response, found) if request.HasField("response") else None
         stored = await self._commands.resolve(
@@ -193,6 +197,7 @@ class OperatorService:
         size = checks.page_size("page_size", request.page_size)
         before = checks.text_page_token("page_token", request.page_token)
         checks.raise_if_any()
+
         rows = [
             row
             for row in await self._ledger.list_nodes()
@@ -232,11 +237,13 @@ class OperatorService:
             checks.fault("response", "is allowed only for a step's action")
             checks.raise_if_any()
             return b""
+
         stored = await self._saga(found.saga_id)
         definition = await self._definitions.of(stored)
         if letter.step in definition.plan.sleeps:
             checks.fault("response", f"step {letter.step} is a sleep, which has no response; leave it out")
             checks.raise_if_any()
+
         wanted = definition.response_type(letter.step, Direction.ACTION)
         if type_name(response) != wanted:
             checks.fault(

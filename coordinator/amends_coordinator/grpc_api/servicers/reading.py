@@ -108,10 +108,13 @@ class SagaReader:
         if len(request.further_names) > MAX_FURTHER_NAMES:
             checks.fault("further_names", f"takes at most {MAX_FURTHER_NAMES} names, got {len(request.further_names)}")
         checks.raise_if_any()
+
         names = [request.name, *request.further_names] if "/" in request.name else []
         steps = list(dict.fromkeys(map(_step_of, names)))
         reservation = await self._budget.reserve(BATCH_BYTES)
         stored = _require_saga(saga_id, await self._ledger.load_steps(saga_id, steps, limit_bytes=BATCH_BYTES))
+
+        # The first payload is always served. If it is too large for the batch, it needs a larger reservation.
         omitted_steps = {step for step, _ in stored.omitted_intents}
         first_step_omitted_bytes = sum(size for (step, _), size in stored.omitted_intents.items() if step == steps[0])
         size_bytes = first_step_omitted_bytes + len(stored.saga.output or b"")
@@ -137,12 +140,15 @@ class SagaReader:
         timeout_s = checks.wait_seconds("wait_timeout", timeout, self._max_wait_s)
         step = StepName(checks.text("step", request.step, _STEP, example="book")) if request.step else None
         checks.raise_if_any()
+
         if step is not None:
             await self._check_awaited_step(saga_id, step)
         stored = _require_saga(saga_id, await self._runner.wait(saga_id, timeout_s=timeout_s, step=step))
+
         queued = self._queue.reserve(stored, summary_bytes(stored.saga) + _step_bytes(stored, step))
         del stored  # the read may wait for memory, and must not hold the saga meanwhile
         reservation, stored = await queued
+
         definition = await self._definitions.of(stored)
         response = pb.WaitSagaResponse()
         response.saga.rerun_saga_id = await shown_rerun_id(self._ledger, stored.saga)
@@ -187,6 +193,7 @@ class SagaReader:
         saga_id = checks.saga_id("saga_id", request.saga_id)
         sent_version = checks.count("known_write_count", request.known_write_count)
         checks.raise_if_any()
+
         definition: CompiledDefinition | None = None
         limit_bytes = self._limit_bytes(context)
         async with aclosing(self._runner.watch(saga_id, known_version=sent_version)) as changes:
@@ -253,13 +260,16 @@ class SagaReader:
         needs_reports = is_outline and any(letter.report == b"" for letter in stored.saga.dead_letters)
         if stored.omitted_bytes and (needs_reports or not is_outline):
             stored = _require_saga(stored.saga.id, await self._ledger.load(stored.saga.id))
+
         await self._waits.refresh()
         trace = self._sampling and self._sampling.exported_trace(stored.saga)
         trace_id = trace.trace_id if trace else ""
         definition = definition.for_saga(stored.saga)
         encoder = SagaEncoder(stored, definition, ledger_name=self._ledger_name, trace_id=trace_id, waits=self._waits)
+
         if not is_outline:
             return stored, encoder.encode(limit_bytes, payload_limit_bytes=self._saga_limit_bytes)
+
         data = encoder.outline()
         if len(data) <= limit_bytes:
             return stored, data
@@ -276,6 +286,7 @@ async def _authorize_whole_response(saga: Saga, definition: CompiledDefinition, 
     principal = caller.principal
     if principal is None or not caller.masked:
         return
+
     if principal.is_granted("definitions", saga.plan.name):
         if saga.is_opened:  # it may drive the saga, which returns the same response
             return
@@ -285,6 +296,7 @@ async def _authorize_whole_response(saga: Saga, definition: CompiledDefinition, 
                 return
         elif call.method and principal.is_granted("calls", call.method.partition("/")[0]):
             return
+
     if not may_be_masked(definition.response_type(step, ACTION), definition.schema_of(step)):
         return
     if not (principal.is_operator and caller.audit):

@@ -76,6 +76,7 @@ class RegistryService:
             raise InvalidRequestError(faults) from error
         except (DescriptorError, UnclearServicesError) as error:
             raise InvalidRequestError((Violation("descriptors", str(error)),)) from error
+
         lease = Duration()
         lease.FromMicroseconds(self._registry.lease_us)
         return pb.RegisterParticipantResponse(
@@ -121,6 +122,7 @@ class RegistryService:
         declared = await to_thread(self._declared_sagas, request)
         if principal is not None and not is_viewer:
             declared = {name: saga for name, saga in declared.items() if principal.is_granted("definitions", name)}
+
         async with self._checking:
             await self._registry.refresh()
             await self._registry.history.load()
@@ -131,6 +133,7 @@ class RegistryService:
             if check.owners and is_viewer:  # a participant's grant has already confirmed its name
                 fault = f"no participant is named {request.name}; these services belong to {listing(check.owners)}"
                 raise InvalidRequestError((Violation("name", f"{fault} (--participant)"),))
+
             try:
                 incompatibilities = await check.run(self._ledger, self._catalog)
             except DescriptorError as error:
@@ -199,6 +202,7 @@ class RegistryService:
             payload_classes=request.payload_classes if request.HasField("payload_classes") else None,
             granted=None if principal is None else partial(principal.is_granted, "serves"),
         )
+
         if descriptors is not None:
             checks.descriptors("descriptors", descriptors, limit_bytes=self._payload_limit_bytes)
         checks.size("payload_classes", request.payload_classes.ByteSize(), limit_bytes=self._payload_limit_bytes)

@@ -77,6 +77,7 @@ class SagaService:
         self._clock = dependencies.clock
         self._payload_limit_bytes = dependencies.settings.payload_limit_bytes
         self._resolving = asyncio.Lock()
+
         self.GetSaga = reader.GetSaga
         self.GetSagaPayload = reader.GetSagaPayload
         self.WaitSaga = reader.WaitSaga
@@ -97,11 +98,13 @@ class SagaService:
         if not request.HasField("definition"):
             checks.fault("definition", "is required")
         checks.raise_if_any()
+
         await self._registry.refresh()
         registered = await self._referenced(request.definition)
         # Resolving many files is slow, so it runs in a thread, one definition at a time.
         async with self._resolving:
             candidate = await to_thread(self._resolved, request.definition, self._registry.type_sources(), registered)
+
         plans = await to_thread(self._definitions.plans, candidate)
         require_plans(current_caller.get().principal, plans, self._registry.possible_services)
         registrant = await self._registrant(candidate, context, make_default=request.make_default)
@@ -150,12 +153,15 @@ class SagaService:
         return response
 
     async def SignalSaga(self, request: pb.SignalSagaRequest, context: Context) -> pb.SignalSagaResponse:
+        # The wait's timeout is compared with the arrival, so a delay inside this node cannot make a signal late.
         arrival_time = Instant(self._clock.now() - round(request_age_s() * 1e6))
+
         checks = Checks()
         saga_id = checks.saga_id("saga_id", request.saga_id)
         actor = command_actor(checks, request, context, reason_required=False)
         checks.size("payload", len(request.payload.value), limit_bytes=self._payload_limit_bytes)
         checks.raise_if_any()
+
         signal = partial(self._commands.signal, saga_id, actor, step=StepName(request.step), arrival_time=arrival_time)
         definition, payload = await self._signal_to_store(saga_id, request, _sender(context))
         try:
@@ -168,6 +174,7 @@ class SagaService:
             stored = await signal(payload=payload)
         if stored is None:
             raise SagaNotFoundError(saga_id)
+
         with_steps = await self._definitions.of(stored)
         saga = show_as_bytes(saga_with_dead_letters(stored, with_steps), with_steps)
         return pb.SignalSagaResponse(saga=saga, ignored=definition.ignores_signal(request.step, payload))
@@ -180,9 +187,11 @@ class SagaService:
         if stored is None:
             raise SagaNotFoundError(saga_id)
         definition = (await self._definitions.of(stored)).declared
+
         action = stored.saga.intent(StepName(request.step), ACTION)
         # The core finds the repeats of a function's signals.
         earlier = None if action is None or definition.plan.is_function else action.signal
+
         is_own_class = definition.name in request.declaring_definitions  # the sender's constructor has run
         unbuilt = request.step in definition.payload_builders and not is_own_class
         try:
@@ -228,9 +237,12 @@ class SagaService:
         audit = audit_entry("RegisterSagaDefinition", actor_name(context), self._clock.now())
         if principal is None or principal.is_operator:
             return Registrant(owner="" if principal is None else OPERATOR, audit=audit)
+
         default = await self._ledger.default_version(candidate.name)
         if default is None:
+            # If another caller registers the name meanwhile, its default must stay.
             return Registrant(owner=principal.name, audit=audit, may_replace=False)
+
         plans = self._definitions.plans(await self._definitions.get(candidate.name, default.version))
         may_replace = may_replace_default(principal, default.owner, plans)
         if not may_replace and default.version != candidate.version and (make_default or not has_calls(principal)):

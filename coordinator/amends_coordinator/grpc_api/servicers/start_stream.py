@@ -155,11 +155,13 @@ class _Stream(ServerStream[_Result]):
         if start_id in self._in_flight or message.timeout_ms < 1:
             fault = f"start {start_id} is already in flight or has no timeout; send a new id and a timeout"
             raise InvalidRequestError((Violation("starts", fault),))
+
         # The fields are copied, because a reference to one would keep the whole frame in memory.
         data = message.request
         headers: tuple[tuple[str, str], ...] = ()
         if message.traceparent:
             headers = ("traceparent", message.traceparent), ("tracestate", message.tracestate)
+
         work: _Work
         if not message.method:
             work = partial(self._start, data, trace_context(headers) if headers else NO_TRACE)
@@ -169,6 +171,7 @@ class _Stream(ServerStream[_Result]):
             name, _ = CLIENT_DRIVEN_METHODS[message.method]
         else:
             return
+
         deadline_s = self._loop.time() + message.timeout_ms / 1_000
         self._spawn(start_id, self._run(start_id, name, work, len(data)), deadline_s, name)
 
@@ -185,6 +188,7 @@ class _Stream(ServerStream[_Result]):
             if descriptors is None:
                 self._put(_Result(message.start_id, descriptors_unknown=True), 0)
                 return None
+
         self._received_bytes += message.ByteSize()
         is_served = self._shared.client_driven is not None and message.method in CLIENT_DRIVEN_METHODS
         if descriptors is not None and self._received_bytes <= RECEIVED_BYTES:
@@ -193,8 +197,10 @@ class _Stream(ServerStream[_Result]):
                 self._received_bytes += _entry_bytes(descriptors)
             self._used_digests.add(descriptors.digest)
         if not is_served or self._received_bytes > RECEIVED_BYTES:
+            # An empty result makes the client repeat the request as a unary call.
             self._put(_Result(message.start_id), 0)
             return None
+
         if message.baggage:
             headers += (("baggage", message.baggage),)
         return partial(self._drive, message.method, data, Batched(headers, descriptors))
@@ -207,6 +213,7 @@ class _Stream(ServerStream[_Result]):
                 if size_bytes <= SMALL_BYTES:
                     response = await work()
                 elif self._boundary.large_requests.has_queue:
+                    # An empty result makes the client use a unary call, which can wait unread.
                     self._put(_Result(start_id), 0)
                     return
                 else:

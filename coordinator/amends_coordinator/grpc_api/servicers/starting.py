@@ -57,17 +57,20 @@ class StartHandler:
         require_start(caller.principal, request.definition_name)
         wait_s = self._check(request)
         caller.require_saga_id(request.saga_id)
+
         with caller.usage.pending_starts:
             started, definition = await self._store(request, trace.restricted_to(self._propagators), sender=sender)
         stored = started.stored
         if caller.audit is not None:
             await caller.audit_results(stored.saga.id, definition.name, is_new=started.started)
+
         response = pb.StartSagaResponse(started=started.started)
         if not started.started:
             response.saga.rerun_saga_id = await shown_rerun_id(self._ledger, stored.saga)
         if wait_s is None:
             write_summary(response.saga, stored, definition)
             return response
+
         # A start keeps several copies of its input while it waits. Without room for them, the client uses `WaitSaga`.
         input_bytes = len(stored.saga.input)
         held_bytes = input_bytes if input_bytes > SMALL_BYTES else 0
@@ -81,6 +84,7 @@ class StartHandler:
             pass  # the client must still learn that the saga is durable
         finally:
             self._waiting_bytes -= held_bytes
+
         write_with_dead_letters(response.saga, stored, definition)
         return response
 
@@ -92,6 +96,7 @@ class StartHandler:
         compiled = self._definitions.compiled(definition)
         for name in compiled.descendant_names:
             require_start(current_caller.get().principal, name)
+
         unbuilt = "" in compiled.payload_builders and not request.input_built
         metadata = tuple(sorted(request.metadata.items())) if request.metadata else ()
         try:
@@ -111,6 +116,7 @@ class StartHandler:
                 if (built := await self._runner.build(definition, build_request)) is None:
                     raise
                 canonical = compiled.canonical_input(compiled.input_type, built)
+
             if chosen := compiled.chosen_participants(canonical):
                 require_participants(
                     current_caller.get().principal, compiled.plan, chosen, self._registry.possible_services
@@ -133,6 +139,7 @@ class StartHandler:
             if existing is None:
                 raise
             return await self._existing(request, existing, compiled)
+
         if not started.started:
             return await self._existing(request, started.stored, compiled)
         return started, compiled
@@ -157,16 +164,19 @@ class StartHandler:
         """Return the saga that already has the id. Raises `SagaIdInUseError` if it differs from the request."""
         if stored.saga.plan.name != request.definition_name:
             raise SagaIdInUseError(stored.saga.id, "definition")
+
         compiled = await self._definitions.of(stored)
         sent_type = type_name(request.input)
         value = request.input.value
         candidates = [value]
+        # A deployment may have edited the input's class. The marks tell which added fields have their defaults.
         if requested.version != compiled.version and sent_type == requested.input_type:
             descriptor = requested.schema.message(sent_type)
             candidates = [with_default_marks(descriptor, value)]
             with suppress(PayloadError):  # A payload from grpcurl has marks only once it is completed.
                 completed = requested.canonical_input(sent_type, value, is_new=False)
                 candidates.append(with_default_marks(descriptor, completed))
+
         if not any(_is_input_of(stored, compiled, sent_type, candidate) for candidate in candidates):
             raise SagaIdInUseError(stored.saga.id, "input")
         if stored.purged is None and dict(request.metadata) != dict(stored.saga.metadata):

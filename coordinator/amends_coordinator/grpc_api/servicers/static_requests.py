@@ -32,14 +32,17 @@ def parse_static(checks: Checks, request: pb.RegisterParticipantRequest, *, limi
     _check_target(checks, connection.target)
     _check_tls(checks, connection)
     _check_headers(checks, connection.headers)
+
     lower_cased = {key.lower(): connection.headers.pop(key) for key in list(connection.headers)}
     connection.headers.update(lower_cased)
     if "authorization" in connection.headers and connection.token_file:
         checks.fault("connection.headers['authorization']", "cannot be combined with token_file")
+
     checks.capacity("connection.capacity", connection.capacity)
     descriptors = request.descriptors if request.HasField("descriptors") else None
     if descriptors is not None:
         checks.size("descriptors", descriptors.ByteSize(), limit_bytes=limit_bytes)
+
     services = tuple(request.services)
     return StaticRequest(
         participant=checks.text("name", request.name, NAME, example="bank"),
@@ -71,6 +74,7 @@ def _check_tls(checks: Checks, connection: pb.StaticConnection) -> None:
     for path, name in files.items():
         if name and not SECRET_NAME.fullmatch(name):
             checks.fault(path, f"{quote(name)} must be the name of a file in AMENDS_SECRETS_DIR, without a directory")
+
     if bool(tls.client_certificate_file) != bool(tls.client_key_file):
         missing = "client_key_file" if tls.client_certificate_file else "client_certificate_file"
         checks.fault(f"connection.tls.{missing}", "is required: mutual TLS needs both a certificate and a key")
@@ -83,6 +87,7 @@ def _check_tls(checks: Checks, connection: pb.StaticConnection) -> None:
 def _check_headers(checks: Checks, headers: Mapping[str, str]) -> None:
     if len(headers) > HEADER_COUNT_LIMIT:
         checks.fault("connection.headers", f"has {len(headers)} headers; at most {HEADER_COUNT_LIMIT}")
+
     for key, value in sorted(headers.items())[: HEADER_COUNT_LIMIT + 1]:
         path = f"connection.headers[{quote(key)}]"
         name = key.lower()

@@ -26,8 +26,10 @@ async def saga_statistics(ledger: Ledger, request: pb.GetSagaStatisticsRequest) 
     if not 1 <= count <= MAX_BUCKETS:
         checks.fault("bucket_count", f"must be from 1 to {MAX_BUCKETS}, got {count}")
     checks.raise_if_any()
+
     bucket_edges = [Instant(start + (end - start) * edge // count) for edge in range(count + 1)]
     outcomes_by_definition = await ledger.count_outcomes(bucket_edges)
+
     response = pb.GetSagaStatisticsResponse()
     for name, outcomes in sorted(outcomes_by_definition.items()):
         row = response.definitions.add(
