@@ -65,6 +65,7 @@ class LocalAggregates:
                         return
                     series = _Series(buckets=[0] * (len(bounds) + 1), lowest=value, highest=value)
                     series_by_labels[key] = series
+
                 series.buckets[bisect_left(bounds, value)] += 1
                 series.total += value
                 if not series.lowest <= value <= series.highest:

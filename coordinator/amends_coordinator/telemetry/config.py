@@ -122,10 +122,12 @@ class TelemetryConfig:
 
         if exporters and "otlp" not in exporters:
             return None
+
         protocol = self._choice(option("PROTOCOL"), "grpc", "http/protobuf", "http/json")
         if protocol == "http/json":
             self.warnings[option("PROTOCOL")] = "http/json is not supported; using http/protobuf"
         http = protocol.startswith("http/")
+
         variable = "AMENDS_OTLP_ENDPOINT"
         endpoint = self._endpoint
         if endpoint is None:
@@ -135,6 +137,7 @@ class TelemetryConfig:
             endpoint = self._environ.get(variable, default_endpoint)
         if not endpoint:
             return None
+
         if http and signal not in variable:  # only a per-signal URL is used as it is
             endpoint = f"{endpoint.rstrip('/')}/v1/{signal.lower()}"
         insecure = self._choice(option("INSECURE"), "true", "false") == "true"

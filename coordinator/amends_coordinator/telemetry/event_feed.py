@@ -83,6 +83,7 @@ class EventFeed(LogTelemetry):
                 failure_message=failure.message if failure else "",
             )
         )
+
         if saga.state.ended:
             self._waiting.pop(saga.id, None)
             self._queued.pop(saga.id, None)
@@ -91,6 +92,7 @@ class EventFeed(LogTelemetry):
     def intent_moved(self, saga: Saga, intent: Intent) -> None:
         attempts = intent.attempts
         if intent.in_flight:
+            # Another node made the previous attempt, so this feed has no line that explains the retry.
             if len(attempts) > 1 and attempts[-1].node != attempts[-2].node and not began_run(intent, attempts[-2]):
                 self._emit_retry(saga, intent)
             return
@@ -104,6 +106,7 @@ class EventFeed(LogTelemetry):
         if intent.waiting and outcome in (Outcome.NOT_SENT, None):
             return  # reported by `call_not_sent`
         self._waiting.get(saga.id, set()).discard(intent.key)
+
         duration_us = 0
         if attempts:
             end_time = attempts[-1].end_time or intent.updated_time
@@ -133,6 +136,7 @@ class EventFeed(LogTelemetry):
         if (step, direction) in waiting:
             return
         waiting.add((step, direction))
+
         method = saga.plan.by_name[step].call(direction).method
         service = method.partition("/")[0]
         unserved = not any(service in instance.services for instance in self._instances.values())

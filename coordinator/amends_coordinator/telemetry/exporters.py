@@ -59,10 +59,12 @@ class Exports:
     def __init__(self, config: TelemetryConfig, *, clock: Clock, node_name: str, owns_logging: bool = True) -> None:
         if owns_logging:
             _capture_sdk_logs()
+
         self.config = config
         self.gauges = Gauges(clock)
         self._processor = SynchronousMultiSpanProcessor()  # type: ignore[no-untyped-call]  # not annotated
         resource = _resource(node_name)
+
         try:
             self.traces = (
                 SagaTraces(self._processor, resource=resource, config=config) if config.traces_enabled else None
@@ -77,6 +79,7 @@ class Exports:
             raise
         except Exception as error:  # the SDK raises many types for its own variables
             raise ExportError(f"invalid OTEL_* variable: {redact_headers(str(error))}") from error
+
         local = LocalAggregates(enabled=not config.prometheus_port)
         self._prometheus = _PrometheusEndpoint(config) if config.prometheus_port else None
         readers: list[MetricReader] = [] if self._prometheus is None else [self._prometheus.reader]
@@ -84,6 +87,7 @@ class Exports:
             span_exporters.append(ConsoleSpanExporter())
         if config.console_metrics:
             metric_exporters.append(ConsoleMetricExporter())
+
         self._exporters = span_exporters + metric_exporters
         for exporter in span_exporters:
             self._processor.add_span_processor(
@@ -135,6 +139,7 @@ def _otlp_exporters(target: OtlpTarget | None, grpc_class: Any, http_class: Any)
             raise ValueError
     except ValueError:  # the message omits the URL, which may contain a password
         raise ExportError(f"{target.variable} is not a valid URL: expected http(s)://HOST:PORT") from None
+
     if target.http:
         encoding = Compression.Gzip if target.gzip else Compression.NoCompression
         session = None
@@ -142,6 +147,7 @@ def _otlp_exporters(target: OtlpTarget | None, grpc_class: Any, http_class: Any)
             session = requests.Session()
             session.trust_env = False
         return [http_class(target.endpoint, session=session, timeout=target.timeout_s, compression=encoding)]
+
     exporter = grpc_class(
         target.endpoint,
         insecure=target.insecure,
@@ -164,6 +170,7 @@ class _PrometheusEndpoint:
                 "the Prometheus exporter is not installed: add amends[prometheus] to your install command, "
                 "or unset AMENDS_PROMETHEUS_PORT"
             ) from None
+
         try:
             self._server, _ = start_http_server(config.prometheus_port, addr=config.prometheus_host)
         except OSError as error:

@@ -81,6 +81,7 @@ class LogTelemetry:
             self._log.warning(names.STEP_FAILED, **_saga_fields(saga), **step)
         elif intent.waits_for and self._is_first_in_a_minute(f"queued {intent.method}"):
             self._log.info(names.CALLS_QUEUED, **{names.METHOD: intent.method, names.WAITS_FOR: intent.waits_for})
+
         if self._debug:
             self._log.debug(
                 names.INTENT_MOVED,
@@ -241,6 +242,7 @@ def configure(*, level: str, form: str, stream: TextIO | None = None) -> None:
         logger_factory=structlog.WriteLoggerFactory(file=lossy),
         cache_logger_on_first_use=True,
     )
+
     handler = logging.StreamHandler(lossy)
     handler.setFormatter(
         structlog.stdlib.ProcessorFormatter(

@@ -114,6 +114,7 @@ class Metrics:
         self._batch_duration = histogram(
             names.METRIC_BATCH_DURATION, "s", "Duration of a ledger transaction, with commit.", BATCH_BOUNDS_S
         )
+
         for alerted in (self._late, self._driver_failed, self._unavailable, self._fenced, self._peer_fenced):
             alerted.add(0)  # an alert on increase misses a series that starts at 1
         for reason in DeadLetterReason:
@@ -127,11 +128,13 @@ class Metrics:
         outcome = OUTCOMES.get(saga.state)
         if outcome is None:
             return
+
         definition = self._definition(saga)
         labels = {names.LABEL_DEFINITION: definition, names.LABEL_OUTCOME: outcome}
         self._ended(1, labels)
         if not saga.state.ended:
             return
+
         ended_time = saga.updated_time if saga.ended_time is None else saga.ended_time
         # Histograms drop negative values, which occur if the clock is set back.
         self._duration(max(0, ended_time - saga.created_time) / MICROS, labels)
@@ -234,6 +237,7 @@ def _observe(meter: Meter, gauges: Gauges) -> None:
     gauge(names.METRIC_LOCK_WAIT_OLDEST_AGE, "s", waited, names.LABEL_LOCK, gauges.oldest_lock_waits)
     used = "Share of the validity period that the node's TLS certificate has spent, or 0."
     gauge(names.METRIC_CERTIFICATE_USED, "{lifetime}", used, "", lambda: {"": gauges.certificate_lifetime_used})
+
     for name, description, read in (
         (names.METRIC_STALLED_OLDEST_AGE, "Longest stall of a retried call or a queue, or 0.", gauges.oldest_stalled),
         (names.METRIC_DEAD_LETTER_OLDEST_AGE, "Age of the oldest open dead letter, or 0.", gauges.oldest_dead_letter),

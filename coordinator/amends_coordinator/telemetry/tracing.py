@@ -124,6 +124,7 @@ class SagaTraces:
                 earliest = Instant((row.heartbeat_time or row.started_time) - self._queued_us)
                 if ledger.shared or row.started_time < earliest:
                     break  # otherwise it died so soon that its own replay of the node before it may be lost
+
             window = Span(earliest=earliest, latest=fenced_time)
             recent = SagaFilter(created=Span(latest=fenced_time), updated=Span(earliest=earliest))
             before = None
@@ -158,6 +159,7 @@ class SagaTraces:
         spans = list(spans)
         if not spans:
             return
+
         limits = self._limits
         root_id = saga_span_id(saga)
         state = TraceState.from_header([saga.tracestate])
@@ -184,6 +186,7 @@ class SagaTraces:
                 links.append(Link(caller))
                 if _is_parent(caller, span, trace):
                     parent = caller
+
             readable = ReadableSpan(
                 name=span.name,
                 context=context(span.span_id),
@@ -243,6 +246,7 @@ def _new_spans(before: Saga, decision: Decision) -> Iterator[_SpanData]:
             yield from _saga_spans(saga, has_root=False, was_running=True)
         elif is_moved:
             yield from _saga_spans(saga, has_root=True, was_running=False)
+
     affected = {intent.key: intent for changed in records.intents for intent in _related(saga, changed)}
     if saga.plan.is_function and (launch := saga.intent(LAUNCH, Direction.ACTION)):
         affected[launch.key] = launch  # a suspension ends a run without changing this row
@@ -251,6 +255,7 @@ def _new_spans(before: Saga, decision: Decision) -> Iterator[_SpanData]:
         if old is None:
             yield from _call_spans(saga, intent)
             continue
+
         if _has_step_span(saga, intent) and not _has_step_span(before, old):
             yield _step_span(saga, intent)
         exported_number = max((attempt.number for attempt in _finished_attempts(before, old)), default=0)
@@ -266,6 +271,7 @@ def _spans_written_in(saga: Saga, nodes: set[str], window: Span) -> Iterator[_Sp
         written_time = (saga.ended_time or saga.progress_time) if is_current else span.end_time
         if window.holds(written_time):
             yield span
+
     for intent in saga.intents:
         if _has_step_span(saga, intent) and window.holds(intent.updated_time):
             yield _step_span(saga, intent)
@@ -308,9 +314,11 @@ def _finished_attempts(saga: Saga, intent: Intent) -> Sequence[Attempt]:
     ended = intent.attempts[:-1] if is_last_open else intent.attempts
     if intent.attempt <= FIRST_ATTEMPTS_KEPT:
         return ended
+
     calls = _related(saga, intent)
     if not any(call.state in _MAY_RETRY for call in calls):
         return ended
+
     opened_times = (letter.opened_time for call in calls for letter in _letters_of(saga, call))
     parked_time = max(opened_times, default=0)
     return [
@@ -374,6 +382,7 @@ def _saga_spans(saga: Saga, *, has_root: bool, was_running: bool) -> Iterator[_S
     is_continued = has_root or _is_repaired(saga)
     if not has_outcome and (has_root or not is_continued):
         return
+
     identity: _Attributes = {
         names.TRACE_SAGA_ID: saga.id,
         names.TRACE_DEFINITION: saga.plan.name,
@@ -386,6 +395,7 @@ def _saga_spans(saga: Saga, *, has_root: bool, was_running: bool) -> Iterator[_S
     left_out = sum(sum(intent.attempts_left_out.values()) for intent in intents)
     if left_out:
         current[names.TRACE_LEFT_OUT] = left_out
+
     error = None
     if saga.state is not SagaState.COMMITTED:
         error = saga.failure.reason if saga.failure is not None else saga.state.value
@@ -397,6 +407,7 @@ def _saga_spans(saga: Saga, *, has_root: bool, was_running: bool) -> Iterator[_S
     if saga.state.ended and not is_continued:
         yield root
         return
+
     blocked_time = _blocked_time(saga) or end_time
     earlier_events = [event for event in events if event.time <= blocked_time]
     later_events = [event for event in events if event.time > blocked_time]
@@ -432,6 +443,7 @@ def _events(saga: Saga) -> Iterator[_Event]:
     if (failure := saga.failure) is not None:
         cause: _Attributes = {names.TRACE_STEP: failure.step or "", names.TRACE_REASON: failure.reason}
         yield _Event(names.EVENT_FAILURE, failure.time, cause | {names.TRACE_MESSAGE: failure.message[:TEXT_LIMIT]})
+
     for letter in sorted(saga.dead_letters, key=lambda letter: letter.id):
         if _runs_after_end(saga, letter.step):
             continue
@@ -495,6 +507,7 @@ def _attempt_spans(saga: Saga, intent: Intent, attempts: Iterable[Attempt]) -> I
         if attempt.status_code:
             attributes[names.RPC_STATUS_CODE] = attempt.status_code
             attributes[names.RPC_RESPONSE_STATUS_CODE] = attempt.status_code
+
         end_time = attempt.end_time or intent.updated_time
         error = None
         message = ""
@@ -505,6 +518,7 @@ def _attempt_spans(saga: Saga, intent: Intent, attempts: Iterable[Attempt]) -> I
             message = _error_message(saga, intent, attempt)
             if not attempt.status_code and message.startswith(ORPHANED_MESSAGE):
                 error = INTERRUPTED
+
         events: list[_Event] = []
         if message:
             events.append(_Event(names.EVENT_ERROR, end_time, {names.TRACE_MESSAGE: message[:TEXT_LIMIT]}))
@@ -512,6 +526,7 @@ def _attempt_spans(saga: Saga, intent: Intent, attempts: Iterable[Attempt]) -> I
         raised = exception_pattern.match(message)
         if raised and (run_error or outcome is Outcome.UNKNOWN):  # its own process may have no OpenTelemetry SDK
             events.append(_Event(EXCEPTION_EVENT, end_time, {EXCEPTION_TYPE: raised[1]}))
+
         span_id = attempt_span_id(saga, intent.step, intent.direction, attempt.number)
         name = intent.method
         kind = SpanKind.CLIENT
