@@ -109,14 +109,17 @@ async def serve(
     """
     settings.check()
     security = Security(settings)
+
     if embedding is None:
         await to_thread(_create_if_missing, settings.ledger_url)
     else:
         await to_thread(upgrade, settings.ledger_url, schema=settings.ledger_schema, application=embedding.application)
+
     exports = await to_thread(_open_exports, settings, embedded=embedding is not None)
     server = ApiServer(api_settings(settings, security, embedding))
     if embedding is not None:
         embedding.open_direct_api(server)
+
     try:
         await _serve_incarnations(
             settings,
@@ -151,6 +154,7 @@ async def _serve_incarnations(
     has_started = False
     is_name_set = "ledger_name" in settings.model_fields_set
     name_if_new = "" if is_name_set or embedding is None else embedding.ledger_name
+
     while not (has_started and stopping.is_set()):
         coordinator = Coordinator(
             settings,
@@ -161,6 +165,7 @@ async def _serve_incarnations(
             security=security,
             embedding=embedding,
         )
+
         failure: LedgerError | None = None
         try:
             port = await coordinator.start()
@@ -175,11 +180,13 @@ async def _serve_incarnations(
                 raise
             failure = error
         except (LedgerLockedError, LedgerUnavailableError, NodeFencedError) as error:
+            # A first start fails at once. A node that has already served keeps trying to get its ledger back.
             if not has_started:
                 raise
             failure = error
         finally:
             await (coordinator.stop(settings.stop_grace_s) if failure is None else coordinator.abandon())
+
         if isinstance(failure, LedgerNameError):  # an incarnation is wired with the name before it opens the ledger
             settings = settings.model_copy(update={"ledger_name": failure.stored})
         elif isinstance(failure, NodeFencedError):
@@ -317,6 +324,7 @@ def _open_exports(settings: Settings, *, embedded: bool) -> Exports | None:
         _log.warning(names.OTEL_IGNORED, **{names.VARIABLE: variable, names.REASON: reason})
     if not config.enabled:
         return None
+
     from amends_coordinator.telemetry.exporters import ExportError, Exports
 
     name = settings.node_name

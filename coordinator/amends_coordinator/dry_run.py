@@ -69,14 +69,17 @@ def refusals(sent: pb.SagaDefinition, resolved: pb.SagaDefinition) -> list[Viola
     """
     if problem := definition_size_problem(resolved):
         raise InvalidDefinitionError((Violation("definition", problem),))
+
     payload_bytes = parse_size(variable("AMENDS_PAYLOAD_LIMIT_BYTES")) or 1 << 20
     default_saga_bytes = 64 * max(payload_bytes, 1 << 20)
     saga_bytes = parse_size(variable("AMENDS_SAGA_LIMIT_BYTES")) or default_saga_bytes
     run = _DryRun(SizeLimits(payload_bytes=payload_bytes, saga_bytes=saga_bytes))
+
     limit_bytes = max(REGISTRATION_LIMIT_BYTES, 4 * payload_bytes)
     if sent.ByteSize() > limit_bytes:
         problem = f"it has {sent.ByteSize()} bytes, and a request may have {limit_bytes}"
         run.violations.append(Violation("definition", f"{problem}; raise AMENDS_PAYLOAD_LIMIT_BYTES"))
+
     fields = Schema(resolved.descriptors).message(resolved.input_type).fields_by_name
     with run.reporting("definition"):
         run.saga(resolved, b"", unknown=frozenset(fields), room=None, at="")
@@ -125,18 +128,22 @@ class _DryRun:
         key = (definition.version, value, unknown, room)
         if key in self._checked:
             return
+
         compiled = self._catalog.compiled(as_stored(definition)).declared
         now = self._now
         input_type = compiled.schema.message(definition.input_type)
         times: dict[str, Any] = dict.fromkeys(("created_time", "updated_time", "progress_time", "deadline_time"), now)
         saga = Saga(id=SagaId(""), plan=compiled.plan, input=value, **times)
+
         checks = EntryChecks(definition, compiled.schema, input_type)
         checks.check_fits(message_class(input_type).FromString(value), "", unknown)
         self._limits.check_start(saga, compiled)
+
         known = {("", field.name) for field in input_type.fields if field.name not in unknown}
         state = _State(compiled, saga, known)
         if room is None:
             room = MAX_DESCENDANTS // max(compiled.plan.child_call_count, 1)
+
         ends_us: dict[str, int] = {}
         for group, steps in (("steps", definition.steps), ("on_compensated", definition.on_compensated)):
             for index, step in enumerate(steps):
@@ -152,6 +159,7 @@ class _DryRun:
         plan = state.compiled.plan
         payloads = state.saga.payloads
         planned = plan.by_name[StepName(step.name)]
+
         count = None
         if state.knows(pb.Binding(input=step.participant_input)):
             state.compiled.participant(state.saga, planned.name)
@@ -163,7 +171,9 @@ class _DryRun:
             raise PayloadError(f"the list has {count} items, and step {step.name} takes at most {limit}")
         if runs is False or count == 0:
             return 0
+
         self._calls(state, step, room // (count or 1), at)
+
         sleep = planned.form
         if not isinstance(sleep, SleepPlan):
             return 0
@@ -171,6 +181,7 @@ class _DryRun:
         if sleep.read_us is not None and state.knows(as_binding(time_source(step))):
             counted_from_us = self._now + begin_us if sleep.is_until else 0
             length_us = max(0, sleep.read_us(payloads) - counted_from_us)
+
         if planned.reads_time and length_us >= LONGEST_SLEEP_US:
             raise PayloadError(f"step {step.name} would sleep beyond the limit of 400 days")
         if plan.is_forward_only(planned.name):
@@ -201,13 +212,17 @@ class _DryRun:
                 unknown.add(top_field_name(binding.target))
                 template.bindings.remove(binding)
                 template.forwards_message = False
+
         request = compiled.bind_partially(state.saga, name, direction, template)
         now = self._now
         intent = Intent(step=name, direction=direction, method="", request=request, created_time=now, updated_time=now)
         self._limits.check_request(intent, compiled, len(request))
+
         parsed = parse(request)
         gaps = complete(parsed, "request", sender=Sender.PYTHON, unknown=unknown)
         unknown |= {gap.path[0].name for gap in gaps if gap.need is not Need.RUN_VALIDATOR}
+
+        # A later binding may read this request, so its known fields are recorded.
         if direction is ACTION and not step.HasField("for_each"):
             state.saga = replace(state.saga, intents=IndexedIntents.of([*state.saga.intents, intent]))
             state.known |= {(name, field.name) for field in request_type.fields if field.name not in unknown}

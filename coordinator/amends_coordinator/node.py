@@ -78,6 +78,7 @@ class Coordinator:
         clock = LedgerClock(SystemClock()) if ledger.shared else SystemClock()
         node_name = settings.node_name or socket.gethostname()
         self.node = NodeId(f"{node_name[:51]}-{ids.token()[:12]}")  # The ledger stores at most 64 characters.
+
         security = security or Security(settings)
         self._security = security
         self._server = server or ApiServer(api_settings(settings, security, embedding))
@@ -89,18 +90,22 @@ class Coordinator:
         self._ledger_is_open = False
         self._created_time = clock.now()
         self._background: tuple[asyncio.Task[None], ...] = ()
+
         cli_address = "" if embedding is None else embedding.cli_address
         self._logs = LogTelemetry(cli_address=cli_address) if on_event is None else EventFeed(on_event, clock=clock)
         telemetry: Telemetry = self._logs if exports is None else exports.telemetry(self._logs)
+
         catalog = Catalog(ledger_name=settings.ledger_name)
         lease_us = round(settings.participant_lease_s * _MICROS)
         grants = security.rules.grants
         new_registry = Registry if embedding is None else partial(EmbeddedRegistry, embedding.participant)
         self._registry = new_registry(ledger=ledger, clock=clock, telemetry=telemetry, lease_us=lease_us, grants=grants)
+
         secrets = Secrets(settings.secrets_dir)
         self._capacity = SharedCapacity(ledger, node=self.node, clock=clock, holds_lease=self._holds_lease)
         self._participants = self._new_participants(secrets)
         statics, self._declared = _static_participants(settings, self._registry, secrets)
+
         has_embedded_peers = embedding is not None and ledger.shared
         self._engine = Engine(
             ledger=ledger,
@@ -114,6 +119,7 @@ class Coordinator:
             node=self.node,
             router=VersionRouter(self._registry, has_embedded_peers=has_embedded_peers),
         )
+
         dependencies = ApiDependencies(
             settings=replace(api_settings(settings, security), development=on_event is not None),
             runner=self._engine,
@@ -151,6 +157,7 @@ class Coordinator:
             CannotListenError, LedgerError: startup failed. Call `stop` to clean up.
         """
         port = self._server.bind()
+        # Opening the ledger can take long, and liveness probes must get an answer meanwhile.
         opened = asyncio.Event()
         liveness = asyncio.create_task(self._serve_liveness_unless(opened), name="serve liveness")
         try:
@@ -159,11 +166,13 @@ class Coordinator:
         finally:
             opened.set()
             await liveness
+
         if self._settings.start_held:
             await self._engine.commands.hold_after_restore()
         await self._registry.open()
         await self._declared.add_known()
         await self._server.attach(self._api)
+
         where = {names.PORT: port} if self._embedding is None else {names.ADDRESS: self._embedding.api_address}
         _log.info(names.NODE_STARTED, **{names.NODE: self.node}, **where)
         if self._settings.start_held:
@@ -262,6 +271,7 @@ class Coordinator:
         exports.gauges.watch(
             clock=self._clock, last_pass=lambda: self._engine.last_pass_time, loads=self._participants.loads
         )
+
         while True:
             began_s = self._clock.elapsed_s()
             exports.gauges.certificate_lifetime_used = self._security.certificate_lifetime_used()
@@ -271,6 +281,7 @@ class Coordinator:
                     exports.gauges.measured(measures, await self._ledger.list_holds())
                 else:
                     exports.gauges.measured(None)
+
             # The queries visit every unfinished saga. With very many, they run less often.
             spent_s = self._clock.elapsed_s() - began_s
             pause_s = min(4 * spent_s, MAX_MEASURE_PAUSE_S)
@@ -281,6 +292,7 @@ class Coordinator:
         loop = asyncio.get_running_loop()
         seen_pass = self._engine.last_pass_time
         passed_s = loop.time()
+
         while True:
             await asyncio.sleep(self._settings.sweep_interval_s)
             if self._engine.ledger_fails:

@@ -80,6 +80,7 @@ def read_participants(name: str, *, payload_limit_bytes: int) -> Sequence[Static
     """Parse the file at `name`, if one is set. Raises `SettingsError` with the table and key of each problem."""
     if not name:
         return []
+
     file = Path(name)
     faults: list[str] = []
     requests: list[StaticRequest] = []
@@ -89,6 +90,7 @@ def read_participants(name: str, *, payload_limit_bytes: int) -> Sequence[Static
         faults += parser.faults
         if request is not None:
             requests.append(request)
+
     if faults:
         raise SettingsError([clean_text(fault) for fault in faults])
     return requests
@@ -105,6 +107,7 @@ def _tables(file: Path, faults: list[str]) -> dict[str, Any]:
         raise SettingsError([f"{file} (AMENDS_PARTICIPANTS_FILE) can't be read: {error.strerror}."]) from error
     except ValueError as error:
         raise SettingsError([f"{file} (AMENDS_PARTICIPANTS_FILE) is not valid TOML: {error}."]) from error
+
     faults += [f"{file}: unknown key {quote(key)}: expected [{TABLE}.NAME]." for key in content if key != TABLE]
     tables = content.get(TABLE, {})
     if not isinstance(tables, dict):
@@ -127,6 +130,7 @@ class _TableParser:
         if not isinstance(table, dict):
             self._fault("", f"must be a table: write [{TABLE}.{self._participant}] and its keys below")
             return None
+
         message = pb.RegisterParticipantRequest(name=self._participant)
         message.connection.SetInParent()
         for key, value in cast("dict[str, Any]", table).items():
@@ -140,6 +144,7 @@ class _TableParser:
                 self._fault(key, f"must be {expected}")
         if self.faults:
             return None
+
         checks = Checks()
         request = parse_static(checks, message, limit_bytes=self._limit_bytes)
         try:
@@ -176,6 +181,7 @@ class _TableParser:
         if "\0" in name:
             self._fault("descriptors", "must not contain a NUL character")
             return
+
         path = self._file.parent / expand_home(name)
         try:
             with path.open("rb") as opened:
@@ -186,6 +192,7 @@ class _TableParser:
         if len(content) > self._limit_bytes:
             self._fault("descriptors", f"{path} has more than {self._limit_bytes} bytes (AMENDS_PAYLOAD_LIMIT_BYTES)")
             return
+
         with suppress(DecodeError):
             message.descriptors.CopyFrom(FileDescriptorSet.FromString(content))
         if not message.descriptors.file:

@@ -25,6 +25,7 @@ async def serve_read_only(settings: Settings, unix_address: str) -> AsyncGenerat
     api = api_settings(settings, Security(settings))
     server = ApiServer(replace(api, unix_address=unix_address, read_only=True))
     coordinator = _coordinator(settings, server)
+
     try:
         try:
             await coordinator.start()  # Only `run` would claim sagas.

@@ -218,6 +218,7 @@ class RehearsedCoordinator:
         limit_bytes = engine_settings.payload_limit_bytes
         self._limit_bytes = limit_bytes
         catalog = RehearsedCatalog(ledger_name=ledger_name)
+
         self._registry = RehearsedRegistry(ledger=self._ledger, clock=clock, telemetry=telemetry, lease_us=LEASE_US)
         self._registry.warn = warn
         self._channels = FixedChannels(
@@ -227,6 +228,7 @@ class RehearsedCoordinator:
             limit_bytes=limit_bytes,
             around=hooks.call,
         )
+
         self._engine = Engine(
             ledger=self._ledger,
             participants=self._channels,
@@ -239,6 +241,7 @@ class RehearsedCoordinator:
             node=NodeId(node),
             detects_pauses=False,  # Virtual time has none, and the samples would be most of a run's timers.
         )
+
         dependencies = ApiDependencies(
             settings=ApiSettings(
                 ledger_name=ledger_name,

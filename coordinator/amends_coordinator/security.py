@@ -31,6 +31,7 @@ class Security:
         client_cert_file = settings.participant_cert_file or cert_file
         client_key_file = settings.participant_key_file or key_file
         participant_ca = settings.participant_ca_file
+
         try:
             self._tls = watch_tls(settings.tls_client_ca_file, cert_file, key_file, server=True) if cert_file else None
             self.credentials = None if self._tls is None else server_credentials(self._tls)

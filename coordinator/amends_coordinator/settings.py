@@ -309,6 +309,7 @@ class Settings(BaseSettings):
                 f"AMENDS_DELETE_AFTER_S is {self.delete_after_s:.10g}: only purged sagas are deleted, so "
                 f"AMENDS_RETENTION_S ({self.retention_s:.10g}) must be shorter and not 0."
             )
+
         is_protected = self.tls_cert_file and self.auth_file
         if self.host.count(":") == 1 or "]:" in self.host:
             faults.append(f"AMENDS_HOST is {self.host!r}: it must not include a port; use --port or AMENDS_PORT.")
@@ -319,16 +320,19 @@ class Settings(BaseSettings):
             )
         if self.prometheus_port and self.prometheus_port == self.port:
             faults.append(f"AMENDS_PROMETHEUS_PORT is {self.prometheus_port}: it must differ from AMENDS_PORT.")
+
         if faults:
             raise SettingsError(faults)
 
     def _worker_faults(self) -> list[str]:
         if self.workers == 1:
             return []
+
         first = self.prometheus_port
         last = self.prometheus_port + self.workers - 1
         overlaps = last > 65_535 or any(first <= port <= last for port in (self.port, self.health_port))
         is_linux = sys.platform == "linux"
+
         problems: list[str] = []
         if not self.ledger_url.lower().startswith("postgres"):
             problems.append("need a postgresql:// AMENDS_LEDGER_URL")
@@ -369,6 +373,7 @@ def _describe(location: tuple[int | str, ...], message: str, value: object) -> s
     reason = message[:1].lower() + message[1:]
     if field not in Settings.model_fields:
         return f"{PREFIX}{field.upper()} is not a coordinator setting."
+
     if "unable to parse string as a number" in message and field.endswith("_s"):
         reason = "expected a number of seconds, or a duration such as 500ms, 5m or 30d"
     elif "unable to parse string as an integer" in message:
@@ -380,5 +385,6 @@ def _describe(location: tuple[int | str, ...], message: str, value: object) -> s
         reason = (
             "Kubernetes sets this for a Service of the same name; set it to a number, or `enableServiceLinks: false`"
         )
+
     shown = "" if field in _SECRET_FIELDS else f" is {value!r}"
     return f"{PREFIX}{field.upper()}{shown}: {reason}."

@@ -47,6 +47,7 @@ async def supervise(settings: Settings, run_node: RunNode, *, ready: Ready, stop
         port: int = api_socket.getsockname()[1]
         if settings.health_port:
             reserved.enter_context(reserve_port(settings.host, settings.health_port))
+
         starting = set(range(settings.workers))
 
         def worker_ready(index: int) -> None:
@@ -60,6 +61,7 @@ async def supervise(settings: Settings, run_node: RunNode, *, ready: Ready, stop
                 code = await _run_worker(worker, run_node, lambda: worker_ready(index), stopping)
                 if stopping.is_set():
                     return code in (0, -signal.SIGTERM)  # A worker that is still loading has no signal handler.
+
                 _log.error(names.WORKER_EXITED, **{names.NODE: worker.node_name, names.ERROR: f"exit code {code}"})
                 if index in starting:
                     stopping.set()
