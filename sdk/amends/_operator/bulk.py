@@ -183,17 +183,20 @@ class BulkRun(PacedRun):
         request.detailed_groups = True
         request.page_size = PAGE_SIZE
         request.page_token = ""
+
         groups: list[DeadLetterGroup] = []
         while True:
             page = await self._call(self._operator.ListDeadLetters, request)
             groups += page.groups
             if any(_is_unfiltered(group, request) for group in page.groups):
                 raise OutdatedCoordinatorError("this coordinator ignores dead-letter filters; upgrade it first")
+
             until_us = until_us or max((micros(group.newest_open_time) for group in groups), default=0)
             letters = [letter for letter in page.dead_letters if not until_us or micros(letter.open_time) <= until_us]
             for letter in letters:
                 self._by_saga.setdefault(letter.saga_id, []).append(letter.dead_letter_id)
             self.progress.total += len(letters)
+
             if not page.next_page_token:
                 self._saga_ids = list(self._by_saga)
                 return groups
@@ -218,7 +221,9 @@ class BulkRun(PacedRun):
                 else:
                     self.progress.refused[letter_id] = error
                     continue
+                # A closed dead letter may unblock the others, so the wait begins again.
                 wait_until_s = loop.time() + ORDER_WAIT_S
+
             if not blocked or loop.time() >= wait_until_s:
                 self.progress.refused.update(blocked)
                 return
@@ -230,6 +235,7 @@ class BulkRun(PacedRun):
         request = deepcopy(self._command)
         request.dead_letter_id = letter_id
         request.omit_saga = True
+
         await self._pace()
         try:
             if isinstance(request, RetryDeadLetterRequest):

@@ -49,8 +49,10 @@ def proto_json(value: Json, kind: Descriptor, path: str = "") -> Json:
     shape = value.__class__
     if form == UNION:
         return _union(value, kind, path)
+
     is_boxed = shape is dict and list(value) == [BOX_KEY]
     if form == BOX and not is_boxed:
+        # JSON has the bare value, but its message has one field that holds it.
         content = kind.fields[0]
         is_empty_box = value == {} and is_repeated(content) and value_field(content) is content
         value = {BOX_KEY: [] if is_empty_box else value}
@@ -60,6 +62,7 @@ def proto_json(value: Json, kind: Descriptor, path: str = "") -> Json:
         value = {f"item_{index}": item for index, item in enumerate(value)}
     elif not form or shape is not dict:
         return value
+
     fields = _by_key(kind)
     aliases = {alias: field.name for field in kind.fields for alias in (field_rule(field) or PayloadField()).aliases}
     named = {aliases.get(key, key): item for key, item in value.items()}
@@ -76,6 +79,7 @@ def mark_nulls(value: Json, message: Json) -> None:
     form = payload_form(message.DESCRIPTOR)
     if not form:
         return
+
     marks = PayloadMarks()
     fields = _by_key(message.DESCRIPTOR)
     for key, item in value.items():
@@ -86,6 +90,7 @@ def mark_nulls(value: Json, message: Json) -> None:
             marked.append(field.number)
         for holder, place, inner in _inner_messages(value, key, message, field):
             mark_nulls(holder[place], inner)
+
     if form != UNION:
         add_marks(message, marks)
 
@@ -96,11 +101,13 @@ def natural_json(value: Json, message: Json) -> Json:
     marks = marks_of(message)
     if not form:
         return value
+
     for field in message.DESCRIPTOR.fields:
         for holder, place, inner in _inner_messages(value, field.json_name, message, field):
             holder[place] = natural_json(holder[place], inner)
         if form != UNION and not has_value(message, field):
             _add_absent(value, field, marks)
+
     if form == BOX:
         return value.get(BOX_KEY)
     if form == TUPLE:
@@ -153,12 +160,14 @@ def _value(value: Json, field: FieldDescriptor, declared: PayloadField, path: st
             return escaped(value, tags_allowed=True)
         except ValueError as error:
             raise InvalidFieldError(path, str(error)) from error
+
     if rule.choice_values and value not in list(rule.choices):
         text = json.dumps(value)
         if text in rule.choice_values:
             return rule.choices[list(rule.choice_values).index(text)]
     if rule.format == PayloadValue.FORMAT_DECIMAL and value.__class__ in (int, WrittenFloat):
         return value.text if isinstance(value, WrittenFloat) else str(value)
+
     if declared.validator == PayloadField.VALIDATOR_CHANGES and not payload_form(field.message_type):
         assert field.containing_type is not None
         try:
@@ -182,6 +191,7 @@ def _union(value: Json, kind: Descriptor, path: str) -> Json:
             converted = _as_member(item, named, path)
             if not isinstance(converted, InvalidFieldError):
                 return converted
+
     number_member = next((name for name in _NUMBER_TYPES.get(shape, ()) if name in members), None)
     if number_member:
         candidates = [number_member]
@@ -192,10 +202,12 @@ def _union(value: Json, kind: Descriptor, path: str) -> Json:
     # "5 min" is a string if the union has one, and only otherwise a duration.
     unchanged = [name for name in fitting if check_json(tried[name], kind, path) == tried[name]]
     fitting = unchanged or fitting
+
     if len(fitting) == 1:
         return tried[fitting[0]]
     if fitting:
         raise InvalidFieldError(path, f'the value fits {" and ".join(fitting)}; write it as {{"{fitting[0]}": ...}}')
+
     problems: list[str] = []
     for name, error in tried.items():
         error_path, problem = error.args
@@ -223,6 +235,7 @@ def _check_member(value: Json, field: FieldDescriptor, path: str) -> None:
     kind = field.message_type
     if is_repeated(field) or value is None:
         return
+
     if kind is None:
         try:
             parsed(value, rule.value)

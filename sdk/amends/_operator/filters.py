@@ -171,6 +171,7 @@ def read_instant(option: str, text: str, now: datetime) -> datetime:
         ahead = _duration(words[3:])
         if ahead is not None:
             return now + ahead
+
     try:
         if re.match(r"\d{9}", words):
             raise ValueError("fromisoformat would read a Unix timestamp as a date")

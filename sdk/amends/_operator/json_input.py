@@ -99,6 +99,7 @@ def parse_json(
         problem = FAILED_FIELD.sub("", str(error)).rstrip(". ")
         if path:
             problem = re.sub(rf" at {kind.name}\.\S+$", "", problem)
+
     where = f"field {cut(path.lstrip('.'))} of {kind.full_name}" if path else kind.full_name
     raise CommandError(f"{source}: {where}: {cut(problem, 1_000)}.")
 
@@ -163,9 +164,11 @@ def _check_message(value: Json, kind: Descriptor, pool: DescriptorPool, path: st
     if kind.full_name in STRING_TYPES:
         _expect(isinstance(value, str), "a string", value, path)
         return _check_time(value, kind, path) if kind.full_name in (TIMESTAMP, DURATION) else value
+
     _expect(isinstance(value, dict), "an object", value, path)
     if kind.full_name != ANY:
         return _check_fields(value, kind, pool, path)
+
     with suppress(KeyError):  # protobuf reports an unknown type
         packed = pool.FindMessageTypeByName(_type_name(value))
         inner = _check_message(_unwrap_any(value, packed), packed, pool, path)
@@ -185,6 +188,7 @@ def _check_time(text: str, kind: Descriptor, path: str) -> str:
         parse = Duration().FromJsonString
         rewritten = None if seconds is None else f"{sign}{seconds:.9f}s"
         expected = 'a duration such as "30s" or "1h30m"'
+
     for form in filter(None, (text, rewritten)):
         with suppress(ValueError, OverflowError):
             parse(form)

@@ -85,11 +85,13 @@ def read_payload(argument: str, option: str) -> Json:
             return load_json(argument, option)
         except CommandError as error:
             raise CommandError(str(error), 'Write \'{"field": "value"}\', or @FILE to read a file.') from error
+
     name = clean(argument[1:])
     if not name:
         raise CommandError(f"Invalid {option}: the file name after @ is empty.")
     if name == "-" and not sys.stdin:
         raise CommandError(f"Cannot read {option} from standard input, because it is closed.")
+
     try:
         data = sys.stdin.buffer.read() if name == "-" else Path(expand_home(name)).read_bytes()
     except OSError as error:
@@ -121,6 +123,7 @@ def pack_payload(
             raise CommandError(f"The saga has no signal {signal!r}.", hint)
         name = types[signal]
         option = "--payload"
+
     try:
         if request_of:
             kind = pool.FindMethodByName(name).input_type
@@ -151,6 +154,7 @@ async def pack_response(api: Transport, saga: Saga, letter: DeadLetter, value: J
         raise CommandError("--response applies only to the dead letter of an action. Leave it out.")
     if not letter.method and not saga.client_driven:
         raise CommandError("This step makes no call.", "Leave --response out, or use `amends saga signal` for a wait.")
+
     name, version = step_definitions(saga).get(letter.step, (saga.definition_name, saga.definition_version))
     request = GetSagaDefinitionRequest(name=name, version=version)
     definition = (await api.call(api.sagas.GetSagaDefinition, request)).definition
@@ -194,6 +198,8 @@ class SagaEncoder:
 
     async def to_dict(self, saga: Saga) -> dict[str, Json]:
         pool = await self._pool(saga.definition_name, saga.definition_version)
+
+        # The payloads are converted apart from the saga, because each step may have its own descriptor pool.
         bare = Saga()
         bare.CopyFrom(saga)
         saga_payloads = _pop_payloads(bare, ("input", "output"), pool)
@@ -207,6 +213,7 @@ class SagaEncoder:
             _pop_payloads(letter, ("compensation_request",), step_pools.get(letter.step, pool))
             for letter in bare.dead_letters
         )
+
         result = json_format.MessageToDict(bare) | saga_payloads
         rows = (*result.get("intents", []), *result.get("deadLetters", []))
         for row, payloads in zip(rows, row_payloads, strict=True):

@@ -85,6 +85,7 @@ class BulkRerun(PacedRun):
         self._sagas = SagaServiceStub(caller.channel)
         self._checks: dict[str, RerunSagaResponse | CoordinatorError] = {}
         self._holders: dict[str, _Holder] = {}
+
         self.causes = Counter[Cause]()
         self.left_out = defaultdict[str, list[str]](list)
         self.versions = Counter[tuple[str, str]]()

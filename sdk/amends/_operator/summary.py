@@ -110,10 +110,12 @@ def summarize(saga: Saga, expand: Sequence[str] = ()) -> Summary:
         rows = _folded(saga, expanded, detailed=True)
     if sum(isinstance(row, Fold) or row.step not in expanded for row in rows) > MAX_ROWS:
         rows = _folded(saga, expanded, detailed=False)
+
     folded = {(intent.step, intent.direction) for row in rows if isinstance(row, Fold) for intent in row.intents}
     letters: list[DeadLetter] = []
     seen_per_call = Counter[tuple[str, int]]()
     others = Counter[tuple[bool, str]]()
+    # The newest come first, so that they are the ones within each call's limit.
     for letter in reversed(saga.dead_letters):
         key = (letter.step, letter.direction)
         is_open = not letter.HasField("close_time")
@@ -203,6 +205,7 @@ def _folded(saga: Saga, expanded: frozenset[str], *, detailed: bool) -> list[Int
     for index, intent in enumerate(intents):
         if intent.step in expanded or intent.step == cause:
             continue
+
         fan_out, is_item, _ = intent.step.partition(".")
         failed = has_failed(intent) or (intent.step, intent.direction) in blocked
         last = intent.attempts[-1] if failed and intent.attempts else Attempt()
@@ -211,6 +214,7 @@ def _folded(saga: Saga, expanded: frozenset[str], *, detailed: bool) -> list[Int
         method = intent.method if detailed else ""
         family = fan_out if is_item else (method,)  # the tuple keeps a method apart from a fan-out's name
         groups[failed, family, intent.direction, intent.state, error, intent.waits_for].append(index)
+
     rows: dict[int, Intent | Fold] = dict(enumerate(intents))
     for key, indexes in groups.items():
         if len(indexes) > WHOLE_GROUP:

@@ -125,6 +125,7 @@ def lanes_of(summary: Summary, end: int) -> Iterator[Lane]:
     letters = defaultdict[tuple[str, int], list[DeadLetter]](list)
     for letter in summary.letters:
         letters[letter.step, letter.direction].append(letter)
+
     for row in summary.rows:
         if isinstance(row, Fold):
             yield _fold_lane(row, end)
@@ -134,6 +135,7 @@ def lanes_of(summary: Summary, end: int) -> Iterator[Lane]:
             yield replace(last, child_id=row.child_saga_id)
             for letter in letters.pop((row.step, row.direction), ()):
                 yield _dead_letter_lane(letter, end)
+
     for without_row in letters.values():
         for letter in without_row:
             yield _dead_letter_lane(letter, end)
@@ -146,6 +148,7 @@ def _fold_lane(fold: Fold, end: int) -> Lane:
     begin = min((call.begin for call in calls), default=0)
     finish = max((call.end for call in calls), default=0)
     mark = calls[-1].mark if calls else None
+
     return Lane(
         step=fold.name,
         kind=_kind(first),
@@ -164,13 +167,16 @@ def _intent_lanes(intent: Intent, end: int, *, expanded: bool) -> Iterator[Lane]
     for attempt in first:
         yield _attempt_lane(intent, before, attempt, end)
         before = attempt
+
     left_out = sum(intent.attempts_left_out.values())
     if between or left_out:
         yield _collapsed_lane(intent, before, between, last[:1], end)
         before = between[-1] if between else None
+
     for attempt in last:
         yield _attempt_lane(intent, before, attempt, end)
         before = attempt
+
     if intent.HasField("next_attempt_time") or not (before or left_out):
         yield _wait_lane(intent, before, end)
 
@@ -220,6 +226,7 @@ def _collapsed_lane(
     until = [micros(attempt.start_time) for attempt in after]
     begin = since if since is not None else min((call.begin for call in calls), default=end)
     finish = min(until) if until else max((call.end for call in calls), default=end)
+
     count = len(attempts) + sum(intent.attempts_left_out.values())
     first = before.number + 1 if before else 1
     return Lane(
@@ -241,6 +248,7 @@ def _wait_lane(intent: Intent, before: Attempt | None, end: int) -> Lane:
         span = Span(Kind.WAIT, since, max(since, end), Mark.RUNNING)
     elif since is not None and _has_waited(intent):
         span = Span(Kind.WAIT, since, max(since, micros(intent.update_time)))
+
     if intent.waits_for:
         note = "waits for a slot"
     elif intent.HasField("next_attempt_time"):
@@ -249,12 +257,14 @@ def _wait_lane(intent: Intent, before: Attempt | None, end: int) -> Lane:
         note = f"{due_label(intent, short=True)} {due}"
     else:
         note = state_note(intent)
+
     if is_sleep(intent) or intent.state in _WITHOUT_ATTEMPT or _is_dropped_fan_out(intent):
         number = ""
     elif before is None:
         number = f"#{intent.attempt_count + 1}"
     else:
         number = f"#{before.number + 1}"
+
     return Lane(
         step=intent.step,
         kind=_kind(intent),
@@ -351,6 +361,7 @@ def _times(saga: Saga) -> Iterator[Timestamp]:
         yield saga.create_time
     if saga.HasField("end_time"):
         yield saga.end_time
+
     for intent in saga.intents:
         if _has_waited(intent):
             yield intent.update_time
@@ -358,6 +369,7 @@ def _times(saga: Saga) -> Iterator[Timestamp]:
             yield attempt.start_time
             if attempt.HasField("end_time"):
                 yield attempt.end_time
+
     for letter in saga.dead_letters:
         yield letter.open_time
         if letter.HasField("close_time"):
