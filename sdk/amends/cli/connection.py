@@ -159,11 +159,13 @@ def _explain(error: CoordinatorError, address: str, source: str) -> Iterator[str
         is_embedded = error.reason == "NO_COORDINATOR" and address.startswith("unix:") and "/ledger-" in address
         yield FIND_EMBEDDED if is_embedded else TRANSPORT_ADVICE[error.reason]
         return
+
     verb = "answered" if error.reason == "SAGA_BUSY" else "refused"  # it may have stored an abort
     yield f"{source} {verb}: {message} ({error.reason})"
     for field in error.fields:
         if field.description not in message:
             yield f"  {cut(field.path)}: {cut(field.description, 512)}"
+
     if error.reason in ADVICE:
         yield ADVICE[error.reason]
     elif error.reason == "BUILDER_UNAVAILABLE":

@@ -41,6 +41,7 @@ class PlainErrors(TyperGroup):
             if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):
                 typer.echo(f"Cannot write the output: {error.strerror}", err=True)
                 raise typer.Exit(1) from error
+
             # Older typer releases put an unexpected argument into their usage error as it is.
             message = vars(error).get("message") if hasattr(error, "format_message") else None
             if isinstance(message, str):

@@ -130,6 +130,7 @@ def check(  # noqa: PLR0913 - one argument for each option
                 report["notes"] = notes
             fields = Incompatibility.DESCRIPTOR.fields_by_name
             report["findings"] = [{name: getattr(finding, name) for name in fields} for finding in findings]
+
     if as_data:
         typer.echo(dump_json(report))
     else:
@@ -265,6 +266,7 @@ def checked_together(given: Sequence[Candidate], address: str | None) -> list[Ch
             if address is not None and key not in registered:
                 request = GetSagaDefinitionRequest(name=child.name, version=child.version)
                 registered[key] = call(address, lambda api: api.sagas.GetSagaDefinition, request).definition
+
         size_bytes = sum(named.ByteSize() for _, named in copies)
         if size_bytes > REGISTRATION_LIMIT_BYTES:
             copies = _shrunk(copies, registered)
@@ -325,6 +327,7 @@ def checked_definition(definition: SagaDefinition, source: str, registered: Regi
         refused = refusals(definition, resolved)
     except InvalidDefinitionError as error:
         return Checked(source=source, name=name, definition=definition, faults=error.faults)
+
     explanation = explain(resolved)
     explanation = replace(explanation, warnings=(*explanation.warnings, *refused))
     unbuilt = tuple(unbuilt_inputs(resolved))

@@ -61,6 +61,7 @@ def console(
         raise CommandError(
             "This command needs the console extra. Add the extra to your install command: amends[console]"
         )
+
     ledger_url = coordinator if is_ledger_alone(coordinator) else ""
     if is_ledger_url(coordinator):
         coordinator = amends.embedded_address(coordinator)
@@ -68,6 +69,7 @@ def console(
         check_target(coordinator)
     except InvalidAddressError as error:
         raise CommandError(str(error), SET_ADDRESS) from error
+
     config = Config(
         coordinator=coordinator,
         host=host.strip("[]"),
@@ -87,6 +89,7 @@ async def _serve_until_signal(config: Config, ledger_url: str) -> None:
     stopping = asyncio.Event()
     for number in (signal.SIGINT, signal.SIGTERM):
         asyncio.get_running_loop().add_signal_handler(number, stopping.set)
+
     async with AsyncExitStack() as stack:
         if ledger_url:
             try:

@@ -71,6 +71,7 @@ def list_dead_letters(
     if not page.dead_letters:
         typer.echo("no dead letters" if closed else "no open dead letters", err=True)
         return
+
     titles = ["DEAD LETTER", "SAGA", "CALL", "REASON", "OPENED", "ERROR", ""]
     rows = [_cells(letter) for letter in page.dead_letters]
     print_lines([*_group_lines(page.groups), Text(), *columns(titles, rows), *_full_errors(page.dead_letters)])
@@ -179,6 +180,7 @@ async def _run_bulk(
             print_lines(_group_lines(await run.select(filters)))
         except (ValueError, OutdatedCoordinatorError) as error:
             raise CommandError(f"Cannot start: {error}.", exit_code=USAGE) from error
+
         if dry_run:
             typer.echo(f"dry run: {run.progress.total} dead letters match; nothing was changed")
             return

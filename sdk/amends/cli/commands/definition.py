@@ -111,6 +111,7 @@ def list_definitions(
                 versions += [definition for definition in page.definitions if name in ("", definition.name)]
                 if len(versions) > limit:
                     break
+
             names = {definition.name for definition in versions[:limit]}
             defaults = {listed_name: await _default_version(api, listed_name) for listed_name in names}
             if as_json:  # A list omits the descriptors, which literals need.
@@ -161,6 +162,7 @@ def get(
     if as_json:
         typer.echo(dump_json(definition_json(definition)))
         return
+
     # Imported here, so that other commands start without loading the coordinator.
     from amends_coordinator.definitions.explain import explain
 

@@ -74,13 +74,16 @@ def _parse_definition(fields: dict[str, Json], described: FileDescriptorSet, sou
     definition = parse_json({"descriptors": descriptors}, SagaDefinition(), DescriptorPool(), source)
     names = {file.name for file in definition.descriptors.file}
     definition.descriptors.file.extend(file for file in described.file if file.name not in names)
+
     children = [(call, call["saga"]) for call in _json_child_calls(fields)]
     for call, _ in children:
         call["saga"] = {}
     parse_json(fields, definition, pool_of(definition), source)
+
     for (place, parsed), (_, child) in zip(child_calls(definition), children, strict=True):
         child_types = described if "descriptors" in child else definition.descriptors
         parsed.saga.CopyFrom(_parse_definition(child, child_types, f"{source}, {place}.saga"))
+        # A child with only a name and a version is a reference, which must carry no descriptors.
         if child.keys() <= {"name", "version"}:
             parsed.saga.ClearField("descriptors")
     return definition

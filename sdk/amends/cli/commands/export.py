@@ -24,11 +24,14 @@ def export(
     files = {out / name: source for name, source in sorted(derived_protos(module).items())}
     if not files:
         raise CommandError(f"{module} has no amends.Service or saga with dataclasses at module level.", exit_code=USAGE)
+
     try:
+        # Every file is checked first, so that a refusal writes nothing.
         for path, source in files.items():
             header = source.partition("\n")[0]
             if path.exists() and not as_utf8(path.read_bytes()).startswith(header.encode()):
                 raise CommandError(f"{path} exists and was not exported by amends.", "Choose another folder: --out.")
+
         for path, source in files.items():
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_text(source, "utf-8")

@@ -96,15 +96,18 @@ def generate(
         return
     if not protos:
         raise CommandError("name the protos to generate from, for example: amends generate tickets.proto --out .")
+
     includes = include or [Path()]
     names = [proto_name(proto, includes) for proto in protos]
     for name in names:
         _require_module_name(name)
+
     with tempfile.TemporaryDirectory() as scratch:
         staging = Path(scratch, "fresh")
         descriptor_file = Path(scratch, "described")
         staging.mkdir()
         _run_plugins(names, includes, handlers, staging, descriptor_file)
+
         if package is None:
             package = (out / "__init__.py").is_file() or Path.cwd() in out.resolve().parents[1:]
         for module in staging.rglob("*.py*" if package else "*.py"):
@@ -176,6 +179,7 @@ def _relocate_imports(module: Path, staging: Path, out: Path) -> None:
         imported = "/".join([*source, match["first"]] if match["first"].endswith("_pb2") else source)
         if not imported.endswith("_pb2") or not any((root / f"{imported}.py").is_file() for root in (staging, out)):
             return match[0]
+
         shared_depth = next(depth for depth in reversed(range(len(parts))) if tuple(source[:depth]) == parts[:depth])
         dots = "." * (len(parts) - shared_depth)
         relative = f"from {dots}{'.'.join(source[shared_depth:])} import {match['names']}"
@@ -207,6 +211,7 @@ def proto_name(proto: Path, includes: Sequence[Path]) -> str:
     for folder in includes:
         if not folder.is_dir():
             raise CommandError(f"no such folder: {folder} (given with -I)")
+
     if proto.is_file():
         for folder in includes:
             if proto.resolve().is_relative_to(folder.resolve()):
@@ -217,6 +222,7 @@ def proto_name(proto: Path, includes: Sequence[Path]) -> str:
         )
     if any((folder / proto).is_file() for folder in includes):
         return proto.as_posix()
+
     if proto.exists():
         raise CommandError(f"{proto} is a folder or a pipe. Name a .proto file.")
     other_folders = [str(folder) for folder in includes if folder != Path()]
@@ -247,17 +253,21 @@ def run_protoc(flags: Sequence[str], names: Sequence[str], includes: Sequence[Pa
             copy.write_bytes(source)
             command.append(f"-I{name}={copy}")
             originals[str(copy)] = str(file)
+
         folders = [include.resolve() for include in includes]
         for number, folder in enumerate(folders):
             if os.pathsep in str(folder) and os.name == "posix":  # protoc would split the path there
                 folders[number] = Path(scratch, f"folder-{number}")
                 folders[number].symlink_to(folder)
                 originals[str(folders[number])] = str(folder)
+
         command += [*include_flags(folders), *flags, *names]
         done = subprocess.run(
             command, check=False, stdin=subprocess.DEVNULL, capture_output=True, text=True, errors="backslashreplace"
         )
+
     if done.returncode:
+        # An error must name the user's files, not the temporary copies.
         stderr = done.stderr
         for copied, original in originals.items():
             stderr = stderr.replace(copied, original)

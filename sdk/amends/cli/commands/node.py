@@ -89,6 +89,7 @@ def dev(
     """
     if keep and ledger_url:
         raise CommandError("Give either --keep or --ledger-url, not both.")
+
     with default_sigint():
         with coordinator_extra():
             from amends_coordinator import bootstrap

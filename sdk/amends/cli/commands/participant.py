@@ -94,6 +94,7 @@ def add(  # noqa: PLR0913, PLR0917 - one argument per option
         connection=connection,
         descriptors=described_types(descriptors, proto, include) if descriptors or proto else None,
     )
+
     response = call(coordinator, lambda api: api.registry.RegisterParticipant, request, timeout_s=ADD_TIMEOUT_S)
     participant = response.participant
     typer.echo(f"participant {cut(participant.name, LONGEST_NAME)} at {cut(participant.connection.target)} serves:")

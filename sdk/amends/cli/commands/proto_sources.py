@@ -25,11 +25,13 @@ def converted_sources(names: Sequence[str], includes: Sequence[Path]) -> Iterato
         if file is None or name in seen:
             continue  # protoc reports a missing import
         seen.add(name)
+
         try:
             content = file.read_bytes()
         except OSError as error:
             raise CommandError(f"Cannot read {file}: {error.strerror or error}") from error
         source = _converted(as_utf8(content), file)
+
         code = _STRING_OR_COMMENT.sub(lambda match: match["string"] or b" ", source)
         pending += (imported.decode(errors="replace") for imported in _IMPORT.findall(code))
         if source != content:

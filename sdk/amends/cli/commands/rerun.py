@@ -91,6 +91,7 @@ def _reject_empty_filters(context: typer.Context) -> None:
 def _rerun_one(coordinator: str, command: RerunSagaRequest) -> None:
     lookup = GetSagaRequest(saga_id=command.saga_id, allow_outline=True)
     saga = call(coordinator, lambda api: api.sagas.GetSaga, lookup).saga
+    # The dry run comes first, so that an older node cannot start the rerun with the wrong version.
     check = deepcopy(command)
     check.validate_only = True
     check.check_version = True

@@ -75,6 +75,7 @@ def start(
         raise CommandError("--id is empty.", "Give an id, or leave --id out for a new one.")
     value = read_payload(payload, "--input")
     labels = read_labels(label or [])
+
     lookup = GetSagaDefinitionRequest(name=definition)
     registered = call(coordinator, lambda api: api.sagas.GetSagaDefinition, lookup).definition
     request = StartSagaRequest(
@@ -94,18 +95,22 @@ async def _start(address: str, request: StartSagaRequest, *, wait: bool) -> int:
         try:
             response = await api.start(request, {}, waits=wait)
         except CoordinatorUnavailableError as error:
+            # Only the builder was unavailable, so the saga has certainly not started.
             if error.reason == "BUILDER_UNAVAILABLE":
                 raise
             advice = f"The saga may have started. It is safe to repeat the command with --id {shlex.quote(saga_id)}"
             raise CommandError(error.message, advice) from error
+
         status = "started" if response.started else "already exists"
         typer.echo(f"saga {cut(saga_id)} {status}: {saga_state(response.saga)}")
         if not wait:
             return 0
+
         with api.notices.waiting_for(saga_id):
             saga = await wait_for_outcome(api, saga_id)
         with suppress(CoordinatorUnavailableError):  # the outcome is known, even if its details are not
             saga = await api.get(saga_id)
+
     console().print(SagaDetail(saga))
     return 0 if saga.state == Saga.STATE_COMMITTED else 1
 
@@ -140,6 +145,7 @@ def get(
             if as_json:
                 typer.echo(await SagaEncoder(api).encode(saga, indent=2))
                 return
+
             require_calls(saga, steps or ())
             input_json = await SagaEncoder(api).function_input(saga)
             console().print(SagaDetail(saga, replace(display, input_json=input_json)))
@@ -222,9 +228,11 @@ def signal(
 @saga_commands.command()
 def run_now(saga_id: SagaId, reason: Reason = "", coordinator: Coordinator = DEFAULT_COORDINATOR) -> None:
     """Run a saga's scheduled retries immediately. A sleep keeps its end."""
+    # The saga is read first, because the command's response has no intents.
     before = call(coordinator, lambda api: api.sagas.GetSaga, GetSagaRequest(saga_id=saga_id)).saga
     request = RunSagaNowRequest(saga_id=saga_id, reason=reason, claimed_actor=login_name())
     saga = call(coordinator, lambda api: api.operator.RunSagaNow, request).saga
+
     waiter = next((intent for intent in before.intents if intent.waits_for), before)
     wait = wait_text(waiter)
     result = f"due now, but still {wait}" if wait else "due now"

@@ -67,6 +67,7 @@ def candidates(
             definition = read_definition(Path(place), described)
             yield Candidate(place, definition.name, definition)
             continue
+
         loaded = set(sys.modules)
         try:
             module = _imported(place)
@@ -78,11 +79,13 @@ def candidates(
         except BUILDER_ERRORS as error:
             yield Candidate(f"{place}{_line(error, place)}", "", None, str(error))
             continue
+
         if services is not None:
             new_modules = [imported for key, imported in list(sys.modules.items()) if key not in loaded]
             services += _services_in([module, *new_modules])
             if not (name or any(_at_module_level(module))):
                 continue
+
         for attribute, saga in _sagas(module, target, name):
             if id(saga) not in seen:
                 seen.add(id(saga))
@@ -211,6 +214,7 @@ def _printing_to_stderr() -> Generator[None]:
     except OSError:  # stdout is closed.
         yield
         return
+
     try:
         _flush()
         with suppress(OSError):  # stderr may be closed.

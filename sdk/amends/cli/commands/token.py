@@ -44,8 +44,10 @@ def create(  # noqa: PLR0913 - one option for each grant
     """
     with coordinator_extra():
         from amends_coordinator.auth.principals import create_token
+
     if saga_ids and not _split(saga_ids):
         raise CommandError("Invalid --saga-ids: the value is empty.", exit_code=USAGE)
+
     now = datetime.now(UTC).replace(microsecond=0)
     roles = [role_name.lower() for role_name in _split(role)]
     expires = now + read_duration("--expires-in", expires_in) if expires_in else None
@@ -60,6 +62,7 @@ def create(  # noqa: PLR0913 - one option for each grant
         serves=_split(serves),
         expires=expires,
     )
+
     expiry = "never expires" if expires is None else f"expires at {expires:%Y-%m-%d %H:%M:%S}Z"
     typer.echo(f"Added {name} to {auth_file}. The token cannot be shown again. It {expiry}.", err=True)
     typer.echo(token)

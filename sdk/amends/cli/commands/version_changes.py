@@ -33,6 +33,7 @@ async def with_version_warnings(definitions: Sequence[Checked], address: str) ->
             family = (checked.resolved, *descendants(checked.resolved)) if checked.resolved else ()
             if family and family[0].function and latest[checked.name] is not checked:
                 family = ()  # The function is kept only for its running sagas.
+
             added: list[Violation] = []
             for new in {member.version: member for member in family}.values():
                 async for old in _running_versions(api, new, stored):

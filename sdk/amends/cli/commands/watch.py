@@ -91,6 +91,8 @@ async def follow_saga(address: str, saga_id: str, display: Display, steps: Seque
                     view.display = replace(display, input_json=await encoder.function_input(saga))
                     is_first = False
                 view.show_saga(saga)
+
+    # A step may be called at any time, so only the ended saga shows that a --step selects no call.
     if not as_json:
         require_calls(saga, steps)
     return 0 if saga.state == Saga.STATE_COMMITTED else 1
@@ -128,6 +130,7 @@ async def _follow_list(address: str, filters: ListSagasRequest, limit: int) -> i
                     if await outage.back_off(error, limit_s=limit_s):
                         continue
                     raise
+
                 outage = None
                 limit_s = api.timeouts.watch_unavailable_s
                 view.show_list(sagas, shows_progress_time=filters.HasField("stalled_for"))

@@ -172,6 +172,7 @@ class _Renderer:
         left_out = len(changes) - MAX_NODE_CHANGES
         if left_out > 0:
             changes = (*changes[: MAX_NODE_CHANGES // 2], *changes[-MAX_NODE_CHANGES // 2 :])
+
         title = "node"
         line = ""
         for change in changes:
@@ -181,6 +182,7 @@ class _Renderer:
                 title = line = ""
             line = line.ljust(column) + flag
         yield Text(title.ljust(self._indent) + line, QUIET)
+
         if left_out > 0:
             yield Text(" " * self._indent + f"and {left_out} more between", QUIET)
 
@@ -201,6 +203,7 @@ class _Renderer:
         items.append(f"0 at {instant(Timestamp(seconds=self._timeline.begin // 1_000_000))}")
         if self._axis.cuts:
             items.append(f"{self._glyphs.cut} shortened")
+
         line = ""
         for item in items:
             if line and len(line) + 2 + len(item) > self._width:
@@ -298,6 +301,7 @@ def axis(instants: Iterable[int], width: int) -> Axis:
     """Build an axis for one or more instants."""
     ordered = sorted(set(instants))
     lengths = [end - begin for begin, end in pairwise(ordered)]
+
     cap = max(lengths, default=0)
     cuts = 0
     visible = _visible_intervals(lengths, width)
@@ -308,6 +312,7 @@ def axis(instants: Iterable[int], width: int) -> Axis:
             cap = 2 * longest_uncut
             cuts = tried
             visible = _visible_intervals(shortened, width)
+
     return Axis(
         width=width,
         instants=tuple(ordered),

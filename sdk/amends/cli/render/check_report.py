@@ -133,6 +133,7 @@ def _steps(explanation: Explanation) -> Iterator[Text]:
         yield Text.assemble("  ", ("function", "bold"), f", served as {explanation.function}")
         yield Text("      amends cannot read a function's steps; test them with FaultMatrix and `check --against`")
         yield from (_labelled("signal", signal) for signal in explanation.signals)
+
     for step in explanation.steps:
         yield from _step(step, step.kind.lower().replace("_", "-"))
     for step in explanation.on_compensated:
@@ -142,6 +143,7 @@ def _steps(explanation: Explanation) -> Iterator[Text]:
     if explanation.output_type:
         yield Text.assemble("  ", ("output", "bold"), f", of type {explanation.output_type}")
         yield from (Text(f"      {cut(field, LONGEST_SENTENCE)}") for field in explanation.output)
+
     for child in explanation.children:
         yield Text.assemble("  child saga ", (child.name, "bold"), f", version {child.version}")
         yield from (Text("  ") + line for line in _steps(child))
@@ -154,6 +156,7 @@ def _step(step: StepExplanation, kind: str) -> Iterator[Text]:
         yield _labelled("runs" if index == 0 else "", sentence)
     if step.action is None and step.compensation is None:
         return
+
     for label, call in (("action", step.action), ("undo", step.compensation), ("lookup", step.lookup)):
         yield from _call(label, call)
     if step.key:

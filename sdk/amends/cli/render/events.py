@@ -103,6 +103,7 @@ class EventPrinter:
         if call.state == "SUCCEEDED":
             yield _call_line(call, "")
             return
+
         last_errors = self._last_errors.setdefault(call.saga_id, {})
         key = (call.step, call.direction.value)
         previous_error = last_errors.get(key)
@@ -110,6 +111,7 @@ class EventPrinter:
         if error and last_errors[key] == previous_error:
             yield _call_line(call, "  same error")
             return
+
         yield _call_line(call, error)
         for number, line in enumerate(call.exception.splitlines()[:EXCEPTION_LINES]):
             yield Text(f"    {cut(line, 512)}", BAD if number == 0 else QUIET)
@@ -153,6 +155,7 @@ def _call_line(call: feed.CallEnded, error: str) -> Text:
         return line.append(f"sleeping for {duration(max(0, call.retry_in_us))}", BUSY)
     if call.is_sleep and call.state == "SUCCEEDED":
         return line.append("slept", STATE_STYLES[call.state])
+
     if call.outcome is None or call.state in NOTABLE_STATES:
         line.append(call.state.lower().replace("_", " "), STATE_STYLES[call.state])
     else:
@@ -165,6 +168,7 @@ def _call_line(call: feed.CallEnded, error: str) -> Text:
     line.append(error)
     if call.in_doubt and call.outcome == "REJECTED":
         line.append("  not conclusive: an earlier attempt may have succeeded", QUIET)
+
     if call.retry_in_us is not None:
         if call.state == "WAITING":
             next_event = "timeout"

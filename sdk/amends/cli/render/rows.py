@@ -26,10 +26,12 @@ def saga_rows(
     """Render a table. Progress bars appear only on a terminal. To fit `width`, names shrink and columns drop."""
     titles = list(TITLES)
     rows = [[*_cells(saga, output), _note(saga, shows_progress_time=shows_progress_time)] for saga in sagas]
+
     if width is not None and _width(titles, rows) > width:
         for row in rows:
             for index in (0, 1):  # the id and the definition
                 row[index].plain = cut_middle(row[index].plain, max(width // 3, UUID_LENGTH))
+
     for title in OPTIONAL_COLUMNS:
         if width is None or _width(titles, rows) <= width:
             break
@@ -78,6 +80,7 @@ def progress(saga: Saga, output: Console) -> Text:
         label = f"{owed} to undo"
     else:
         return Text("-", QUIET)
+
     if not output.is_terminal:
         return Text(label)
     full, empty = PLAIN_BLOCKS if output.options.ascii_only else BLOCKS

@@ -116,6 +116,7 @@ def columns(titles: Sequence[str], rows: Sequence[Sequence[Text]], *, may_break:
         widths = [
             max(cell.cell_len for cell in cells if cell.cell_len <= longest) for cells in zip(*table, strict=True)
         ]
+
     for row in table:
         line = Text()
         start = 0
@@ -149,6 +150,7 @@ def saga_tree(saga: Saga, summary: Summary | None = None, *, trace_url: str = ""
         tree.add(Text(f"trace: {escape(link or trace_id)}{note}", QUIET))
     if saga.failed_steps:
         tree.add(Text(f"failed best-effort steps: {escape(some_of(saga.failed_steps, 5))}", BACKWARD))
+
     columns = _IntentColumns(saga, summary)
     for row in summary.rows:
         if isinstance(row, Fold):
@@ -157,12 +159,14 @@ def saga_tree(saga: Saga, summary: Summary | None = None, *, trace_url: str = ""
         branch = tree.add(columns.line(row))
         for line in _intent_lines(saga, row, expanded=row.step in summary.expanded):
             branch.add(line)
+
     for letter in summary.letters:
         tree.add(_dead_letter_line(saga, letter))
     for (is_open, cause), count in summary.other_letters.items():
         state = "open" if is_open else "closed"
         noun = "dead letters" if count > 1 else "dead letter"
         tree.add(Text(f"{count:,} more {state} {noun}  {cause}", BAD if is_open else QUIET))
+
     if summary.folds or summary.other_letters:
         tree.add(Text("--all shows every call, and --step NAME those of one step", QUIET))
     return tree
@@ -322,6 +326,7 @@ def _intent_lines(saga: Saga, intent: Intent, *, expanded: bool) -> Iterator[Tex
     if left_out:
         lines.insert(len(first), _left_out_line(left_out))
     yield from lines
+
     if intent.resolution:
         resolution = enum_word(Resolution.DESCRIPTOR, intent.resolution).lower().replace("_", " ")
         yield Text(f"resolved by {cut(intent.resolved_by, LONGEST_NAME)}: {resolution}", GOOD)

@@ -175,14 +175,17 @@ class SagaDetail:
         if bars is None:
             yield tree
             return
+
         room = None if self._reserved_lines is None else console.height - self._reserved_lines
         lines = bars.lines()
         if room is None or len(console.render_lines(tree, options, pad=False)) + 1 + len(lines) <= room:
             yield tree
             yield Text()
         else:
+            # The screen has no room for both, so the tree shrinks to its headline.
             yield tree.label
             lines = bars.lines(room - 1)
+
         for line in lines:
             line.no_wrap = True
             line.overflow = "ellipsis" if console.is_terminal else "ignore"
@@ -207,6 +210,7 @@ def _change_lines(
     known = Saga() if before is None else before
     if awaits_locks(known) and saga.HasField("lock_time"):
         yield _line(saga.lock_time, Text("got its locks"))
+
     known_intents = {(intent.step, intent.direction): intent for intent in known.intents}
     for row in summary.rows:
         if isinstance(row, Fold):
@@ -220,10 +224,12 @@ def _change_lines(
         has_changed |= earlier.ignored_signal_count != row.ignored_signal_count
         if has_changed and (row.step in summary.expanded or _is_news(saga, earlier, row)):
             yield _call(row)
+
     was_closed = {letter.dead_letter_id: letter.HasField("close_time") for letter in known.dead_letters}
     for letter in summary.letters:
         if was_closed.get(letter.dead_letter_id) != letter.HasField("close_time"):
             yield _dead_letter(letter)
+
     known_lines = [] if before is None else list(function_lines(before, input_json))
     yield from (_line(saga.update_time, line) for line in function_lines(saga, input_json) if line not in known_lines)
     if known.state != saga.state or (awaits_locks(saga) and known.waits_for != saga.waits_for):
