@@ -83,6 +83,7 @@ async def _respond(backend: Backend, page: Page, request: Request) -> Response:
         if isinstance(error, CoordinatorError) and error.reason == "LEDGER_UNAVAILABLE":
             title = "Ledger unavailable"
         response = visit.render("error", status, title=title, message=message, temporary=status == 503)
+
     if visit.session_id != backend.sessions.id_of(request):
         backend.sessions.set_cookie(response, visit.session_id)
     return response
@@ -100,6 +101,7 @@ async def _signed_in(page: Page, visit: Visit, *, acts: bool = False) -> Respons
 async def _sign_in(visit: Visit) -> Response:
     if not visit.submitted:
         return visit.render("sign_in", error="")
+
     token = visit.form.get("token", "")
     target = visit.query.get("next", "")
     try:
@@ -108,6 +110,7 @@ async def _sign_in(visit: Visit) -> Response:
         return visit.render("sign_in", 401, error=f"The console cannot send this token: {error}.")
     if not await visit.authenticate(token):
         return visit.render("sign_in", 401, error="The coordinator did not accept this token. It may have expired.")
+
     tokens = visit.backend.sessions.tokens
     tokens.pop(visit.session_id, None)
     visit.session_id = secrets.token_urlsafe(32)  # a new id prevents session fixation

@@ -64,6 +64,7 @@ def _client_steps(saga: Saga, states: dict[str, str]) -> dict[str, Node]:
         for intent in intents:
             if intent.direction == DIRECTION_ACTION and intent.step in states:
                 by_state[states[intent.step]].append(intent.step)
+
         for state, (name, *others) in by_state.items():
             kind = f"{len(others) + 1:,} steps" if others else _added_kind(intents[0], numbers[name])
             title = f"{name}, …" if others else name
@@ -83,6 +84,7 @@ def layout(definition: SagaDefinition, saga: Saga) -> dict[str, Node]:
     states = step_states(saga)
     if saga.client_driven or saga.function:  # the user's code holds the dependencies, so there are no edges
         return _client_steps(saga, states)
+
     nodes: dict[str, Node] = {}
     for steps, role in ((definition.steps, ""), (definition.on_compensated, "After rollback")):
         top = max((node.row + 1 for node in nodes.values()), default=0)

@@ -61,6 +61,7 @@ def environment() -> Environment:
         trim_blocks=True,
         lstrip_blocks=True,
     )
+
     filters: dict[str, Any] = {
         "as_filter": as_filter,
         "awaits_locks": awaits_locks,

@@ -40,6 +40,7 @@ async def serve_console(config: Config, *, any_port: bool = False) -> AsyncGener
             )
             server = _Server(options)
             task = asyncio.create_task(server.serve([listener]), name="serve the console")
+
             try:
                 yield f"http://[{config.host}]:{port}" if ":" in config.host else f"http://{config.host}:{port}"
             finally:

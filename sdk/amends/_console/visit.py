@@ -104,8 +104,10 @@ class Visit:
         except CoordinatorUnavailableError:
             if self.backend.reader is None:
                 raise
+            # While no coordinator answers, a read-only server shows the ledger.
             self.api = self.backend.reader
             caller = GetCallerResponse(roles=["viewer"])
+
         if caller.authenticated and not token:
             return False  # this is the identity of the console's certificate, which visitors must not borrow
         if not caller.authenticated and self.backend.config.requires_sign_in:
@@ -113,6 +115,7 @@ class Visit:
         if not {"viewer", "operator"}.intersection(caller.roles):
             self.backend.sessions.tokens.pop(self.session_id, None)
             raise HTTPException(403, f"{caller.name} needs the viewer or operator role to use the console.")
+
         self.caller = caller
         return True
 

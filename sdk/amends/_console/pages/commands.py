@@ -45,6 +45,7 @@ async def signal(visit: Visit) -> Response:
     wait = next((declared.signal for declared in signal_steps if declared.name == step), None)
     if wait is None:
         raise HTTPException(404, "The saga has no such signal.")
+
     kind = pool_of(definition).FindMessageTypeByName(wait.message_type)
     empty = GetMessageClass(kind)()
     answers = answer_fields(kind) if wait.single_answer else []

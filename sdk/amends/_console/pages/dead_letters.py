@@ -47,6 +47,7 @@ async def bulk(visit: Visit, *, verb: str) -> Response:
         if verb == "resolve":
             resolution = read_enum("resolution", Resolution.DESCRIPTOR, visit.form.get("resolution", ""))
             command = ResolveDeadLetterRequest(reason=reason, resolution=resolution)
+
         try:
             run = BulkRun(visit.api, command, rate_per_s=float(visit.form.get("rate", "")))
             await run.select(filters, until_us=int(until) if until.isdecimal() else 0)
@@ -54,6 +55,7 @@ async def bulk(visit: Visit, *, verb: str) -> Response:
             raise CommandError("The rate must be a positive number.") from error
         except OutdatedCoordinatorError as error:
             raise CommandError(str(error)) from error
+
         is_count_confirmed = str(total) == str(run.progress.total) == visit.form.get("total")
         if verb == "resolve" and not is_count_confirmed:
             raise CommandError("The number of matching dead letters has changed. Review them and confirm again.")

@@ -34,10 +34,12 @@ async def overview(visit: Visit) -> Response:
     period = visit.query.get("period", "24h").strip().lower()
     if period not in PERIODS:
         raise CommandError(f"The period must be one of {', '.join(PERIODS)}.")
+
     count, length_s = PERIODS[period]
     last = int(time.time()) // length_s + 1  # aligned buckets keep their counts between refreshes
     edges = [Timestamp(seconds=bucket * length_s) for bucket in range(last - count, last + 1)]
     request = GetSagaStatisticsRequest(start_time=edges[0], end_time=edges[-1], bucket_count=count)
+
     current = asyncio.gather(
         api.call(api.operator.GetSagaStatistics, request),
         api.call(api.operator.ListDeadLetters, ListDeadLettersRequest(page_size=1, detailed_groups=True)),

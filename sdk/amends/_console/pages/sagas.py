@@ -51,6 +51,7 @@ async def saga_list(visit: Visit) -> Response:
         return visit.redirect(f"/sagas/{quote(saga_id.partition('/')[0])}")  # keys and dead letter ids work too
     if not all(value for _, value in query.multi_items()):
         return visit.redirect(visit.url())  # drops the form's empty fields
+
     try:
         request = list_request(visit)
         request.page_size = PAGE_SIZE
@@ -60,6 +61,7 @@ async def saga_list(visit: Visit) -> Response:
         _, message = describe_error(error)
         return render(400, page=ListSagasResponse(), error=message, pinned={})
     require_filtered(request, page)
+
     # A page token is tied to its filters, so later pages need "2h" as an absolute time.
     times = [name for name in filter_names(Kind.TIME) if query.get(name, "").strip()]
     pinned = {name: getattr(request, SAGA_FILTERS[name].field).ToJsonString() for name in times}
@@ -102,6 +104,7 @@ async def saga_detail(visit: Visit) -> Response:
     definition = SagaDefinition()
     if not saga.client_driven:
         definition = await visit.definition(saga.definition_name, saga.definition_version)
+
     summary, calls = _shown_calls(visit, saga)
     now = time.time_ns() // 1_000
     payloads, audit, offline, holds, nested = await asyncio.gather(
@@ -111,6 +114,7 @@ async def saga_detail(visit: Visit) -> Response:
         active_holds(visit),
         nested_children(api, saga, summary, now),
     )
+
     events = timeline(saga, now, summary)
     settled = {intent.step for intent in saga.intents if intent.state not in OPEN_STATES and not saga.function}
     pending = [intent for intent in saga.intents if intent.state == Intent.STATE_PENDING]
@@ -204,6 +208,7 @@ async def nested_children(api: Connection, parent: Saga, summary: Summary, now: 
             raise
         except CoordinatorError:
             continue  # a child that has not started or is unreadable must not hide its parent
+
         if saga.parent_saga_id == parent.saga_id:  # an unrelated saga may have the id
             children[saga.saga_id] = Child(saga, timeline(saga, now, summarize(saga)))
         bytes_left -= saga.ByteSize()
