@@ -61,17 +61,20 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     marks = list(metafunc.definition.iter_markers(MARK))
     if not marks:
         return
+
     from amends.testing._matrix.matrix import MatrixCase
     from amends.testing._matrix.selection import Selection
 
     test = metafunc.function.__name__
     if FIXTURE not in metafunc.fixturenames:
         raise pytest.UsageError(f"{test} is marked {MARK}, so it must take {FIXTURE} and run it")
+
     selections: dict[AnyMatrix, Selection] = {}
     for mark in marks:  # The closest comes first.
         _warn_of_ignored(mark, metafunc)
         for matrix in _matrices_of(mark, test):
             selections.setdefault(matrix, _selection_of(mark, test))
+
     options = metafunc.config.option
     # No fixture is active yet. A world that relies on one, say to select a test database, must not be created now.
     has_fixtures = not HARMLESS_FIXTURES.issuperset(metafunc.fixturenames)
@@ -138,6 +141,7 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> Generator[None, pluggy.Re
     if case is None:
         yield
         return
+
     from amends.testing._matrix.selection import LateCases
 
     case.replay = _replay_command(pyfuncitem)
@@ -145,6 +149,7 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> Generator[None, pluggy.Re
     case.result = None
     if isinstance(case.case, LateCases):
         case.case = replace(case.case, test=pyfuncitem.nodeid.replace(case.case.name, ""))
+
     outcome = yield
     if not case.was_run and outcome.excinfo is None:
         forgotten = pytest.fail.Exception(f"the case was not run: call {FIXTURE}.run()", pytrace=False)
@@ -157,10 +162,12 @@ def _notes_of(item: pytest.Function, case: MatrixCase) -> Iterator[tuple[str, st
     result = case.result
     if result is None:
         return
+
     yield from ((WARNING, f"warning: {warning}") for warning in result.warnings)
     yield from ((NOT_RUN, f"{test}: {note}") for note in (*result.notes, result.skip_reason) if note)
     if result.consistent and not (result.met or result.skip_reason):
         yield UNMET, case.case.name
+
     omissions = item.config.stash[OMISSIONS]
     if omissions.get(case):
         yield NOT_RUN, f"{test}: {case.case.saga} {omissions[case]}"
@@ -178,12 +185,14 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     lines = sorted({text for name, text in notes if name in (NOT_RUN, WARNING)})
     if unmet := [text for name, text in notes if name == UNMET]:
         lines.insert(0, f"{len(unmet)} skipped because the fault was never triggered")
+
     failures = (*stats.get("failed", ()), *stats.get("error", ()))
     worker_count = terminalreporter.config.getoption("numprocesses", None)
     if worker_count and any(_concerns_a_matrix(report) for report in failures):
         from amends.testing._matrix.advice import SHARED_DATABASE
 
         lines.append(SHARED_DATABASE)
+
     if lines:
         terminalreporter.section("fault matrix")
     for line in lines:

@@ -73,24 +73,29 @@ def main(arguments: Sequence[str] | None = None) -> int:
     options = _parser().parse_args(arguments)
     logging.getLogger().addHandler(logging.NullHandler())  # listing the cases already injects faults
     sys.path.insert(0, os.getcwd())  # noqa: PTH109 - as `python -m pytest` does
+
     try:
         matrices = {import_path: load(import_path) for import_path in options.matrix}
         named_cases = {path: _cases_named(matrix, options.case) for path, matrix in matrices.items()}
     except (ImportError, LookupError, SyntaxError, TypeError) as error:
         sys.stderr.write(f"fault_matrix: {error}\n")
         return 2
+
     selection = Selection(sample=options.sample)
     jobs: list[Job] = []
     for import_path in options.matrix:
         cases = named_cases[import_path] or selection.of(matrices[import_path].cases())
         jobs += [Job(import_path, case.name, options.seed) for case in cases]
+
     begin_s = time.monotonic()
     job_results = _with_progress(_run_jobs(jobs, options.workers), len(jobs))
     results = list(zip(jobs, job_results, strict=True))
+
     _print_notes(results)
     if not options.case:
         for import_path, matrix in matrices.items():
             _print_omissions(import_path, matrix, is_sample=options.sample)
+
     judged = [job for job, result in results if result.met or not result.consistent]
     passed_count = len([job for job, result in results if result.met and result.consistent])
     untested = matrices.keys() - {job.import_path for job in judged}
@@ -100,6 +105,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         _print(SHARED_DATABASE)
     _print(f"ran with seed {options.seed} in {time.monotonic() - begin_s:.0f} s")
     _print(f"fault_matrix: sagas={len(options.matrix)} cases={len(judged)} consistent={passed_count}")
+
     # Earlier releases exit with 0 for a named case whose fault never fires, and scripts may rely on that.
     proves_nothing = untested and not options.case
     return 1 if passed_count != len(judged) or proves_nothing else 0

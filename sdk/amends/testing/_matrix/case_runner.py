@@ -113,6 +113,7 @@ class CaseRunner:
         self._requests = KeyedRequests(matrix.key_conflicts, self.warn)
         self.script = Script(case.troubles(), self, matrix.saga, self._serve_waits, self._requests)
         self.started = asyncio.Event()
+
         self._active_environment: Environment | None = None
         self._world: object = None
         self._context = Context()
@@ -122,6 +123,7 @@ class CaseRunner:
         self._delayed: list[Send] = []
         self._killed: list[asyncio.Future[None]] = []
         self._tasks: set[asyncio.Task[Any]] = set()
+
         self._abort_accepted: bool | None = None
         self._operator_rounds = 0
         self._end = "did not end"
@@ -203,6 +205,7 @@ class CaseRunner:
                 self._check_result(saga, handle.end(saga))
                 await self._check_relatives(saga)
                 await self._check_world(world, handle.end(saga))
+
             for provider in self._providers:
                 await provider.check(self._saga_id, has_crashed=self.script.incarnation > 1)
         finally:
@@ -270,6 +273,7 @@ class CaseRunner:
                 return saga
             if not letters:
                 return self._give_up(saga, "although it has no open dead letter")
+
             if self._operator_rounds >= OPERATOR_ROUNDS and not await self._wait_for_expiry():
                 return self._give_up(saga, f"although its dead letters were retried {self._operator_rounds} times")
             self._operator_rounds += 1
@@ -308,6 +312,7 @@ class CaseRunner:
         """Retry or resolve a dead letter. Return whether the command was accepted."""
         if letter.reason in INTERNAL_ERROR_REASONS:
             self.add_finding(f"an internal coordinator error opened a dead letter: {letter_text(letter)}")
+
         operator = OperatorServiceStub(self._environment.channel)
         try:
             if letter.reason in INFORMATIONAL_REASONS:
@@ -334,6 +339,7 @@ class CaseRunner:
                     )
                 )
         except grpc.aio.AioRpcError as refusal:
+            # Both refusals are normal: a later round repeats the retry, or the dead letter has already closed.
             if error_reason(refusal) not in ("RETRY_OUT_OF_ORDER", "DEAD_LETTER_CLOSED"):
                 self.add_finding(f"{letter_text(letter)}; retrying it was refused: {refusal.details()}")
             return False
@@ -367,12 +373,14 @@ class CaseRunner:
             await self._environment.restart()  # exposes participants that keep idempotency keys only in memory
         await self.arrive()
         await self._rest()
+
         later = await self._environment.client.get(self._saga_id)
         for letter in _open_letters(later):
             if letter not in _open_letters(ended):
                 self.add_finding(f"a dead letter was opened after the end: {letter_text(letter)}")
         if (later.state, later.output, later.failure) != (ended.state, ended.output, ended.failure):
             self.add_finding(f"S8: the saga was {state_text(ended)} and is {state_text(later)} a while later")
+
         once_compensated = {step.name for step in self.script.saga.steps_once_compensated}
         for call in self.script.calls[calls_at_end:]:
             if call.step not in once_compensated and not call.saga_id:
@@ -394,6 +402,7 @@ class CaseRunner:
             self._end += ", unproven"
         if self._operator_rounds:
             self._end += ", after an operator's retry"
+
         self._state = state
         self._actions = _action_states(saga)
         history = History(
@@ -404,6 +413,7 @@ class CaseRunner:
             abort_accepted=self._abort_accepted,
             settled_by_hand=self._unchecked_steps(),
         )
+
         if self.script.triggered:
             self._check_demands(saga, history)
         if self._case.name == f"{self._matrix.saga.name}/{NO_FAULT}":
@@ -426,6 +436,7 @@ class CaseRunner:
                 self._descendants.setdefault(relative.path, history)
                 for violation in violations(history):
                     self.add_finding(f"{relative.saga_id}: {violation}")
+
         with_handler: set[str] = set()
         for builder, saga in sagas:  # a parent comes before its children
             if builder.definition().HasField("on_dead_letter") or saga.parent_saga_id in with_handler:
@@ -521,6 +532,7 @@ class CaseRunner:
     def _sender(self, saga_id: str, step: str, message: object) -> Callable[[], Awaitable[bool | None]]:
         if not isinstance(message, Webhook):
             return partial(self._signal, saga_id, signal_of(step) or step, message)
+
         provider = Provider(
             message,
             controls=self,
@@ -541,6 +553,7 @@ class CaseRunner:
         signal_faults = (injector for injector in self.script.injectors if isinstance(injector, SignalFault))
         fault = next((injector for injector in signal_faults if injector.targets(step, ACTION)), None)
         delivery = None if fault is None else fault.delivery
+
         if delivery is not Delivery.EARLY:
             await self.script.waits[saga_id, name].began.wait()
         if fault is not None:
@@ -552,6 +565,7 @@ class CaseRunner:
         elif delivery is Delivery.LATE:
             await self.script.lifted.wait()
             await asyncio.sleep(0.001)  # the operator's retry goes first
+
         accepted = await send()
         if delivery is Delivery.BEFORE_KILL:
             self._kill()

@@ -298,6 +298,7 @@ class Cases:
             if rolled_back is not None:
                 yield from self._child(step, ACTION, BACK, rolled_back)
             return
+
         is_early = self._can_roll_back(step)
         for case in self._child(step, ACTION, FORWARD, tuple):
             # The child's own cases say how it may end. Only a transient fault is sure to leave the parent alone.
@@ -308,6 +309,7 @@ class Cases:
             else:
                 is_sure = not is_early or (case.ends == FORWARD and is_transient)
                 yield replace(case, ends=FORWARD if is_sure else EITHER)
+
         if step.kind is StepKind.COMPENSATABLE:
             yield from self._compensations(step)
 
@@ -320,14 +322,17 @@ class Cases:
         assert child is not None
         path = path_of(target, direction)
         inner = Cases(child.saga)
+
         for fault in catalogue.AROUND_CHILD:
             yield self._case(step, direction, fault, ends, before=before)
+
         may_fail = child.detached or step.options.best_effort
         must_succeed = not may_fail and (ends == BACK or not self._can_roll_back(step))
         rejection = inner.any_rollback() if must_succeed else None
         if rejection is not None:
             refused = self._case(step, direction, catalogue.REFUSED_UNTIL_PARKED, ends, before=before)
             yield replace(refused, troubles=_both(below(path, rejection), before))
+
         _baseline, *inner_cases = inner.all()
         for case in inner_cases:
             yield replace(
@@ -356,16 +361,19 @@ class Cases:
             race = catalogue.DUPLICATE_RACES
             yield self._case(step, ACTION, race, FORWARD if self._survives(step, race) else EITHER)
         yield self._case(step, ACTION, catalogue.LOST_THEN_REJECTED, FORWARD if self._outlasts_faults(step) else EITHER)
+
         for fault in (*catalogue.UNSETTLED, *catalogue.ABORTED):
             yield self._case(step, ACTION, fault, in_doubt)
         for fault in catalogue.REFUSED:
             # A step with custom status codes may not treat this status as a rejection.
             refused = BACK if step.action.options.codes is None else EITHER
             yield self._case(step, ACTION, fault, refused if self._can_reject(step) else FORWARD)
+
         if step.options.item is not None:
             ends = EITHER if self._can_reject(step) else FORWARD
             for fault in (*catalogue.REFUSED, *catalogue.UNSETTLED):
                 yield self._case(step, ACTION, fault, ends, item=1)
+
         for fault in self._rollback_faults:
             is_pivot = step.kind is StepKind.PIVOT
             back = EITHER if step.options.best_effort else BACK
@@ -407,13 +415,16 @@ class Cases:
         rolled_back = self._rollback_after(step)
         never_arrives = _never_arrives(step)
         if child_of(step, compensation=True):
+            # A rejected action is never compensated.
             if 0 not in self._rejected(step):
                 yield from self._child(step, COMPENSATION, BACK, rolled_back)
             return
+
         others = (catalogue.LATE_UNDO, *catalogue.UNTIL_PARKED, catalogue.ABORTED_DURING, catalogue.DUPLICATE_RACES)
         if 0 not in self._rejected(step):
             for fault in (*catalogue.TRANSIENT, *others):
                 yield self._case(step, COMPENSATION, fault, BACK, before=rolled_back)
+
         if not step.has_action or child_of(step) or self._has_lookup(step):
             return  # the step's outcome is known by the time it is compensated
         of_nothing = (*catalogue.LOST, *catalogue.DUPLICATED, *catalogue.KILLED, catalogue.REFUSED_UNTIL_PARKED)

@@ -135,6 +135,7 @@ class Recording(Fragment):
                 self._handler_step = request.on_dead_letter
             self.timeout = request.timeout.ToTimedelta() or None
             return
+
         if isinstance(request, pb.AnnounceStepRequest):
             self.effects.add(request.step)
         for name in _step_names(request):
@@ -199,11 +200,13 @@ class ProgramRunner(CaseRunner):
         step = getattr(request, "step", "")
         if kind is None:
             return await send()
+
         if isinstance(request, pb.OpenSagaRequest):
             self._check_saga_id(request.saga_id)
         else:
             self._aim(_step_names(request))
             await self._reach(step, f"before-{kind}")
+
         self.recording.sent(request)
         self._unanswered.add((kind, step))
         try:
@@ -213,6 +216,7 @@ class ProgramRunner(CaseRunner):
                 self._unanswered.discard((kind, step))
             raise
         self._unanswered.discard((kind, step))
+
         self.recording.answered(response)
         self._saga_id = self.recording.saga_id
         self._opened.set()
@@ -251,6 +255,7 @@ class ProgramRunner(CaseRunner):
                 continue
             position = len(self._names)
             self._names[name] = name
+
             if position >= len(known) or name in dict(known):
                 continue
             expected, method = known[position]
@@ -426,6 +431,7 @@ class ProgramCases(Cases):
         during_actions = [(step.name, f"during-{ACTION}") for step in called]
         rolled_back = (usual - FORWARD) | BACK
         resumed = usual | BACK if renames else usual
+
         for step, point in (*recording.points, *during_actions):
             committed = point == "after-commit" or step in by_coordinator
             yield self._crash(step, point, usual if committed else rolled_back, restart=False)

@@ -112,6 +112,7 @@ def _one_key(history: History) -> Iterator[str]:
 def _committed_means_done(history: History) -> Iterator[str]:
     if history.state != "COMMITTED":
         return
+
     for name, step in history.executions():
         answers = {call.outcome for call in (*history.of(name, ACTION), *history.of(name, LOOKUP))}
         state = history.actions.get(name)
@@ -121,6 +122,7 @@ def _committed_means_done(history: History) -> Iterator[str]:
         is_handled = isinstance(history.saga, Trace) and state in HANDLED_STATES
         if not (succeeded or may_fail or may_time_out or is_handled):
             yield f"the saga is COMMITTED, but {name} never answered that it succeeded"
+
     for call in history.calls:
         if call.direction == COMPENSATION:
             yield f"the saga is COMMITTED, but {call} was made"

@@ -45,6 +45,7 @@ class KeyedRequests:
         request = point.request
         if request is None:
             return point
+
         first = self._first.setdefault((request.host, request.key, point.name), request)
         differences = first.fields.items() ^ request.fields.items()
         changed = sorted({name for name, _ in differences})  # Only the fields' names, because a value may be a secret.
@@ -54,6 +55,8 @@ class KeyedRequests:
                 "Many APIs refuse that. Build the request from the step's input, and use current_step().step_time "
                 "for a timestamp"
             )
+
+        # Only a repeated request can find its key in use, and only at a host that `key_conflicts` lists.
         if first is not request and request.host in self._key_conflicts:
             return point
         return replace(point, failures=tuple(failure for failure in point.failures if not failure.means_key_in_use))

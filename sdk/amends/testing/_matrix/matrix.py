@@ -119,12 +119,14 @@ class FaultMatrix(Generic[In, Out]):
         self.scenarios = tuple(scenarios)
         self._explorer: Explorer | None = None
         self._explored_for_test = ""
+
         for number, scenario in enumerate(self.scenarios):
             if type(scenario) is not Scenario:
                 raise DefinitionError(f"scenarios= takes Scenario objects, got {type(scenario).__name__}")
             if any(other.name == scenario.name for other in self.scenarios[:number]):
                 raise DefinitionError(f"two scenarios are named {scenario.name!r}")
             self._check_scenario(scenario)
+
         waits = known_signals(saga, self.signals)
         optional = {name for name, is_optional in waits.items() if is_optional}
         if self.signals.keys() | optional != waits.keys():
@@ -342,6 +344,7 @@ class FaultMatrix(Generic[In, Out]):
             result = self._discover_and_run(case, seed)
         else:
             result = run_with_races(case, lambda: run_once(case), seed=seed)
+
         if not result.consistent and (runs > 1 or isinstance(case, LateCases)):
             # A world that a fixture resets holds the data of this case's earlier runs. `no-fault` has its own test.
             baseline = next(baseline for baseline in self._baselines() if baseline.scenario == case.scenario)
@@ -384,16 +387,19 @@ class FaultMatrix(Generic[In, Out]):
         is_explored = late.test and late.test == self._explored_for_test
         if not is_explored and self._explore():
             self._explored_for_test = late.test
+
         listed = {case.name for case in self._listed_cases}
         baseline, *others = late.selection.of(self._explored())
         unlisted = [case for case in others if case.name not in listed]
         cases = [baseline, *unlisted[late.part :: late.part_count]]
+
         results: list[Result] = []
         for case in cases:
             result = self.run(case, seed=seed)
             results.append(result)
             if not result.consistent:
                 return merged(result, results, f"{late.name} stopped at case {len(results)} of {len(cases)}")
+
         skipped = [result for result in results if not result.met]
         notes = [f"{late.name} skipped {len(skipped)} of its {len(cases)} cases"] if skipped else []
         return merged(replace(results[0], case=late), results, *notes)

@@ -88,14 +88,17 @@ class Explorer:
             raise DefinitionError(
                 f"scenario {baseline.scenario!r} has the name of one of the matrix's paths; rename it"
             )
+
         record = self._recorder.record(baseline)
         self._cases[baseline.name] = baseline
         if not record.consistent:
             return False
+
         cases = self._cases_for(record)
         start = replace(baseline, known_steps=record.known_steps)
         first_path_cases = self._placed(cases.all(), start, record) if listed is None else listed
         self._add(first_path_cases, record, cases.steps())
+
         self._follow_rejections(_Path(replace(start, ends=start.ends | EITHER)))
         if listed is not None:
             self._own_steps = {step.name for step in cases.steps()}
@@ -121,6 +124,7 @@ class Explorer:
                 yield f"{name}/{ACTION}"
             if step.kind is StepKind.COMPENSATABLE and not is_called(name, COMPENSATION):
                 yield f"{name}/{COMPENSATION}"
+
         in_children = [call for call in calls if "~" in call.typical.step]
         child_calls = [call for call in in_children if call.typical.call in (ACTION, COMPENSATION)]
         names = {f"{call.typical.step}/{call.typical.call}" for call in child_calls}
@@ -140,6 +144,7 @@ class Explorer:
                 unseen = [other for other in record.all_steps if _identity(other) not in self._covered]
                 if not cases.may_branch_at(step, unseen):
                     continue
+
                 is_combination = step not in new_steps
                 if len(path.start.rejections) == MAX_REJECTIONS:
                     self._skip(path.start, step, f"{MAX_REJECTIONS} rejections on a path")
@@ -166,6 +171,7 @@ class Explorer:
             if not record.consistent:
                 self._cases[start.name] = replace(start, troubles=start.setup)
             return start, []
+
         start = replace(start, known_steps=record.known_steps)
         cases = self._cases_for(record)
         new_steps = [path_step for path_step in cases.steps() if _identity(path_step) not in self._covered]

@@ -107,6 +107,7 @@ class Script(RunFactory):
         )
         if not site.step.endswith(LAUNCH_STEP):  # A launch has no effect, so no invariant concerns it.
             self.calls.append(observed)
+
         try:
             answer = await self._answer(site, partial(self._deliver, site, observed, send))
             observed.outcome = str(answer.outcome)
@@ -124,9 +125,11 @@ class Script(RunFactory):
             last_segment = path_of(*site.parent_call) if site.parent_call else HANDLER
             path = self._path(site.parent_saga_id) + last_segment
         site = with_path(site, path)
+
         for injector in self.injectors:
             await injector.before_write(self._controls, site)
         result = await commit()
+
         trace = self._trace(site.saga_id)
         for change in site.changes:
             if change.direction == ACTION:
@@ -139,6 +142,7 @@ class Script(RunFactory):
             await self._follow(site, path)
         if any(change.state == "WAITING" for change in site.changes):
             await self.progress.report()
+
         for injector in self.injectors:
             await injector.after_write(self._controls, site)
         return result
@@ -217,9 +221,12 @@ class Script(RunFactory):
             self.relatives[site.saga_id] = self._new_relative(site, path)
             self._started(self.relatives[site.saga_id])
         relative = self.relatives[site.saga_id]
+
+        # The saga's timeout begins with the write that ends its wait for locks.
         if relative.awaits_locks or site.awaits_locks:
             now_s = asyncio.get_running_loop().time()
             self.relatives[site.saga_id] = replace(relative, begin_s=now_s, awaits_locks=site.awaits_locks)
+
         call = relative.call
         if call is not None and not call.outcome and site.state in EITHER:
             call.outcome = SEALED if site.state == COMPENSATED else SUCCEEDED
@@ -234,6 +241,7 @@ class Script(RunFactory):
         relative = Relative(saga_id=site.saga_id, parent_id=site.parent_saga_id, saga=None, path=path, begin_s=now_s)
         if site.parent_call is None:
             return relative
+
         name, direction = site.parent_call
         saga = parent.saga if parent and parent.saga else self.saga
         steps = {step.name: step for step in (*saga.steps, *saga.steps_once_compensated)}
@@ -243,6 +251,7 @@ class Script(RunFactory):
         child = child_of(step, compensation=direction != ACTION)
         if child is None:
             return relative
+
         owner = parent.saga_id if parent else ""
         call = ObservedCall(
             saga_id=owner, step=self._path(owner) + name, direction=direction, key=path, attempt=1, order=self._next()

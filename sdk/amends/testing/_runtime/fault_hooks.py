@@ -68,6 +68,7 @@ class JournalingHooks(CoordinatorHooks):
         """Wrap a call to a participant."""
         site = _call_site(request)
         self._note(Called(site))
+
         heard: Answer | None = None
         try:
             answer = await self._fault.call(site, lambda: self._deliver(site, send))
@@ -161,6 +162,7 @@ def _write_site(write: LedgerWrite) -> WriteSite:
         for intent in write.intents
         if intent.waits_for
     )
+
     parent = write.saga.links and write.saga.links.parent
     parent_call = None
     if parent and parent.step:

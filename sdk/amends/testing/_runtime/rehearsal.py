@@ -189,6 +189,7 @@ class Rehearsal:
         self._settings = {**SETTINGS, **(settings or {})}
         interceptors = interceptors or {}
         second_replicas = second_replicas or {}
+
         self._api_server = InProcessServer("coordinator", self._serve, begin=_no_wait)
         self.channel: grpc.aio.Channel = CoordinatorChannel(self._api_server)
         """A channel to the coordinator, for stubs of its public services."""
@@ -204,6 +205,7 @@ class Rehearsal:
             )
             for name, servicers in participants.items()
         }
+
         self.warnings: list[str] = []
         """Where this run differs from production. Each is logged once to `amends.testing`."""
         for participant in self._participants.values():
@@ -212,6 +214,7 @@ class Rehearsal:
         if settings:
             for text in refused_settings(settings):
                 self._warn(f"embedded mode would refuse these settings: {text}")
+
         self._restarted = restarted
         self._store = MemoryStore()
         self._journal = Journal()
@@ -279,11 +282,13 @@ class Rehearsal:
             for worker in participant.workers:
                 await worker.close()
         await self.client.close()
+
         if self._replacing is not None:
             self._replacing.cancel()
             await asyncio.gather(self._replacing, return_exceptions=True)
         if self._incarnation is not None:
             await self._incarnation.coordinator.stop()
+
         self._api_server.cancel_all()
         for participant in self._participants.values():
             participant.close()
@@ -440,6 +445,7 @@ class Rehearsal:
             settings=self._settings,
             warn=self._warn,
         )
+
         await coordinator.start()
         self.note(CoordinatorStarted(node))
         self._incarnation = _Incarnation(node, coordinator, hooks)
@@ -531,6 +537,7 @@ def is_settled(store: MemoryStore, saga_id: str) -> bool:
     record = store.records.get(cast("Any", saga_id))  # the ID type is private to the coordinator
     if record is None:
         return True
+
     saga = record.stored.saga
     has_handler = saga.plan.on_dead_letter or (saga.links and saga.links.handler)
     if saga.dead_letters and has_handler:
@@ -538,9 +545,11 @@ def is_settled(store: MemoryStore, saga_id: str) -> bool:
         handlers_settled = (is_settled(store, handler_id) for handler_id in _handler_sagas(store, saga_id))
         if not (has_started_all and all(handlers_settled)):
             return False
+
     child_calls = [intent for intent in saga.intents if intent.awaits_child] if saga.plan.child_call_count else []
     if not all(call.last_error and not call.in_flight and _is_blocked(store, call.child_id) for call in child_calls):
         return False
+
     active = (intent.in_flight or intent.waiting for intent in saga.intents)  # lazy: most calls return without it
     if saga.plan.is_function and saga.state.value == "RUNNING":  # Its timeout would hide why it has stopped.
         return bool(child_calls or saga.attention_required) and not any(active) and not function_goes_on(saga)
