@@ -28,7 +28,7 @@ from tests.support.generated.participants import Receipt, Refund, Timing, Undo, 
 from tests.support.generated.scenario import ANSWERS
 from tests.support.generated.services import is_protobuf, methods_of
 
-TOO_LONG = timedelta(days=400)
+TOO_LONG = timedelta(days=500)
 
 
 @dataclass
