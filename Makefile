@@ -62,6 +62,10 @@ docs: $(DOCS_VENV)/.ready ## Build the manual into build/docs; any warning fails
 wallet-demo: $(VENV)/.ready ## Run 300 overlapping transfers without locks and with them; WALLET_POSTGRES_URL selects two nodes
 	@$(RUN)/python -m wallet.demo $(ARGS)
 
+.PHONY: billing-demo
+billing-demo: $(VENV)/.ready ## Renew 100 subscriptions through two crashes; BILLING_POSTGRES_URL selects PostgreSQL
+	@$(RUN)/python -m billing.demo
+
 .PHONY: examples
 examples: $(VENV)/.ready ## Run a checkout, a trip and a provisioning saga, each to success and to failure
 	@$(RUN)/python -m control_flow

@@ -1,0 +1,52 @@
+"""Compares the provider's records with what the customers saw. It reads neither the tables nor the ledger."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from math import inf
+
+from billing.fake_provider import FakeProvider
+
+
+@dataclass
+class Expectation:
+    month_count: int = 0
+    """The subscription must have paid for at least this many months."""
+    cancelled_s: float = inf
+    """When the application acknowledged the cancellation, by the provider's clock."""
+
+
+def count_errors(provider: FakeProvider, expectations: Mapping[str, Expectation]) -> dict[str, int]:
+    paid_months: dict[str, list[int]] = {subscription_id: [] for subscription_id in expectations}
+    for charge in provider.paid:
+        paid_months[charge.subscription_id] += range(charge.month, charge.month + charge.month_count)
+
+    missed_count = 0
+    for subscription_id, months in paid_months.items():
+        end = max([expectations[subscription_id].month_count, *months])
+        missed_count += len(set(range(end)) - set(months))
+
+    return {
+        "charged_twice": sum(count_repeats(months) for months in paid_months.values()),
+        "charged_after_cancel": sum(
+            attempt.arrival_s > expectations[attempt.subscription_id].cancelled_s for attempt in provider.attempts
+        ),
+        "missed": missed_count,
+        "payouts_repeated": count_repeats([transfer.payout_id for transfer in provider.transfers]),
+    }
+
+
+def count_repeats(values: Sequence[object]) -> int:
+    return len(values) - len(set(values))
+
+
+def report(provider: FakeProvider, expectations: Mapping[str, Expectation], problems: Sequence[str] = ()) -> int:
+    """Print the result, and return the exit status."""
+    if provider.balance_cents != 0:
+        problems = [*problems, f"the charges minus the payouts are {provider.balance_cents} cents"]
+    for problem in problems:
+        print(f"wrong: {problem}")
+
+    errors = count_errors(provider, expectations)
+    renewal_count = sum(charge.month > 0 for charge in provider.paid)
+    print(f"billing: renewals={renewal_count}", *(f"{name}={count}" for name, count in errors.items()))
+    return int(bool(problems) or any(errors.values()))

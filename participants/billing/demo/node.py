@@ -1,0 +1,26 @@
+"""Serves the application on a free loopback port, with a shortened calendar. Its argument is the demo's start time."""
+
+import sys
+import time
+from datetime import datetime, timedelta
+
+import uvicorn
+
+from billing import dates
+from billing.app import app
+
+MONTH = timedelta(seconds=1)
+
+
+def due_time(start_time: datetime, month: int) -> datetime:
+    return start_time + month * MONTH
+
+
+if __name__ == "__main__":
+    dates.due_time = due_time
+    dates.RETRY_AFTER = [MONTH * delay.days / 30 for delay in dates.RETRY_AFTER]
+    dates.PAYOUT_CRON = "*/2 * * * * *"
+    dates.PAYOUT_ID_FORMAT = "payout-%Y-%m-%d-%H%M%S"
+    # After a kill, the schedule starts every earlier payout again, and none may run twice.
+    dates.PAYOUT_CATCH_UP = timedelta(seconds=time.time() - float(sys.argv[1]) + 5)
+    uvicorn.run(app, host="127.0.0.1", port=0, access_log=False, timeout_keep_alive=600)

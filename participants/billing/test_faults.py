@@ -1,0 +1,108 @@
+"""Checks the money after every fault at every call. `pytest --fault-all` runs all cases instead of a sample."""
+
+from collections.abc import AsyncGenerator, Mapping, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import asdict
+from datetime import UTC, datetime
+from unittest.mock import patch
+
+import httpx
+import pytest
+from sqlalchemy import select, text
+
+from amends import Committed, Compensated, CompensationFailed, SagaClient, Service
+from amends.testing import FaultMatrix, MatrixCase, Scenario, Webhook
+from billing.accounts import Payout, Period
+from billing.app import SERVICES
+from billing.database import Payment, Subscription, sessions
+from billing.fake_provider import DECLINED_CARD, FakeProvider
+from billing.provider import CardUpdated
+from billing.sagas import payout, renewal
+from billing.testing import api_client, isolated
+
+End = Committed[None] | Compensated | CompensationFailed
+
+
+class World:
+    def __init__(self) -> None:
+        self.provider = FakeProvider()
+
+    def participants(self) -> Mapping[str, Sequence[Service]]:
+        return {"billing": SERVICES}
+
+
+class RenewalWorld(World):
+    async def check(self, end: End) -> None:
+        """No relay runs here, so the next renewal stays in the outbox."""
+        async with sessions() as session:
+            subscription = await session.get_one(Subscription, "club")
+            recorded = list(await session.scalars(select(Payment.cents).where(Payment.month > 0)))
+            start_count = await session.scalar(text("SELECT count(*) FROM amends_outbox"))
+        charged = [charge.cents for charge in self.provider.paid]
+        is_renewed = isinstance(end, Committed) and subscription.state == "active"
+
+        assert charged == recorded == ([900] if is_renewed else []), f"charged {charged}, recorded {recorded}"
+        assert subscription.paid_months == 1 + len(charged), f"paid months: {subscription.paid_months}"
+        assert start_count == len(charged), f"next renewals: {start_count}"
+        if subscription.state == "suspended":
+            assert len(self.provider.attempts) == 4, f"suspended after {self.provider.attempts}"
+
+
+class PayoutWorld(World):
+    async def check(self, end: End) -> None:
+        async with sessions() as session:
+            claimed = list(await session.scalars(select(Payment.cents).where(Payment.payout_id.is_not(None))))
+        sent = [transfer.cents for transfer in self.provider.transfers]
+        assert sent == claimed == ([900] if isinstance(end, Committed) else []), f"sent {sent}, claimed {claimed}"
+
+
+@asynccontextmanager
+async def opened(
+    world: RenewalWorld | PayoutWorld, *, card: str = "valid", state: str = "active"
+) -> AsyncGenerator[RenewalWorld | PayoutWorld]:
+    """Begin with one subscription that has paid for its first month."""
+    async with isolated(httpx.MockTransport(world.provider.answer)):
+        async with sessions.begin() as session:
+            session.add(Subscription(id="club", plan="monthly", card=card, state=state, paid_months=1))
+            session.add(Payment(subscription_id="club", month=0, cents=900))
+        yield world
+
+
+async def post_event(client: SagaClient, _: World, saga_id: str, event: CardUpdated) -> None:
+    """Call the application's webhook. The matrix chooses the saga's id, so the webhook cannot derive it."""
+    with patch("billing.accounts.renewal_id", return_value=saga_id):
+        async with api_client(client) as http:
+            response = await http.post("/webhooks/cards", json=asdict(event))
+    response.raise_for_status()
+
+
+PERIOD = Period("club", datetime(2099, 12, 1, 0, 5, tzinfo=UTC), month=1)  # Virtual time begins on 1 January 2100.
+RENEWAL = FaultMatrix(
+    renewal,
+    input=PERIOD,
+    world=lambda: opened(RenewalWorld()),
+    scenarios=[Scenario("cancelled", world=lambda: opened(RenewalWorld(), state="cancelled"), expect=Compensated)],
+)
+# The matrix also withholds the new card, which leads through every retry to the suspension.
+DECLINED = FaultMatrix(
+    renewal,
+    input=PERIOD,
+    world=lambda: opened(RenewalWorld(), card=DECLINED_CARD),
+    signals={"card_updated": Webhook(post_event, CardUpdated("club", "valid", version=1))},
+)
+PAYOUT = FaultMatrix(payout, input=Payout("payout-2100-01-01"), world=lambda: opened(PayoutWorld()))
+
+
+@pytest.mark.fault_matrix(RENEWAL, sample=True)
+def test_a_charge_extends_the_subscription_once(fault_case: MatrixCase) -> None:
+    fault_case.run()
+
+
+@pytest.mark.fault_matrix(DECLINED, sample=True)
+def test_a_declined_card_is_replaced_or_suspended(fault_case: MatrixCase) -> None:
+    fault_case.run()
+
+
+@pytest.mark.fault_matrix(PAYOUT, sample=True)
+def test_a_payment_is_paid_out_once_or_released(fault_case: MatrixCase) -> None:
+    fault_case.run()

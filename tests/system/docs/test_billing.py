@@ -1,0 +1,58 @@
+"""Follows the billing example's README. CI runs its demo in its own stage."""
+
+import shutil
+import signal
+
+import pytest
+
+from tests.support.docs.pages import CHECKOUT, DOCS, blocks, commands, matches
+from tests.support.waiting import eventually_blocking
+
+BILLING = CHECKOUT / "participants" / "billing"
+README = BILLING / "README.md"
+FAULT_CASES = [
+    "renewal/amends_run/action/replayed",
+    "renewal/due/sleep/killed-while-sleeping",
+    "renewal/bill_1/action/abort-after",
+    "renewal/charge_1/action/abort-during",
+    "renewal/charge_1/action/abort-then-rejected",
+    "renewal/charge_1/action/killed-after-effect",
+    "renewal/charge_1/action/reply-always-lost",
+    "renewal/extend/action/duplicate-later",
+    "renewal/extend/action/participant-dies-before-commit",
+    "renewal/cancelled/no-fault",
+    "payout/claim/compensation/reply-lost",
+    "payout/transfer/action/reply-always-lost",
+]
+
+
+@pytest.mark.skipif(not shutil.which("curl"), reason="needs curl")
+def test_readme_runs_without_inference(terminal, no_inference):
+    def repeat_until_shown(command, shown):
+        eventually_blocking(lambda: matches(shown, terminal.run(command)), what=command, bound_s=60)
+
+    serve_provider, serve_billing = blocks(README, "sh")[0].replace(" &", "").splitlines()
+    terminal.environment["BILLING_PROVIDER_URL"] = f"http://{terminal.address(7300)}"
+    terminal.start(serve_provider).wait_for("listening on")
+    billing = terminal.start(serve_billing)
+    billing.wait_for("Uvicorn running on")
+
+    for command, shown in commands(README):
+        repeat_until_shown(command, shown)
+
+    billing.process.send_signal(signal.SIGINT)
+    billing.finish()
+    no_inference.check("billing.app:app")
+
+
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("saga", ["renewal", "payout"])
+def test_fault_matrices_pass(terminal, saga):
+    """This leaves out `DECLINED`, whose cases take long to list. `test_renewals` follows its paths."""
+    options = " ".join(f"--case {case}" for case in FAULT_CASES if case.startswith(saga))
+    job = terminal.start(f"python -m amends.testing billing.test_faults:{saga.upper()} {options}")
+    assert "skipped" not in job.finish(bound_s=280)
+
+
+def test_the_schedule_is_the_recipe():
+    assert blocks(DOCS / "guides" / "schedules.md", "python")[0] in (BILLING / "schedule.py").read_text("utf-8")
