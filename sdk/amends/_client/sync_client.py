@@ -319,6 +319,7 @@ class SyncSagaClient:
     Raises:
         PastPointOfNoReturnError: The saga, or its latest rerun, can no longer roll back. Nothing changed.
         SagaNotFoundError: No saga has this id.
+        AbortPendingError: A saga function's pivot had no outcome within `unavailable_timeout`. The abort is stored.
         CoordinatorUnavailableError: The abort may or may not have been accepted. Retry it.
     """
     signal = _blocking(SagaClient.signal)
