@@ -350,6 +350,11 @@ def may_defer_abort(saga: Saga) -> bool:
     return state is not None and state.pivot is not None and state.abort_message is None
 
 
+def pivot_has_not_run(session: ClientSession, pivot: Intent) -> bool:
+    """Whether no attempt of an open pivot can take effect (S6). A restore may have lost one that did."""
+    return pivot.waiting and not (pivot.unsettled or session.restored)
+
+
 def abort_awaited_pivot(abort_message: str | None) -> bool:
     """Whether a rejected pivot rolls its saga back, before the function can add another step (S10)."""
     return abort_message is not None

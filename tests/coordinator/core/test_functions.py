@@ -12,7 +12,14 @@ from msgspec import structs
 from amends._shared import child_sagas, saga_functions
 from amends_coordinator.core import children
 from amends_coordinator.core.command_rules import decide_command
-from amends_coordinator.core.commands import CommandRefusedError, ResolveDeadLetter, RetryDeadLetter, Signal, Terminate
+from amends_coordinator.core.commands import (
+    CommandRefusedError,
+    DeferAbort,
+    ResolveDeadLetter,
+    RetryDeadLetter,
+    Signal,
+    Terminate,
+)
 from amends_coordinator.core.decide import decide
 from amends_coordinator.core.functions import runs, steps
 from amends_coordinator.core.model import client
@@ -111,6 +118,23 @@ def test_earlier_runs_do_not_lengthen_the_backoff_of_a_launch():
     for delay_s in (1, 2, 4):
         function.answer(LAUNCH, "not sent")
         assert function.wake() == delay_s
+
+
+@pytest.mark.parametrize(
+    ("reply", "is_restored", "state"),
+    [("not sent", False, "COMPENSATED"), ("not sent", True, "RUNNING"), ("DEADLINE_EXCEEDED", False, "RUNNING")],
+)
+def test_abort_withdraws_only_a_pivot_that_cannot_have_run(reply, is_restored, state):
+    """S6, S10."""
+    function = Function(function_of())
+    function.add(added_call(pivot("pay")))
+    function.answer("pay", reply)
+    function.command(DeferAbort, message="cancelled")
+    if is_restored:
+        function.restore()
+    function.decide(Woken)
+
+    assert function.saga.state == state
 
 
 def test_retry_does_not_revive_a_terminated_run():

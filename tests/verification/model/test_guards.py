@@ -449,6 +449,7 @@ FUNCTION_RULES = (
     (guards, "may_defer_abort", _never, PIVOTS, "S10"),
     (guards, "abort_awaited_pivot", _never, PIVOTS, "S10"),
     (guards, "abort_awaited_pivot", _always, PIVOTS, "S12"),
+    (guards, "pivot_has_not_run", _always, FunctionScenario("pivot", 1), "S6"),
     (steps, "defer_abort", _never, PIVOTS, "S10"),
     (guards, "pivot_is_open", _never, FunctionScenario("pivot retriable", 0), "S6"),
     (guards, "needs_driver", guards.abort_applies, PIVOTS, "L1"),

@@ -19,7 +19,8 @@ from amends_coordinator.core.forward import deadline_of
 from amends_coordinator.core.functions.launches import change_state, forget_failed_runs, number_outcome, state_of
 from amends_coordinator.core.model.client import LAUNCH, MAX_STEPS, StepRole
 from amends_coordinator.core.model.states import ACTION, RUNNING, StepKind
-from amends_coordinator.core.settle import new_intent
+from amends_coordinator.core.settle import action_of, new_intent
+from amends_coordinator.core.transitions import IntentMove
 
 if TYPE_CHECKING:
     from amends_coordinator.core.draft import Draft
@@ -110,6 +111,16 @@ def _settle_pivot(draft: Draft, pivot: Intent) -> None:
         draft.change(abort_requested=True)
         if draft.saga.state is RUNNING:  # an operator's resolution has begun the rollback already
             roll_back(draft, abort_failure(abort_message or "", draft.at.now))
+
+
+def withdraw_pivot(draft: Draft) -> None:
+    """Reject a pivot that an abort waits for, if it has not run. It would otherwise be sent when its outage ends."""
+    state = state_of(draft)
+    if state.pivot is None or state.abort_message is None:
+        return
+    pivot = action_of(draft, draft.plan.by_name[state.pivot])
+    if guards.pivot_has_not_run(client_driven.session_of(draft), pivot):
+        draft.move(pivot, IntentMove.REJECT, last_error="not sent, because the saga was aborted")
 
 
 def defer_abort(draft: Draft, message: str) -> bool:

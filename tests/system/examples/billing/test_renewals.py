@@ -233,7 +233,7 @@ async def test_no_charge_follows_a_cancellation_that_is_acknowledged_during_an_o
     status = await billing.cancel()
     billing.error_status = None
     await billing.reach(hours=3)
-    assert (status, len(billing.provider.attempts)) in {(204, 0), (503, 1)}
+    assert (status, len(billing.provider.attempts)) == (204, 0)
     assert await billing.cancel() == 204
 
 
