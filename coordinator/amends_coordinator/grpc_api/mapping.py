@@ -416,7 +416,7 @@ def shown_payload(stored: StoredSaga, definition: CompiledDefinition, name: str)
     elif name == "output" and saga.output is not None and definition.output_type is not None:
         type_name = definition.output_type
         value = saga.output
-    elif intent is not None and part == "request" and intent.attempt and not intent.by_client:
+    elif intent is not None and part == "request" and (intent.attempt or intent.waits_for) and not intent.by_client:
         type_name = definition.request_type(*intent.key)
         value = intent.request
         result_of = ""
