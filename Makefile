@@ -11,7 +11,7 @@ find-python = $(shell for python in $(2) python3 python3.14 python3.13 python3.1
 # A given PYTHON replaces an environment of another version. Otherwise a working environment keeps its Python.
 SELECTED := $(if $(PYTHON),selected-python)
 PYTHON ?= $(or $(if $(wildcard .venv/.*ready),$(realpath .venv/bin/python)),$(call find-python,14))
-# The code generator (locks/proto.in) has no wheel for Python 3.14.
+# The code generator (requirements/proto.in) has no wheel for Python 3.14.
 PROTO_PYTHON = $(call find-python,13,$(PYTHON))
 
 VENV := .venv
@@ -328,26 +328,26 @@ define check-python
 endef
 
 .PHONY: selected-python
-$(VENV)/.ready: locks/dev.txt pyproject.toml tools/environment.py $(SELECTED)
+$(VENV)/.ready: requirements/dev.txt pyproject.toml tools/environment.py $(SELECTED)
 	$(check-python)
-	@$(PYTHON) tools/environment.py $(VENV) --lock locks/dev.txt --project
+	@$(PYTHON) tools/environment.py $(VENV) --lock requirements/dev.txt --project
 
-$(VENV)/.demo-ready: locks/demo.txt pyproject.toml tools/environment.py $(SELECTED)
+$(VENV)/.demo-ready: requirements/demo.txt pyproject.toml tools/environment.py $(SELECTED)
 	$(check-python)
-	@$(PYTHON) tools/environment.py $(VENV) --lock locks/demo.txt --project --stamp .demo-ready
+	@$(PYTHON) tools/environment.py $(VENV) --lock requirements/demo.txt --project --stamp .demo-ready
 
-$(PROTO_VENV)/.ready: locks/proto.txt tools/environment.py
+$(PROTO_VENV)/.ready: requirements/proto.txt tools/environment.py
 	$(check-python)
-	@$(PROTO_PYTHON) tools/environment.py $(PROTO_VENV) --lock locks/proto.txt
+	@$(PROTO_PYTHON) tools/environment.py $(PROTO_VENV) --lock requirements/proto.txt
 
-$(LOCK_VENV)/.ready: locks/lock.txt tools/environment.py
+$(LOCK_VENV)/.ready: requirements/lock.txt tools/environment.py
 	$(check-python)
-	@$(PYTHON) tools/environment.py $(LOCK_VENV) --lock locks/lock.txt
+	@$(PYTHON) tools/environment.py $(LOCK_VENV) --lock requirements/lock.txt
 
-$(BENCH_VENV)/.ready: locks/bench.txt tools/environment.py
+$(BENCH_VENV)/.ready: requirements/bench.txt tools/environment.py
 	$(check-python)
-	@$(PYTHON) tools/environment.py $(BENCH_VENV) --lock locks/bench.txt
+	@$(PYTHON) tools/environment.py $(BENCH_VENV) --lock requirements/bench.txt
 
-$(DOCS_VENV)/.ready: locks/docs.txt tools/environment.py
+$(DOCS_VENV)/.ready: requirements/docs.txt tools/environment.py
 	$(check-python)
-	@$(PYTHON) tools/environment.py $(DOCS_VENV) --lock locks/docs.txt
+	@$(PYTHON) tools/environment.py $(DOCS_VENV) --lock requirements/docs.txt

@@ -81,7 +81,7 @@ async def _generator(testbed: Testbed, module: str, argument: str) -> tuple[Load
 
 async def dbos(testbed: Testbed) -> tuple[Load, str]:
     if not (ENVIRONMENT / ".ready").exists() or not has_postgres():
-        raise MissingPeerError("it needs locks/bench.txt and PostgreSQL")
+        raise MissingPeerError("it needs requirements/bench.txt and PostgreSQL")
     return await _generator(testbed, "dbos_order", testbed.database(migrated=False))
 
 
@@ -90,7 +90,7 @@ async def restate(testbed: Testbed) -> tuple[Load, str]:
         raise MissingPeerError("it needs a network namespace, made with `unshare` and `ip`")
     server = next(CHECKOUT.glob(RESTATE_GLOB), None)
     if server is None or not (ENVIRONMENT / ".ready").exists():
-        raise MissingPeerError("it needs locks/bench.txt and npm")
+        raise MissingPeerError("it needs requirements/bench.txt and npm")
     listen = ("--listen-mode=tcp", "--bind-ip=127.0.0.1", "--advertised-host=127.0.0.1")
     await _spawn(testbed, server, *listen, "--no-logo", "--log-filter=error,octocrab=off", "--default-num-partitions=1")
     port = free_port()

@@ -1,8 +1,8 @@
 # Build from the repository root: docker build -f deploy/Dockerfile -t amends:0.5.0 .
 FROM python:3.13-slim AS build
 WORKDIR /src
-COPY locks/image.txt locks/image.txt
-RUN python -m venv /opt/amends && /opt/amends/bin/pip install --no-cache-dir --require-hashes -r locks/image.txt
+COPY requirements/image.txt requirements/image.txt
+RUN python -m venv /opt/amends && /opt/amends/bin/pip install --no-cache-dir --require-hashes -r requirements/image.txt
 COPY pyproject.toml README.md LICENSE ./
 COPY proto proto
 COPY sdk sdk

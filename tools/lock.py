@@ -17,28 +17,48 @@ NAMELESS = ("--no-emit-index-url", "--no-emit-find-links")
 DEMO_EXTRAS = ("--extra=coordinator", "--extra=cli", "--extra=barrier", "--extra=console")
 
 LOCKS = {
-    "locks/dev.txt": ("pyproject.toml", "--all-extras", "--group", "dev", "--constraint", "locks/constraints.txt"),
+    "requirements/dev.txt": (
+        "pyproject.toml",
+        "--all-extras",
+        "--group",
+        "dev",
+        "--constraint",
+        "requirements/constraints.txt",
+    ),
     # A subset of the same versions, so that `make demo` need not install the test tools and google-adk.
-    "locks/demo.txt": (
+    "requirements/demo.txt": (
         "pyproject.toml",
         *DEMO_EXTRAS,
         "--group=editable",
         "--group=demo",
         "--constraint",
-        "locks/dev.txt",
+        "requirements/dev.txt",
     ),
-    "locks/image.txt": (
+    "requirements/image.txt": (
         "pyproject.toml",
         *DEMO_EXTRAS,
         "--extra=prometheus",
         "--group=editable",
         "--constraint",
-        "locks/image-constraints.txt",
+        "requirements/image-constraints.txt",
     ),
-    "locks/docs.txt": ("pyproject.toml", "--extra", "cli", "--group", "docs", "--constraint", "locks/constraints.txt"),
-    "locks/bench.txt": ("pyproject.toml", "locks/bench.in", "--constraint", "locks/constraints.txt"),
-    "locks/proto.txt": ("locks/proto.in",),
-    "locks/lock.txt": ("locks/lock.in",),
+    "requirements/docs.txt": (
+        "pyproject.toml",
+        "--extra",
+        "cli",
+        "--group",
+        "docs",
+        "--constraint",
+        "requirements/constraints.txt",
+    ),
+    "requirements/bench.txt": (
+        "pyproject.toml",
+        "requirements/bench.in",
+        "--constraint",
+        "requirements/constraints.txt",
+    ),
+    "requirements/proto.txt": ("requirements/proto.in",),
+    "requirements/lock.txt": ("requirements/lock.in",),
 }
 
 

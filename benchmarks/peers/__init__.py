@@ -1,1 +1,1 @@
-"""The order saga on other engines. These modules run in the environment of locks/bench.txt."""
+"""The order saga on other engines. These modules run in the environment of requirements/bench.txt."""

@@ -19,7 +19,7 @@ import pytest
 from tests.support.processes import CHECKOUT
 
 CODE_FOLDERS = ("sdk", "coordinator", "participants", "tests", "tools", "benchmarks")
-TEXT_FOLDERS = (*CODE_FOLDERS, "proto", "docs", "deploy", "locks", ".ci")
+TEXT_FOLDERS = (*CODE_FOLDERS, "proto", "docs", "deploy", "requirements", ".ci")
 TEXT_SUFFIXES = {".py", ".md", ".toml", ".txt", ".in", ".proto", ".yaml", ".yml", ".json", ".sh", ".mako", ".ini"}
 GENERATED = re.compile(r"_pb2(_grpc)?\.pyi?$")
 
@@ -115,7 +115,7 @@ def is_sdk(path: str) -> bool:
 
 
 def is_lock(path: str) -> bool:
-    return path.startswith("locks/") and path.endswith(".txt")
+    return path.startswith("requirements/") and path.endswith(".txt")
 
 
 def long_functions(source: str) -> Iterator[str]:

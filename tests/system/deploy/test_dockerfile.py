@@ -21,7 +21,7 @@ def test_image_does_not_run_as_root(stage):
 @pytest.mark.slow
 def test_copied_files_build_the_wheel(tmp_path):
     context = (DEPLOY / "Dockerfile.dockerignore").read_text().split()
-    (tmp_path / "locks").mkdir()
+    (tmp_path / "requirements").mkdir()
     for *sources, destination in map(str.split, instructions("build", "COPY")):
         for source in sources:
             assert f"!{source}" in context
