@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, TypeVar
 from amends._shared.repair import pivot_advice
 from amends_coordinator.core.abort import abort_failure
 from amends_coordinator.core.children import check_resolution, parent_link, unsettled_child
-from amends_coordinator.core.client_driven import require_driver
+from amends_coordinator.core.client_driven import has_live_run, require_driver
 from amends_coordinator.core.command_rules import decide_command, needs_lookup_first
 from amends_coordinator.core.commands import (
     CommandRefusedError,
@@ -33,6 +33,7 @@ from amends_coordinator.core.commands import (
 )
 from amends_coordinator.core.guards import is_own_child, pivot_is_open
 from amends_coordinator.core.ignored_signals import is_ignored
+from amends_coordinator.core.model.client import LAUNCH
 from amends_coordinator.core.model.saga import Failure
 from amends_coordinator.core.model.states import Direction, IntentState, Resolution, StepKind
 from amends_coordinator.core.restore import with_doubt
@@ -389,10 +390,13 @@ def _require_saga(request: CommandRequest, stored: StoredSaga | None) -> StoredS
 
 
 def _write(decision: Decision, seen_version: int, audit: AuditEntry | None) -> Write:
-    # The ledger cannot merge the signal of a function, whose step depends on the saga's version.
-    is_signal = audit is not None and audit.verb == SIGNAL_METHOD and not decision.saga.plan.is_function
+    saga = decision.saga
+    is_signal = audit is not None and audit.verb == SIGNAL_METHOD
+    if is_signal and saga.plan.is_function:  # Between runs, a signal may end a wait, which the ledger cannot merge.
+        is_signal = has_live_run(saga, saga.intent(LAUNCH, Direction.ACTION))
+
     return Write(
-        saga=decision.saga,
+        saga=saga,
         seen_version=seen_version,
         intents=decision.records.intents,
         dead_letters=decision.records.dead_letters,

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from amends_coordinator.core import reruns, restore
 from amends_coordinator.core.abort import accept_abort
+from amends_coordinator.core.model.client import FunctionPlan
 from amends_coordinator.core.model.ids import DeadLetterId, Instant, SagaId, declared_name
 from amends_coordinator.core.model.saga import ACCEPTS_SIGNAL, RECOVERY_FORMAT, DeadLetter, IndexedIntents
 from amends_coordinator.core.model.states import SagaState
@@ -267,6 +268,12 @@ def _merged_signal(saga: Saga, write: Write) -> Saga | None:
 
     if old is not None and (old.state not in ACCEPTS_SIGNAL or old.response is not None):
         return None
+    if isinstance(saga.plan, FunctionPlan):
+        if not write.is_in_same_run(saga.client):
+            return None
+        step = replace(write.steps[0], position=len(saga.plan.added))
+        saga = replace(saga, plan=saga.plan.extended([step]))
+
     intents[new.key] = replace(old or new, response=new.response, updated_time=new.updated_time)
     return replace(saga, intents=IndexedIntents.of(intents.values()), due_time=write.saga.updated_time)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import asynccontextmanager
+from functools import partial
 
 import grpc
 import pytest
@@ -12,13 +13,14 @@ from amends.v1 import operator_service_pb2
 from amends.v1 import saga_service_pb2 as pb
 from amends.v1.saga_definition_pb2 import SagaDefinition
 from amends.v1.saga_pb2 import Intent
+from amends_coordinator.engine.commands import CommandRunner
 from scenario.v1.scenario_pb2 import DoRequest, ScenarioInput, ScenarioOutput
 from tests.support.api.client_driven import packed
 from tests.support.api.refusals import refused
 from tests.support.api.samples import SERVICE
 from tests.support.scenarios.operator_client import intent_of
 from tests.support.scenarios.raw import Reply, raw_steps
-from tests.support.scenarios.shared import on_module_loop
+from tests.support.scenarios.shared import borrow_on, on_module_loop
 from tests.support.waiting import pause
 
 pytestmark = on_module_loop
@@ -294,3 +296,51 @@ async def test_bad_requests_change_nothing(on_sqlite):
 
         await run.end(output=packed(OUTPUT))
         assert (await operator.wait_for_state("COMMITTED")).step_count == 0
+
+
+@pytest.fixture(params=["memory", "sqlite", pytest.param("postgresql", marks=pytest.mark.slow)])
+def on_each_ledger(request):
+    settings = {"ledger_url": "memory:"} if request.param == "memory" else {}
+    return partial(borrow_on(request.param, request), **settings)
+
+
+def before_next_command_write(monkeypatch, action):
+    append = CommandRunner._append
+
+    async def overtaken(*arguments):
+        monkeypatch.setattr(CommandRunner, "_append", append)
+        await action()
+        return await append(*arguments)
+
+    monkeypatch.setattr(CommandRunner, "_append", overtaken)
+
+
+async def test_a_signal_does_not_conflict_with_the_steps_of_a_run(on_each_ledger, monkeypatch):
+    async with started(on_each_ledger, function("card")) as (_, run):
+        await run.step("a")
+        with monkeypatch.context() as patch:
+            patch.setattr("amends_coordinator.engine.commands.MAX_CONFLICTS", 1)
+            before_next_command_write(patch, partial(run.step, "b"))
+            await run.signal("card", 7)
+        await run.step("c")
+        await run.suspend(3, {"step": "card-1"})
+
+        history = await run.next_history()
+        assert list(history) == ["a", "b", "c", "card-1"]
+        assert history["card-1"].response == packed(DoRequest(amount=7))
+
+
+@pytest.mark.parametrize("suspends", [False, True])
+@pytest.mark.parametrize("other_amount", [7, 8])
+async def test_concurrent_signals_are_stored_once_each(on_each_ledger, monkeypatch, suspends, other_amount):
+    async def send_other():
+        if suspends:
+            await run.suspend(0, {"step": "card-1"})
+        await run.signal("card", other_amount)
+
+    async with started(on_each_ledger, function("card")) as (operator, run):
+        before_next_command_write(monkeypatch, send_other)
+        await run.signal("card", 7)
+
+        saga = (await run.rpcs.GetSaga(pb.GetSagaRequest(saga_id=operator.saga_id))).saga
+        assert sum(intent.step.startswith("card") for intent in saga.intents) == len({7, other_amount})

@@ -73,10 +73,9 @@ def append_command(connection: Connection, dialect: SqlDialect, write: Write, au
     if audit is not None and is_audited(connection, audit):
         return version
 
-    is_running = row["state"] == SagaState.RUNNING and not row["abort_requested"]
     if version == write.seen_version and not write.is_ignored_signal:
         _store(connection, dialect, write)
-    elif not (write.is_signal and is_running and _merge_signal(connection, dialect, write)):
+    elif not (write.is_signal and _takes_signal(row, write) and _merge_signal(connection, dialect, write)):
         return None
 
     if audit is not None:
@@ -107,11 +106,18 @@ def _store(connection: Connection, dialect: SqlDialect, write: Write) -> None:
         connection.execute(dialect.insert_new(schema.lock_check), check)
 
 
+def _takes_signal(row: RowMapping, write: Write) -> bool:
+    if row["state"] != SagaState.RUNNING or row["abort_requested"]:
+        return False
+    return not write.steps or write.is_in_same_run(msgspec.json.decode(row["client_session"], type=ClientSession))
+
+
 def _merge_signal(connection: Connection, dialect: SqlDialect, write: Write) -> bool:
     """Store or count a signal in any version of a saga, unless its step has changed too much. See `Write`."""
     table = schema.intent
     now = write.saga.updated_time
-    (new,) = _named_rows(dialect, write)[encode.INTENTS]
+    rows = _named_rows(dialect, write)
+    (new,) = rows[encode.INTENTS]
     is_same_intent = and_(*(table.c[name] == new[name] for name in encode.INTENT_KEY))
     query = select(table.c.state, table.c.response.is_(None), table.c.refusals).where(is_same_intent)
     stored = connection.execute(query).first()
@@ -119,6 +125,10 @@ def _merge_signal(connection: Connection, dialect: SqlDialect, write: Write) -> 
     if stored is None:
         position = connection.execute(select(func.count()).where(table.c.saga_id == write.saga.id)).scalar_one()
         connection.execute(insert(table), new | {"position": position})
+        for step in rows[encode.STEPS]:
+            step_count = connection.execute(select(func.count()).where(schema.saga_step.c.saga_id == write.saga.id))
+            position = step_count.scalar_one() + 1  # The launch is first, and has no row.
+            connection.execute(insert(schema.saga_step), step | {"position": position})
     else:
         state, lacks_response, ignored_count = stored
         if write.is_ignored_signal:
