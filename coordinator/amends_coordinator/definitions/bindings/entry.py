@@ -1,7 +1,8 @@
 """Finds an input or signal that a step could not get as plain Python would give it, unless a service builds it.
 
 The coordinator cannot compute a default or run a validator. That matters only where the definition reads the field, so
-these checks compare what `complete` left undone with the definition's bindings and conditions.
+these checks compare what `complete` left undone with the definition's bindings and conditions. A saga function may
+read any field.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NoReturn
 
+from amends._shared.payloads.marks import marks_of
 from amends._shared.payloads.reading import read_path
 from amends._shared.payloads.rules import (
     DATACLASS,
@@ -76,6 +78,7 @@ class EntryChecks:
         self._schema = schema
         self._root = root
         self._step = step
+        self._is_function = definition.function
         self._reads = list(self._find_reads(definition)) if class_rules(root) else []
         self._risky = [read for read in self._reads if read.certain and _may_not_fit(read)]
         self._ancestors: dict[str, set[str]] = {"": {declared.name for declared in definition.steps}}
@@ -103,6 +106,10 @@ class EntryChecks:
                 raise PayloadError(problem, path=gap.place)
             advice = f"Call builds({self._root.name}) on a function service of the saga, or {DECLARE}"
             require_builder(message, gaps, gap.place, f"{problem}. {advice}")
+
+        # Each run would call the constructor again, and get a later timestamp or refuse a date that has passed.
+        if self._is_function and not _is_built(message):
+            require_builder(message, gaps, gaps[0].place, f"the function's worker has no class {self._root.name}")
 
     def check_fits(self, message: Message, place: str, unknown: Container[str] = ()) -> None:
         """Raise `PayloadError` for a value that does not fit where it is bound. For `unknown`, see `complete`."""
@@ -250,6 +257,12 @@ def require_builder(message: Message, gaps: Sequence[Gap], path: str, problem: s
         if gap.need is Need.TELL_ABSENCE:
             raise PayloadError(_ambiguity(gap), path=gap.place)
     raise UnbuiltPayloadError(problem, path=path, payload=message.SerializeToString(deterministic=True))
+
+
+def _is_built(message: Message) -> bool:
+    """Whether a constructor has run. Gaps remain if its class has been edited since the saga started."""
+    marks = marks_of(message)
+    return marks is not None and (marks.validated or bool(marks.sent_digest))
 
 
 def _ambiguity(gap: Gap) -> str:
