@@ -16,7 +16,6 @@ from amends._shared.step_forms import Form, form_of
 from amends.testing._matrix import catalogue, faults
 from amends.testing._matrix.family import HANDLER, below, path_of
 from amends.testing._matrix.faults import ACTION, COMPENSATION, LOOKUP
-from amends.testing._runtime.virtual_time import LONGEST
 from amends.v1 import annotations_pb2
 
 if TYPE_CHECKING:
@@ -200,8 +199,7 @@ class Cases:
         asleep = sum((form.sleep.ToTimedelta() for form in forms), timedelta())
         spare = timeout_of(saga) - asleep
         self._short_timeout = spare.total_seconds() < SHORT_TIMEOUT_S
-        # An outage until a later timeout would exceed the duration of a run. To a handler, an abort looks the same.
-        self._rollback_faults = catalogue.ROLLBACK if spare < LONGEST else (catalogue.SOFT_ABORT,)
+        self._rollback_faults: Sequence[FaultKind] = catalogue.ROLLBACK
 
     def baseline(self) -> FaultCase:
         """Return the case without a fault."""

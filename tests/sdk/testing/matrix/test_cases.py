@@ -54,6 +54,12 @@ def test_rejection_rolls_back_only_before_the_point_of_no_return() -> None:
     assert cases["order/capture/action/down-until-timeout"].ends == {COMMITTED}
 
 
+def test_a_timeout_of_days_has_its_cases() -> None:
+    saga = Saga("slow", input=ReserveRequest, timeout=timedelta(days=3))
+    saga.pivot("reserve", Reserve(sku=saga.input.sku))
+    assert {"down-until-timeout", "timeout-during"} <= {case.fault for case in cases_of(saga)}
+
+
 def test_at_most_once_step_may_roll_back_on_transient_faults() -> None:
     """S12: the step is not retried after a crash."""
     saga = Saga("once", input=ReserveRequest, timeout=timedelta(minutes=5))
