@@ -23,7 +23,7 @@ from amends._client.handle import (
     unpack,
     wait_for_outcome,
 )
-from amends._client.known_steps import Claims
+from amends._client.known_steps import KnownSteps
 from amends._client.session import Session
 from amends._client.step_requests import (
     ActionOptions,
@@ -68,7 +68,7 @@ class DrivenSaga(SagaReferences, ABC):
         self._entered = False
         self._exited = False
         self._decided = False  # the saga is committing, rolling back or detached
-        self._claims = Claims()
+        self._known_steps = KnownSteps()
         self._rerun = False
         self._finish: Callable[[], Awaitable[object]] = self.commit
         """How an `open` block ends. If it has caught the failure of its `commit` or `abort`, that request repeats."""
@@ -154,7 +154,7 @@ class DrivenSaga(SagaReferences, ABC):
         with (
             saga_wait([method.method.full_name]),
             session.transport.notices.waiting_for(self.saga_id),
-            self._claims.requesting(name, read_only=bool(options.get("read_only")), may_outlive=True),
+            self._known_steps.requesting(name, read_only=bool(options.get("read_only")), may_outlive=True),
         ):
             while True:
                 response, sent_s = await session.send_timed(
@@ -163,11 +163,11 @@ class DrivenSaga(SagaReferences, ABC):
                 if response.HasField("saga_failure"):
                     raise session.not_running(response.saga_failure)
                 if response.HasField("rejection"):
-                    self._claims.claim([name])
+                    self._known_steps.accept([name])
                     raise StepRejected(failure_of(response.rejection))
                 if response.intent.state in (Intent.STATE_SUCCEEDED, Intent.STATE_RESOLVED):
-                    self._claims.claim([name])
-                    await self._claims.record(name)
+                    self._known_steps.accept([name])
+                    await self._known_steps.record(name)
                     return unpack(response.intent.response, method.method.response, f"the response of step {name!r}")
 
                 if response.intent.state == Intent.STATE_PARKED:
@@ -244,16 +244,16 @@ class DrivenSaga(SagaReferences, ABC):
     async def _commit(self, request: Prepared[CommitSagaRequest]) -> None:
         session = self._session
         await asyncio.sleep(0)  # a call in a task that was only just created must count as running
-        if running := self._claims.running:
+        if running := self._known_steps.running:
             raise StepsOpenError(
                 f"saga {self.saga_id!r} cannot commit until these steps have an outcome: {', '.join(running)}",
                 reason="STEPS_OPEN",
                 status_code=grpc.StatusCode.FAILED_PRECONDITION,
             )
 
-        self._claims.claim(step.name for step in request.message.steps)
-        unclaimed = await self._check_unclaimed()
-        request.message.unproven = bool(unclaimed) or self._claims.is_assumed
+        self._known_steps.accept(step.name for step in request.message.steps)
+        unaccepted = await self._check_unaccepted()
+        request.message.unproven = bool(unaccepted) or self._known_steps.is_assumed
 
         try:
             response = await session.send(session.rpcs.CommitSaga, request.message, "committing", request.descriptors)
@@ -263,27 +263,27 @@ class DrivenSaga(SagaReferences, ABC):
             if saga.point_of_no_return_passed:
                 raise  # an earlier run committed with other steps
 
-        if unclaimed and not saga.HasField("failure"):
+        if unaccepted and not saga.HasField("failure"):
             session.transport.notices.warn(
                 f"saga {self.saga_id!r} commits steps that this run never requested or awaited: "
-                f'{cut(", ".join(unclaimed), 1_000)}; claim them with saga.keep(), or roll back with resume="rerun"'
+                f'{cut(", ".join(unaccepted), 1_000)}; claim them with saga.keep(), or roll back with resume="rerun"'
             )
 
         outcome = await self._wait(saga)
         if not isinstance(outcome, Committed):
             raise rollback_error(outcome)
 
-    async def _check_unclaimed(self) -> list[str]:
-        """Return the unclaimed steps that a commit would keep. A rerun rolls back instead, if it still can."""
-        if not self._claims.unclaimed():
+    async def _check_unaccepted(self) -> list[str]:
+        """Return the unaccepted steps that a commit would keep. A rerun rolls back instead, if it still can."""
+        if not self._known_steps.unaccepted():
             return []
         saga = await self._session.read()
-        unclaimed = self._claims.unclaimed(saga)
+        unaccepted = self._known_steps.unaccepted(saga)
         recorded = {intent.step for intent in saga.intents}
-        if unclaimed and self._rerun and not saga.point_of_no_return_passed:
-            reason = f"this run never requested or awaited these steps: {', '.join(unclaimed)}"
+        if unaccepted and self._rerun and not saga.point_of_no_return_passed:
+            reason = f"this run never requested or awaited these steps: {', '.join(unaccepted)}"
             raise rollback_error(await self.abort(reason))
-        return [name for name in unclaimed if name in recorded]
+        return [name for name in unaccepted if name in recorded]
 
     def _running(self) -> Session:
         if not self._entered:

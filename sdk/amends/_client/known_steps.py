@@ -12,24 +12,25 @@ from amends.v1.saga_pb2 import DIRECTION_ACTION, Intent, Saga
 from amends.v1.saga_service_pb2 import OpenSagaResponse
 
 
-class Claims:
-    """The steps that a run has claimed, by receiving their outcome or with `keep`.
+class KnownSteps:
+    """The steps that a run has accepted, by receiving their outcome or with `keep`.
 
-    A step is unclaimed if an earlier run added it, or if this run stopped waiting for it.
+    A step is unaccepted if an earlier run added it, or if this run stopped waiting for it. Messages and the manual
+    call such a step "unclaimed".
     """
 
     def __init__(self) -> None:
         self.listener: Callable[[str], None] | None = None
-        """Called with each claimed step, in the task that claims it."""
+        """Called with each accepted step, in the task that accepts it."""
         self.guard: Callable[[str], None] | None = None
         """Called with each step before its request is sent. It raises to refuse the step."""
         self.recorder: Callable[[str], Awaitable[None]] | None = None
         """Awaited with each step that has succeeded, before the code that requested it continues."""
         self.is_assumed = False
-        """Whether a claim is only an assumption, which makes a commit unproven."""
+        """Whether a step was accepted only on an assumption, which makes a commit unproven."""
         self.read_only: set[str] = set()
         """The read-only steps of this run and earlier ones."""
-        self._claimed: set[str] = set()
+        self._accepted: set[str] = set()
         self._unseen: dict[str, None] = {}
         self._running: Counter[str] = Counter()
 
@@ -43,9 +44,9 @@ class Claims:
         self._unseen |= dict.fromkeys(steps_with_effects(opened))
         self.read_only.update(opened.read_only_steps)
 
-    def claim(self, names: Iterable[str]) -> None:
+    def accept(self, names: Iterable[str]) -> None:
         for name in names:
-            self._claimed.add(name)
+            self._accepted.add(name)
             if self.listener:
                 self.listener(name)
 
@@ -71,9 +72,9 @@ class Claims:
         finally:
             self._running[name] -= 1
 
-    def unclaimed(self, saga: Saga | None = None) -> list[str]:
-        """Return the unclaimed steps, without those that `saga` shows as rejected."""
-        known = self._claimed if saga is None else self._claimed | _rejected(saga)
+    def unaccepted(self, saga: Saga | None = None) -> list[str]:
+        """Return the unaccepted steps, without those that `saga` shows as rejected."""
+        known = self._accepted if saga is None else self._accepted | _rejected(saga)
         return [name for name in self._unseen if name not in known]
 
 

@@ -114,7 +114,7 @@ class OpenSaga(DrivenSaga):
         for name in cast("tuple[object, ...]", names):
             if not isinstance(name, str):
                 raise DefinitionError(f"keep takes step names, got {type(name).__name__}; use keep(*names)")
-        self._claims.claim(names)
+        self._known_steps.accept(names)
 
     def detach(self) -> None:
         """Stop driving the saga, so that leaving the block neither commits nor aborts.
@@ -131,14 +131,14 @@ class OpenSaga(DrivenSaga):
         self._running()
         request = self._requests.announce(name, compensation, options)
         assert compensation is not None  # `announce` has checked it
-        with self._claims.requesting(name, read_only=False, may_outlive=False):
+        with self._known_steps.requesting(name, read_only=False, may_outlive=False):
             async with self._effects.announced(request, compensation.method.request) as effect:
-                self._claims.claim([name])
+                self._known_steps.accept([name])
                 yield effect
-            await self._claims.record(name)
+            await self._known_steps.record(name)
 
     async def _enter(self) -> None:
-        self._claims.inherit(await self._session.open())
+        self._known_steps.inherit(await self._session.open())
 
     async def _abort_after(self, error: BaseException) -> None:
         """Roll back after an exception. Problems become notes on the exception, so that they never hide it."""

@@ -56,7 +56,7 @@ from amends.adk._replay.own_steps import (
     judge_skipped,
     load_tool_steps,
     record_result,
-    step_claimed,
+    step_accepted,
     step_requested,
 )
 from amends.adk._restarts.reruns import ADVICE
@@ -327,7 +327,7 @@ class SagaSequence(NodeAgent):
     async def _find_record(self, ctx: InvocationContext, place: Place) -> Record | None:
         """Return the saga that this run means, or None. Raise `AmendsError` if a new one may repeat an order."""
         record = place.enter()
-        if passed := place.claim(record):
+        if passed := place.reach(record):
             await self._refuse(_MOVED.format(self.name, passed[0]), passed)
         if record is not None:
             return record
@@ -525,14 +525,14 @@ class SagaSequence(NodeAgent):
             await run.fail("the session was rewound" if record else "the session has lost the events of this saga")
             return
         earlier = run.history.events() if run.ctx.is_resumable else run.history.invocation()
-        run.restarts.load(self, earlier, list(run.steps.inherited), run.steps.unclaimed(), run.agents)
+        run.restarts.load(self, earlier, list(run.steps.inherited), run.steps.unaccepted(), run.agents)
         run.restarts.is_strict = run.is_strict
         load_tool_steps(run)
         hide_records(run)
         keep_finished(run)
         run.known = place.known
         run.steps.record_with(partial(record_result, run))
-        run.steps.watch(partial(step_requested, run), partial(step_claimed, run))
+        run.steps.watch(partial(step_requested, run), partial(step_accepted, run))
         unanswerable = place.router_problem() if record is None and asks_for_approval(run.agents) else ""
         reason = place.refusal or unanswerable
         if not reason and place.doubt:
@@ -560,7 +560,7 @@ class SagaSequence(NodeAgent):
         if missing:
             await run.fail(f"required tools did not succeed: {', '.join(missing)}")
             return
-        if unseen := [name for name in run.steps.unclaimed() if name in run.steps.inherited]:
+        if unseen := [name for name in run.steps.unaccepted() if name in run.steps.inherited]:
             await fail_unless_rejected(run, unseen)
         await judge_skipped(run, None)
         if run.failure:
@@ -620,7 +620,7 @@ class SagaSequence(NodeAgent):
         reason = decision.actions.state_delta["saga_reason"] if decision else _reason(run, outcome, error)
         state = outcome_state(outcome, reason)
         is_new_rollback = reason and not decision
-        # Otherwise the conversation would end with an agent's claim of success.
+        # Otherwise the conversation would end with an agent's report of success.
         summary = f"Saga {status.replace('_', ' ')}: {reason}" if reason else ""
         content = types.ModelContent(summary) if is_new_rollback else None
         open_tasks = _open_tasks(run) if is_new_rollback else ()

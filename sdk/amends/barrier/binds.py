@@ -1,7 +1,7 @@
 """Finds the connection on which a session writes one of our tables, and commits that connection last.
 
 A session with several binds commits its connections in no defined order. If the barrier's row or an outbox event were
-committed first, it could claim work whose commit then fails.
+committed first, it could record work whose commit then fails.
 """
 
 from __future__ import annotations

@@ -229,7 +229,7 @@ class AsyncSessionStore:
     async def run(self, work: Callable[[Store], T]) -> T:
         return await self.session.run_sync(lambda _: work(self._store))
 
-    async def claim(self, work: Callable[[Store], None], limit_s: float | None) -> bool:
+    async def acquire(self, work: Callable[[Store], None], limit_s: float | None) -> bool:
         """Only PostgreSQL drivers can be cancelled. SQLite waits in a thread for its busy timeout (5 s by default).
 
         An abandoned wait would take the lock and never release it, so on SQLite `work` always runs to completion.

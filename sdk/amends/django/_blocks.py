@@ -11,7 +11,7 @@ from functools import wraps
 from typing import Any, NoReturn, ParamSpec, TypeVar, cast, overload
 
 from amends._definition.functions import BarrierDatabase
-from amends._storage.barrier.claims import GuardedCall
+from amends._storage.barrier.acquisition import GuardedCall
 from amends._storage.barrier.effect import Effect, GuardedEffect
 from amends._storage.barrier.errors import BarrierUseError
 from amends._storage.barrier.guards import AsyncBlock, SyncBlock, WorkT

@@ -168,7 +168,7 @@ class AsyncDjangoStore:
         with closing(DjangoStore(self.alias)) as store:
             return work(store)
 
-    async def claim(self, work: Callable[[Store], None], limit_s: float | None) -> bool:
+    async def acquire(self, work: Callable[[Store], None], limit_s: float | None) -> bool:
         """Run `work` to its end, because a thread cannot be cancelled. The lock timeout limits the wait."""
         await run_to_completion(self.run(work), name="amends-barrier-enter")
         return True

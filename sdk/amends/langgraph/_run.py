@@ -247,7 +247,7 @@ async def _check_end(saga: GraphSaga, invocation: Invocation, state: StateSnapsh
     await invocation.check_tasks(state)
     if error := await saga.tasks.steps.unfinished():
         return error
-    return await saga.check_claims(checkpoint_of(state.config) or "")
+    return await saga.check_accepted(checkpoint_of(state.config) or "")
 
 
 async def _pause_or_commit(saga: GraphSaga, invocation: Invocation, ending: _Ending) -> Exception | None:

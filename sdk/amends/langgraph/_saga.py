@@ -80,14 +80,14 @@ class GraphSaga(AttachedSaga):
         """Record that the saga must roll back, in case the coordinator cannot be told."""
         await self._thread.note(FAILURE_NOTE, "", reason)
 
-    async def check_claims(self, checkpoint_id: str) -> GraphRunError | None:
+    async def check_accepted(self, checkpoint_id: str) -> GraphRunError | None:
         """Return an error that names each step with an effect that the final checkpoint does not descend from."""
-        unclaimed, in_flight = await self.tasks.steps.unclaimed(checkpoint_id)
+        unaccepted, in_flight = await self.tasks.steps.unaccepted(checkpoint_id)
         saga = await self.read()
         actions = [intent for intent in saga.intents if intent.direction == DIRECTION_ACTION]
         received = {action.step for action in actions}
         rejected = {action.step for action in actions if action.state == Intent.STATE_REJECTED}
-        dropped = (in_flight | (unclaimed & received)) - rejected
+        dropped = (in_flight | (unaccepted & received)) - rejected
         return dropped_error(dropped) if dropped else None
 
     def call(self, name: str, *args: Any, **options: Any) -> Any:
@@ -161,7 +161,7 @@ class GraphSaga(AttachedSaga):
                 raise
             self.tasks.steps.discard(name)
             return await self._act(step, f"{key}+", send)  # the rejected request had no effect, so it may change
-        await guard(self.tasks.steps.claim(name, attempt))
+        await guard(self.tasks.steps.accept(name, attempt))
         return result
 
     async def _send(self, name: str, key: str, send: Callable[[str], Awaitable[Any]]) -> Any:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import grpc
 import pytest
 
-from amends._storage.barrier.claims import MUST_COMMIT, Claim, GuardedCall, verdict_of
+from amends._storage.barrier.acquisition import MUST_COMMIT, GuardedCall, RuleMatch, verdict_of
 from amends._storage.barrier.rules import RULES, Query, RowState, Rule, is_recorded, lookup_of, rule_for
 from amends._storage.barrier.store import Row
 from amends.participant._guards import Answer
@@ -102,16 +102,16 @@ def test_which_rejections_are_recorded() -> None:
 )
 def test_error_replies(do: Rule, code: grpc.StatusCode, sealed: bool) -> None:
     """S4: only a durable row seals."""
-    verdict = verdict_of(Claim(do, ROW), CALL)
+    verdict = verdict_of(RuleMatch(do, ROW), CALL)
     assert isinstance(verdict, Refusal)
     assert (verdict.code, ("amends-sealed", "1") in verdict.trailers) == (code, sealed)
 
 
 def test_success_replays_stored_response() -> None:
     """S4."""
-    assert verdict_of(Claim(Rule.REPEAT, ROW), CALL) == Answer(response=b"response", abort_reason=b"sold out")
-    assert verdict_of(Claim(Rule.NOTHING, None), CALL) == Answer(response=b"")
-    assert verdict_of(Claim(Rule.RUN, None), CALL) is None
+    assert verdict_of(RuleMatch(Rule.REPEAT, ROW), CALL) == Answer(response=b"response", abort_reason=b"sold out")
+    assert verdict_of(RuleMatch(Rule.NOTHING, None), CALL) == Answer(response=b"")
+    assert verdict_of(RuleMatch(Rule.RUN, None), CALL) is None
 
 
 def test_request_hash_separates_method_and_bytes() -> None:

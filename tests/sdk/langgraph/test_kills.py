@@ -6,7 +6,7 @@ import pytest
 
 from amends.langgraph._resumes import lease
 from amends.langgraph._tasks.callbacks import Tasks
-from amends.langgraph._tasks.run_state import CLAIM_NOTE
+from amends.langgraph._tasks.run_state import RECORD_NOTE
 from amends.langgraph._thread.checkpoints import Thread
 from tests.sdk.langgraph import killed
 from tests.sdk.langgraph.nodes import buys
@@ -37,11 +37,11 @@ async def test_each_effect_happens_once_or_is_undone(shop, tmp_path, monkeypatch
 @pytest.mark.parametrize("order", [1, -1])
 async def test_claim_is_stored_before_the_next_node_in_any_handler_order(shop, monkeypatch, order):
     """A kill in the next node must not lose the claim, or the resumed run would roll back."""
-    handlers, claimed = Tasks.handlers.func, []
+    handlers, accepted = Tasks.handlers.func, []
     monkeypatch.setattr(Tasks, "handlers", property(lambda tasks: handlers(tasks)[::order]))
 
-    async def reads_claims(state):
-        claimed.extend(steps for _, _, steps, *_ in await Thread(shop.saver, shop.config, "s").notes(CLAIM_NOTE))
+    async def reads_records(state):
+        accepted.extend(steps for _, _, steps, *_ in await Thread(shop.saver, shop.config, "s").notes(RECORD_NOTE))
 
-    assert (await shop.start(shop.chain(buys("cup"), reads_claims))).status == "committed"
-    assert claimed == [["cup"]]
+    assert (await shop.start(shop.chain(buys("cup"), reads_records))).status == "committed"
+    assert accepted == [["cup"]]

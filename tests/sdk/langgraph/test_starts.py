@@ -77,8 +77,8 @@ def long_lease(monkeypatch):
         ("input", "memory", "sync"),
         ("attach", "second_connection", "sync"),
         ("mark", "second_connection", "async"),
-        ("claim", "second_connection", "async"),
-        ("claim", "memory", "async"),
+        ("bid", "second_connection", "async"),
+        ("bid", "memory", "async"),
     ],
 )
 async def test_second_start_gets_the_result_of_the_first(shop, tmp_path, monkeypatch, held, saver, node):
@@ -91,7 +91,7 @@ async def test_second_start_gets_the_result_of_the_first(shop, tmp_path, monkeyp
     chooses = blocks if node == "sync" else picks(runs)
     points = {
         "mark": (shop.saver, "aput", is_mark),
-        "claim": (shop.saver, "aput_writes", is_mark),
+        "bid": (shop.saver, "aput_writes", is_mark),
         "attach": (GraphSaga, "__aenter__"),
         "input": (shop.saver, "aput", is_input),
     }
@@ -101,7 +101,7 @@ async def test_second_start_gets_the_result_of_the_first(shop, tmp_path, monkeyp
     async with AsyncSqliteSaver.from_conn_string(str(tmp_path / "graph.db")) as other:
         graph = shop.chain(chooses, checkpointer=other if saver == "second_connection" else shop.saver)
         # A call that waits for the lease reads the saga. If the first call has no lease yet, the second one wins it.
-        pause = Gate(monkeypatch, *((GraphSaga, "__aenter__") if held in ("mark", "claim") else (shop.client, "get")))
+        pause = Gate(monkeypatch, *((GraphSaga, "__aenter__") if held in ("mark", "bid") else (shop.client, "get")))
         second = await pause.holds(shop.start(graph))
         gate.opened.set()
         pause.opened.set()

@@ -17,7 +17,7 @@ from enum import StrEnum
 import grpc
 from google.protobuf.message import Message
 
-from amends._storage.barrier import claims
+from amends._storage.barrier import acquisition
 from amends._storage.barrier.errors import UndecidedError
 from amends._storage.barrier.guards import GuardedWork
 from amends._storage.barrier.rules import RowState, Rule
@@ -79,13 +79,13 @@ class GuardedEffect(GuardedWork):
             action_response=step.action_response,
         )
 
-    def _claim(self, store: Store) -> tuple[Verdict | None, bool]:
+    def _acquire(self, store: Store) -> tuple[Verdict | None, bool]:
         step = self.call.step
-        claim = claims.claim(store, self.call)
-        if claim.rule not in {Rule.RUN, Rule.RESUME} or claims.is_lookup_of_undone(claim.row, self.call):
-            return claims.prepare_reply(store, claim, self.call)
+        matched = acquisition.acquire(store, self.call)
+        if matched.rule not in {Rule.RUN, Rule.RESUME} or acquisition.is_lookup_of_undone(matched.row, self.call):
+            return acquisition.prepare_reply(store, matched, self.call)
 
-        self._started_before = claim.row is not None and claim.row.key == self._key
+        self._started_before = matched.row is not None and matched.row.key == self._key
         if not self._started_before:
             started = {"state": RowState.STARTED.value}
             store.transition(step.ledger, step.key, was=RowState.RUNNING, values=started)
@@ -97,7 +97,7 @@ class GuardedEffect(GuardedWork):
 
         if step.direction is Direction.COMPENSATION and step.action_target is ActionTarget.SAME:
             # A resumed compensation found its own row, not the action's.
-            row = store.read(step.ledger, self.call.action_key) if self._started_before else claim.row
+            row = store.read(step.ledger, self.call.action_key) if self._started_before else matched.row
             self._mark_undone(store, row)
         return None, True  # the commit also returns the connection to the pool
 
@@ -151,7 +151,7 @@ class GuardedEffect(GuardedWork):
         """Return the columns that record a rejection, or None if it leaves the row as it is."""
         step = self.call.step
         if self.call.records(refusal):
-            return {"state": RowState.REJECTED.value, **claims.columns_of(claims.storable(refusal))}
+            return {"state": RowState.REJECTED.value, **acquisition.columns_of(acquisition.storable(refusal))}
         seals = refusal.sealed and refusal.code is grpc.StatusCode.NOT_FOUND
         may_seal = step.direction is Direction.LOOKUP and step.kind is not StepKind.RETRIABLE
         return {"state": RowState.NULL.value} if seals and may_seal else None
@@ -168,7 +168,7 @@ class GuardedEffect(GuardedWork):
             if row.state is RowState.DONE:
                 return Answer(response=row.response or b"", abort_reason=row.abort_reason)
             if row.state is RowState.REJECTED and self.call.step.direction is Direction.ACTION:
-                return self.call.reject(claims.refusal_of(row), sealed=True)
+                return self.call.reject(acquisition.refusal_of(row), sealed=True)
 
         state = "gone" if row is None else row.state
         return wire.aborted(

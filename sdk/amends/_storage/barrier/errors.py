@@ -77,7 +77,7 @@ def translate_driver_error(driver: BaseException | None, *, create_tables: str) 
         )
         step = current_step_or_none()
         if step is not None and step.direction is Direction.ACTION:
-            return duplicate  # An action's claim touches no row but its own.
+            return duplicate  # An action's insert touches no row but its own.
         return contention(driver) or duplicate
     if _is_sqlite_busy(driver):
         busy = UndecidedError("another writer holds the database, so this call did not run; retry later")

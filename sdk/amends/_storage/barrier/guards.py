@@ -15,7 +15,7 @@ from typing import Any, Generic, NoReturn, TypeVar
 
 from google.protobuf.message import Message
 
-from amends._storage.barrier.claims import GuardedCall, read_action
+from amends._storage.barrier.acquisition import GuardedCall, read_action
 from amends._storage.barrier.errors import BarrierUseError, UndecidedError, contention, log, misuse
 from amends._storage.barrier.lock_waits import lock_waits
 from amends._storage.barrier.rules import RowState
@@ -54,10 +54,10 @@ class GuardedWork(ABC):
         self._entered = False
 
     def enter(self, store: Store) -> None:
-        """Claim the key and set `verdict` if the block must not run."""
+        """Acquire the key and set `verdict` if the block must not run."""
         with store.translate_errors():
             limit_lock_wait(store, self.call)
-            verdict, must_commit = self._claim(store)
+            verdict, must_commit = self._acquire(store)
             if verdict is None:
                 verdict = self._refuse_earlier_write(store)
                 if verdict is not None:
@@ -75,7 +75,7 @@ class GuardedWork(ABC):
         self._entered = verdict is None
 
     def _refuse_earlier_write(self, store: Store) -> Verdict | None:
-        """Fail an action that wrote before it claimed its key, because a crash in between would leave no row.
+        """Fail an action that wrote before it acquired its key, because a crash in between would leave no row.
 
         The row becomes `started`, so that no compensation or lookup takes the action for one that never ran.
         """
@@ -100,7 +100,7 @@ class GuardedWork(ABC):
         return None
 
     @abstractmethod
-    def _claim(self, store: Store) -> tuple[Verdict | None, bool]:
+    def _acquire(self, store: Store) -> tuple[Verdict | None, bool]:
         """Return the verdict, if any, and whether to commit now."""
 
     @abstractmethod
@@ -161,7 +161,7 @@ class AsyncBlock(Block, Generic[AsyncStoreT]):
         work = self.work = make(_attach(self, name))
         self._share_store()
         try:
-            await _claim_in_time(self.store, work.enter, work.call)
+            await _acquire_in_time(self.store, work.enter, work.call)
         except UndecidedError as error:
             work.verdict = wire.aborted(str(error))
         if work.verdict is not None or work.restarts:
@@ -290,7 +290,7 @@ async def _read_action_on_loop(stores: Callable[[], AsyncStore]) -> bool:
     store = stores()
     work = _ReadAction()
     try:
-        await _claim_in_time(store, work, work.call)
+        await _acquire_in_time(store, work, work.call)
     finally:
         await run_to_completion(store.close(), name="amends-barrier-close")
     return work.never_ran
@@ -326,8 +326,8 @@ def limit_lock_wait(store: Store, call: GuardedCall) -> None:
         store.set_lock_timeout(f"{limit_ms}ms")
 
 
-async def _claim_in_time(store: AsyncStore, work: Callable[[Store], None], call: GuardedCall) -> None:
-    if not await store.claim(work, _wait_limit_s(call)):
+async def _acquire_in_time(store: AsyncStore, work: Callable[[Store], None], call: GuardedCall) -> None:
+    if not await store.acquire(work, _wait_limit_s(call)):
         raise UndecidedError(
             f"timed out claiming key {call.step.key}: a copy of this call is running, or the database is slow"
         )

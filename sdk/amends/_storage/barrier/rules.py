@@ -1,14 +1,14 @@
 """The barrier's decision tables.
 
-A call claims a key by inserting its row. If the row exists, its state selects a rule from the table for the query:
+A call acquires a key by inserting its row. If the row exists, its state selects a rule from the table for the query:
 
 * An action queries its own row.
 * A compensation queries its own row (`UNDO`). If this participant also received the action, it then queries the
   action's row (`UNDONE_ACTION`). A missing row becomes a tombstone, which blocks a late action.
 * A lookup queries the action's row and leaves the same tombstone, except for a retriable step, which is never rejected.
 
-The call's headers can override the result: see `claims` and `terms`. So can a row that another request wrote, and
-the row of a compensation that has undone the action: see `ownership` and `claims`.
+The call's headers can override the result: see `acquisition` and `terms`. So can a row that another request wrote, and
+the row of a compensation that has undone the action: see `ownership` and `acquisition`.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class RowState(StrEnum):
     NEVER = "never"
     """No row existed, so the key has not run."""
     RUNNING = "running"
-    """An open transaction claimed the key. Others see this state only if that transaction committed early."""
+    """An open transaction acquired the key. Others see this state only if that transaction committed early."""
     STARTED = "started"
     """An effect outside the database started. Only its provider knows the outcome."""
     DONE = "done"

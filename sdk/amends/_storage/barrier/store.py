@@ -1,7 +1,7 @@
 """The barrier's SQL, and the port through which a database library runs it.
 
-A claim is the first write of its transaction. On PostgreSQL it waits for a duplicate that claimed the same row, and on
-SQLite for any other writer. A row that it then reads holds the duplicate's final result.
+The insert is the first write of its transaction. On PostgreSQL it waits for a duplicate that inserted the same row, and
+on SQLite for any other writer. A row that it then reads holds the duplicate's final result.
 
 The application owns the connection, which may go through a pooler. No statement changes a session setting.
 """
@@ -26,7 +26,7 @@ T = TypeVar("T")
 Values = Mapping[str, object]
 
 DATABASES: Final = frozenset({"postgresql", "sqlite"})
-MAX_CLAIM_ATTEMPTS = 5
+MAX_INSERT_ATTEMPTS = 5
 POOL_WAIT_SHARE = 1 / 2
 """The part of a call's time for which it waits for a connection. The rest is for its work."""
 RESUMED = "its body was run again"
@@ -152,7 +152,7 @@ class Store(ABC):
         return self._execute(sql, of_ledger=ledger, of_key=key, was=was.value, **values).written == 1
 
     def reopen(self, ledger: str, row: Row) -> bool:
-        """Claim a `done` row again. Return False if a duplicate has replaced its response."""
+        """Acquire a `done` row again. Return False if a duplicate has replaced its response."""
         sql = (
             "UPDATE amends_barrier SET state = 'running', response = NULL "
             f"WHERE {_OF_KEY} AND state = 'done' AND response = %(response)s"
@@ -193,9 +193,9 @@ class Store(ABC):
             limit=limit,
         )
 
-    def claim_or_read(self, values: Values) -> Row | None:
+    def insert_or_read(self, values: Values) -> Row | None:
         """Insert a row and return None, or return the existing row. Raises `UndecidedError` if it keeps vanishing."""
-        for _ in range(MAX_CLAIM_ATTEMPTS):
+        for _ in range(MAX_INSERT_ATTEMPTS):
             if self.insert(values):
                 return None
             row = self.read(str(values["ledger"]), str(values["key"]))
@@ -225,7 +225,7 @@ class AsyncStore(Protocol):
         """Run `work`."""
         ...
 
-    async def claim(self, work: Callable[[Store], None], limit_s: float | None) -> bool:
+    async def acquire(self, work: Callable[[Store], None], limit_s: float | None) -> bool:
         """Run `work`, which may wait for a lock. Return False if it was cancelled after `limit_s` seconds.
 
         Raises `TryLater` if the pool has no connection within `POOL_WAIT_SHARE` of that time.

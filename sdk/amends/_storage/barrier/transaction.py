@@ -8,8 +8,8 @@ from functools import partial
 from google.protobuf.message import DecodeError, Message
 
 from amends._definition.payloads import codec_of, message_class
-from amends._storage.barrier import claims
-from amends._storage.barrier.claims import GuardedCall
+from amends._storage.barrier import acquisition
+from amends._storage.barrier.acquisition import GuardedCall
 from amends._storage.barrier.coverage import watch_other_connections
 from amends._storage.barrier.errors import UNDEFINED_TABLE, BarrierUseError, UndecidedError, sqlstate_of
 from amends._storage.barrier.guards import GuardedWork, limit_lock_wait
@@ -25,7 +25,7 @@ class GuardedTransaction(GuardedWork):
     """Lends a transaction to the handler, forbids committing it, and detects if the handler ended it another way."""
 
     def enter(self, store: Store) -> None:
-        """Claim the key, then lend the transaction."""
+        """Acquire the key, then lend the transaction."""
         if self.call.step.direction is Direction.LOOKUP:
             raise BarrierUseError(
                 f"{store.transaction_name} was opened in a lookup: the whole handler should be {store.lookup_usage}"
@@ -38,11 +38,13 @@ class GuardedTransaction(GuardedWork):
             state.warns_of_other_writes = store.warns_of_other_writes
             watch_other_connections(state, store.lend())
 
-    def _claim(self, store: Store) -> tuple[Verdict | None, bool]:
-        claim = claims.claim(store, self.call)
-        if claim.rule is Rule.RUN and claim.row is not None and claim.row.state is RowState.DONE:  # the action's row
-            self.call.step.state.stored_action = StoredAction(claim.row.method, claim.row.response or b"")
-        return claims.prepare_reply(store, claim, self.call)
+    def _acquire(self, store: Store) -> tuple[Verdict | None, bool]:
+        matched = acquisition.acquire(store, self.call)
+        if (
+            matched.rule is Rule.RUN and matched.row is not None and matched.row.state is RowState.DONE
+        ):  # the action's row
+            self.call.step.state.stored_action = StoredAction(matched.row.method, matched.row.response or b"")
+        return acquisition.prepare_reply(store, matched, self.call)
 
     def after_flush(self, then: Callable[[], object], store: Store) -> object:
         """Give the handler's new rows their generated values, and call `then`."""
@@ -64,7 +66,7 @@ class GuardedTransaction(GuardedWork):
         try:
             is_stored = store.transition(step.ledger, step.key, was=RowState.RUNNING, values=done)
         except Exception as error:
-            # The claim has used this table, so the handler has probably changed `search_path`.
+            # The insert has used this table, so the handler has probably changed `search_path`.
             if sqlstate_of(error.__cause__) != UNDEFINED_TABLE:
                 raise
             is_stored = False
@@ -78,22 +80,22 @@ class GuardedTransaction(GuardedWork):
         return Answer(response=response, abort_reason=abort_reason)
 
     def record(self, store: Store, refusal: Rejected) -> Verdict:
-        """Record the rejection. If another call claimed the key since the rollback, its row decides the reply."""
+        """Record the rejection. If another call acquired the key since the rollback, its row decides the reply."""
         call = self.call
-        final = claims.storable(refusal)
+        final = acquisition.storable(refusal)
         if not call.records(refusal):
             return call.reject(refusal, sealed=False)
 
         try:
             with store.translate_errors():
                 limit_lock_wait(store, call)
-                row = store.claim_or_read({**call.own_row(RowState.REJECTED), **claims.columns_of(final)})
+                row = store.insert_or_read({**call.own_row(RowState.REJECTED), **acquisition.columns_of(final)})
                 if row is None:
-                    claims.check_not_purged(store, call)
+                    acquisition.check_not_purged(store, call)
                     verdict: Verdict | None = call.reject(final, sealed=True)
                 else:
-                    claim = claims.judge_action(store, call, row)
-                    verdict, _ = claims.prepare_reply(store, claim, call)
+                    matched = acquisition.judge_action(store, call, row)
+                    verdict, _ = acquisition.prepare_reply(store, matched, call)
         except UndecidedError as error:
             return wire.aborted(str(error))
 
@@ -114,15 +116,15 @@ class _GuardedLookup(GuardedWork):
         super().__init__(call)
         self._response = response
 
-    def _claim(self, store: Store) -> tuple[Verdict | None, bool]:
+    def _acquire(self, store: Store) -> tuple[Verdict | None, bool]:
         step = self.call.step
         if step.direction is not Direction.LOOKUP:
             raise BarrierUseError(
                 f"{store.lookup_name} was called in a step's {step.direction}: use {store.transaction_name}"
             )
 
-        claim = claims.claim(store, self.call)
-        verdict, must_commit = claims.prepare_reply(store, claim, self.call)
+        matched = acquisition.acquire(store, self.call)
+        verdict, must_commit = acquisition.prepare_reply(store, matched, self.call)
         assert verdict is not None, "a lookup has no block to run"
 
         if isinstance(verdict, Answer):

@@ -503,7 +503,7 @@ class Place:
             record.saga_id for record in records(events, name) if not record.decision and record.start.id not in active
         ]
 
-    def claim(self, record: Record | None) -> list[str]:
+    def reach(self, record: Record | None) -> list[str]:
         """Note that this run has reached a saga. For a new one, return the answered sagas that the run has passed.
 
         No sequence finds such a saga if a deploy has renamed or moved the one that began it.

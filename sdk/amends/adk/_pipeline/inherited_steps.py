@@ -19,7 +19,7 @@ _RELEASED_TOOL = re.compile(r"_[0-9a-f]{20}$")
 
 
 def keep_finished(run: Run) -> None:
-    """Claim the steps of earlier runs. Only interrupted work must request its steps again."""
+    """Accept the steps of earlier runs. Only interrupted work must request its steps again."""
     calls = tool_calls(run.history.invocation())
     interrupted = {call_digest(call.event.id, call.call.id) for call in calls if not call.responded}
     staged = {(event.custom_metadata or {}).get(STEP) for event in run.history.events()}
@@ -28,8 +28,8 @@ def keep_finished(run: Run) -> None:
     if not run.lists_own_steps and not _has_interrupted_agent_tool(run):
         from_code = {name for name in run.steps.inherited if not call_of(name)}
         has_custom = any(map(is_custom, descendants(run.agents)))
-        unclaimed = (name for name in run.steps.unclaimed() if name in from_code)
-        run.restarts.add_unlisted(name for name in unclaimed if has_custom or not _RELEASED_TOOL.search(name))
+        unaccepted = (name for name in run.steps.unaccepted() if name in from_code)
+        run.restarts.add_unlisted(name for name in unaccepted if has_custom or not _RELEASED_TOOL.search(name))
     if not run.is_strict:
         from_code |= run.restarts.received
     for name in run.steps.inherited:
@@ -52,7 +52,7 @@ async def check_guess(run: Run, doubt: str) -> str:
 
 async def fail_unless_rejected(run: Run, steps: list[str]) -> None:
     """Roll back for interrupted steps that no run has waited for. One may have been rejected since this run began."""
-    effects = run.steps.unclaimed(await read_saga(run.saga))
+    effects = run.steps.unaccepted(await read_saga(run.saga))
     if unawaited := [name for name in steps if name in effects]:
         await run.fail(f"this run never requested or awaited these steps: {', '.join(unawaited)}")
 

@@ -40,7 +40,7 @@ _ABORT = "saga_abort"
 
 
 class _AgentStates(dict[str, Any]):
-    """ADK's `agent_states`. A custom agent that reads its recorded state claims the steps that came before it."""
+    """ADK's `agent_states`. A custom agent that reads its recorded state accepts the steps that came before it."""
 
     def __init__(self, run: Run, states: dict[str, Any]) -> None:
         super().__init__(states)

@@ -178,7 +178,7 @@ class Steps:
 
     def __init__(self, saga: OpenSaga, recorded: Saga | None) -> None:
         self.saga = saga
-        self._claims = saga._claims  # noqa: SLF001 - same package  # pyright: ignore[reportPrivateUsage]
+        self._known_steps = saga._known_steps  # noqa: SLF001 - same package  # pyright: ignore[reportPrivateUsage]
         actions = [intent for intent in recorded.intents if intent.direction == DIRECTION_ACTION] if recorded else []
         self.inherited = {action.step: action for action in actions}
         self._requests = {action.step: action.request for action in actions}
@@ -294,7 +294,7 @@ class Steps:
         if any(tool_of(step) == slug(tool) for step in self.inherited):
             return False  # Those steps decide, through `is_step_of`.
         succeeded = set(self.succeeded())
-        reads = succeeded & self._claims.read_only
+        reads = succeeded & self._known_steps.read_only
         last_by_method: dict[str, str] = {}
         for step in steps:
             if step not in reads:
@@ -317,19 +317,19 @@ class Steps:
                     unpacked[name] = unpack(intent.response, response_type, f"the response of {intent.step!r}")
         return unpacked | self._responses
 
-    def unclaimed(self, recorded: Saga | None = None) -> list[str]:
+    def unaccepted(self, recorded: Saga | None = None) -> list[str]:
         """Return the steps of earlier runs that may have an effect, and that this run has not kept or requested."""
-        return [name for name in self._claims.unclaimed(recorded) if name not in self._rejected]
+        return [name for name in self._known_steps.unaccepted(recorded) if name not in self._rejected]
 
     def mark_unproven(self) -> None:
-        self._claims.is_assumed = True
+        self._known_steps.is_assumed = True
 
-    def watch(self, on_request: Callable[[str], None], on_claim: Callable[[str], None]) -> None:
-        self._claims.guard = on_request
-        self._claims.listener = on_claim
+    def watch(self, on_request: Callable[[str], None], on_accept: Callable[[str], None]) -> None:
+        self._known_steps.guard = on_request
+        self._known_steps.listener = on_accept
 
     def record_with(self, recorder: Callable[[str], Awaitable[None]]) -> None:
-        self._claims.recorder = recorder
+        self._known_steps.recorder = recorder
 
     def _written(self, request: Request, number: int = 0) -> str:
         """Return the digest of the input before validation. `number` sets equal calls with one identity apart."""

@@ -610,6 +610,6 @@ def _abandoned(run: Run, tool: BaseTool, delegate: Delegate) -> str:
     calls = {delegate.call}
     if not run.lists_own_steps and _internals.has_own_session(tool):
         calls.add("")  # what `call_of` returns for those steps
-    if names := [step for step in run.steps.unclaimed() if call_of(step) in calls]:
+    if names := [step for step in run.steps.unaccepted() if call_of(step) in calls]:
         return f"{tool.name} ran again after a crash and did not repeat these steps: {', '.join(names)}"
     return ""

@@ -27,7 +27,7 @@ from amends.adk._records.keys import (
     RESTORED,
     STEP,
     TOOL_STEPS,
-    UNCLAIMED,
+    UNACCEPTED,
 )
 from amends.adk._records.steps import call_digest, call_of, is_named_after
 from amends.adk._restarts.reruns import ADVICE, CODE, STEP_NAME, fact
@@ -178,11 +178,11 @@ def _judge_new_step(run: Run, name: str, turns: list[str]) -> str:
     """Return a reason if the turns of these agents may not add a step with an effect."""
     # A stage's request may differ only by a time, so its parent must declare that it continues midway.
     is_stage_step = call_of(name).startswith("s")
-    needs_claim = run.is_strict or is_stage_step
+    must_accept = run.is_strict or is_stage_step
     is_kept = not run.restarts.kept.isdisjoint(turns)
     # Earlier releases let a model take its next item. Before an unfinished sub-agent, that is a second choice.
-    trusts_model = not (needs_claim or is_kept or any(map(run.restarts.is_on_the_way, turns)))
-    is_refused = needs_claim and not is_kept
+    trusts_model = not (must_accept or is_kept or any(map(run.restarts.is_on_the_way, turns)))
+    is_refused = must_accept and not is_kept
     reason = run.restarts.reruns.judge(turns, name, is_refused=is_refused, trusts_model=trusts_model)
     return reason or run.repeated_turn()
 
@@ -195,7 +195,7 @@ def _assume_passed_steps_done(run: Run, name: str, turns: list[str]) -> None:
             _assume_done(run, [step for step in rerun.reusable if step not in run.requested])
 
 
-def step_claimed(run: Run, name: str) -> None:
+def step_accepted(run: Run, name: str) -> None:
     """Note a step whose outcome the running code has received, or a step or a sub-agent that it keeps."""
     if name not in run.requested and name not in run.steps.inherited:
         run.restarts.kept.add(name)
@@ -385,8 +385,8 @@ def _record_inputs(run: Run, event: Event) -> None:
     if not run.is_decided:
         run.restarts.reruns.record(event, custom_children(tuple(is_custom_by_name.items())))
     is_point = begun or event.actions.state_delta or event.actions.agent_state is not None
-    if is_point and (unclaimed := run.restarts.unclaimed()):
-        event.custom_metadata = {**(event.custom_metadata or {}), UNCLAIMED: unclaimed}
+    if is_point and (unaccepted := run.restarts.unaccepted()):
+        event.custom_metadata = {**(event.custom_metadata or {}), UNACCEPTED: unaccepted}
 
 
 def _owner(requester: Requester, event: Event) -> BaseAgent | None:

@@ -208,7 +208,7 @@ def _may_ask_forever(run: Run, agent: str, given: Input) -> bool:
     turns, finished = run.restarts.turns_of(agent)
     if agent in restarts.kept or finished not in turns or given.fits(turns[finished]):
         return False
-    if run.is_strict and not set(restarts.unclaimed()).isdisjoint(restarts.reruns.finished_steps(agent)):
+    if run.is_strict and not set(restarts.unaccepted()).isdisjoint(restarts.reruns.finished_steps(agent)):
         return True
     calls_by_turn = {number: _calls_with_arguments(restarts.events_of(agent, number)) for number in turns}
     unfinished_calls = calls_by_turn[finished]

@@ -1,4 +1,4 @@
-"""Decides what a saga may claim after restarted code has had a turn's work taken for a finished turn's.
+"""Decides what a saga may report after restarted code has had a turn's work taken for a finished turn's.
 
 A loop that continues midway with an equal item leaves the same record as one that starts from the top, and that work
 was then due again. Only `resume="rerun"` tells them apart, so without it the commit is at best unproven. Nothing here

@@ -1,7 +1,7 @@
 """Finds the steps of earlier runs that restarted code has skipped.
 
 A resume restarts each unfinished custom agent and tool, and the `before_agent_callback` of any unfinished agent. That
-code claims an earlier step if it requests it, keeps it, runs the sub-agent's turn that added it, or continues from a
+code accepts an earlier step if it requests it, keeps it, runs the sub-agent's turn that added it, or continues from a
 later point of its record. It may skip a step because the step is done, or because it now chooses another.
 `resume="rerun"` rolls back in both cases. `resume=True` rolls back if the code has visibly left its recorded path, and
 otherwise commits as unproven.
@@ -75,7 +75,7 @@ class Restarts:
         paths: By agent. An agent outside `sub_agents` is added when it runs, or from its events.
         received: The steps whose result has reached the user's code in an earlier run.
         is_strict: See `Run.is_strict`.
-        kept: The sub-agents that this run has claimed with `keep`.
+        kept: The sub-agents that this run has accepted with `keep`.
         loaded: The ids of the events of earlier runs.
         supplied: The agents that had a `SUPPLIED` event in an earlier run, or have such an agent below them.
         assumptions: Why a commit would be unproven, and whether an event has recorded each.
@@ -262,14 +262,14 @@ class Restarts:
             self.supplied.update(dict(path))
 
     def _known_at(self, event: Event, agent: str) -> list[str]:
-        """Return the steps at or below an agent that the event's run had claimed by then."""
-        unclaimed = (event.custom_metadata or {}).get(keys.UNCLAIMED, ())
+        """Return the steps at or below an agent that the event's run had accepted by then."""
+        unaccepted = (event.custom_metadata or {}).get(keys.UNACCEPTED, ())
         return [
-            name for name, earlier in self._earlier.items() if agent in dict(earlier.path) and name not in unclaimed
+            name for name, earlier in self._earlier.items() if agent in dict(earlier.path) and name not in unaccepted
         ]
 
     def continue_at(self, agent: str, point: int = _AGENT_STATE) -> None:
-        """Claim the steps before a sub-agent's recorded turn, or before a custom agent's latest write."""
+        """Accept the steps before a sub-agent's recorded turn, or before a custom agent's latest write."""
         outer = self.custom_callers(agent)
         if point >= 0:  # The point is a turn, so the agent's parent is the one that continues.
             outer = outer[:-1]
@@ -286,7 +286,7 @@ class Restarts:
         if not (self.is_strict or has_new_step or self.inputs.has_overwritten(agent)):
             self.continue_at(agent, _SESSION_STATE)
 
-    def unclaimed(self) -> list[str]:
+    def unaccepted(self) -> list[str]:
         return [name for name, earlier in self._earlier.items() if earlier.choices]
 
     def close(self, event: Event | None) -> tuple[list[str], str]:
@@ -364,7 +364,7 @@ class Restarts:
         del self._turns[agent][number + self._entries[agent]]
 
     def pass_turns(self, agent: str, count: int) -> None:
-        """Leave finished turns unclaimed."""
+        """Leave finished turns unaccepted."""
         entries = self._entries[agent]
         target = min(entries + count, self._ends[agent])
         self._entries[agent] = max(entries, target)

@@ -355,7 +355,7 @@ class Invocation:
         elif self._input is None:
             self.stays_paused = must_wait
         elif self._input.resume is not None:
-            await self._claim_answers(state, self._input)
+            await self._reserve_answers(state, self._input)
         elif await self._is_applied(state, self._input, [], must_wait=must_wait):
             await self._repeat(state)
         if self._addressed:
@@ -546,7 +546,7 @@ class Invocation:
                 waiting.add(namespace)
         return waiting
 
-    async def _claim_answers(self, state: StateSnapshot, command: Command[Any]) -> None:
+    async def _reserve_answers(self, state: StateSnapshot, command: Command[Any]) -> None:
         """Let the first answer to an interrupt win, and refuse a new answer that no interrupt would get.
 
         LangGraph would run both of two answers, and would drop a spare answer or keep it for the next question.

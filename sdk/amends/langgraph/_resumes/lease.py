@@ -1,10 +1,10 @@
 """A lease that lets one run of a saga proceed at a time, in any number of processes.
 
 Two overlapping runs would each miss the other's answers and overwrite its updates. A checkpointer has no lock, but it
-keeps the first write of a note. So each run claims the next turn number, and renews its lease until it ends.
+keeps the first write of a note. So each run bids for the next turn number, and renews its lease until it ends.
 
-The notes are kept with the checkpoint of the saga's input. Until that exists, starts claim turns on a `StartMark`
-instead. The winner writes the input checkpoint, which is its claim of turn 0, and the other starts then wait for that
+The notes are kept with the checkpoint of the saga's input. Until that exists, starts bid for turns on a `StartMark`
+instead. The winner writes the input checkpoint, which is its bid for turn 0, and the other starts then wait for that
 turn. If a run stalls and loses its lease, the `Records` still prevent a false commit.
 """
 
@@ -56,7 +56,7 @@ class Turn:
         self.overlapped = False
         self._thread = thread
         self._run = uuid4().hex
-        self._claims: dict[Thread | StartMark, tuple[int, str]] = {}
+        self._bids: dict[Thread | StartMark, tuple[int, str]] = {}
 
     @asynccontextmanager
     async def take(self, is_open: Callable[[], Awaitable[bool]], wait: timedelta | None) -> AsyncGenerator[None]:
@@ -89,9 +89,9 @@ class Turn:
                 return True
             is_released = any(number == turn and run == holder for number, run, _ in releases)
             if is_released or abs(time.time() - renewed) > LEASE_S:
-                self._claims[place] = (turn + 1, self._run)
+                self._bids[place] = (turn + 1, self._run)
                 try:
-                    await place.note(TURN_NOTE, str(turn + 1), [*self._claims[place], time.time()])
+                    await place.note(TURN_NOTE, str(turn + 1), [*self._bids[place], time.time()])
                 except Exception:
                     if inputs:
                         raise
@@ -100,7 +100,7 @@ class Turn:
             else:
                 poll = next(polls)
                 if poll % POLLS_PER_SAGA_READ == 0 and not await is_open():
-                    self.overlapped = poll > 0 or bool(self._claims)
+                    self.overlapped = poll > 0 or bool(self._bids)
                     return False
                 if time.monotonic() >= deadline:
                     raise WaitTimeoutError("another run_graph call of this saga is still running; call again later")
@@ -110,9 +110,9 @@ class Turn:
             waited_for.add(turn + 1)
 
     async def _held(self) -> dict[Thread | StartMark, tuple[int, str]]:
-        """Return this run's claims, with turn 0 once it has stored the input."""
+        """Return this run's bids, with turn 0 once it has stored the input."""
         has_input = self.is_start and self.invoked and await self._thread.inputs()
-        return {self._thread: START, **self._claims} if has_input else self._claims
+        return {self._thread: START, **self._bids} if has_input else self._bids
 
     async def _renew(self) -> None:
         while True:
@@ -124,8 +124,8 @@ class Turn:
                 await place.note(TURN_NOTE, uuid4().hex, [*held[place], time.time()])
 
     async def _release(self) -> None:
-        """Release the last claims. That has no effect if another run has won their turns."""
+        """Release the last bids. That has no effect if another run has won their turns."""
         with suppress(Exception):  # the lease then expires
             held = await self._held()
-            for place, claim in held.items():
-                await place.note(RELEASE_NOTE, self._run, [*claim, self.invoked])
+            for place, bid in held.items():
+                await place.note(RELEASE_NOTE, self._run, [*bid, self.invoked])

@@ -34,7 +34,7 @@ from amends.langgraph._internals import (
     waiting_tasks,
 )
 from amends.langgraph._tasks.records import Record, id_of, node_of
-from amends.langgraph._tasks.run_state import CLAIM_NOTE
+from amends.langgraph._tasks.run_state import RECORD_NOTE
 from amends.langgraph._thread import GraphRunError
 from amends.langgraph._thread.checkpoints import checkpoint_of
 
@@ -138,7 +138,7 @@ class Edits:
         seen = lineage[0].checkpoint["versions_seen"]
         seen_before = edited.checkpoint["versions_seen"]
         named = {node for node in seen if not seen[node] and node not in seen_before}
-        records = [Record(*note) for note in await self._thread.notes(CLAIM_NOTE)]
+        records = [Record(*note) for note in await self._thread.notes(RECORD_NOTE)]
         succeeded_ids = {id_of(record.task) for record in records if not record.failed}
         waiting = Counter[str]()
         replaced = Counter[str]()

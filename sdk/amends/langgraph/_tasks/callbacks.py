@@ -26,7 +26,7 @@ from amends.langgraph._tasks.questions import MAX_UNUSED_ANSWERS
 from amends.langgraph._tasks.records import node_of
 from amends.langgraph._tasks.retries import RetryInputs
 from amends.langgraph._tasks.run_state import ASKED, PASSED_NOTE, PLAIN_NOTE, USED_NOTE, RunState
-from amends.langgraph._tasks.step_claims import StepClaims
+from amends.langgraph._tasks.step_tracker import StepTracker
 from amends.langgraph._tasks.subgraphs import Subgraphs
 from amends.langgraph._thread import GraphRunError
 from amends.langgraph._thread.background_writes import copied
@@ -62,7 +62,7 @@ class Tasks(GraphCallbackHandler):
         self.state = RunState(thread, self._store_from_thread)
         self._subgraphs = Subgraphs(self.state)
         self._retry_inputs = RetryInputs(thread)
-        self.steps = StepClaims(self.state, self._subgraphs)
+        self.steps = StepTracker(self.state, self._subgraphs)
         self._root: UUID | None = None
         self._callers: dict[str, Attempt] = {}
         self._plain_runs = set[UUID | None]()
@@ -212,7 +212,7 @@ class Tasks(GraphCallbackHandler):
         self._end(run_id, None)
 
     def on_chain_error(self, error: BaseException, *, run_id: UUID, **details: Any) -> None:
-        """A failed attempt keeps its claims until a retry, because the graph may handle the error."""
+        """A failed attempt keeps its accepted steps until a retry, because the graph may handle the error."""
         self.on_tool_error(error, run_id=run_id)
         self._end(run_id, error)
 

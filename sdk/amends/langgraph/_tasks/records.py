@@ -2,17 +2,17 @@
 
 LangGraph starts a node from the top after an interrupt, a retry or a kill, and a duplicate run forks the thread. It
 also lets a graph continue past a caught interrupt, a failed `@task` and a branch that was cut off. So each attempt of a
-task stores a record of the steps that it claims and of the work that it leaves unfinished:
+task stores a record of the steps that it accepts and of the work that it leaves unfinished:
 
-* An attempt claims the steps whose results it got. It takes over the records of the subgraph tasks that ran inside it.
-* It does not claim the steps of a runnable or a `@task` that a retry or a fallback has replaced.
-* An attempt that resumes a subgraph also has the claims of the checkpoint that the subgraph resumed from.
+* An attempt accepts the steps whose results it got. It takes over the records of the subgraph tasks that ran inside it.
+* It does not accept the steps of a runnable or a `@task` that a retry or a fallback has replaced.
+* An attempt that resumes a subgraph also has the accepted steps of the checkpoint that the subgraph resumed from.
 * A `@task` counts only through a caller that calls it with the same arguments. It may end after that caller.
-* A task has the record of its last attempt. If concurrent runs both ran it, it has the claims that they share.
-* A checkpoint has the claims of the tasks that ran from it or from its ancestors.
+* A task has the record of its last attempt. If concurrent runs both ran it, it has the accepted steps that they share.
+* A checkpoint has the accepted steps of the tasks that ran from it or from its ancestors.
 
-The saga commits only if the final checkpoint claims every step that a node requested, and nothing is unfinished. A node
-that ends in breach of this fails at once, so that the nodes after it do not act.
+The saga commits only if the final checkpoint accepts every step that a node requested, and nothing is unfinished. A
+node that ends in breach of this fails at once, so that the nodes after it do not act.
 """
 
 from __future__ import annotations
@@ -118,28 +118,30 @@ class Records:
                     yield FAILED.format(node_of(call.task))
 
     def finished_with(self, step: str) -> set[str]:
-        """Return the tasks that have succeeded and claim a step."""
+        """Return the tasks that have succeeded and accept a step."""
         if step not in self._steps:
             return set()
         tasks = self._records.copy()
-        return {task for task in tasks if step in self.claimed_by(task) and not self.last(task)[0].failed}
+        return {task for task in tasks if step in self.accepted_by(task) and not self.last(task)[0].failed}
 
     def finished_calls(self, calls: dict[str, str], step: str) -> set[str]:
-        """Return the `@task` calls among `calls` that have succeeded and claim a step."""
-        claiming = (task for task, arguments in calls.copy().items() if step in self.claimed_by(task, arguments))
-        return {task for task in claiming if not self.last(task)[0].failed}
+        """Return the `@task` calls among `calls` that have succeeded and accept a step."""
+        accepting = (task for task, arguments in calls.copy().items() if step in self.accepted_by(task, arguments))
+        return {task for task in accepting if not self.last(task)[0].failed}
 
-    def claims(self, record: Record) -> set[str]:
+    def accepted_steps(self, record: Record) -> set[str]:
         """Return the steps of an attempt and of its `@task` calls."""
         steps = set(record.steps)
         for task, arguments in record.calls.items():
-            steps |= self.claimed_by(task, arguments)
+            steps |= self.accepted_by(task, arguments)
         return steps
 
-    def claimed_by(self, task: str, arguments: str | None = None) -> set[str]:
-        """Return the steps that all last attempts of a task claim. One with other arguments claims none."""
-        claims = [self.claims(record) if record.arguments == arguments else set[str]() for record in self.last(task)]
-        return claims[0].intersection(*claims) if claims else set()
+    def accepted_by(self, task: str, arguments: str | None = None) -> set[str]:
+        """Return the steps that all last attempts of a task accept. One with other arguments accepts none."""
+        per_attempt = [
+            self.accepted_steps(record) if record.arguments == arguments else set[str]() for record in self.last(task)
+        ]
+        return per_attempt[0].intersection(*per_attempt) if per_attempt else set()
 
 
 def node_of(task: str) -> str:

@@ -19,7 +19,7 @@ from amends.langgraph._thread.background_writes import Writes
 from amends.langgraph._thread.checkpoints import Thread
 
 STEP_NOTE = "amends_step"
-CLAIM_NOTE = "amends_claim"
+RECORD_NOTE = "amends_claim"
 COMMIT_NOTE = "amends_commit"
 PASSED_NOTE = "amends_passed"
 PLAIN_NOTE = "amends_plain_answer"

@@ -112,7 +112,7 @@ class KeyMemory:
         self._ended: OrderedDict[Hashable, int] = OrderedDict()
 
     def begin(self, step: StepContext, method: str, request: bytes) -> Future[None] | None:
-        """Claim the step's key until `end`.
+        """Acquire the step's key until `end`.
 
         Returns:
             None on success. If a conflicting call is running, a future to wait for before trying again.

@@ -199,13 +199,13 @@ class Script(RunFactory):
                 )
 
     def _report_absence(self, lookup: ObservedCall) -> None:
-        claim = f"the lookup of {lookup.step} reported that its action had not run, although it had succeeded"
+        finding = f"the lookup of {lookup.step} reported that its action had not run, although it had succeeded"
         if failed := unrecovered(lookup.visits):
             self._controls.add_finding(
-                f"{FALSE_ABSENCE}: after {failed[0].point.name} failed, {claim}. Let the error propagate"
+                f"{FALSE_ABSENCE}: after {failed[0].point.name} failed, {finding}. Let the error propagate"
             )
         else:
-            self._controls.warn(f"{claim}. That is correct only if the lookup reads data that lags")
+            self._controls.warn(f"{finding}. That is correct only if the lookup reads data that lags")
 
     def _trace(self, saga_id: str) -> Trace | None:
         relative = self.relatives.get(saga_id)

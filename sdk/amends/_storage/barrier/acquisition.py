@@ -1,4 +1,7 @@
-"""Claims a call's barrier rows and turns the matching rule into a reply. The caller owns the transaction."""
+"""Acquires a call's barrier rows and turns the matching rule into a reply. The caller owns the transaction.
+
+The barrier protocol calls this "claiming a key".
+"""
 
 from __future__ import annotations
 
@@ -107,56 +110,56 @@ class GuardedCall:
 
 
 @dataclass(frozen=True, slots=True)
-class Claim:
+class RuleMatch:
     """The rule that applies, and the existing row that selected it, if any."""
 
     rule: Rule
     row: Row | None
 
 
-def claim(store: Store, call: GuardedCall) -> Claim:
-    """Claim the call's rows at the start of a transaction. After `RUN`, the call's own row is `running`.
+def acquire(store: Store, call: GuardedCall) -> RuleMatch:
+    """Acquire the call's rows at the start of a transaction. After `RUN`, the call's own row is `running`.
 
     Raises:
         UndecidedError: the key's row may be another request's, or may have been purged.
     """
     if call.step.direction is Direction.ACTION:
-        return _claim_replay(store, call) if terms.is_replay(call.step) else _claim_action(store, call)
+        return _acquire_replay(store, call) if terms.is_replay(call.step) else _acquire_action(store, call)
     if call.step.direction is Direction.COMPENSATION:
-        return _claim_compensation(store, call)
-    return _claim_lookup(store, call)
+        return _acquire_compensation(store, call)
+    return _acquire_lookup(store, call)
 
 
-def _claim_action(store: Store, call: GuardedCall) -> Claim:
+def _acquire_action(store: Store, call: GuardedCall) -> RuleMatch:
     """An unfinished poll runs again, and so does a declined action whose rejections are not recorded."""
-    row = store.claim_or_read(call.own_row(RowState.RUNNING))
+    row = store.insert_or_read(call.own_row(RowState.RUNNING))
     judged = judge_action(store, call, row)
     if row is None or judged.rule is not Rule.REPEAT or is_recorded(call.step.direction, call.step.kind):
         return judged
     if not terms.is_provisional(call.step, row):
         return judged
-    return Claim(Rule.RUN, None) if store.reopen(call.step.ledger, row) else Claim(Rule.WAIT, None)
+    return RuleMatch(Rule.RUN, None) if store.reopen(call.step.ledger, row) else RuleMatch(Rule.WAIT, None)
 
 
-def judge_action(store: Store, call: GuardedCall, row: Row | None) -> Claim:
-    """Return the rule for an action, given the row that its claim has found."""
+def judge_action(store: Store, call: GuardedCall, row: Row | None) -> RuleMatch:
+    """Return the rule for an action, given the row that its insert has found."""
     judged = _judge_own(store, call, Query.ACTION, row)
     if row is None or judged.rule not in {Rule.REPEAT, Rule.RESUME}:
         return judged
     return _judge_undo(store, call, row, if_undone=Rule.REFUSE_LATE) or judged
 
 
-def _judge_undo(store: Store, call: GuardedCall, action: Row, *, if_undone: Rule) -> Claim | None:
+def _judge_undo(store: Store, call: GuardedCall, action: Row, *, if_undone: Rule) -> RuleMatch | None:
     """Return the rule for an action that ran, if its compensation has a row too. Its work may then be gone."""
     compensation = store.read(call.step.ledger, call.compensation_key)
     if compensation is None:
         return _judge_other_undos(store, call)
     if compensation.state is not RowState.DONE or ownership.is_outdated(store, call.step, compensation, action):
-        return Claim(Rule.REUSED, compensation)
-    return Claim(if_undone, compensation)
+        return RuleMatch(Rule.REUSED, compensation)
+    return RuleMatch(if_undone, compensation)
 
 
-def _judge_other_undos(store: Store, call: GuardedCall) -> Claim | None:
+def _judge_other_undos(store: Store, call: GuardedCall) -> RuleMatch | None:
     """Refuse a call whose action's work another saga of its family has undone.
 
     A rejection would not do, because the rollback that follows could undo the saga's other steps a second time.
@@ -164,13 +167,13 @@ def _judge_other_undos(store: Store, call: GuardedCall) -> Claim | None:
     for key in terms.undo_keys(call.step):
         undo = store.read(call.step.ledger, key)
         if undo is not None and undo.state in _HOLDS_WORK:
-            return Claim(Rule.REUSED, undo)
+            return RuleMatch(Rule.REUSED, undo)
     return None
 
 
-def _claim_replay(store: Store, call: GuardedCall) -> Claim:
+def _acquire_replay(store: Store, call: GuardedCall) -> RuleMatch:
     """A replay never runs the block. It leaves a tombstone if the action has no row."""
-    row = store.claim_or_read(call.own_row(RowState.NULL))
+    row = store.insert_or_read(call.own_row(RowState.NULL))
     judged = _judge_own(store, call, Query.ACTION, row)
     if judged.rule is Rule.RUN:
         return replace(judged, rule=Rule.REFUSE_LATE)
@@ -179,20 +182,20 @@ def _claim_replay(store: Store, call: GuardedCall) -> Claim:
     return judged
 
 
-def _claim_compensation(store: Store, call: GuardedCall) -> Claim:
-    """Claim the compensation's row, then the action's. If the first claim succeeds, return the action's row."""
+def _acquire_compensation(store: Store, call: GuardedCall) -> RuleMatch:
+    """Acquire the compensation's row, then the action's. If the first insert succeeds, return the action's row."""
     step = call.step
-    row = store.claim_or_read(call.own_row(RowState.RUNNING))
-    undo_claim = _judge_own(store, call, Query.UNDO, row)
-    if undo_claim.rule is not Rule.RUN or step.action_target is not ActionTarget.SAME:
-        return _check_action(store, call, undo_claim)
+    row = store.insert_or_read(call.own_row(RowState.RUNNING))
+    undo_match = _judge_own(store, call, Query.UNDO, row)
+    if undo_match.rule is not Rule.RUN or step.action_target is not ActionTarget.SAME:
+        return _check_action(store, call, undo_match)
 
     # This waits for an action that is running, and the tombstone blocks one that arrives late.
-    action = store.claim_or_read(call.tombstone(RowState.NULL))
+    action = store.insert_or_read(call.tombstone(RowState.NULL))
     if action is None:
-        check_not_purged(store, call)  # again: a purge may have run since the first claim
+        check_not_purged(store, call)  # again: a purge may have run since the first insert
     elif ownership.is_foreign_action(store, step, action):
-        return Claim(Rule.REUSED, action)
+        return RuleMatch(Rule.REUSED, action)
     elif action.state in _HOLDS_WORK:
         undone_by_other = _judge_other_undos(store, call)
         if undone_by_other is not None:
@@ -204,59 +207,59 @@ def _claim_compensation(store: Store, call: GuardedCall) -> Claim:
     if action is not None and terms.was_declined(step, action):
         rule = Rule.UNRECORDED if happened else Rule.NOTHING
     elif rule is Rule.NOTHING and happened:
-        stored_state = RowState.NULL if action is None else action.state  # The claim has inserted a tombstone.
-        return _claim_unrecorded(store, call, stored_state)
+        stored_state = RowState.NULL if action is None else action.state  # The insert has inserted a tombstone.
+        return _acquire_unrecorded(store, call, stored_state)
 
     # The handler's block will not run, so nothing else would finish the compensation's row.
     if rule is Rule.NOTHING:
         done = {"state": RowState.DONE.value, "response": b""}
         store.transition(step.ledger, step.key, was=RowState.RUNNING, values=done)
-    return Claim(rule, action)
+    return RuleMatch(rule, action)
 
 
-def _check_action(store: Store, call: GuardedCall, undo_claim: Claim) -> Claim:
-    """Check the action's row for a compensation that does not claim it: a repeat, or one for another participant."""
+def _check_action(store: Store, call: GuardedCall, undo_match: RuleMatch) -> RuleMatch:
+    """Check the action's row for a compensation that does not acquire it: a repeat, or one for another participant."""
     step = call.step
     action = None if step.action_key is None else store.read(step.ledger, step.action_key)
     if action is None:
-        return undo_claim
+        return undo_match
     if ownership.is_foreign_action(store, step, action):
-        return Claim(Rule.REUSED, action)
+        return RuleMatch(Rule.REUSED, action)
 
-    if undo_claim.row is None or undo_claim.rule is not Rule.REPEAT:
-        return undo_claim
-    if action.state in _HOLDS_WORK and ownership.is_outdated(store, step, undo_claim.row, action):
-        return Claim(Rule.REUSED, undo_claim.row)
+    if undo_match.row is None or undo_match.rule is not Rule.REPEAT:
+        return undo_match
+    if action.state in _HOLDS_WORK and ownership.is_outdated(store, step, undo_match.row, action):
+        return RuleMatch(Rule.REUSED, undo_match.row)
     if action.state in {RowState.NULL, RowState.REJECTED} and terms.is_known_to_have_happened(step):
-        return Claim(Rule.UNRECORDED, None)  # An older barrier has skipped the undo, and stored that as done.
-    return undo_claim
+        return RuleMatch(Rule.UNRECORDED, None)  # An older barrier has skipped the undo, and stored that as done.
+    return undo_match
 
 
-def _claim_unrecorded(store: Store, call: GuardedCall, state: RowState) -> Claim:
+def _acquire_unrecorded(store: Store, call: GuardedCall, state: RowState) -> RuleMatch:
     """Undo an action that ran without this barrier, or refuse. `undone` tells that from a skipped compensation."""
     if not terms.may_undo_unrecorded(call.step):
-        return Claim(Rule.UNRECORDED, None)
+        return RuleMatch(Rule.UNRECORDED, None)
     ledger = call.step.ledger
     undone = {"state": RowState.UNDONE.value}
     store.transition(ledger, call.action_key, was=state, values=undone)
-    return Claim(Rule.RUN, store.read(ledger, call.action_key))
+    return RuleMatch(Rule.RUN, store.read(ledger, call.action_key))
 
 
-def _claim_lookup(store: Store, call: GuardedCall) -> Claim:
+def _acquire_lookup(store: Store, call: GuardedCall) -> RuleMatch:
     """Insert a tombstone unless the action has a row. The lookup of a retriable step only reads."""
     query = lookup_of(call.step.kind)
     if query is Query.RETRIABLE_LOOKUP:
         row = store.read(call.step.ledger, call.action_key)
     else:
-        row = store.claim_or_read(call.tombstone(RowState.NULL))
+        row = store.insert_or_read(call.tombstone(RowState.NULL))
 
     if row is None:
         check_not_purged(store, call)
-        return Claim(rule_for(query, RowState.NEVER), None)
+        return RuleMatch(rule_for(query, RowState.NEVER), None)
     if ownership.is_foreign_action(store, call.step, row):
-        return Claim(Rule.REUSED, row)
+        return RuleMatch(Rule.REUSED, row)
 
-    judged = Claim(rule_for(query, row.state), row)
+    judged = RuleMatch(rule_for(query, row.state), row)
     if judged.rule in {Rule.REPEAT, Rule.RESUME} and terms.is_forward(call.step):
         return _judge_undo(store, call, row, if_undone=Rule.GONE) or judged
     return judged
@@ -265,12 +268,12 @@ def _claim_lookup(store: Store, call: GuardedCall) -> Claim:
 def read_action(store: Store, call: GuardedCall) -> tuple[StoredAction | None, bool]:
     """Return the stored response of a compensation's action, and whether it has not happened and never will.
 
-    Like the compensation's claim, this waits for a running action and blocks a late one. Commit before using it.
+    Like the compensation's insert, this waits for a running action and blocks a late one. Commit before using it.
 
     Raises:
         Rejected: the row is another request's, so the compensation must not run.
     """
-    row = store.claim_or_read(call.tombstone(RowState.NULL))
+    row = store.insert_or_read(call.tombstone(RowState.NULL))
     if row is not None and ownership.is_foreign_action(store, call.step, row):
         raise _key_reused(row, call)
     if row is None or row.state is RowState.NULL:
@@ -290,7 +293,7 @@ def read_action(store: Store, call: GuardedCall) -> tuple[StoredAction | None, b
 def check_not_purged(store: Store, call: GuardedCall) -> None:
     """Raise `UndecidedError` if a missing row may have been purged.
 
-    Call it after the claim, because a purge advances the horizon before it deletes.
+    Call it after the insert, because a purge advances the horizon before it deletes.
     """
     if call.step_time > datetime.now(UTC) - NEVER_PURGED:
         return
@@ -302,16 +305,16 @@ def check_not_purged(store: Store, call: GuardedCall) -> None:
         )
 
 
-def _judge_own(store: Store, call: GuardedCall, query: Query, row: Row | None) -> Claim:
+def _judge_own(store: Store, call: GuardedCall, query: Query, row: Row | None) -> RuleMatch:
     """Return the rule for the row that a call has found under its own key. None means that it inserted the row."""
     if row is None:
         check_not_purged(store, call)
-        return Claim(rule_for(query, RowState.NEVER), None)
+        return RuleMatch(rule_for(query, RowState.NEVER), None)
     if ownership.has_request(row, call.served):
-        return Claim(rule_for(query, row.state), row)
+        return RuleMatch(rule_for(query, row.state), row)
     if ownership.has_step_time(store, call.step, row):  # Another barrier may have hashed this request differently.
         raise UndecidedError(_key_reused(row, call).message)
-    return Claim(Rule.REUSED, row)
+    return RuleMatch(Rule.REUSED, row)
 
 
 def _key_reused(row: Row, call: GuardedCall) -> Rejected:
@@ -325,39 +328,39 @@ def _key_reused(row: Row, call: GuardedCall) -> Rejected:
     return with_code(Rejected(text, reason="BARRIER_KEY_REUSED"), grpc.StatusCode.ABORTED)
 
 
-def prepare_reply(store: Store, claimed: Claim, call: GuardedCall) -> tuple[Verdict | None, bool]:
-    """Return the claim's verdict, and whether to commit before it is sent. Touches a row that the verdict rests on."""
-    verdict = verdict_of(claimed, call)
-    row = claimed.row
-    if row is not None and (claimed.rule in _REST_ON_ROW or is_lookup_of_undone(row, call)):
+def prepare_reply(store: Store, matched: RuleMatch, call: GuardedCall) -> tuple[Verdict | None, bool]:
+    """Return the rule's verdict, and whether to commit before it is sent. Touches a row that the verdict rests on."""
+    verdict = verdict_of(matched, call)
+    row = matched.row
+    if row is not None and (matched.rule in _REST_ON_ROW or is_lookup_of_undone(row, call)):
         store.touch(call.step.ledger, row.key)
         return verdict, True
-    return verdict, claimed.rule in MUST_COMMIT
+    return verdict, matched.rule in MUST_COMMIT
 
 
-def verdict_of(claimed: Claim, call: GuardedCall) -> Verdict | None:
-    """Return the reply for a claim, or None if the block must run. An effect handles `RESUME` before calling this."""
-    match claimed.rule:
+def verdict_of(matched: RuleMatch, call: GuardedCall) -> Verdict | None:
+    """Return the reply for a rule, or None if the block must run. An effect handles `RESUME` before calling this."""
+    match matched.rule:
         case Rule.RUN:
             return None
         case Rule.REPEAT:
-            assert claimed.row is not None
-            return Answer(response=claimed.row.response or b"", abort_reason=claimed.row.abort_reason)
+            assert matched.row is not None
+            return Answer(response=matched.row.response or b"", abort_reason=matched.row.abort_reason)
         case Rule.NOTHING:
             return Answer(response=b"")
         case Rule.REFUSE:
-            assert claimed.row is not None
-            return call.reject(refusal_of(claimed.row), sealed=True)
+            assert matched.row is not None
+            return call.reject(refusal_of(matched.row), sealed=True)
         case Rule.REUSED:
-            assert claimed.row is not None
-            return call.reject(_key_reused(claimed.row, call), sealed=False)
+            assert matched.row is not None
+            return call.reject(_key_reused(matched.row, call), sealed=False)
         case Rule.REFUSE_LATE | Rule.ABSENT | Rule.GONE | Rule.ABSENT_SO_FAR | Rule.NO_RESULT | Rule.UNRECORDED:
-            template, reason, code = _REFUSALS[claimed.rule]
+            template, reason, code = _REFUSALS[matched.rule]
             text = template.format(key=call.step.action_key or call.step.key)
             refusal = Rejected(f"the action of step {call.step.step} {text}", reason=reason, code=code)
-            return call.reject(refusal, sealed=claimed.rule in MUST_COMMIT)
+            return call.reject(refusal, sealed=matched.rule in MUST_COMMIT)
         case Rule.RESUME:
-            return _effect_verdict(claimed.row, call)
+            return _effect_verdict(matched.row, call)
         case Rule.WAIT:
             return wire.aborted(
                 f"a copy of this call is running (key {call.step.key} of ledger {call.step.ledger!r}); retry later"

@@ -1,4 +1,4 @@
-"""Tracks each step from its name and request to the `Record` of the attempt that claims it."""
+"""Tracks each step from its name and request to the `Record` of the attempt that accepts it."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from amends.langgraph._internals import CHECKPOINT_MAP_KEY, current_config, curr
 from amends.langgraph._tasks.attempts import Attempt, Position, ToolCall, are_parallel
 from amends.langgraph._tasks.records import Record, node_of
 from amends.langgraph._tasks.rollback_reasons import DETACHED, REPEATED, dropped_error
-from amends.langgraph._tasks.run_state import CLAIM_NOTE, COMMIT_NOTE, READ_NOTE, REJECTED_NOTE, STEP_NOTE, RunState
+from amends.langgraph._tasks.run_state import COMMIT_NOTE, READ_NOTE, RECORD_NOTE, REJECTED_NOTE, STEP_NOTE, RunState
 from amends.langgraph._tasks.subgraphs import Subgraphs
 from amends.langgraph._thread import GraphRunError
 
 
-class StepClaims:
-    """The requests and claims of all runs of one saga.
+class StepTracker:
+    """The requested and accepted steps of all runs of one saga.
 
     Attributes:
         lost: The steps that the graph must request again, because their checkpoints are gone.
@@ -38,12 +38,12 @@ class StepClaims:
         self.ended: list[Attempt] = []
         self._holders: dict[str, set[UUID | None]] = {}  # by step, the run that last got its result, with its ancestors
         self._paths: dict[str, list[Position]] = {}  # by step, where this run last requested it
-        self._requesters: dict[str, set[str]] = {}  # by step, the tasks that must claim it
+        self._requesters: dict[str, set[str]] = {}  # by step, the tasks that must accept it
         self._first_reads: dict[str, str] = {}  # by read-only step, the key of its first call
         self._has_ended = False
 
     async def recall(self, effects: set[str]) -> None:
-        """Read what earlier runs requested and claimed."""
+        """Read what earlier runs requested and accepted."""
         await self._state.recall_notes()
         self._first_reads = dict(await self._thread.notes(READ_NOTE))
         self._has_ended = bool(await self._thread.notes(COMMIT_NOTE))  # a stored note may have no end mark
@@ -103,11 +103,11 @@ class StepClaims:
         self._state.writes.check()
         await self._thread.note(STEP_NOTE, f"{step} {places}", [step, places])
         has_ended = self._has_ended or await self._thread.has_end_mark()
-        if has_ended and any(step not in claimed for claimed in await self._thread.notes(COMMIT_NOTE)):
+        if has_ended and any(step not in accepted for accepted in await self._thread.notes(COMMIT_NOTE)):
             raise GraphRunError(f"another run has ended the graph without step {step!r}")
         return attempt
 
-    async def claim(self, step: str, attempt: Attempt) -> None:
+    async def accept(self, step: str, attempt: Attempt) -> None:
         """Give a step to the attempt that got its result, unless the graph has come back to the step's name."""
         attempt.steps[step] = current_run_id()
         runs = {*(level.run_id for level in attempt.nesting), *self._tree.path(current_run_id())}
@@ -122,16 +122,16 @@ class StepClaims:
         """Forget a step that had no effect."""
         self._requesters.pop(step, None)
 
-    async def unclaimed(self, checkpoint_id: str) -> tuple[set[str], set[str]]:
-        """Return the requested steps that the final checkpoint does not claim, and those of them that may be in flight.
+    async def unaccepted(self, checkpoint_id: str) -> tuple[set[str], set[str]]:
+        """Return the requested steps that the final checkpoint does not accept, and which of them may be in flight.
 
         A request stores its note and then looks for the commit's mark. The commit does the opposite. So a concurrent
         run cannot add a step between this check and the commit.
         """
-        claimed = await self._claims_of("", checkpoint_id)
-        await self._thread.note(COMMIT_NOTE, checkpoint_id, sorted(claimed))
+        accepted = await self._accepted_at("", checkpoint_id)
+        await self._thread.note(COMMIT_NOTE, checkpoint_id, sorted(accepted))
         await self._thread.mark_end()
-        steps = {step for step, _ in await self._read()} - claimed
+        steps = {step for step, _ in await self._read()} - accepted
         return steps, steps - self._unsent
 
     async def unfinished(self) -> GraphRunError | None:
@@ -152,7 +152,7 @@ class StepClaims:
                 await self._store(self.ended.pop(0))
 
     async def _is_finished(self, step: str, attempt: Attempt) -> bool:
-        """Whether a task that has succeeded, in any run, claims the step and leads to this attempt."""
+        """Whether a task that has succeeded, in any run, accepts the step and leads to this attempt."""
         enclosing = {level.task for level in attempt.nesting}
         if any(self._records.finished_calls(self._calls(level), step) - enclosing for level in attempt.nesting):
             return True
@@ -202,9 +202,9 @@ class StepClaims:
         steps = {step for step, run_id in attempt.steps.items() if self._tree.counts(run_id)}
         for task in children:
             if self._tree.counts(attempt.children[task].run_id):
-                steps |= self._records.claimed_by(task)
+                steps |= self._records.accepted_by(task)
         for namespace, checkpoint_id in self._resumed(attempt):
-            steps |= await self._claims_of(namespace, checkpoint_id)
+            steps |= await self._accepted_at(namespace, checkpoint_id)
         attempt.number = 1 + max((record.number for record in self._records.last(attempt.task)), default=0)
         failed = not isinstance(attempt.error, ParentCommand | None)  # a handoff is no failure
         calls = self._calls(attempt)
@@ -224,7 +224,7 @@ class StepClaims:
             has_goto=attempt.has_goto or attempt.error is not None,
         )
         self._records.add(record)
-        await self._thread.note(CLAIM_NOTE, str(attempt.run_id), list(record))
+        await self._thread.note(RECORD_NOTE, str(attempt.run_id), list(record))
         if not record.failed and (error := self._fault(attempt, record)):
             self._state.errors[attempt.task] = error
             raise error
@@ -241,21 +241,21 @@ class StepClaims:
         return reasons
 
     def _fault(self, attempt: Attempt, record: Record) -> GraphRunError | None:
-        """Return an error if an attempt has left work unfinished, or does not claim a step that it requested."""
+        """Return an error if an attempt has left work unfinished, or does not accept a step that it requested."""
         if record.unfinished:
             return GraphRunError(record.unfinished[0])
         calls_have_ended = all(self._records.last(task) for task in attempt.calls)
         if attempt.error is not None or not calls_have_ended:
             return None
         requested = {step for step, tasks in self._requesters.items() if attempt.task in tasks}
-        dropped = requested - self._records.claims(record)
+        dropped = requested - self._records.accepted_steps(record)
         return dropped_error(dropped) if dropped else None
 
-    async def _claims_of(self, namespace: str, checkpoint_id: str) -> set[str]:
-        """Return the steps that a checkpoint claims."""
+    async def _accepted_at(self, namespace: str, checkpoint_id: str) -> set[str]:
+        """Return the steps that a checkpoint accepts."""
         steps = set[str]()
         for task in await self._requesters_of(namespace, checkpoint_id):
-            steps |= self._records.claimed_by(task)
+            steps |= self._records.accepted_by(task)
         return steps
 
     async def _requesters_of(self, namespace: str, checkpoint_id: str) -> set[str]:
@@ -273,6 +273,6 @@ class StepClaims:
 
     async def _read(self) -> list[tuple[str, dict[str, str]]]:
         """Refresh the records. Return each requested step with the checkpoints and tasks that lead to it."""
-        for note in await self._thread.notes(CLAIM_NOTE):
+        for note in await self._thread.notes(RECORD_NOTE):
             self._records.add(Record(*note))
         return await self._thread.notes(STEP_NOTE)
