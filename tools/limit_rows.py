@@ -134,7 +134,7 @@ ROWS = (
     ("Requests in one frame of an SDK stream", f"{batching.FRAME_COUNT:,}", "The SDK sends another frame"),
     (
         "A command's reason, and its claimed actor",
-        f"{validation.REASON_LIMIT_BYTES:,} bytes and {validation.CLAIM_LIMIT_BYTES:,} bytes",
+        f"{validation.REASON_LIMIT_BYTES:,} bytes and {validation.ACTOR_LIMIT_BYTES:,} bytes",
         "",
     ),
     ("Dead letters in a bulk command", f"No limit; {bulk.CONCURRENCY:,} sagas at a time", ""),

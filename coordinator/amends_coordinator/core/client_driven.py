@@ -445,8 +445,8 @@ def _settle_effect(draft: Draft, action: Intent, report: Report) -> None:
         if draft.saga.state is SagaState.COMPENSATION_FAILED:
             draft.move_saga(SagaMove.RESUMED)
     elif _is_new_report(draft, action, report):
-        claim = "did not happen" if report.compensation_request is None else "happened"
-        message = f"the client reported that the effect {claim} after it was treated as {action.state}; check it"
+        reported = "did not happen" if report.compensation_request is None else "happened"
+        message = f"the client reported that the effect {reported} after it was treated as {action.state}; check it"
         draft.open_dead_letter(
             report.step, ACTION, DeadLetterReason.LATE_REPORT, message, report=report.compensation_request
         )

@@ -361,7 +361,7 @@ def _run_now(draft: Draft) -> None:
     if draft.saga.finished:
         raise CommandRefusedError(Refusal.SAGA_ENDED, f"saga {draft.saga.id} is already {draft.saga.state}")
     for intent in draft.intents:
-        if intent.waiting and not intent.waits_for:  # a queued call is due already, and keeps its place in line
+        if intent.waiting and not intent.waits_for:  # a queued call is due already, and keeps its place in the queue
             draft.put(intent, next_attempt_time=draft.at.now)
 
 

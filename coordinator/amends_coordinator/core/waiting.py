@@ -36,11 +36,11 @@ def take_back(draft: Draft, call: Intent, place: Instant) -> Intent:
     )
 
 
-def place_in_line(before: Saga, call: Intent, now: Instant) -> Instant:
+def place_in_queue(before: Saga, call: Intent, now: Instant) -> Instant:
     """Return the time that orders an announced call among the waiting ones. `before` is the saga before the decision.
 
     A queued call keeps its place. A call that has had a turn, and a saga's first call, rank by the saga's age. That
-    ends after `EARLY_ATTEMPTS`, because endless polls or requests to try later would starve the rest of the line.
+    ends after `EARLY_ATTEMPTS`, because endless polls or requests to try later would starve the rest of the queue.
     """
     stored = before.intent(*call.key)
     if stored is not None and stored.queue_place is not None:

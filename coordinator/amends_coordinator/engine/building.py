@@ -37,12 +37,12 @@ from amends_coordinator.definitions.payloads.wire import request_to_send
 from amends_coordinator.definitions.validation.durations import CALL_TIMEOUT_US
 from amends_coordinator.definitions.validation.step_calls import annotation_of
 from amends_coordinator.definitions.validation.templates import TYPE_URL_PREFIX
-from amends_coordinator.engine.execution.lines import Ticket
+from amends_coordinator.engine.execution.call_queues import Waiter
 from amends_coordinator.engine.execution.quota_keys import QuotaKey, Reach
 from amends_coordinator.ports.engine import BuilderUnavailableError, BuildRequest
 from amends_coordinator.ports.ledger import LedgerUnavailableError, UnreadableSagaError
 from amends_coordinator.ports.ledger.deployments import CODE_MISMATCH
-from amends_coordinator.ports.participants import CallRequest, Line, service_of
+from amends_coordinator.ports.participants import CallRequest, QueueKey, service_of
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -222,7 +222,7 @@ async def _call_declared(context: ExecutionContext, definition: CompiledDefiniti
     if refusal is None and context.router is not None:
         # Like a lookup, and unlike an action, a builder may compute the default of an omitted field.
         call, refusal = context.router.route(replace(call, direction=Direction.LOOKUP), stored, definition)
-    return refusal or await _call_in_turn(context, replace(call, direction=ACTION))
+    return refusal or await _call_with_slot(context, replace(call, direction=ACTION))
 
 
 async def _ask_services(
@@ -238,7 +238,7 @@ async def _ask_services(
     for service, participant in likeliest_first:
         call_to_service = replace(call, method=f"{service}/{ANY_BUILDER_RPC}", participant=participant)
         sent, refusal = _addressed(context, call_to_service)
-        answer = refusal or await _call_in_turn(context, sent)
+        answer = refusal or await _call_with_slot(context, sent)
         if answer.outcome is Outcome.SUCCEEDED:
             return dataclasses.replace(answer, response=Any.FromString(answer.response or b"").value)
         if answer.reason == UNKNOWN_CLASS or answer.status_code == "UNIMPLEMENTED":
@@ -261,27 +261,27 @@ def _addressed(context: ExecutionContext, call: CallRequest) -> tuple[CallReques
     return call, None
 
 
-async def _call_in_turn(context: ExecutionContext, call: CallRequest) -> AttemptResult:
+async def _call_with_slot(context: ExecutionContext, call: CallRequest) -> AttemptResult:
     """Wait for a slot for at most the call's timeout. A client waits for the result, so the call precedes actions."""
-    line = Line(call.participant, call.method, is_action=False, code_versions=call.code_versions)
-    turn = asyncio.Event()
+    queue = QueueKey(call.participant, call.method, is_action=False, code_versions=call.code_versions)
+    ready = asyncio.Event()
     quota = QuotaKey(call.participant, Reach.SERVED, is_large=False)
-    ticket = Ticket(line, quota, definition="", step=call.step, reservation=None, on_turn=turn.set)
+    waiter = Waiter(queue, quota, definition="", step=call.step, reservation=None, on_ready=ready.set)
     end_s = asyncio.get_running_loop().time() + call.timeout_us / 1e6
 
     while True:
         try:
-            if full := context.lines.try_slot(ticket):
-                turn.clear()
-                context.lines.enter(ticket, full, call.step_time)
+            if full := context.queues.try_slot(waiter):
+                ready.clear()
+                context.queues.enter(waiter, full, call.step_time)
                 async with asyncio.timeout_at(end_s):
-                    await turn.wait()
+                    await ready.wait()
             deadline_time = Instant(context.clock.now() + call.timeout_us)
-            answer = await context.participants.call(replace(call, slot=ticket.slot, deadline_time=deadline_time))
+            answer = await context.participants.call(replace(call, slot=waiter.slot, deadline_time=deadline_time))
         except TimeoutError:
-            return AttemptResult(outcome=Outcome.NOT_SENT, message=f"the call still waits for {ticket.waits_for}")
+            return AttemptResult(outcome=Outcome.NOT_SENT, message=f"the call still waits for {waiter.waits_for}")
         finally:
-            context.lines.leave(ticket)
+            context.queues.leave(waiter)
 
         if not answer.full_limit or asyncio.get_running_loop().time() >= end_s:
             return answer

@@ -1,7 +1,7 @@
 """Says why a saga waits now.
 
 The ledger only has the cause that a saga met at its last write, and a waiting saga is not written again. So readers
-combine it with the active holds and with the summaries of the lines, which every node has in memory.
+combine it with the active holds and with the summaries of the queues, which every node has in memory.
 """
 
 from __future__ import annotations
@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.engine.execution.holds import hold_message
-from amends_coordinator.engine.execution.quota_keys import line_of, queues_of
+from amends_coordinator.engine.execution.quota_keys import ledger_queues_of, queue_name_of
 from amends_coordinator.ports.ledger.holds import HoldScope
-from amends_coordinator.ports.ledger.lines import LineName, LineStates
-from amends_coordinator.ports.ledger.waiting import IN_LINE, WaitKind
+from amends_coordinator.ports.ledger.queues import QueueName, QueueStates
+from amends_coordinator.ports.ledger.waiting import FOR_SLOT, WaitKind
 from amends_coordinator.ports.participants import service_of
 
 if TYPE_CHECKING:
@@ -26,23 +26,23 @@ if TYPE_CHECKING:
     from amends_coordinator.engine.execution.context import ExecutionContext
     from amends_coordinator.ports.ledger import Measures, StoredSaga
     from amends_coordinator.ports.ledger.holds import Hold
-    from amends_coordinator.ports.ledger.lines import LineSummary, QueueSize, Retries
+    from amends_coordinator.ports.ledger.queues import QueueSize, QueueSummary, Retries
     from amends_coordinator.ports.ledger.waiting import WaitReason
 
 NOTICEABLE_US = 5_000_000
-"""A line counts as moving until it has stood still for this long. A due saga may stay unclaimed as long."""
+"""A queue counts as moving until it has stood still for this long. A due saga may stay unclaimed as long."""
 
 
-class LineReport(NamedTuple):
-    """One line of the whole cluster, or the sagas that wait for one hold.
+class QueueReport(NamedTuple):
+    """One queue of the whole cluster, or the sagas that wait for one hold.
 
     Attributes:
-        moved_time: The last reply, or when calls began to wait if that is later. None if no node reports the line.
+        moved_time: The last reply, or when calls began to wait if that is later. None if no node reports the queue.
         has_replies: Whether the participant has replied at all.
         rate: Replies per second.
     """
 
-    name: LineName
+    name: QueueName
     length: int
     oldest_time: Instant
     waits_for: str
@@ -60,9 +60,9 @@ class Waits:
 
     def __init__(self, context: ExecutionContext) -> None:
         self._context = context
-        self._merged: dict[LineName, LineReport] = {}  # a cache, built from the two sequences below
-        self._own_summaries: Sequence[LineSummary] = ()
-        self._peer_summaries: Sequence[LineSummary] = ()
+        self._merged: dict[QueueName, QueueReport] = {}  # a cache, built from the two sequences below
+        self._own_summaries: Sequence[QueueSummary] = ()
+        self._peer_summaries: Sequence[QueueSummary] = ()
         self.is_current = False
 
     async def refresh(self) -> None:
@@ -71,11 +71,11 @@ class Waits:
             context = self._context
             await context.holds.load()
             view = await context.ledger.cluster()
-            context.progress.observe(view.lines_of_peers(context.node))
+            context.progress.observe(view.queues_of_peers(context.node))
 
     @property
-    def _lines(self) -> dict[LineName, LineReport]:
-        """The lines in which calls wait, at any node."""
+    def _queues(self) -> dict[QueueName, QueueReport]:
+        """The queues in which calls wait, at any node."""
         progress = self._context.progress
         if self._own_summaries is not progress.own or self._peer_summaries is not progress.of_peers:
             self._own_summaries = progress.own
@@ -83,23 +83,25 @@ class Waits:
             self._merged = _merge([*progress.own, *progress.of_peers])
         return self._merged
 
-    def line_states(self, since: Instant) -> LineStates:
-        """Return the lines that have had a reply after `since`, and those that have stood still since then."""
-        lines = self._lines.values()
+    def queue_states(self, since: Instant) -> QueueStates:
+        """Return the queues that have had a reply after `since`, and those that have stood still since then."""
+        reports = self._queues.values()
         since = min(since, Instant(self._context.clock.now() - NOTICEABLE_US))
-        stuck = {line.name for line in lines if line.moved_time is not None and line.moved_time <= since}
-        return LineStates(
-            moving=frozenset(str(line.name) for line in lines if line.has_replies and line.name not in stuck),
+        stuck = {report.name for report in reports if report.moved_time is not None and report.moved_time <= since}
+        return QueueStates(
+            moving=frozenset(str(report.name) for report in reports if report.has_replies and report.name not in stuck),
             stuck=frozenset(map(str, stuck)),
-            stuck_queues=frozenset(queue.name for name in stuck for queue in queues_of(name)),
+            stuck_ledger_queues=frozenset(
+                ledger_queue.name for name in stuck for ledger_queue in ledger_queues_of(name)
+            ),
         )
 
     async def measure(self) -> Measures:
-        """Read the ledger's gauges. The sagas of a line have been stalled for as long as the line has not moved."""
+        """Read the ledger's gauges. The sagas of a queue have been stalled for as long as the queue has not moved."""
         context = self._context
-        measures = await context.ledger.measure(context.clock.now(), self.line_states(Instant(0)).moving)
-        queued_lines = set(map(line_of, measures.queued))
-        moved_times = (line.moved_time for line in self._lines.values() if line.name in queued_lines)
+        measures = await context.ledger.measure(context.clock.now(), self.queue_states(Instant(0)).moving)
+        backlogged = set(map(queue_name_of, measures.queued))
+        moved_times = (report.moved_time for report in self._queues.values() if report.name in backlogged)
         times: list[Instant | None] = [time for time in moved_times if time and self._is_long_ago(time)]
         times.append(measures.oldest_stalled_time)
         oldest_time = min((time for time in times if time), default=None)
@@ -108,20 +110,20 @@ class Waits:
     def of_saga(self, stored: StoredSaga) -> str:
         """Return what a saga waits for, if it does nothing else. `mapping` describes a wait for locks."""
         saga = stored.saga
-        queue = stored.waits_for
-        if queue is None:
+        ledger_queue = stored.waits_for
+        if ledger_queue is None:
             is_overdue = saga.due_time is not None and self._is_long_ago(saga.due_time)
             is_unclaimed = is_overdue and stored.owner is None and stored.paused_time is None
             return "a coordinator that has room for it" if is_unclaimed else ""
 
-        if queue.kind is WaitKind.LINE:
-            name = line_of(queue)
+        if ledger_queue.kind is WaitKind.SLOT:
+            name = queue_name_of(ledger_queue)
             if hold := self._hold_on(saga, name.participant):
                 return _release_of(hold)
-            return f"{IN_LINE}{name}{self._trouble(name)}"
-        if queue.kind is WaitKind.CRASH:
+            return f"{FOR_SLOT}{name}{self._trouble(name)}"
+        if ledger_queue.kind is WaitKind.CRASH:
             return "its turn to run, because coordinators crashed while they ran it"
-        hold = self._hold_with(queue)
+        hold = self._hold_with(ledger_queue)
         return "" if hold is None else _release_of(hold)
 
     def of_call(self, saga: Saga, call: Intent) -> tuple[str, str]:
@@ -131,65 +133,65 @@ class Waits:
             if hold:
                 return "", hold_message(hold)
 
-        name = LineName(call.participant or service_of(call.method), call.method)
-        line = self._lines.get(name)
+        name = QueueName(call.participant or service_of(call.method), call.method)
+        report = self._queues.get(name)
         if call.was_held:  # The hold may be on the last participant of a call that has none now.
             is_outdated = call.last_error not in map(hold_message, self._holds)
         else:
-            is_outdated = line is not None and _has_moved_since_outage(line, call)
+            is_outdated = report is not None and _has_moved_since_outage(report, call)
         last_error = "" if is_outdated else call.last_error
 
         if not call.waits_for:
             return "", last_error
-        cause = call.waits_for if line is None else line.waits_for
+        cause = call.waits_for if report is None else report.waits_for
         return f"{cause}{self._trouble(name)}", last_error
 
-    async def reports(self) -> list[LineReport]:
-        """Describe every line with the calls that it retries, and the sagas of each hold."""
+    async def reports(self) -> list[QueueReport]:
+        """Describe every queue with the calls that it retries, and the sagas of each hold."""
         context = self._context
         await self.refresh()
-        sizes = defaultdict[LineName, list["QueueSize"]](list)
-        held: list[LineReport] = []
+        sizes = defaultdict[QueueName, list["QueueSize"]](list)
+        held: list[QueueReport] = []
         queue_sizes = await context.ledger.queue_sizes(context.clock.now())
-        for queue, size in queue_sizes.items():
-            if queue.kind is WaitKind.LINE:
-                sizes[line_of(queue)].append(size)
-            elif hold := self._hold_with(queue):
+        for ledger_queue, size in queue_sizes.items():
+            if ledger_queue.kind is WaitKind.SLOT:
+                sizes[queue_name_of(ledger_queue)].append(size)
+            elif hold := self._hold_with(ledger_queue):
                 participant = hold.key.target if hold.key.scope is HoldScope.PARTICIPANT else ""
-                name = LineName(participant, "")
-                held.append(LineReport(name, size.saga_count, size.oldest_time, waits_for=_release_of(hold)))
-        lines = {name: self._report(name, sizes[name]) for name in {*sizes, *self._lines}}
+                name = QueueName(participant, "")
+                held.append(QueueReport(name, size.saga_count, size.oldest_time, waits_for=_release_of(hold)))
+        by_name = {name: self._report(name, sizes[name]) for name in {*sizes, *self._queues}}
 
         for stored_name, retries in (await context.ledger.retries(context.clock.now())).items():
-            name = LineName(stored_name.participant or service_of(stored_name.method), stored_name.method)
-            lines[name] = self._with_retries(lines.get(name) or self._report(name, ()), retries)
+            name = QueueName(stored_name.participant or service_of(stored_name.method), stored_name.method)
+            by_name[name] = self._with_retries(by_name.get(name) or self._report(name, ()), retries)
 
-        reports = (report for report in (*lines.values(), *held) if report.length)
+        reports = (report for report in (*by_name.values(), *held) if report.length)
         return sorted(reports, key=attrgetter("name", "waits_for"))
 
-    def _with_retries(self, line: LineReport, retries: Retries) -> LineReport:
-        """Add the calls in backoff to a line. They explain the wait unless a queue or a hold does."""
-        if not (line.length or self._context.holds.covering("", line.name.participant)):
-            cause = self._trouble(line.name) or f"; the last attempt got {retries.last_code or 'no answer'}"
-            line = line._replace(waits_for=f"a retry{cause}")
-        oldest_time = min(line.oldest_time, retries.oldest_time)
-        return line._replace(length=line.length + retries.call_count, oldest_time=oldest_time)
+    def _with_retries(self, report: QueueReport, retries: Retries) -> QueueReport:
+        """Add the calls in backoff to a queue. They explain the wait unless queued calls or a hold do."""
+        if not (report.length or self._context.holds.covering("", report.name.participant)):
+            cause = self._trouble(report.name) or f"; the last attempt got {retries.last_code or 'no answer'}"
+            report = report._replace(waits_for=f"a retry{cause}")
+        oldest_time = min(report.oldest_time, retries.oldest_time)
+        return report._replace(length=report.length + retries.call_count, oldest_time=oldest_time)
 
-    def _report(self, name: LineName, sizes: Sequence[QueueSize]) -> LineReport:
-        """Add the ledger's queues to a line. They include the sagas in memory, except those that have other work."""
-        line = self._lines.get(name)
-        if line is None:
-            line = LineReport(name, length=0, oldest_time=self._context.clock.now(), waits_for="a slot")
+    def _report(self, name: QueueName, sizes: Sequence[QueueSize]) -> QueueReport:
+        """Add the ledger's counts to a report. They include the sagas in memory, except those that have other work."""
+        report = self._queues.get(name)
+        if report is None:
+            report = QueueReport(name, length=0, oldest_time=self._context.clock.now(), waits_for="a slot")
         hold = self._context.holds.covering("", name.participant)
-        return line._replace(
-            length=max(line.length, sum(size.saga_count for size in sizes)),
-            oldest_time=min([line.oldest_time, *(size.oldest_time for size in sizes)]),
-            waits_for=_release_of(hold) if hold else f"{line.waits_for}{self._trouble(name)}",
-            moved_time=None if hold else line.moved_time,
+        return report._replace(
+            length=max(report.length, sum(size.saga_count for size in sizes)),
+            oldest_time=min([report.oldest_time, *(size.oldest_time for size in sizes)]),
+            waits_for=_release_of(hold) if hold else f"{report.waits_for}{self._trouble(name)}",
+            moved_time=None if hold else report.moved_time,
         )
 
-    def _trouble(self, name: LineName) -> str:
-        """Return a clause that says why a line does not move, or ""."""
+    def _trouble(self, name: QueueName) -> str:
+        """Return a clause that says why a queue does not move, or ""."""
         context = self._context
         service = service_of(name.method)
         serving = context.directory.serving(service)
@@ -197,10 +199,10 @@ class Waits:
             return f"; no running participant serves {service}"
         if name.participant != service and name.participant not in serving:
             return f"; {name.participant} has no live instance"
-        line = self._lines.get(name)
-        if line is None or line.moved_time is None or not self._is_long_ago(line.moved_time):
+        report = self._queues.get(name)
+        if report is None or report.moved_time is None or not self._is_long_ago(report.moved_time):
             return ""
-        still_s = (context.clock.now() - line.moved_time) // 1_000_000
+        still_s = (context.clock.now() - report.moved_time) // 1_000_000
         return f"; none of these calls has been answered for {still_s} s"
 
     def _is_long_ago(self, time: Instant) -> bool:
@@ -213,38 +215,38 @@ class Waits:
     def _hold_on(self, saga: Saga, participant: str) -> Hold | None:
         return self._context.holds.covering(saga.plan.name, participant, saga.ancestors)
 
-    def _hold_with(self, queue: WaitReason) -> Hold | None:
-        return next((hold for hold in self._holds if hold.key.queue == queue), None)
+    def _hold_with(self, ledger_queue: WaitReason) -> Hold | None:
+        return next((hold for hold in self._holds if hold.key.queue == ledger_queue), None)
 
 
 def _release_of(hold: Hold) -> str:
     return f"an operator: {hold_message(hold)}"
 
 
-def _has_moved_since_outage(line: LineReport, call: Intent) -> bool:
+def _has_moved_since_outage(report: QueueReport, call: Intent) -> bool:
     """Whether a call that is under way could last not be sent, and its participant has replied since."""
     is_under_way = call.waits_for or call.in_flight
-    if call.last_code or not line.has_replies or not is_under_way:
+    if call.last_code or not report.has_replies or not is_under_way:
         return False
     failed_time = max((attempt.end_time or 0 for attempt in call.attempts), default=0)
-    return failed_time < (line.moved_time or 0)
+    return failed_time < (report.moved_time or 0)
 
 
-def _merge(summaries: Sequence[LineSummary]) -> dict[LineName, LineReport]:
-    """Combine the nodes' summaries. The node at which a line has stood still longest describes it."""
-    rates = defaultdict[LineName, float](float)
-    waits = defaultdict[LineName, list[LineReport]](list)
+def _merge(summaries: Sequence[QueueSummary]) -> dict[QueueName, QueueReport]:
+    """Combine the nodes' summaries. The node at which a queue has stood still longest describes it."""
+    rates = defaultdict[QueueName, float](float)
+    waits = defaultdict[QueueName, list[QueueReport]](list)
     for summary in summaries:
         rates[summary.name] += summary.rate
         if (wait := summary.wait) is not None:
             moved_time = max(summary.began_time, summary.reply_time or summary.began_time)
             has_replies = summary.reply_time is not None
-            report = LineReport(
+            report = QueueReport(
                 summary.name, wait.call_count, wait.oldest_time, wait.waits_for, moved_time, has_replies
             )
             waits[summary.name].append(report)
 
-    merged: dict[LineName, LineReport] = {}
+    merged: dict[QueueName, QueueReport] = {}
     for name, reports in waits.items():
         longest_still = min(reports, key=lambda report: (report.moved_time, not report.length))
         merged[name] = longest_still._replace(

@@ -50,7 +50,7 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.saga import Attempt, DeadLetter, Failure, Intent, Saga
     from amends_coordinator.definitions.compiled import CompiledDefinition
     from amends_coordinator.engine.registry.announcements import Announced
-    from amends_coordinator.engine.waits import LineReport, Waits
+    from amends_coordinator.engine.waits import QueueReport, Waits
     from amends_coordinator.ports.ledger import AuditEntry, LetterGroup, NodeRow, StoredSaga
 
 TYPE_PREFIX = "type.googleapis.com/"
@@ -161,7 +161,7 @@ def _write_links(message: saga_pb2.Saga, links: Links) -> None:
 
 
 def _write_waits(message: saga_pb2.Saga, stored: StoredSaga, definition: CompiledDefinition) -> None:
-    if stored.waits_for is not None and stored.waits_for.kind is WaitKind.LINE:
+    if stored.waits_for is not None and stored.waits_for.kind is WaitKind.SLOT:
         message.waits_for = stored.waits_for.name.partition(" (")[0]  # without the notes on its quota
     if stored.saga.plan.lock_names:
         _write_locks(message, stored, definition)
@@ -179,7 +179,7 @@ def explain_call(message: saga_pb2.Intent, saga: Saga, intent: Intent, waits: Wa
         message.waits_for, message.last_error = waits.of_call(saga, intent)
 
 
-def queue_message(report: LineReport) -> operator_service_pb2.QueueStatistics:
+def queue_message(report: QueueReport) -> operator_service_pb2.QueueStatistics:
     return operator_service_pb2.QueueStatistics(
         participant=report.name.participant,
         method=report.name.method,

@@ -101,7 +101,7 @@ class ClaimSelector:
         if waits_for is not None:
             count = self._waiting.get(waits_for, 0) + 1
             self._waiting[waits_for] = count
-            default_limit = self._room.each_line if waits_for.kind is WaitKind.LINE else self._room.each
+            default_limit = self._room.each_slot_queue if waits_for.kind is WaitKind.SLOT else self._room.each
             if count >= self._room.left.get(waits_for, default_limit):
                 self.saturated.add(waits_for)
         return True

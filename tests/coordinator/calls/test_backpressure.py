@@ -248,7 +248,7 @@ async def calls_per_ping(ramp, pings):
 
 
 def test_call_that_a_full_limit_turns_away_has_not_used_its_rate():
-    """A line that waits for a rate counts as moving, so that wait would hide a hung handler."""
+    """A queue that waits for a rate counts as moving, so that wait would hide a hung handler."""
 
     async def main():
         pressure = Backpressure()

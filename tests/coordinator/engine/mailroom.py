@@ -14,7 +14,7 @@ from tests.support.engine.running import REFUSED, stored
 
 SECOND, DAY = timedelta(seconds=1), timedelta(days=1)
 ROOM, HEAD = 100, 10
-"""`max_running_sagas`, and the part of it that one line's head may use."""
+"""`max_running_sagas`, and the part of it that one queue's head may use."""
 OK = AttemptResult(outcome=Outcome.SUCCEEDED, status_code="OK", response=b"")
 TURNED_AWAY = AttemptResult(outcome=Outcome.NOT_SENT, status_code="RESOURCE_EXHAUSTED", full_limit="threads")
 
@@ -50,9 +50,9 @@ class Mailroom:
         node = await cluster.add(self._answer, max_running_sagas=room, **settings)
         node.engine._context.directory.names["steps"] = []  # a participant, not a service that someone serves
 
-        def full(line):
-            held = sum(slot.line.method.endswith(self.limited) for slot in node.participants.slots)
-            return self.full if line.method.endswith(self.limited) and held >= self.capacity else None
+        def full(queue):
+            held = sum(slot.queue.method.endswith(self.limited) for slot in node.participants.slots)
+            return self.full if queue.method.endswith(self.limited) and held >= self.capacity else None
 
         node.participants.full = full
         return node

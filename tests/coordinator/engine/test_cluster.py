@@ -266,7 +266,7 @@ class WaitingCalls:
     def serve(self, participant):
         self.served.set()
 
-    def ceding_count(self, participant):
+    def yielding_count(self, participant):
         return 0
 
     def count(self, participant):

@@ -12,7 +12,7 @@ from amends import Retry, Saga
 from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.states import IntentState, Outcome, SagaState
 from amends_coordinator.engine.memory import responses
-from amends_coordinator.ports.participants import Line
+from amends_coordinator.ports.participants import QueueKey
 from scenario.v1.scenario_pb2 import DoResponse, ScenarioInput
 from tests.coordinator.engine.cluster import ACTOR, in_cluster, states
 from tests.coordinator.engine.sagas import HOUR, LARGE, start_many
@@ -121,14 +121,14 @@ async def test_best_effort_step_waits_for_memory_for_about_one_budget(cluster):
 
 
 def test_items_are_limited_until_their_method_has_responded():
-    limiter, line = responses.ResponseLimiter(1), Line("p", "m", is_action=True)
+    limiter, queue = responses.ResponseLimiter(1), QueueKey("p", "m", is_action=True)
     assert (limiter.limits("m", "each.0"), limiter.limits("m", "plain")) == (True, False)
     for _ in range(2 * LIMIT):
-        assert limiter.has_room(line)
-        limiter.acquire(line)
-    assert not limiter.has_room(line)
+        assert limiter.has_room(queue)
+        limiter.acquire(queue)
+    assert not limiter.has_room(queue)
     limiter.record("m", 10)
-    assert limiter.has_room(line)
+    assert limiter.has_room(queue)
     assert not limiter.limits("m", "each.0")
 
 

@@ -246,9 +246,9 @@ def test_throttle_ends_when_a_service_gains_a_participant() -> None:
     for _ in range(20):
         quotas.acquire(service, 0)
         quotas.record_answer(service, NOT_SENT)
-    assert quotas.lack(service, 0) == "shop.v1.ShopService to answer again"
+    assert quotas.wait_cause(service, 0) == "shop.v1.ShopService to answer again"
     quotas.forget_silence(lambda name: name == "shop.v1.ShopService")
-    assert not quotas.lack(service, 0)
+    assert not quotas.wait_cause(service, 0)
 
 
 def test_reservation_holds_one_place_per_participant_until_released() -> None:
@@ -267,14 +267,14 @@ def test_reservation_holds_one_place_per_participant_until_released() -> None:
     assert (len(freed), third.held) == (1, (bank,))
     for each in (first, second, third):
         each.move(())
-    assert (quotas.saga_count, quotas.lack(bank, 0), quotas.lack(shop, 0)) == (0, "", "")
+    assert (quotas.saga_count, quotas.wait_cause(bank, 0), quotas.wait_cause(shop, 0)) == (0, "", "")
 
 
 def test_sagas_that_crowd_each_other_out_are_not_loaded_again_until_a_call_ends() -> None:
     """L1, S13: either saga would fit alone, so one claim loads both."""
     memory, size_bytes = MemoryBudget(15_000), 3_200
     quotas = Quotas(EngineSettings(sweep_interval_s=3_600), SystemClock(), memory)
-    lines = key("bank", "b.Bank/Pay"), key("bank", "b.Bank/Mail")
+    queues = key("bank", "b.Bank/Pay"), key("bank", "b.Bank/Mail")
 
     def load(place: QuotaKey):
         share, reservation = memory.add(size_bytes), QuotaReservation(quotas)
@@ -283,11 +283,11 @@ def test_sagas_that_crowd_each_other_out_are_not_loaded_again_until_a_call_ends(
         return share, reservation
 
     _, calling = load(key("bank"))
-    for line in lines:
-        quotas.add_to_backlog(line, 1, size_bytes)
-    assert quotas.begin_claim() == dict.fromkeys(lines, 1)
-    loaded = {line: load(line) for line in lines}
-    assert [reservation.admitted({line: 1}) for line, (_, reservation) in loaded.items()] == [(), ()]
+    for queue in queues:
+        quotas.add_to_backlog(queue, 1, size_bytes)
+    assert quotas.begin_claim() == dict.fromkeys(queues, 1)
+    loaded = {queue: load(queue) for queue in queues}
+    assert [reservation.admitted({queue: 1}) for queue, (_, reservation) in loaded.items()] == [(), ()]
     for share, reservation in loaded.values():
         reservation.move(())
         memory.remove(share)
@@ -295,31 +295,31 @@ def test_sagas_that_crowd_each_other_out_are_not_loaded_again_until_a_call_ends(
     unrelated.move(())
     memory.remove(share)
     quotas.add_to_backlog(healthy := key("shop", "s.Shop/Sell"), 1, size_bytes)
-    assert quotas.begin_claim() == {**dict.fromkeys(lines, 0), healthy: 1}
+    assert quotas.begin_claim() == {**dict.fromkeys(queues, 0), healthy: 1}
     calling.move(())
-    assert quotas.begin_claim() == dict.fromkeys((*lines, healthy), 1)
+    assert quotas.begin_claim() == dict.fromkeys((*queues, healthy), 1)
 
 
 def test_backlog_stays_for_a_saga_queued_during_a_claim() -> None:
     """L1."""
-    backlogs, line, other = Backlogs(SystemClock()), key("bank", "b.Bank/Pay"), key("bank", "b.Bank/Mail")
-    backlogs.add(line, 5, 1)
-    for places, is_whole, arrival in (([5, 6], True, other), ([7], False, other), ([], True, line)):
+    backlogs, queue, other = Backlogs(SystemClock()), key("bank", "b.Bank/Pay"), key("bank", "b.Bank/Mail")
+    backlogs.add(queue, 5, 1)
+    for places, is_whole, arrival in (([5, 6], True, other), ([7], False, other), ([], True, queue)):
         backlogs.begin_claim()
         backlogs.add(arrival, 9, 1)
-        backlogs.end_claim({line: 2}, {line: places}, is_whole=is_whole)
-    assert backlogs.first_place(line) == 7
+        backlogs.end_claim({queue: 2}, {queue: places}, is_whole=is_whole)
+    assert backlogs.first_place(queue) == 7
     backlogs.begin_claim()
     backlogs.add(other, 9, 1)
-    backlogs.end_claim({line: 2}, {}, is_whole=True)
-    assert backlogs.first_place(line) is None
+    backlogs.end_claim({queue: 2}, {}, is_whole=True)
+    assert backlogs.first_place(queue) is None
 
 
 @pytest.mark.parametrize("reach", Reach)
 @pytest.mark.parametrize(("is_large", "until_silent"), [(False, False), (True, False), (False, True), (True, True)])
-def test_line_is_found_again_from_its_queue(reach: Reach, is_large: bool, until_silent: bool) -> None:
-    line = QuotaKey("large", reach, is_large, "at.Mail/Send", until_silent)
-    assert QuotaKey.of_queue(from_column(to_column(line.queue))) == line
+def test_queue_is_found_again_from_its_stored_name(reach: Reach, is_large: bool, until_silent: bool) -> None:
+    head = QuotaKey("large", reach, is_large, "at.Mail/Send", until_silent)
+    assert QuotaKey.of_queue(from_column(to_column(head.queue))) == head
 
 
 @pytest.mark.parametrize("slow", [("a1", "a2"), ("a1", "a2", "a3")])

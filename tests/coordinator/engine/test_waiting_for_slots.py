@@ -1,4 +1,4 @@
-"""Waiting for a slot records no attempt, costs almost nothing and delays only its own line (S13, L2).
+"""Waiting for a slot records no attempt, costs almost nothing and delays only its own queue (S13, L2).
 
 The tests run in virtual time.
 """
@@ -52,7 +52,7 @@ def call_of(cluster, saga_id, step="send"):
 
 @pytest.mark.parametrize("saga", [mail(), sale(then_mail=True)], ids=["first step", "later step"])
 @in_cluster
-async def test_backlog_writes_nothing_and_delays_no_other_line(cluster, saga):
+async def test_backlog_writes_nothing_and_delays_no_other_queue(cluster, saga):
     node = await Mailroom(0).join(cluster)
     await start(node, saga, 2 * ROOM)
     await asyncio.sleep(2)
@@ -212,7 +212,7 @@ async def test_saga_behind_the_head_has_not_passed_its_point_of_no_return(cluste
 
 @pytest.mark.parametrize("saga", [mail(), sale(then_mail=True)], ids=["first step", "later step"])
 @in_cluster
-async def test_run_now_keeps_a_sagas_place_in_line(cluster, saga):
+async def test_run_now_keeps_a_sagas_place_in_queue(cluster, saga):
     room = Mailroom(0)
     node = await room.join(cluster)
     ids = await start(node, saga, 3 * HEAD)
@@ -239,7 +239,7 @@ async def test_attempt_after_a_long_wait_has_its_whole_timeout_within_the_sagas(
 
 
 @in_cluster
-async def test_fan_outs_wait_without_attempts_and_share_their_line(cluster):
+async def test_fan_outs_wait_without_attempts_and_share_their_queue(cluster):
     saga = Saga("copies", input=Letter, timeout=DAY)
     saga.for_each("send", saga.input.copies, lambda _: send(Letter()), kind="retriable", concurrency=2)
     room = Mailroom(3)
@@ -272,7 +272,7 @@ async def test_best_effort_step_is_skipped_only_if_its_participant_is_silent(clu
 
 @in_cluster
 async def test_signal_times_out_beside_a_call_that_waits(cluster):
-    """L1: the head is too small for these sagas, and the ledger cannot wake them from a line."""
+    """L1: the head is too small for these sagas, and the ledger cannot wake them from a queue."""
     saga = Saga("approved", input=Letter)
     saga.step("send", send(Letter()), after=()).compensated_by(recall(Letter()), by_key=True)
     saga.wait_for("approval", Letter, timeout=30 * SECOND, after=())

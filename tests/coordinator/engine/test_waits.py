@@ -1,4 +1,4 @@
-"""A wait says its present cause, and only a line that stands still is stalled. The tests run in virtual time."""
+"""A wait says its present cause, and only a queue that stands still is stalled. The tests run in virtual time."""
 
 import asyncio
 
@@ -34,7 +34,7 @@ HOLDS = {
 
 async def stalled_ids(node, seconds=MINUTE_S):
     since = node.engine._context.clock.now() - seconds * 10**6
-    wanted = SagaFilter(stalled_since=since, lines=node.engine.waits.line_states(since))
+    wanted = SagaFilter(stalled_since=since, queues=node.engine.waits.queue_states(since))
     page = await node.ledger.list_sagas(wanted, limit=1_000, before=None)
     return sorted(stored.saga.id for stored in page.sagas)
 
@@ -63,7 +63,7 @@ async def assert_drains_without_stalls(node, saga_ids, *, stale_text):
 
 @pytest.mark.parametrize("saga", [mail(), sale(then_mail=True)], ids=["first step", "later step"])
 @in_cluster
-async def test_line_that_stands_still_is_stalled_at_every_node_without_a_write(cluster, saga):
+async def test_queue_that_stands_still_is_stalled_at_every_node_without_a_write(cluster, saga):
     room = Mailroom(0)
     owner = await room.join(cluster)
     ids = await start(owner, saga, 8 * HEAD)
@@ -76,25 +76,25 @@ async def test_line_that_stands_still_is_stalled_at_every_node_without_a_write(c
         assert await stalled_ids(node) == ids
         assert await gauge_s(node) == pytest.approx(70, abs=2)
         assert "none of these calls has been answered for" in await causes(node, ids[-1])
-        (line,) = await node.engine.waits.reports()
-        assert (line.length, line.rate) == (len(ids), 0)
+        (queue,) = await node.engine.waits.reports()
+        assert (queue.length, queue.rate) == (len(ids), 0)
     assert write_count(cluster) == writes
     room.capacity = 1
     await assert_drains_without_stalls(reader, ids, stale_text="answered")
 
 
 @in_cluster
-async def test_report_gives_the_length_and_rate_of_a_line_that_moves(cluster):
+async def test_report_gives_the_length_and_rate_of_a_queue_that_moves(cluster):
     node = await Mailroom(2).join(cluster)
     await start(node, mail(), 200)
     await asyncio.sleep(40.5)
-    (line,) = await node.engine.waits.reports()
-    assert line.length == pytest.approx(118, abs=2)
-    assert line.rate == pytest.approx(2, abs=0.1)
-    assert node.engine._context.clock.now() - line.oldest_time > 40 * 10**6 - 500_000
+    (queue,) = await node.engine.waits.reports()
+    assert queue.length == pytest.approx(118, abs=2)
+    assert queue.rate == pytest.approx(2, abs=0.1)
+    assert node.engine._context.clock.now() - queue.oldest_time > 40 * 10**6 - 500_000
     await asyncio.sleep(70)
     assert await node.engine.waits.reports() == []
-    assert cluster.store.nodes["node-0"].lines == ()
+    assert cluster.store.nodes["node-0"].queues == ()
 
 
 @pytest.mark.parametrize("scope", HOLDS)
@@ -109,7 +109,7 @@ async def test_every_queued_saga_names_a_later_hold_and_none_does_after_its_rele
         assert all(["on hold" in await causes(node, saga_id) for saga_id in ids])
         assert await stalled_ids(node) == []
         assert await gauge_s(node) < 5
-    assert sum(line.length for line in await node.engine.waits.reports()) == len(ids)
+    assert sum(queue.length for queue in await node.engine.waits.reports()) == len(ids)
     room.capacity = 1
     await node.engine.commands.release_hold(HOLDS[scope], ACTOR)
     await assert_drains_without_stalls(node, ids, stale_text="on hold")
@@ -153,7 +153,7 @@ async def test_backlog_of_an_outage_is_stalled_until_it_drains(cluster):
 
 
 @in_cluster
-async def test_call_that_keeps_failing_is_stalled_although_its_line_moves(cluster):
+async def test_call_that_keeps_failing_is_stalled_although_its_queue_moves(cluster):
     room = Mailroom(1)
     node = await room.join(cluster)
     answer = node.participants.answer
@@ -196,6 +196,6 @@ async def test_report_counts_the_calls_in_backoff(cluster, count, result, cause)
     await asyncio.sleep(5)
     for _ in range(20):
         await asyncio.sleep(0.13)
-        (line,) = await node.engine.waits.reports()
-        assert count - (count > HEAD) <= line.length <= count  # a line is summarized only now and then
-    assert count > HEAD or line.waits_for == f"a retry; the last attempt got {cause}"
+        (queue,) = await node.engine.waits.reports()
+        assert count - (count > HEAD) <= queue.length <= count  # a queue is summarized only now and then
+    assert count > HEAD or queue.waits_for == f"a retry; the last attempt got {cause}"

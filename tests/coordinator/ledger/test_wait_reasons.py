@@ -10,7 +10,7 @@ pytestmark = pytest.mark.unit
 STORED = {
     "": None,
     "bank": waiting.WaitReason(waiting.WaitKind.QUOTA, "bank"),
-    "a slot for m.Mail/Send at mail": waiting.WaitReason(waiting.WaitKind.LINE, "a slot for m.Mail/Send at mail"),
+    "a slot for m.Mail/Send at mail": waiting.WaitReason(waiting.WaitKind.SLOT, "a slot for m.Mail/Send at mail"),
     "on hold (everything)": HoldKey(HoldScope.EVERYTHING).queue,
     "on hold (participant bank)": HoldKey(HoldScope.PARTICIPANT, "bank").queue,
     "(crash suspect)": waiting.SUSPECTED,

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.saga import Attempt, DeadLetter, Intent, Saga
     from amends_coordinator.core.model.states import Direction
     from amends_coordinator.ports.ledger import InstanceRow, Ledger, Started, StoredSaga
-    from amends_coordinator.ports.participants import CallRequest, Demand, Full, Line
+    from amends_coordinator.ports.participants import CallRequest, Demand, Full, QueueKey
 
     Answering: TypeAlias = Callable[[CallRequest], Awaitable[AttemptResult]]
 
@@ -53,12 +53,12 @@ async def succeed(request: CallRequest) -> AttemptResult:
 
 class FakeSlot(Slot):
     participants: Participants
-    line: Line
+    queue: QueueKey
 
     def release(self):
         if self in self.participants.slots:
             self.participants.slots.remove(self)
-            self.participants.demand.serve(self.line.participant)
+            self.participants.demand.serve(self.queue.participant)
 
 
 @dataclass(slots=True)
@@ -70,7 +70,7 @@ class Participants:
 
     answer: Answering = succeed
     calls: list[CallRequest] = field(default_factory=list["CallRequest"])
-    full: Callable[[Line], Full | None] = lambda _: None
+    full: Callable[[QueueKey], Full | None] = lambda _: None
     slots: list[FakeSlot] = field(default_factory=list["FakeSlot"])
     demand: Demand | None = None
     _going_on: set[str] = field(default_factory=set[str])
@@ -87,10 +87,10 @@ class Participants:
     def attach(self, demand):
         self.demand = demand
 
-    def reserve(self, line, waited_s, ceded=()):
-        if (full := self.full(line)) is not None:
+    def reserve(self, queue, waited_s, yielded=()):
+        if (full := self.full(queue)) is not None:
             return full
-        self.slots.append(slot := FakeSlot(self, line))
+        self.slots.append(slot := FakeSlot(self, queue))
         return slot
 
     def sides(self, saga_id: str) -> list[str]:

@@ -15,7 +15,7 @@ from amends_coordinator.calls.participants import GrpcParticipants
 from amends_coordinator.core.model.ids import IdempotencyKey, Instant, SagaId, StepName
 from amends_coordinator.core.model.states import Direction, StepKind
 from amends_coordinator.ports.ledger import InstanceRow
-from amends_coordinator.ports.participants import CallRequest, Full, Line
+from amends_coordinator.ports.participants import CallRequest, Full, QueueKey
 from amends_coordinator.system import SystemClock
 
 
@@ -102,8 +102,8 @@ class Directory:
         ]
 
 
-def line_of(request):
-    return Line(request.participant, request.method, request.direction is Direction.ACTION, request.code_versions)
+def queue_key_of(request):
+    return QueueKey(request.participant, request.method, request.direction is Direction.ACTION, request.code_versions)
 
 
 class Caller:
@@ -117,14 +117,14 @@ class Caller:
         self._room.set()
         self._room.clear()
 
-    def ceding_count(self, participant):
+    def yielding_count(self, participant):
         return 0
 
     def count(self, participant):
         return self._waiting[participant]
 
     def reserve(self, request, waited_s=None):
-        return self.adapter.reserve(line_of(request), waited_s)
+        return self.adapter.reserve(queue_key_of(request), waited_s)
 
     async def slot(self, request):
         """Wait for a slot. Like the engine, it also polls for new instances."""

@@ -9,8 +9,8 @@ from msgspec.structs import replace
 
 from amends_coordinator.core import guards
 from amends_coordinator.engine.execution import admission
-from amends_coordinator.engine.execution.line_progress import LineProgress
-from amends_coordinator.engine.execution.lines import Lines
+from amends_coordinator.engine.execution.call_queues import CallQueues
+from amends_coordinator.engine.execution.queue_progress import QueueProgress
 from amends_coordinator.ledger.memory.store import MemoryStore
 from tests.support.processes import CHECKOUT
 from tests.verification.model.simulation.__main__ import main
@@ -56,11 +56,11 @@ def test_forgotten_abort_of_a_function_is_found(monkeypatch):
     assert any("goes on after an abort" in found for report in reports for found in report.violations)
 
 
-def _silence_of_own_calls(lines, ticket):
-    return lines._quotas.silent_us(ticket.quota)
+def _silence_of_own_calls(queues, waiter):
+    return queues._quotas.silent_us(waiter.quota)
 
 
-def _without_replies(progress, summaries, observe=LineProgress.observe):
+def _without_replies(progress, summaries, observe=QueueProgress.observe):
     observe(progress, [replace(summary, reply_time=None) for summary in summaries])
 
 
@@ -68,9 +68,9 @@ def _without_replies(progress, summaries, observe=LineProgress.observe):
 @pytest.mark.parametrize(
     ("owner", "name", "wrong", "violation"),
     [
-        (Lines, "silent_us", _silence_of_own_calls, "L2: the refund started after inf"),
-        (LineProgress, "limits_to_cede", lambda *_: (), "L2: Release of order waited behind"),
-        (LineProgress, "observe", _without_replies, "S12: a best-effort step is FAILED"),
+        (CallQueues, "silent_us", _silence_of_own_calls, "L2: the refund started after inf"),
+        (QueueProgress, "limits_to_yield", lambda *_: (), "L2: Release of order waited behind"),
+        (QueueProgress, "observe", _without_replies, "S12: a best-effort step is FAILED"),
     ],
     ids=["silence_restarts", "holder_refills", "replies_to_peers_unseen"],
 )

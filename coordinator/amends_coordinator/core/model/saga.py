@@ -240,7 +240,7 @@ class Intent(Struct, frozen=True, kw_only=True):
 
     @property
     def queue_place(self) -> Instant | None:
-        """The past time that orders a queued call in its line. `next_attempt_time` stores it, so the call stays due."""
+        """The past time that orders a call in its queue. `next_attempt_time` stores it, so the call stays due."""
         return self.next_attempt_time if self.waits_for else None
 
     @property

@@ -95,7 +95,7 @@ class Membership:
         if view.time is not None and isinstance(clock, LedgerClock):
             clock.synchronize(view.time, began_s)
         self.is_oldest = view.members[0].node_id == node
-        self._context.progress.observe(view.lines_of_peers(node))
+        self._context.progress.observe(view.queues_of_peers(node))
 
         any_left = self._context.uptime.record_members({member.node_id for member in view.members}, clock.now())
         if view.has_orphans or any_left:  # a node that stopped has released its sagas too

@@ -1,7 +1,7 @@
 """Releases the sagas of fenced nodes and claims due sagas that have no executor.
 
 The sweeper needs no traffic and survives ledger outages. When memory is full, sagas in the ledger go first: new sagas
-queue behind them until a sweep finds the backlog empty. A line with a backlog delays only its own sagas,
+queue behind them until a sweep finds the backlog empty. A queue with a backlog delays only its own sagas,
 and a lack of memory for large sagas delays only large ones.
 
 While its node drains, the sweeper releases due sagas instead of claiming them, so that none waits for another's call.
@@ -209,7 +209,9 @@ class Sweeper:
         heads = quotas.begin_claim()
         room = {key: 0 if self._is_paused(key, heads) else free for key, free in heads.items()}
         left = {key.queue: free for key, free in room.items()}
-        quota = ClaimQuota(each=max(1, context.settings.max_running_sagas // 2), each_line=LEAST_REFILL, left=left)
+        quota = ClaimQuota(
+            each=max(1, context.settings.max_running_sagas // 2), each_slot_queue=LEAST_REFILL, left=left
+        )
         quota = holds.restrict(self._supervisor.probation.restrict(quota))
 
         claimed = await self._context.ledger.claim(
@@ -225,7 +227,7 @@ class Sweeper:
 
         taken = defaultdict[QuotaKey, list[int]](list)
         for stored in claimed:
-            if stored.waits_for is not None and stored.waits_for.kind is WaitKind.LINE:
+            if stored.waits_for is not None and stored.waits_for.kind is WaitKind.SLOT:
                 taken[QuotaKey.of_queue(stored.waits_for)].append(stored.saga.due_time or 0)
         quotas.backlogs.end_claim(room, taken, is_whole=not claimed.has_more)
 
@@ -263,10 +265,10 @@ class Sweeper:
         return is_held or len(self._context.directory.serving(name)) == 1
 
     def _is_paused(self, head: QuotaKey, heads: Container[QuotaKey]) -> bool:
-        """Whether a line's sagas stay in the ledger, because its participant is on hold or has left.
+        """Whether a queue's sagas stay in the ledger, because its participant is on hold or has left.
 
-        While no participant serves a service, a loaded saga only moves to the line of calls without a target, and later
-        back. Those that are there already report the outage. So a restart does not rewrite a whole backlog.
+        While no participant serves a service, a loaded saga only moves to the queue of calls without a target, and
+        later back. Those that are there already report the outage. So a restart does not rewrite a whole backlog.
         """
         if self._context.holds.covering("", head.participant):
             return True

@@ -73,7 +73,7 @@ class ActiveCalls:
         step, direction = call.key
         pause_token = context.pauses.enter(now)
         interrupted = False
-        ticket = None
+        waiter = None
         call.has_begun = True
 
         try:
@@ -92,7 +92,7 @@ class ActiveCalls:
             if writer.stored.saga.plan.child_call_count and intent.is_child:
                 answer = await self._relatives.call(writer.stored.saga, intent)
             else:
-                answer, ticket, was_held = await admission.attempt(
+                answer, waiter, was_held = await admission.attempt(
                     writer.stored.saga, intent, instruction, now, writer.definition
                 )
                 interrupted |= was_held
@@ -111,8 +111,8 @@ class ActiveCalls:
 
         self.running.pop(call.key, None)
         at = context.event_context(end_time, interrupted)
-        if ticket is not None and ticket.waiting_time is not None:
-            at = admission.with_wait(at, ticket, answer, now)
+        if waiter is not None and waiter.waiting_time is not None:
+            at = admission.with_wait(at, waiter, answer, now)
         self._on_ended(AttemptEnded(at, step, direction, instruction.attempt, answer))
 
     async def _wait_until_ready(self, loaded_s: float) -> None:

@@ -1,7 +1,7 @@
-"""Refills the head of each line from the rest of it, which waits in the ledger.
+"""Refills the head of each queue from the rest of it, which waits in the ledger.
 
-While a line has a backlog, calls with a later place queue behind it. A claim loads only about as many sagas as the line
-has served in the last second. Loading a saga costs a write, so a saga stays untouched until its turn is near.
+While a queue has a backlog, calls with a later place wait behind it. A claim loads only about as many sagas as the
+queue has served in the last second. Loading a saga costs a write, so a saga stays untouched until its turn is near.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ LOOKAHEAD_S = 1.0
 
 @dataclass(slots=True)
 class _Backlog:
-    """The rest of one line.
+    """The rest of one queue.
 
     Attributes:
         first_place: No saga in the ledger is known to have an earlier place.
-        saga_bytes: The size of the largest saga that was seen in the line.
+        saga_bytes: The size of the largest saga that was seen in the queue.
         served: The sagas that left the head until `served_s`. It decays over `LOOKAHEAD_S`.
     """
 
@@ -41,7 +41,7 @@ class _Backlog:
 
 
 class Backlogs:
-    """The lines that may have sagas in the ledger.
+    """The queues that may have sagas in the ledger.
 
     Attributes:
         on_low: Called when a head runs low, so that a claim is worthwhile.
@@ -56,7 +56,7 @@ class Backlogs:
         return iter(self._backlogs)
 
     def first_place(self, key: QuotaKey) -> int | None:
-        """Return the place from which calls queue in the ledger, or None if the line has no backlog."""
+        """Return the place from which calls queue in the ledger, or None if the queue has no backlog."""
         backlog = self._backlogs.get(key)
         return None if backlog is None else backlog.first_place
 
@@ -76,7 +76,7 @@ class Backlogs:
             backlog.saga_bytes = max(backlog.saga_bytes, size_bytes)
 
     def saga_bytes(self, key: QuotaKey) -> int:
-        """Return the size to expect of a line's sagas."""
+        """Return the size to expect of a queue's sagas."""
         backlog = self._backlogs.get(key)
         return 1 if backlog is None else backlog.saga_bytes
 
@@ -91,10 +91,10 @@ class Backlogs:
             backlog.grew_during_claim = False
 
     def end_claim(self, room: Mapping[QuotaKey, int], taken: Mapping[QuotaKey, list[int]], *, is_whole: bool) -> None:
-        """Find out where each line's backlog begins, and whether it has one.
+        """Find out where each queue's backlog begins, and whether it has one.
 
         Args:
-            room: How many sagas the claim could take from each line that this node knew.
+            room: How many sagas the claim could take from each queue that this node knew.
             taken: The places of those that it took.
             is_whole: The claim was not cut short by its overall limit.
         """

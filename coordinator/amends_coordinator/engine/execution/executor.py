@@ -5,8 +5,8 @@ the saga runs the same loop, `_work`: empty the queue, make the next call, and r
 at a time, so decisions never overlap. A sequential saga thus needs one task. A second one starts only for a parallel
 call, a delivery to another saga, or an event that arrives during a call.
 
-`Admission` gets each call a slot at its participant. A call holds a *ticket* until it is sent, and has its *turn* when
-it gets the slot that it waited for. `Submissions` serves a client's requests, and lets the saga *linger* for the next.
+`Admission` gets each call a slot at its participant (see `call_queues`). `Submissions` serves a client's requests,
+and lets the saga *linger* for the next.
 
 An executor returns when its saga ends, has a long wait ahead, or must leave its place in memory to others. The sweeper
 loads the saga again when it is due.
@@ -97,8 +97,8 @@ class Executor:
         async with self._tasks:
             try:
                 self._apply_instructions(instructions)
-                self._admission.on_turn = self._take_turn
-                if len(self._admission.tickets) > len(self._calls.due):  # a turn may have come during the insert
+                self._admission.on_ready = self._on_call_ready
+                if len(self._admission.waiters) > len(self._calls.due):  # a wait may have ended during the insert
                     self._events.append(Woken(self._context.event_context()))
                 if first is not None:
                     self._writer.loaded_s = self._context.clock.elapsed_s()
@@ -135,7 +135,7 @@ class Executor:
         self._enqueue(submission, "serves its client")
         return await submission.result
 
-    def _take_turn(self) -> None:
+    def _on_call_ready(self) -> None:
         """Record the attempts of the calls whose wait has ended. One event serves them all."""
         has_queued_wake = self._events and isinstance(self._events[-1], Woken)
         if self._tasks.is_active and not has_queued_wake:
@@ -252,7 +252,7 @@ class Executor:
         context = self._context
         admission = self._admission
         wake_time = self._timer.time
-        if admission.tickets:
+        if admission.waiters:
             return admission.must_leave
         if (wake_time is None and not self._submissions.expects_request) or admission.must_yield:
             return True

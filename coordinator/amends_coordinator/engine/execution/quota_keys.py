@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from amends_coordinator.core.model.states import FastStrEnum
 from amends_coordinator.ports.ledger.deployments import CODE_MISMATCH
-from amends_coordinator.ports.ledger.lines import LineName
-from amends_coordinator.ports.ledger.waiting import IN_LINE, WaitKind, WaitReason
+from amends_coordinator.ports.ledger.queues import QueueName
+from amends_coordinator.ports.ledger.waiting import FOR_SLOT, WaitKind, WaitReason
 from amends_coordinator.sizes import LARGE_BYTES
 
 if TYPE_CHECKING:
@@ -31,7 +31,7 @@ class Reach(FastStrEnum):
 
 
 class QuotaKey(NamedTuple):
-    """Identifies a participant's quota or, with a `method`, the head of one of its lines.
+    """Identifies a participant's quota or, with a `method`, the head of one of its queues.
 
     Attributes:
         participant: Its name, or the service's if no participant was chosen.
@@ -47,35 +47,39 @@ class QuotaKey(NamedTuple):
 
     @property
     def queue(self) -> WaitReason:
-        """The queue in the ledger that holds the rest of this line."""
+        """The ledger queue that holds the backlog behind this head."""
         notes = self.reach.value
         if self.is_large:
             notes += _LARGE
         if self.until_silent:
             notes += _UNTIL_SILENT
-        return WaitReason(WaitKind.LINE, f"{IN_LINE}{self.method} at {self.participant}{notes}")
+        return WaitReason(WaitKind.SLOT, f"{FOR_SLOT}{self.method} at {self.participant}{notes}")
 
     @staticmethod
-    def of_queue(queue: WaitReason) -> QuotaKey:
-        """Invert `queue`."""
-        _, _, target = queue.name.partition(" at ")
+    def of_queue(ledger_queue: WaitReason) -> QuotaKey:
+        """Invert `ledger_queue`."""
+        _, _, target = ledger_queue.name.partition(" at ")
         participant, _, _ = target.partition(" ")
         reach = next(reach for reach in Reach if reach.value in target)  # `SERVED` comes last and always matches
         return QuotaKey(
-            participant, reach, is_large=_LARGE in target, method=queue.method, until_silent=_UNTIL_SILENT in target
+            participant,
+            reach,
+            is_large=_LARGE in target,
+            method=ledger_queue.method,
+            until_silent=_UNTIL_SILENT in target,
         )
 
 
-def line_of(queue: WaitReason) -> LineName:
-    head = QuotaKey.of_queue(queue)
-    return LineName(head.participant, head.method)
+def queue_name_of(ledger_queue: WaitReason) -> QueueName:
+    head = QuotaKey.of_queue(ledger_queue)
+    return QueueName(head.participant, head.method)
 
 
-def queues_of(line: LineName) -> list[WaitReason]:
-    """Return every queue that a line can have."""
+def ledger_queues_of(queue: QueueName) -> list[WaitReason]:
+    """Return every ledger queue that can hold a part of this queue's backlog."""
     variants = itertools.product(Reach, (False, True), (False, True))
     return [
-        QuotaKey(line.participant, reach, is_large, line.method, until_silent).queue
+        QuotaKey(queue.participant, reach, is_large, queue.method, until_silent).queue
         for reach, is_large, until_silent in variants
     ]
 

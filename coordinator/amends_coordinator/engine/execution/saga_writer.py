@@ -115,7 +115,9 @@ class SagaWriter:
             waited_us = (context.clock.now() - at.now) if decision.records.announced else 0
             if waited_us > SLOW_WRITE_US:
                 decision = postpone_attempts(decision, waited_us)
-            self.stored = StoredSaga(saga=decision.saga, version=version, owner=context.node, waits_for=admission.queue)
+            self.stored = StoredSaga(
+                saga=decision.saga, version=version, owner=context.node, waits_for=admission.ledger_queue
+            )
 
             for answer in joined:
                 queued.popleft()
@@ -135,7 +137,7 @@ class SagaWriter:
             intents=records.intents,
             dead_letters=records.dead_letters,
             steps=records.steps,
-            waits_for=self._admission.queue,
+            waits_for=self._admission.ledger_queue,
             size_bytes=self._admission.share.size_bytes - self._step_bytes,
         )
 

@@ -4,7 +4,7 @@ gRPC reads a response as soon as it arrives, so only the number of calls can lim
 responses predict its next ones. Each method has its own limit at each participant, so one that hangs delays no other.
 
 A method with large responses gets `LEAST_CALL_COUNT` calls at once, or more if their responses fit in a third of
-`AMENDS_MAX_RUNNING_BYTES`. Its other calls wait in their line.
+`AMENDS_MAX_RUNNING_BYTES`. Its other calls wait in their queue.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from amends_coordinator.sizes import LARGE_BYTES
 
 if TYPE_CHECKING:
-    from amends_coordinator.ports.participants import Line
+    from amends_coordinator.ports.participants import QueueKey
 
 LEAST_CALL_COUNT = 64
 """One fan-out at its highest concurrency never waits."""
@@ -47,14 +47,14 @@ class ResponseLimiter:
         expected_bytes = max(size_bytes, int(self._expected_bytes.get(method, 0) * DECAY))
         self._expected_bytes[method] = expected_bytes if expected_bytes > LARGE_BYTES else 0
 
-    def has_room(self, line: Line) -> bool:
-        count = self._counts[line.participant, line.method]
-        if (expected_bytes := self._expected_bytes.get(line.method)) is None:
+    def has_room(self, queue: QueueKey) -> bool:
+        count = self._counts[queue.participant, queue.method]
+        if (expected_bytes := self._expected_bytes.get(queue.method)) is None:
             return count < UNANSWERED_ITEM_COUNT
         return count < LEAST_CALL_COUNT or count * expected_bytes < self._limit_bytes
 
-    def acquire(self, line: Line) -> None:
-        self._counts[line.participant, line.method] += 1
+    def acquire(self, queue: QueueKey) -> None:
+        self._counts[queue.participant, queue.method] += 1
 
-    def release(self, line: Line) -> None:
-        self._counts -= Counter([(line.participant, line.method)])
+    def release(self, queue: QueueKey) -> None:
+        self._counts -= Counter([(queue.participant, queue.method)])

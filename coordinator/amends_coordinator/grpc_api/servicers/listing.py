@@ -124,7 +124,7 @@ async def saga_page(
     await waits.refresh()
     saga_filter = replace(query.filter, served_by=served_by)
     if saga_filter.stalled_since is not None:
-        saga_filter = replace(saga_filter, lines=waits.line_states(saga_filter.stalled_since))
+        saga_filter = replace(saga_filter, queues=waits.queue_states(saga_filter.stalled_since))
 
     page = pb.ListSagasResponse()
     next_position = query.before

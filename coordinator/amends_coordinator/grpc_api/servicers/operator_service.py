@@ -29,7 +29,7 @@ from amends_coordinator.grpc_api.response_size import fitting_page
 from amends_coordinator.grpc_api.servicers.rerunning import RerunHandler
 from amends_coordinator.grpc_api.servicers.statistics import saga_statistics
 from amends_coordinator.grpc_api.validation import (
-    CLAIM_LIMIT_BYTES,
+    ACTOR_LIMIT_BYTES,
     NAME,
     REASON_LIMIT_BYTES,
     Checks,
@@ -303,12 +303,14 @@ def command_actor(checks: Checks, request: _Command, context: Context, *, reason
     checks.free_text("reason", request.reason, limit_bytes=REASON_LIMIT_BYTES)
     if request.claimed_actor:
         path = "claimed_actor"
-        claim = request.claimed_actor
+        claimed_actor = request.claimed_actor
     else:
         path = headers.ACTOR
-        claim = next((str(value) for key, value in context.invocation_metadata() or () if key == headers.ACTOR), "")
-    checks.free_text(path, claim, limit_bytes=CLAIM_LIMIT_BYTES)
-    return Actor(actor=actor_name(context), claimed_actor=claim, reason=request.reason)
+        claimed_actor = next(
+            (str(value) for key, value in context.invocation_metadata() or () if key == headers.ACTOR), ""
+        )
+    checks.free_text(path, claimed_actor, limit_bytes=ACTOR_LIMIT_BYTES)
+    return Actor(actor=actor_name(context), claimed_actor=claimed_actor, reason=request.reason)
 
 
 def actor_name(context: Context) -> str:

@@ -15,8 +15,8 @@ if TYPE_CHECKING:
 
     from amends_coordinator.core.model.ids import Instant, NodeId, SagaId
     from amends_coordinator.ports.ledger import StoredSaga
-    from amends_coordinator.ports.ledger.cluster import SlotClaim
-    from amends_coordinator.ports.ledger.lines import LineSummary
+    from amends_coordinator.ports.ledger.cluster import SlotReservation
+    from amends_coordinator.ports.ledger.queues import QueueSummary
 
 
 class MemoryClusterStore(MemoryAccess):
@@ -38,21 +38,25 @@ class MemoryClusterStore(MemoryAccess):
         node = await self._writing()
         self.store.nodes[node].heartbeat = now
 
-    async def put_slots(self, slots: Mapping[str, SlotClaim]) -> None:
+    async def put_slots(self, slots: Mapping[str, SlotReservation]) -> None:
         snapshot = dict(slots)
         node = await self._writing()
         self.store.nodes[node].slots = snapshot
 
-    async def put_lines(self, lines: Sequence[LineSummary]) -> None:
-        snapshot = tuple(lines)
+    async def put_queues(self, queues: Sequence[QueueSummary]) -> None:
+        snapshot = tuple(queues)
         node = await self._writing()
-        self.store.nodes[node].lines = snapshot
+        self.store.nodes[node].queues = snapshot
 
     async def cluster(self) -> ClusterView:
         await self._reading()
         members = tuple(
             Member(
-                node_id=node_id, heartbeat_time=node.heartbeat, lease_s=node.lease_s, slots=node.slots, lines=node.lines
+                node_id=node_id,
+                heartbeat_time=node.heartbeat,
+                lease_s=node.lease_s,
+                slots=node.slots,
+                queues=node.queues,
             )
             for node_id, node in self.store.nodes.items()
             if not node.fenced

@@ -47,7 +47,7 @@ from amends_coordinator.ports.ledger.defaults import ANONYMOUS, DefaultVersion, 
 from amends_coordinator.ports.ledger.deployments import KEPT_DEPLOYMENTS, Deployment
 from amends_coordinator.ports.ledger.expiry import Child, ExpiredPage, expired_page
 from amends_coordinator.ports.ledger.filters import NO_STEP
-from amends_coordinator.ports.ledger.lines import LineName, QueueSize, Retries
+from amends_coordinator.ports.ledger.queues import QueueName, QueueSize, Retries
 from amends_coordinator.ports.ledger.waiting import CRASH_LOOP, WaitKind, WaitReason
 from amends_coordinator.sizes import saga_bytes
 
@@ -59,7 +59,7 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.saga import Failure, Intent, Saga
     from amends_coordinator.ports.ledger import Claimed, ClaimQuota, InstanceRow, NewSaga, ParticipantRow, Write
     from amends_coordinator.ports.ledger.filters import Position, SagaFilter
-    from amends_coordinator.ports.ledger.lines import LineStates
+    from amends_coordinator.ports.ledger.queues import QueueStates
 
 __all__ = ["MemoryLedger", "MemoryStore"]
 
@@ -326,7 +326,7 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
         if any(call.in_flight or call.next_attempt_time is not None for call in saga.intents):
             return False
         descendants = (record for saga_id, record in self.store.records.items() if saga_id.startswith(f"{saga.id}~"))
-        return any(_is_busy(record, wanted.stalled_since, wanted.lines) for record in descendants)
+        return any(_is_busy(record, wanted.stalled_since, wanted.queues) for record in descendants)
 
     async def list_sagas(self, wanted: SagaFilter, *, limit: int, before: tuple[Instant, SagaId] | None) -> Page:
         await self._reading()
@@ -383,9 +383,9 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
             counts[state] = counts.get(state, 0) + 1
         return counts
 
-    async def measure(self, now: Instant, moving_lines: frozenset[str] = frozenset()) -> Measures:
+    async def measure(self, now: Instant, moving_queues: frozenset[str] = frozenset()) -> Measures:
         await self._reading()
-        return measures_of(list(self.store.records.values()), now, moving_lines)
+        return measures_of(list(self.store.records.values()), now, moving_queues)
 
     async def queue_sizes(self, now: Instant) -> Mapping[WaitReason, QueueSize]:
         await self._reading()
@@ -396,9 +396,9 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
                 write_times[record.waits_for].append(saga.updated_time)
         return {queue: QueueSize(len(times), min(times)) for queue, times in write_times.items()}
 
-    async def retries(self, now: Instant) -> Mapping[LineName, Retries]:
+    async def retries(self, now: Instant) -> Mapping[QueueName, Retries]:
         await self._reading()
-        lines = defaultdict[LineName, list["Intent"]](list)
+        queues = defaultdict[QueueName, list["Intent"]](list)
         for record in self.store.records.values():
             saga = record.stored.saga
             if saga.due_time is None or (record.waits_for is not None and saga.due_time <= now):
@@ -406,11 +406,11 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
             for call in saga.intents:
                 has_failed = call.state is IntentState.PENDING and call.method and call.last_error
                 if has_failed and (call.next_attempt_time is None or call.next_attempt_time > call.updated_time):
-                    lines[LineName(call.participant, call.method)].append(call)
+                    queues[QueueName(call.participant, call.method)].append(call)
 
         return {
             name: Retries(len(calls), min(call.created_time for call in calls), max(call.last_code for call in calls))
-            for name, calls in lines.items()
+            for name, calls in queues.items()
         }
 
     async def put_definition(
@@ -570,15 +570,15 @@ def _has_timed_out(saga: Saga, now: Instant) -> bool:
     return saga.state is SagaState.RUNNING and not saga.point_of_no_return_passed and saga.deadline_time <= now
 
 
-def measures_of(records: Sequence[Record], now: Instant, moving_lines: frozenset[str] = frozenset()) -> Measures:
+def measures_of(records: Sequence[Record], now: Instant, moving_queues: frozenset[str] = frozenset()) -> Measures:
     sagas = [record.stored.saga for record in records]
     letters = (letter for saga in sagas for letter in saga.dead_letters)
     opened_times = [letter.opened_time for letter in letters if letter.closed_time is None]
 
     unheld = [record for record in records if record.is_running and not record.waits(WaitKind.HOLD)]
-    may_stall = [record.stored.saga for record in unheld if not record.is_in_moving_line(moving_lines)]
-    lines = [record.waits_for for record in records if record.waits_for and record.waits(WaitKind.LINE)]
-    ready = [record for record in unheld if not record.waits(WaitKind.LINE)]
+    may_stall = [record.stored.saga for record in unheld if not record.is_in_moving_queue(moving_queues)]
+    queues = [record.waits_for for record in records if record.waits_for and record.waits(WaitKind.SLOT)]
+    ready = [record for record in unheld if not record.waits(WaitKind.SLOT)]
     due_times = [record.stored.saga.due_time for record in ready if record.stored.owner is None]
 
     compensating = (saga for saga in sagas if saga.state is SagaState.COMPENSATING)
@@ -591,7 +591,7 @@ def measures_of(records: Sequence[Record], now: Instant, moving_lines: frozenset
         oldest_due_time=min((time for time in due_times if time is not None and time <= now), default=None),
         oldest_compensating_time=min(failure_times, default=None),
         oldest_stalled_time=min((saga.progress_time for saga in may_stall if _retries(saga)), default=None),
-        queued=Counter(lines),
+        queued=Counter(queues),
         oldest_lock_wait_times=_oldest_lock_wait_times(records),
     )
 
@@ -669,10 +669,10 @@ def _is_stalled(wanted: SagaFilter, record: Record) -> bool:
     saga = record.stored.saga
     if wanted.stalled_since is None:
         return True
-    return not saga.finished and not _is_busy(record, wanted.stalled_since, wanted.lines)
+    return not saga.finished and not _is_busy(record, wanted.stalled_since, wanted.queues)
 
 
-def _is_busy(record: Record, since: Instant, lines: LineStates) -> bool:
+def _is_busy(record: Record, since: Instant, queues: QueueStates) -> bool:
     """A sleeping saga counts as busy, because its `progress_time` is the end of its sleep."""
-    moves = record.stored.saga.progress_time > since or record.is_queued or record.is_in_moving_line(lines.moving)
-    return record.waits(WaitKind.HOLD) or record.awaits_locks or (moves and not record.is_in_stuck_line(lines))
+    moves = record.stored.saga.progress_time > since or record.is_queued or record.is_in_moving_queue(queues.moving)
+    return record.waits(WaitKind.HOLD) or record.awaits_locks or (moves and not record.is_in_stuck_queue(queues))

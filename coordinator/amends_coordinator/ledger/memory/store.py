@@ -30,11 +30,11 @@ from amends_coordinator.ports.ledger import (
     UnknownPlanError,
     Write,
 )
-from amends_coordinator.ports.ledger.cluster import SlotClaim
+from amends_coordinator.ports.ledger.cluster import SlotReservation
 from amends_coordinator.ports.ledger.defaults import DefaultVersion
 from amends_coordinator.ports.ledger.deployments import Deployment
 from amends_coordinator.ports.ledger.holds import Hold, HoldKey
-from amends_coordinator.ports.ledger.lines import LineName
+from amends_coordinator.ports.ledger.queues import QueueName
 from amends_coordinator.ports.ledger.waiting import WaitKind, WaitReason
 from amends_coordinator.sizes import INLINE_BYTES, SMALL_SAGA_BYTES
 
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 
     from amends_coordinator.core.model.plan import Plan
     from amends_coordinator.ports.ledger import LettersOpened
-    from amends_coordinator.ports.ledger.lines import LineStates, LineSummary
+    from amends_coordinator.ports.ledger.queues import QueueStates, QueueSummary
 
 Row = TypeVar("Row", bound=Struct)
 
@@ -83,19 +83,19 @@ class Record:
 
     @property
     def is_queued(self) -> bool:
-        """Whether the saga has done nothing but wait in a line since its last progress. A retry has written since."""
+        """Whether the saga has done nothing but wait in a queue since its last progress. A retry has written since."""
         saga = self.stored.saga
-        return self.waits(WaitKind.LINE) and not saga.written_since_progress
+        return self.waits(WaitKind.SLOT) and not saga.written_since_progress
 
-    def is_in_moving_line(self, moving: frozenset[str]) -> bool:
-        """See `LineStates`."""
+    def is_in_moving_queue(self, moving: frozenset[str]) -> bool:
+        """See `QueueStates`."""
         calls = list(self.stored.saga.pending)
-        under_way = (call for call in calls if call.in_flight or self.waits(WaitKind.LINE))
-        return any(_line(call) in moving for call in under_way) and not any(call.last_code for call in calls)
+        under_way = (call for call in calls if call.in_flight or self.waits(WaitKind.SLOT))
+        return any(_queue_name(call) in moving for call in under_way) and not any(call.last_code for call in calls)
 
-    def is_in_stuck_line(self, lines: LineStates) -> bool:
-        is_queued = self.waits_for is not None and self.waits_for.name in lines.stuck_queues
-        return is_queued or any(_line(call) in lines.stuck for call in self.stored.saga.pending)
+    def is_in_stuck_queue(self, queues: QueueStates) -> bool:
+        is_queued = self.waits_for is not None and self.waits_for.name in queues.stuck_ledger_queues
+        return is_queued or any(_queue_name(call) in queues.stuck for call in self.stored.saga.pending)
 
     @property
     def awaits_locks(self) -> bool:
@@ -120,8 +120,8 @@ class Record:
         return self.waits_for is not None and self.waits_for.kind is kind
 
 
-def _line(call: Intent) -> str:
-    return str(LineName(call.participant, call.method))
+def _queue_name(call: Intent) -> str:
+    return str(QueueName(call.participant, call.method))
 
 
 @dataclass(slots=True)
@@ -131,8 +131,8 @@ class Node:
     fenced: bool = False
     released: bool = False
     lease_s: float = 0.0
-    slots: dict[str, SlotClaim] = field(default_factory=dict[str, SlotClaim])
-    lines: tuple[LineSummary, ...] = ()
+    slots: dict[str, SlotReservation] = field(default_factory=dict[str, SlotReservation])
+    queues: tuple[QueueSummary, ...] = ()
 
 
 @dataclass(slots=True)

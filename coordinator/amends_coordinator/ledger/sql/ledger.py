@@ -80,13 +80,19 @@ if TYPE_CHECKING:
         RerunStart,
         Write,
     )
-    from amends_coordinator.ports.ledger.cluster import Application, ClusterView, Member, RegistryChanges, SlotClaim
+    from amends_coordinator.ports.ledger.cluster import (
+        Application,
+        ClusterView,
+        Member,
+        RegistryChanges,
+        SlotReservation,
+    )
     from amends_coordinator.ports.ledger.deployments import Deployment
     from amends_coordinator.ports.ledger.expiry import ExpiredPage
     from amends_coordinator.ports.ledger.filters import SagaFilter
     from amends_coordinator.ports.ledger.holds import Hold, HoldKey
-    from amends_coordinator.ports.ledger.lines import LineName, LineSummary, QueueSize, Retries
     from amends_coordinator.ports.ledger.outcomes import Outcomes
+    from amends_coordinator.ports.ledger.queues import QueueName, QueueSize, QueueSummary, Retries
     from amends_coordinator.ports.ledger.waiting import WaitReason
 
 UNREADABLE_PAUSE_US = 60_000_000
@@ -276,13 +282,13 @@ class SqlLedger:
         access = self._opened()
         await access.writer.run(lambda connection: membership.heartbeat(connection, access.node, now), urgent=True)
 
-    async def put_slots(self, slots: Mapping[str, SlotClaim]) -> None:
+    async def put_slots(self, slots: Mapping[str, SlotReservation]) -> None:
         access = self._opened()
         await access.writer.run(lambda connection: membership.put_slots(connection, access.node, slots))
 
-    async def put_lines(self, lines: Sequence[LineSummary]) -> None:
+    async def put_queues(self, queues: Sequence[QueueSummary]) -> None:
         access = self._opened()
-        await access.writer.run(lambda connection: membership.put_lines(connection, access.node, lines))
+        await access.writer.run(lambda connection: membership.put_queues(connection, access.node, queues))
 
     async def cluster(self) -> ClusterView:
         # On the writer's connection, so that slow list queries in the read pool cannot delay a heartbeat.
@@ -504,13 +510,13 @@ class SqlLedger:
     async def count_by_state(self) -> dict[SagaState, int]:
         return await self._opened().pool.run(reads.count_by_state)
 
-    async def measure(self, now: Instant, moving_lines: frozenset[str] = frozenset()) -> Measures:
-        return await self._opened().pool.run(lambda connection: reads.measure(connection, now, moving_lines))
+    async def measure(self, now: Instant, moving_queues: frozenset[str] = frozenset()) -> Measures:
+        return await self._opened().pool.run(lambda connection: reads.measure(connection, now, moving_queues))
 
     async def queue_sizes(self, now: Instant) -> Mapping[WaitReason, QueueSize]:
         return await self._opened().pool.run(lambda connection: queues.sizes(connection, now))
 
-    async def retries(self, now: Instant) -> Mapping[LineName, Retries]:
+    async def retries(self, now: Instant) -> Mapping[QueueName, Retries]:
         return await self._opened().pool.run(lambda connection: queues.retries(connection, now))
 
     async def put_definition(

@@ -45,9 +45,9 @@ from amends_coordinator.ports.ledger import (
     LedgerUnavailableError,
     NodeFencedError,
 )
-from amends_coordinator.ports.ledger.cluster import Application, ClusterView, Member, SlotClaim
+from amends_coordinator.ports.ledger.cluster import Application, ClusterView, Member, SlotReservation
 from amends_coordinator.ports.ledger.deployments import CODE_MISMATCH
-from amends_coordinator.ports.ledger.lines import LineSummary
+from amends_coordinator.ports.ledger.queues import QueueSummary
 from amends_coordinator.ports.ledger.waiting import CRASH_QUEUES
 
 if TYPE_CHECKING:
@@ -183,17 +183,17 @@ def lock_own_row(connection: Connection, node_id: NodeId) -> None:
         raise LedgerUnavailableError(f"the ledger has no row for node {node_id}, which is about to rejoin; retry")
 
 
-def put_slots(connection: Connection, node_id: NodeId, slots: Mapping[str, SlotClaim]) -> None:
+def put_slots(connection: Connection, node_id: NodeId, slots: Mapping[str, SlotReservation]) -> None:
     connection.execute(update(node).where(node.c.node_id == node_id).values(slots=json.dumps(dict(slots))))
 
 
-def put_lines(connection: Connection, node_id: NodeId, lines: Sequence[LineSummary]) -> None:
-    connection.execute(update(node).where(node.c.node_id == node_id).values(lines=msgspec.json.encode(lines).decode()))
+def put_queues(connection: Connection, node_id: NodeId, queues: Sequence[QueueSummary]) -> None:
+    connection.execute(update(node).where(node.c.node_id == node_id).values(lines=msgspec.json.encode(queues).decode()))
 
 
-def _lines(stored: str) -> Sequence[LineSummary]:
+def _queues(stored: str) -> Sequence[QueueSummary]:
     try:
-        return msgspec.json.decode(stored, type=list[LineSummary])
+        return msgspec.json.decode(stored, type=list[QueueSummary])
     except msgspec.DecodeError:  # Summaries are only advice, so a damaged row must not stop the heartbeats.
         return ()
 
@@ -206,8 +206,8 @@ def view(connection: Connection, dialect: SqlDialect) -> ClusterView:
             node_id=NodeId(row.node_id),
             heartbeat_time=row.heartbeat_time,
             lease_s=row.lease_us / 1e6,
-            slots={key: SlotClaim(*claim) for key, claim in json.loads(row.slots).items()},
-            lines=_lines(row.lines),
+            slots={key: SlotReservation(*counts) for key, counts in json.loads(row.slots).items()},
+            queues=_queues(row.lines),
         )
         for row in rows
         if not row.fenced

@@ -10,14 +10,14 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from amends_coordinator.core.model.ids import Instant, NodeId, SagaId
-    from amends_coordinator.ports.ledger.lines import LineSummary
+    from amends_coordinator.ports.ledger.queues import QueueSummary
     from amends_coordinator.ports.ledger.records import InstanceRow, ParticipantRow, StoredSaga
 
 EMBEDDED_NAME = "amends-embedded"
 """The default name of an embedded participant. Once a service has moved out, its only participant gets these calls."""
 
 
-class SlotClaim(NamedTuple):
+class SlotReservation(NamedTuple):
     """How many concurrent calls a node has reserved at a participant instance, and how many it needs."""
 
     held: int
@@ -54,8 +54,8 @@ class Member:
     node_id: NodeId
     heartbeat_time: Instant | None
     lease_s: float
-    slots: Mapping[str, SlotClaim]
-    lines: Sequence[LineSummary] = ()
+    slots: Mapping[str, SlotReservation]
+    queues: Sequence[QueueSummary] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -71,8 +71,8 @@ class ClusterView:
     has_orphans: bool
     time: Instant | None
 
-    def lines_of_peers(self, node_id: NodeId) -> list[LineSummary]:
-        return [line for member in self.members if member.node_id != node_id for line in member.lines]
+    def queues_of_peers(self, node_id: NodeId) -> list[QueueSummary]:
+        return [summary for member in self.members if member.node_id != node_id for summary in member.queues]
 
 
 class RegistryChanges(NamedTuple):
@@ -110,12 +110,12 @@ class ClusterStore(Protocol):
         """Write this node's heartbeat in its own transaction."""
         ...
 
-    async def put_slots(self, slots: Mapping[str, SlotClaim]) -> None:
-        """Replace this node's claims on participant capacity."""
+    async def put_slots(self, slots: Mapping[str, SlotReservation]) -> None:
+        """Replace this node's reservations of participant capacity."""
         ...
 
-    async def put_lines(self, lines: Sequence[LineSummary]) -> None:
-        """Replace the summaries of this node's lines."""
+    async def put_queues(self, queues: Sequence[QueueSummary]) -> None:
+        """Replace the summaries of this node's queues."""
         ...
 
     async def cluster(self) -> ClusterView:

@@ -7,7 +7,7 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING
 
 from amends_coordinator.core.model.states import SagaState
-from amends_coordinator.ports.ledger.lines import LineStates
+from amends_coordinator.ports.ledger.queues import QueueStates
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -60,7 +60,7 @@ class SagaFilter:
 
     `definition_version` requires `definition_name`. `stalled_since` selects unfinished sagas with no later progress,
     unless they wait for locks or a hold, have only waited for a slot since, or only wait for children while a
-    descendant is not stalled. `lines` overrides this for the sagas in some lines. `parent_id` relies on each child
+    descendant is not stalled. `queues` overrides this for the sagas in some queues. `parent_id` relies on each child
     having a `derived_id`. A purged saga keeps its parent. `lock_id` selects the queue of a lock, in its own order, and
     excludes `parent_id`. With `any_lock_value`, it selects all queues of the lock's name, oldest saga first, unless
     its own is the only one. `failure_step` also matches the items of a fan-out. `may_be_given_up` applies the function
@@ -81,7 +81,7 @@ class SagaFilter:
     created: Span = Span()
     updated: Span = Span()
     stalled_since: Instant | None = None
-    lines: LineStates = field(default_factory=LineStates)
+    queues: QueueStates = field(default_factory=QueueStates)
     parent_id: SagaId | None = None
     without_parent: bool = False
     lock_id: LockId | None = None

@@ -56,8 +56,8 @@ if TYPE_CHECKING:
 
     from amends_coordinator.core.model.plan import Plan
     from amends_coordinator.ports.ledger.expiry import ExpiredPage
-    from amends_coordinator.ports.ledger.lines import LineName, QueueSize, Retries
     from amends_coordinator.ports.ledger.outcomes import Outcomes
+    from amends_coordinator.ports.ledger.queues import QueueName, QueueSize, Retries
     from amends_coordinator.ports.ledger.waiting import WaitReason
 
 
@@ -287,18 +287,18 @@ class Ledger(DeploymentStore, ClusterStore, HoldStore, OperatorStore, Protocol):
         """Count the sagas in each state."""
         ...
 
-    async def measure(self, now: Instant, moving_lines: frozenset[str] = frozenset()) -> Measures:
-        """Read the gauges without scanning ended sagas. See `LineStates` for `moving_lines`."""
+    async def measure(self, now: Instant, moving_queues: frozenset[str] = frozenset()) -> Measures:
+        """Read the gauges without scanning ended sagas. See `QueueStates` for `moving_queues`."""
         ...
 
     async def queue_sizes(self, now: Instant) -> Mapping[WaitReason, QueueSize]:
         """Measure the due sagas of each queue."""
         ...
 
-    async def retries(self, now: Instant) -> Mapping[LineName, Retries]:
-        """Count the failed calls of each line that will be retried, except those that wait for a slot or a hold.
+    async def retries(self, now: Instant) -> Mapping[QueueName, Retries]:
+        """Count the failed calls of each queue that will be retried, except those that wait for a slot or a hold.
 
-        A call without a participant has "" in its line's name. An adapter may stop at `RETRY_SCAN_LIMIT` sagas.
+        A call without a participant has "" in its queue's name. An adapter may stop at `RETRY_SCAN_LIMIT` sagas.
         """
         ...
 

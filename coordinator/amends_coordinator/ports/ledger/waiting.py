@@ -7,14 +7,14 @@ from typing import NamedTuple
 
 from amends_coordinator.core.model.saga import ON_HOLD
 
-IN_LINE = "a slot for "
-"""Starts the stored form of a line's queue. The method's name follows."""
+FOR_SLOT = "a slot for "
+"""Starts the stored form of a queue for slots. The method's name follows."""
 
 
 class WaitKind(Enum):
     """What limits a queue."""
 
-    LINE = "the head of a line of calls that wait for slots; see `engine.execution.lines`"
+    SLOT = "the head of a queue of calls that wait for slots; see `engine.execution.call_queues`"
     QUOTA = "a participant's quota. Only older releases store such a queue"
     HOLD = "an operator's hold; see `engine.execution.holds`"
     CRASH = "the probation of sagas whose nodes crashed; see `engine.execution.probation`"
@@ -28,8 +28,8 @@ class WaitReason(NamedTuple):
 
     @property
     def method(self) -> str:
-        """The method of a line's queue."""
-        return self.name.removeprefix(IN_LINE).partition(" ")[0]
+        """The method of a queue for slots."""
+        return self.name.removeprefix(FOR_SLOT).partition(" ")[0]
 
 
 SUSPECTED = WaitReason(WaitKind.CRASH, "(crash suspect)")
@@ -50,6 +50,6 @@ def from_column(name: str) -> WaitReason | None:
         return None
     if any(name == queue.name for queue in CRASH_QUEUES.values()):
         return WaitReason(WaitKind.CRASH, name)
-    if name.startswith(IN_LINE):
-        return WaitReason(WaitKind.LINE, name)
+    if name.startswith(FOR_SLOT):
+        return WaitReason(WaitKind.SLOT, name)
     return WaitReason(WaitKind.HOLD if name.startswith(ON_HOLD) else WaitKind.QUOTA, name)

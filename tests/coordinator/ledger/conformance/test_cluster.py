@@ -14,8 +14,8 @@ from amends_coordinator.ports.ledger import (
     ParticipantRow,
     SupersededError,
 )
-from amends_coordinator.ports.ledger.cluster import SlotClaim
-from amends_coordinator.ports.ledger.lines import LineName, LineSummary, LineWait, SharedLimit
+from amends_coordinator.ports.ledger.cluster import SlotReservation
+from amends_coordinator.ports.ledger.queues import QueueName, QueueSummary, QueueWait, SharedLimit
 from amends_coordinator.ports.ledger.waiting import ISOLATED, SUSPECTED, from_column
 from tests.support.ledger.sagas import NODE, advanced, after, intent, new, saga, write
 from tests.support.ledger.storage import MemoryStorage, PostgresStorage, opened
@@ -121,24 +121,24 @@ async def test_repeated_crashes_isolate_a_saga_and_then_dead_letter_it(storage, 
     assert [letter.reason for letter in parked.saga.dead_letters] == [DeadLetterReason.DRIVER_FAILED]
 
 
-async def test_line_summaries_are_visible_to_peers(ledger, peer):
+async def test_queue_summaries_are_visible_to_peers(ledger, peer):
     limits = (SharedLimit("Zählung <1>", "place", is_rate=True),)
-    summary = LineSummary(
-        name=LineName("mail", "mail.Mail/Send"),
+    summary = QueueSummary(
+        name=QueueName("mail", "mail.Mail/Send"),
         published_time=after(4),
-        wait=LineWait(call_count=2, oldest_time=after(1), waits_for="room", is_action=False, limits=limits),
+        wait=QueueWait(call_count=2, oldest_time=after(1), waits_for="room", is_action=False, limits=limits),
         began_time=after(2),
         turn_time=after(3),
         reply_time=None,
         rate=0.5,
         instance_id="i",
     )
-    await ledger.put_lines([summary])
-    assert [list(member.lines) for member in (await peer.cluster()).members] == [[summary], []]
+    await ledger.put_queues([summary])
+    assert [list(member.queues) for member in (await peer.cluster()).members] == [[summary], []]
 
 
 async def test_slots_and_registrations_are_visible_to_peers(ledger, peer):
-    await ledger.put_slots({"p": SlotClaim(1, 2)})
+    await ledger.put_slots({"p": SlotReservation(1, 2)})
     assert [each.slots for each in (await peer.cluster()).members] == [{"p": (1, 2)}, {}]
     row = ParticipantRow(name="p", services=("a", "b"), descriptors=b"", created_time=after(0), updated_time=after(1))
     instance = InstanceRow(

@@ -9,7 +9,7 @@ from amends_coordinator.core.model.saga import IndexedIntents
 from amends_coordinator.core.model.states import IntentState, SagaState
 from amends_coordinator.ports.ledger import Ledger
 from amends_coordinator.ports.ledger.filters import SagaFilter
-from amends_coordinator.ports.ledger.lines import LineStates
+from amends_coordinator.ports.ledger.queues import QueueStates
 from amends_coordinator.ports.ledger.waiting import WaitKind, WaitReason
 from tests.support.ledger.commands import cause, letter, parked, put
 from tests.support.ledger.sagas import after, intent, new, saga, succeeded, write
@@ -66,18 +66,18 @@ async def test_oldest_stalled_time_covers_only_retried_calls(ledger: Ledger) -> 
         assert (await ledger.measure(after(10))).oldest_stalled_time == after(time)
 
 
-async def test_a_line_decides_whether_its_sagas_are_stalled(ledger: Ledger) -> None:
+async def test_a_queue_decides_whether_its_sagas_are_stalled(ledger: Ledger) -> None:
     call = replace(intent("send"), method="m.Mail/Send", participant="mail")
-    line = "m.Mail/Send at mail"
-    queue = WaitReason(WaitKind.LINE, f"a slot for {line}")
+    queue = "m.Mail/Send at mail"
+    ledger_queue = WaitReason(WaitKind.SLOT, f"a slot for {queue}")
     hold = WaitReason(WaitKind.HOLD, "on hold (everything)")
     unsent = replace(call, next_attempt_time=after(0))
     sagas = {
-        "not-begun": (queue, [], 0),
-        "after-outage": (queue, [unsent], 1),
+        "not-begun": (ledger_queue, [], 0),
+        "after-outage": (ledger_queue, [unsent], 1),
         "in-flight": (None, [replace(call, attempt=2)], 2),
         "in-backoff": (None, [unsent], 3),
-        "failing": (queue, [replace(unsent, last_code="INTERNAL")], 4),
+        "failing": (ledger_queue, [replace(unsent, last_code="INTERNAL")], 4),
         "held": (hold, [unsent], 5),
     }
     for name, (waits_for, intents, time) in sagas.items():
@@ -85,16 +85,18 @@ async def test_a_line_decides_whether_its_sagas_are_stalled(ledger: Ledger) -> N
         written = replace(written, updated_time=after(time + len(intents)))
         await ledger.start(replace(new(written), waits_for=waits_for))
 
-    async def stalled(**lines):
-        wanted = SagaFilter(stalled_since=after(50), lines=LineStates(**lines))
+    async def stalled(**queues):
+        wanted = SagaFilter(stalled_since=after(50), queues=QueueStates(**queues))
         return {stored.saga.id for stored in (await ledger.list_sagas(wanted, limit=10, before=None)).sagas}
 
     assert await stalled() == {"after-outage", "in-flight", "in-backoff", "failing"}
-    assert await stalled(moving=frozenset({line})) == {"in-backoff", "failing"}
-    assert await stalled(stuck=frozenset({line}), stuck_queues=frozenset({queue.name})) == set(sagas) - {"held"}
+    assert await stalled(moving=frozenset({queue})) == {"in-backoff", "failing"}
+    assert await stalled(stuck=frozenset({queue}), stuck_ledger_queues=frozenset({ledger_queue.name})) == set(sagas) - {
+        "held"
+    }
     assert (await ledger.measure(after(50))).oldest_stalled_time == after(1)
-    assert (await ledger.measure(after(50), frozenset({line}))).oldest_stalled_time == after(3)
-    assert await ledger.queue_sizes(after(50)) == {queue: (3, after(0)), hold: (1, after(6))}
+    assert (await ledger.measure(after(50), frozenset({queue}))).oldest_stalled_time == after(3)
+    assert await ledger.queue_sizes(after(50)) == {ledger_queue: (3, after(0)), hold: (1, after(6))}
 
 
 async def test_open_dead_letters_are_counted(ledger: Ledger) -> None:
@@ -109,7 +111,7 @@ async def test_calls_that_are_retried_are_counted_unless_a_queue_has_them(ledger
         intent("send"), method="m.Mail/Send", participant="mail", created_time=after(1), updated_time=after(9)
     )
     failed = replace(call, last_error="down", next_attempt_time=after(60))
-    queue = WaitReason(WaitKind.LINE, "a slot for m.Mail/Send at mail")
+    ledger_queue = WaitReason(WaitKind.SLOT, "a slot for m.Mail/Send at mail")
     sagas = {
         "in-backoff": (failed, None, 60),
         "due": (replace(failed, next_attempt_time=after(20), last_code="INTERNAL"), None, 20),
@@ -117,7 +119,7 @@ async def test_calls_that_are_retried_are_counted_unless_a_queue_has_them(ledger
         "no-participant": (replace(failed, participant=""), None, 60),
         "first-attempt": (call, None, 60),
         "healthy-poll": (replace(failed, last_error=""), None, 60),
-        "in-a-queue": (replace(failed, next_attempt_time=after(20)), queue, 20),
+        "in-a-queue": (replace(failed, next_attempt_time=after(20)), ledger_queue, 20),
         "in-line-in-memory": (replace(failed, next_attempt_time=after(1), waits_for="a slot"), None, 60),
     }
     for name, (pending, waits_for, due) in sagas.items():

@@ -174,7 +174,7 @@ CALLS = {
     "grant_locks": lambda ledger: ledger.grant_locks(now=after(0), limit=1, held=frozenset()),
     "take_over": lambda ledger: ledger.take_over("new"),
     "heartbeat": lambda ledger: ledger.heartbeat(after(1)),
-    "put_lines": lambda ledger: ledger.put_lines([]),
+    "put_queues": lambda ledger: ledger.put_queues([]),
     "put_slots": lambda ledger: ledger.put_slots({}),
     "clear_crashes": lambda ledger: ledger.clear_crashes([]),
     "reschedule_future": lambda ledger: ledger.reschedule_future(after(9)),

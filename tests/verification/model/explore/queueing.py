@@ -1,6 +1,6 @@
 """Calls that wait for a slot: what the engine may do with them, and the checks of S13.
 
-The model has no lines. Any announced call may find no slot, any waiting call may have its turn before any event, and
+The model has no queues. Any announced call may find no slot, any waiting call may have its turn before any event, and
 any call in flight may be turned away. The checks read the saga's rows and never call the core.
 """
 
@@ -16,7 +16,7 @@ from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.events import Adopted, AttemptEnded, DriverFailed, Woken
 from amends_coordinator.core.model.instructions import WakeAt
 from amends_coordinator.core.model.states import Direction, IntentState, Outcome
-from amends_coordinator.core.waiting import place_in_line
+from amends_coordinator.core.waiting import place_in_queue
 
 TURNED_AWAY = AttemptResult(outcome=Outcome.NOT_SENT, status_code="RESOURCE_EXHAUSTED", full_limit="threads")
 
@@ -50,7 +50,7 @@ def deferrals(before, event, decision):
     calls = [call for call in decision.records.announced if not call.is_child]
     still_queued = [key for key in event.at.queued if decision.saga.intent(*key).waiting]
     for denied in _subsets(calls)[1:]:
-        places = {call.key: place_in_line(before, call, event.at.now) for call in denied}
+        places = {call.key: place_in_queue(before, call, event.at.now) for call in denied}
         queued = while_queued(event, [*still_queued, *places])
         yield queued, defer(decision, places, queued.at)
 

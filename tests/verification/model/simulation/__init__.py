@@ -8,7 +8,7 @@ one, three or unlimited slots, and also denies slots at random.
 Each call and saga write is checked as it happens. No healthy node may be fenced. Within 120 s of the last fault, every
 saga must reach its expected state and match the participant's effects. An attempt needs a slot when it is recorded and
 when it is sent. Only a node's fault or a lost reply may leave it unsent. Once all sagas have ended, no node may hold a
-ticket, a slot or a place in a quota.
+waiter, a slot or a place in a quota.
 
 Another 14 sagas lock up to three of five accounts. Most wait for as long as it takes, some for 3 s and some not at all.
 `turns.py` checks that they never overlap, and that they keep the order of their acknowledged starts.

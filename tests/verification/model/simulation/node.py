@@ -13,7 +13,7 @@ from amends_coordinator.engine.engine import Engine
 from amends_coordinator.engine.settings import EngineSettings
 from amends_coordinator.ledger.memory.ledger import MemoryLedger
 from amends_coordinator.ports.ledger import LedgerError, LedgerUnavailableError, NodeFencedError
-from amends_coordinator.ports.participants import Full, Line, Slot
+from amends_coordinator.ports.participants import Full, QueueKey, Slot
 from amends_coordinator.rehearsal import RehearsedIds
 from tests.support.engine.running import Directory, Telemetry
 from tests.verification.model.simulation.scheduler import Process
@@ -70,12 +70,12 @@ class RemoteLedger:
 
 class NodeSlot(Slot):
     node: object
-    line: Line
+    queue: QueueKey
 
     def release(self):
         if self in self.node.slots:
             self.node.slots.remove(self)
-            self.node.demand.serve(self.line.participant)
+            self.node.demand.serve(self.queue.participant)
 
 
 class Node(Process):
@@ -123,13 +123,13 @@ class Node(Process):
             self._world.note_turn_away(self.id, request)
         return reply.result()
 
-    def reserve(self, line, waited_s, ceded=()):
+    def reserve(self, queue, waited_s, yielded=()):
         is_full = len(self.slots) >= self._slot_limit
         if not (is_full or self._world.chance(0.1)):
-            self.slots.append(NodeSlot(self, line))
+            self.slots.append(NodeSlot(self, queue))
             return self.slots[-1]
         if waited_s is None:
-            self._world.record("no_slot", f"{self.id} {line.method}")
+            self._world.record("no_slot", f"{self.id} {queue.method}")
         return Full("a slot") if is_full else Full("a rate", delay_s=0.1, is_rate=True)
 
     def attach(self, demand):
@@ -140,7 +140,7 @@ class Node(Process):
         context = self.engine._context
         held = {
             "slots": self.slots,
-            "tickets": context.lines._lines,
+            "waiters": context.queues._queues,
             "quota places": context.quotas.saga_count or any(each.held for each in context.quotas._quotas.values()),
         }
         return [name for name, found in held.items() if found]

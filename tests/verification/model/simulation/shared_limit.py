@@ -14,7 +14,7 @@ from amends_coordinator.calls.backpressure import Backpressure
 from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.states import ACTION, IntentState, Outcome, SagaState
 from amends_coordinator.ports.engine import StartRequest
-from amends_coordinator.ports.ledger.lines import LineName
+from amends_coordinator.ports.ledger.queues import QueueName
 from amends_coordinator.ports.participants import Full
 from tests.support.engine.running import stored
 from tests.verification.model.simulation.node import Node, NodeSlot
@@ -110,7 +110,7 @@ class Participants:
 class LimitedSlot(NodeSlot):
     def release(self):
         if self in self.node.slots:
-            self.node.limits.in_flight[self.line.method] -= 1
+            self.node.limits.in_flight[self.queue.method] -= 1
         super().release()
 
 
@@ -123,14 +123,14 @@ class LimitedNode(Node):
         self._participants = participants
         self.engine._context.directory.names |= {LIMIT: ["store"], "simulated.Bank": ["bank"]}
 
-    def reserve(self, line, waited_s, ceded=()):
-        for limit in ceded:
-            if self.limits.cede(limit.name, line.method):
-                return Full.of_limit(limit)._replace(is_ceded=True)
-        if full := self.limits.full(line.method, ()):
+    def reserve(self, queue, waited_s, yielded=()):
+        for limit in yielded:
+            if self.limits.yield_limit(limit.name, queue.method):
+                return Full.of_limit(limit)._replace(is_yielded=True)
+        if full := self.limits.full(queue.method, ()):
             return full
-        self.limits.add(line.method)
-        self.slots.append(LimitedSlot(self, line))
+        self.limits.add(queue.method)
+        self.slots.append(LimitedSlot(self, queue))
         return self.slots[-1]
 
     async def call(self, request):
@@ -211,7 +211,7 @@ class SharedLimit:
         self.world.require(is_in_time, f"L2: {method} of {saga_id} waited behind {len(ahead)} further calls")
 
     async def hung_handler(self):
-        """A silent participant delays other work for one budget. Timeouts run, and the line counts as stalled."""
+        """A silent participant delays other work for one budget. Timeouts run, and the queue counts as stalled."""
         world, node = self.world, self.tested
         await self.start(node, "order", "order")
         await asyncio.sleep(1)
@@ -230,8 +230,8 @@ class SharedLimit:
         await asyncio.sleep(HAND_OVER_S)
         world.require(self.saga("late").state is SagaState.COMPENSATED, "S10: a queued saga outlasted its timeout")
         for other in self.nodes:
-            stuck = other.engine.waits.line_states(other.engine._context.clock.now() - 5_000_000).stuck
-            world.require(str(LineName("store", f"{LIMIT}/Release")) in stuck, f"{other.id} misses a stalled line")
+            stuck = other.engine.waits.queue_states(other.engine._context.clock.now() - 5_000_000).stuck
+            world.require(str(QueueName("store", f"{LIMIT}/Release")) in stuck, f"{other.id} misses a stalled queue")
 
     async def backlog(self):
         """A compensation goes first, and then another method has its turn."""

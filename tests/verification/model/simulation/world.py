@@ -77,7 +77,7 @@ class World:
         self.turns.note_write(saga)
         if saga.function is not None:
             self._check_deferred_abort(saga)
-        slots = Counter(slot.line.method for slot in node.slots)
+        slots = Counter(slot.queue.method for slot in node.slots)
         in_flight = {(call.key, call.method, call.attempt) for call in saga.intents if call.in_flight}
         new = Counter(method for _, method, _ in in_flight - self._in_flight.get(saga_id, set()))
         self.require(new <= slots, f"S13: {node_id} recorded an attempt of {saga_id} without a slot")

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.ids import SagaId
     from amends_coordinator.ledger.sql.read.list_statements import Shape
     from amends_coordinator.ports.ledger.filters import SagaFilter, ServedBy, Span
-    from amends_coordinator.ports.ledger.lines import LineStates
+    from amends_coordinator.ports.ledger.queues import QueueStates
 
     Values = Mapping[str, object]
 
@@ -73,7 +73,7 @@ def conditions(wanted: SagaFilter) -> dict[str, Condition]:
         "failure_step": (bool(wanted.failure_step), {"of_step": wanted.failure_step}),
         "failure_reason": (bool(wanted.failure_reason), {"of_reason": wanted.failure_reason}),
         "updated": (wanted.updated.is_bounded, _ends(wanted.updated, "of")),
-        "stalled": (since is not None, {"of_stalled_since": since, **_line_values(wanted.lines)}),
+        "stalled": (since is not None, {"of_stalled_since": since, **_queue_values(wanted.queues)}),
         "without_parent": (wanted.without_parent, {"of_any_parent": HAS_PARENT}),
     }
     by_name = {name: Condition((name, 0, 0), values) for name, (is_asked, values) in asked.items() if is_asked}
@@ -86,11 +86,11 @@ def conditions(wanted: SagaFilter) -> dict[str, Condition]:
     return by_name
 
 
-def _line_values(lines: LineStates) -> Values:
+def _queue_values(queues: QueueStates) -> Values:
     return {
-        "of_moving_lines": sorted(lines.moving),
-        "of_stuck_lines": sorted(lines.stuck),
-        "of_stuck_queues": sorted(lines.stuck_queues),
+        "of_moving_queues": sorted(queues.moving),
+        "of_stuck_queues": sorted(queues.stuck),
+        "of_stuck_ledger_queues": sorted(queues.stuck_ledger_queues),
     }
 
 

@@ -33,7 +33,7 @@ from amends_coordinator.ledger.sql.decode import is_valid_time
 from amends_coordinator.ledger.sql.instants import InstantType
 from amends_coordinator.ledger.sql.read import locks, queues
 from amends_coordinator.ports.ledger.filters import NO_STEP
-from amends_coordinator.ports.ledger.waiting import IN_LINE
+from amends_coordinator.ports.ledger.waiting import FOR_SLOT
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -271,14 +271,14 @@ _OF_THE_ROW: dict[str, Callable[[Columns], ColumnElement[bool]]] = {
 
 def _is_busy(row: Columns) -> ColumnElement[bool]:
     """Whether the saga makes progress, or has a good reason not to."""
-    moves = or_(row.progress_time > _instant("of_stalled_since"), _is_queued(row), queues.is_in_moving_line(row))
+    moves = or_(row.progress_time > _instant("of_stalled_since"), _is_queued(row), queues.is_in_moving_queue(row))
     is_held = row.waits_for.startswith(ON_HOLD)
-    return or_(is_held, and_(moves, ~queues.is_in_stuck_line(row)), locks.awaits_locks(row))
+    return or_(is_held, and_(moves, ~queues.is_in_stuck_queue(row)), locks.awaits_locks(row))
 
 
 def _is_queued(row: Columns) -> ColumnElement[bool]:
-    """Whether the saga has done nothing but wait in a line since its last progress. A retry has written since."""
-    return and_(row.waits_for.startswith(IN_LINE), row.updated_time <= row.progress_time)
+    """Whether the saga has done nothing but wait in a queue since its last progress. A retry has written since."""
+    return and_(row.waits_for.startswith(FOR_SLOT), row.updated_time <= row.progress_time)
 
 
 def _awaits_busy_child(row: Columns) -> ColumnElement[bool]:

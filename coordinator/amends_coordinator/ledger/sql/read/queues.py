@@ -9,8 +9,8 @@ from sqlalchemy import Integer, and_, bindparam, false, func, literal_column, or
 from amends_coordinator.core.model.states import IntentState
 from amends_coordinator.ledger.sql import schema
 from amends_coordinator.ledger.sql.decode import is_valid_time
-from amends_coordinator.ports.ledger.lines import RETRY_SCAN_LIMIT, LineName, QueueSize, Retries
-from amends_coordinator.ports.ledger.waiting import IN_LINE, WaitReason, from_column
+from amends_coordinator.ports.ledger.queues import RETRY_SCAN_LIMIT, QueueName, QueueSize, Retries
+from amends_coordinator.ports.ledger.waiting import FOR_SLOT, WaitReason, from_column
 
 if TYPE_CHECKING:
     from sqlalchemy import ColumnCollection, ColumnElement, Connection
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     Columns = ColumnCollection[str, Any]
 
 _CALL = schema.intent.c
-_LINE = _CALL.method + " at " + _CALL.participant
+_QUEUE_NAME = _CALL.method + " at " + _CALL.participant
 
 
 def sizes(connection: Connection, now: Instant) -> dict[WaitReason, QueueSize]:
@@ -32,7 +32,7 @@ def sizes(connection: Connection, now: Instant) -> dict[WaitReason, QueueSize]:
     return {queue: QueueSize(count, time) for name, count, time in rows if (queue := from_column(name))}
 
 
-def retries(connection: Connection, now: Instant) -> dict[LineName, Retries]:
+def retries(connection: Connection, now: Instant) -> dict[QueueName, Retries]:
     """Implement `Ledger.retries`. A backoff is short, so its saga is due before those that sleep or await a signal."""
     saga = schema.saga.c
     is_in_no_queue = or_(saga.waits_for == "", saga.due_time > now)  # `sizes` counts the others
@@ -42,27 +42,27 @@ def retries(connection: Connection, now: Instant) -> dict[LineName, Retries]:
     saga_ids = union_all(*map(select, by_priority))
 
     has_failed = (_CALL.state == IntentState.PENDING.value, _CALL.method != "", _CALL.last_error != "")
-    # A call that waits for a slot has its place in line as its next attempt time, which was already past when written.
+    # A queued call has its place in the queue as its next attempt time, which was already past when written.
     is_unqueued = or_(_CALL.next_attempt_time.is_(None), _CALL.next_attempt_time > _CALL.updated_time)
     has_time = is_valid_time(_CALL.created_time, connection.dialect.name)
-    line = (_CALL.participant, _CALL.method)
-    calls = select(*line, func.count(), func.min(_CALL.created_time), func.max(_CALL.last_code)).group_by(*line)
+    queue = (_CALL.participant, _CALL.method)
+    calls = select(*queue, func.count(), func.min(_CALL.created_time), func.max(_CALL.last_code)).group_by(*queue)
     rows = connection.execute(calls.where(_CALL.saga_id.in_(saga_ids), *has_failed, is_unqueued, has_time))
     return {
-        LineName(participant, method): Retries(count, time, code) for participant, method, count, time, code in rows
+        QueueName(participant, method): Retries(count, time, code) for participant, method, count, time, code in rows
     }
 
 
-def is_in_stuck_line(row: Columns) -> ColumnElement[bool]:
-    """See `LineStates`. The first call of a line leaves its queue for each attempt that is then turned away."""
-    is_queued = row.waits_for.in_(bindparam("of_stuck_queues", expanding=True))
-    return or_(is_queued, _has_pending_call(row, _LINE.in_(bindparam("of_stuck_lines", expanding=True))))
+def is_in_stuck_queue(row: Columns) -> ColumnElement[bool]:
+    """See `QueueStates`. The first call of a queue leaves it for each attempt that is then turned away."""
+    is_queued = row.waits_for.in_(bindparam("of_stuck_ledger_queues", expanding=True))
+    return or_(is_queued, _has_pending_call(row, _QUEUE_NAME.in_(bindparam("of_stuck_queues", expanding=True))))
 
 
-def is_in_moving_line(row: Columns) -> ColumnElement[bool]:
-    """See `LineStates`."""
-    is_under_way = or_(row.waits_for.startswith(IN_LINE), _CALL.next_attempt_time.is_(None))
-    has_call = _has_pending_call(row, _LINE.in_(bindparam("of_moving_lines", expanding=True)), is_under_way)
+def is_in_moving_queue(row: Columns) -> ColumnElement[bool]:
+    """See `QueueStates`."""
+    is_under_way = or_(row.waits_for.startswith(FOR_SLOT), _CALL.next_attempt_time.is_(None))
+    has_call = _has_pending_call(row, _QUEUE_NAME.in_(bindparam("of_moving_queues", expanding=True)), is_under_way)
     return and_(has_call, ~_has_pending_call(row, _CALL.last_code != ""))
 
 

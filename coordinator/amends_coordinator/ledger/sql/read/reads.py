@@ -52,7 +52,7 @@ from amends_coordinator.ports.ledger import (
 )
 from amends_coordinator.ports.ledger.cluster import RegistryChanges
 from amends_coordinator.ports.ledger.defaults import DefaultVersion
-from amends_coordinator.ports.ledger.waiting import IN_LINE, WaitKind
+from amends_coordinator.ports.ledger.waiting import FOR_SLOT, WaitKind
 from amends_coordinator.sizes import LISTED_LETTER_BYTES, SMALL_SAGA_BYTES
 
 if TYPE_CHECKING:
@@ -581,7 +581,7 @@ class PlanCache:
             ) from error
 
 
-def measure(connection: Connection, now: Instant, moving_lines: frozenset[str]) -> Measures:
+def measure(connection: Connection, now: Instant, moving_queues: frozenset[str]) -> Measures:
     saga = schema.saga
     letter = schema.dead_letter
     unfinished = saga.c.state.in_([state.value for state in UNFINISHED_STATES])
@@ -599,13 +599,13 @@ def measure(connection: Connection, now: Instant, moving_lines: frozenset[str]) 
         oldest_open_time=oldest_open_time,
         oldest_due_time=_oldest_due_time(connection, now),
         oldest_compensating_time=connection.execute(compensating).scalar(),
-        oldest_stalled_time=_oldest_stalled_time(connection, moving_lines),
-        queued={queue: size.saga_count for queue, size in sizes.items() if queue.kind is WaitKind.LINE},
+        oldest_stalled_time=_oldest_stalled_time(connection, moving_queues),
+        queued={queue: size.saga_count for queue, size in sizes.items() if queue.kind is WaitKind.SLOT},
         oldest_lock_wait_times=locks.oldest_wait_times(connection),
     )
 
 
-def _oldest_stalled_time(connection: Connection, moving_lines: frozenset[str]) -> Instant | None:
+def _oldest_stalled_time(connection: Connection, moving_queues: frozenset[str]) -> Instant | None:
     """Return the earliest progress time among the sagas that retry a call.
 
     A poll is still pending after a successful attempt, and does not count. The launch of a saga function counts
@@ -625,9 +625,9 @@ def _oldest_stalled_time(connection: Connection, moving_lines: frozenset[str]) -
     earliest = (
         select(func.min(saga.c.progress_time))
         .where(text(schema.ACTIVE), ~saga.c.waits_for.startswith(ON_HOLD))
-        .where(retried.is_not(None), schema.PAUSED_TIME.is_(None), ~queues.is_in_moving_line(saga.c))
+        .where(retried.is_not(None), schema.PAUSED_TIME.is_(None), ~queues.is_in_moving_queue(saga.c))
     )
-    return connection.execute(earliest, {"of_moving_lines": sorted(moving_lines)}).scalar()
+    return connection.execute(earliest, {"of_moving_queues": sorted(moving_queues)}).scalar()
 
 
 def _oldest_due_time(connection: Connection, now: Instant) -> Instant | None:
@@ -638,7 +638,7 @@ def _oldest_due_time(connection: Connection, now: Instant) -> Instant | None:
         oldest = (
             select(saga.c.due_time)
             .where(text(schema.ACTIVE), saga.c.goes_first == goes_first, saga.c.due_time <= now, IS_UNOWNED)
-            .where(~saga.c.waits_for.startswith(ON_HOLD), ~saga.c.waits_for.startswith(IN_LINE))
+            .where(~saga.c.waits_for.startswith(ON_HOLD), ~saga.c.waits_for.startswith(FOR_SLOT))
             .where(schema.PAUSED_TIME.is_(None))
             .order_by(saga.c.due_time)
             .limit(1)

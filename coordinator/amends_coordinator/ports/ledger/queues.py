@@ -1,4 +1,4 @@
-"""What a node publishes about its lines of queued calls. `engine.execution.line_progress` explains who uses it."""
+"""What a node publishes about its queues of calls. `engine.execution.queue_progress` explains who uses it."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ class SharedLimit(NamedTuple):
     is_rate: bool = False
 
 
-class LineName(NamedTuple):
-    """Identifies a line across nodes. `participant` is the service's name if no participant was chosen."""
+class QueueName(NamedTuple):
+    """Identifies a queue across nodes. `participant` is the service's name if no participant was chosen."""
 
     participant: str
     method: str
@@ -38,11 +38,11 @@ class LineName(NamedTuple):
         return f"{self.method} at {self.participant}"
 
 
-class LineWait(Struct, frozen=True, kw_only=True):
-    """The calls of one line that wait at one node. All fields but the count describe the call that goes next.
+class QueueWait(Struct, frozen=True, kw_only=True):
+    """The calls of one queue that wait at one node. All fields but the count describe the call that goes next.
 
     Attributes:
-        call_count: The calls in memory. It is 0 if the whole line is in the ledger.
+        call_count: The calls in memory. It is 0 if the whole queue is in the ledger.
         waits_for: Completes the sentence "The call waits for ...".
         limits: The call can go when any of these has room.
     """
@@ -54,8 +54,8 @@ class LineWait(Struct, frozen=True, kw_only=True):
     limits: tuple[SharedLimit, ...] = ()
 
 
-class LineSummary(Struct, frozen=True, kw_only=True):
-    """One node's view of one line.
+class QueueSummary(Struct, frozen=True, kw_only=True):
+    """One node's view of one queue.
 
     Attributes:
         wait: None if no call waits at this node, which then only reports its replies.
@@ -66,9 +66,9 @@ class LineSummary(Struct, frozen=True, kw_only=True):
         instance_id: One of the participant's instances, or "". Each embedded node has an instance of its own.
     """
 
-    name: LineName
+    name: QueueName
     published_time: Instant
-    wait: LineWait | None
+    wait: QueueWait | None
     began_time: Instant
     turn_time: Instant
     reply_time: Instant | None
@@ -77,7 +77,7 @@ class LineSummary(Struct, frozen=True, kw_only=True):
 
 
 class Retries(NamedTuple):
-    """The calls of one line that have failed, and are in backoff or in flight again.
+    """The calls of one queue that have failed, and are in backoff or in flight again.
 
     Attributes:
         oldest_time: When the oldest was first announced.
@@ -89,19 +89,19 @@ class Retries(NamedTuple):
     last_code: str
 
 
-class LineStates(NamedTuple):
-    """Decides whether the sagas in a line are stalled. Each line is given as the text of its `LineName`.
+class QueueStates(NamedTuple):
+    """Decides whether the sagas in a queue are stalled. Each queue is given as the text of its `QueueName`.
 
     Attributes:
-        moving: A saga whose call is queued or in flight in such a line is not stalled, unless it retries a call that
+        moving: A saga whose call is queued or in flight in such a queue is not stalled, unless it retries a call that
             has failed at its participant. So the backlog of an outage is no longer stalled once it drains.
-        stuck: A saga with a pending call in such a line is stalled, unless it is held.
-        stuck_queues: The ledger's queues of the stuck lines. A saga in one of them may have no intent yet.
+        stuck: A saga with a pending call in such a queue is stalled, unless it is held.
+        stuck_ledger_queues: The backlogs of the stuck queues. A saga in one of them may have no intent yet.
     """
 
     moving: frozenset[str] = frozenset()
     stuck: frozenset[str] = frozenset()
-    stuck_queues: frozenset[str] = frozenset()
+    stuck_ledger_queues: frozenset[str] = frozenset()
 
 
 class QueueSize(NamedTuple):

@@ -1,13 +1,13 @@
-"""Tracks how each line moves, at this node and at the others, so that the queue's rules hold for a cluster.
+"""Tracks how each queue moves, at this node and at the others, so that the queues' rules hold for a cluster.
 
-While calls wait, each node publishes one `LineSummary` per line and reads those of its peers (see
-`cluster.line_exchange`). The summaries serve three purposes:
+While calls wait, each node publishes one `QueueSummary` per queue and reads those of its peers (see
+`cluster.queue_exchange`). The summaries serve three purposes:
 
-* Order. A node that holds a slot would refill it before a peer can ask. So it *cedes* a limit, and starts no call that
-  uses it, while a peer's line should go first there. A compensation or lookup goes before an action. Otherwise the line
-  goes first whose last turn is much older. A peer that stops publishing loses its claim.
+* Order. A node that holds a slot would refill it before a peer can ask. So it *yields* a limit, and starts no call that
+  uses it, while a peer's queue should go first there. A compensation or lookup goes before an action. Otherwise the
+  queue goes first whose last turn is much older. A peer that stops publishing loses its priority.
 * Silence. A call that waits for a limit has no replies of its own, so it needs those that the other nodes get.
-* Reports. `engine.waits` tells a line that moves from one that does not.
+* Reports. `engine.waits` tells a queue that moves from one that does not.
 
 Nothing is tracked until the first call has had to wait.
 """
@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING
 
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.engine.execution.silence import got_reply
-from amends_coordinator.ports.ledger.lines import CAPACITY, LineName, LineSummary
+from amends_coordinator.ports.ledger.queues import CAPACITY, QueueName, QueueSummary
 from amends_coordinator.ports.participants import service_of
 
 if TYPE_CHECKING:
@@ -29,17 +29,17 @@ if TYPE_CHECKING:
 
     from amends_coordinator.core.model.answer import AttemptResult
     from amends_coordinator.ports.clock import Clock
-    from amends_coordinator.ports.ledger.lines import LineWait, SharedLimit
-    from amends_coordinator.ports.participants import Directory, Line
+    from amends_coordinator.ports.ledger.queues import QueueWait, SharedLimit
+    from amends_coordinator.ports.participants import Directory, QueueKey
 
 PATIENCE_US = 500_000
-"""A compensation waits this long before other nodes cede to it. A shorter wait would end before they hear of it."""
+"""A compensation waits this long before other nodes yield to it. A shorter wait would end before they hear of it."""
 TURN_US = 2_000_000
-"""A line keeps a limit this much longer than a peer's line, because the slot is idle during each hand-over."""
+"""A queue keeps a limit this much longer than a peer's queue, because the slot is idle during each hand-over."""
 PROBE_US = 600_000
-"""A wait stays published this long after its line has emptied, because the participant may turn the call away."""
+"""A wait stays published this long after its queue has emptied, because the participant may turn the call away."""
 BREAK_US = 5_000_000
-"""A line that was empty for this long begins anew."""
+"""A queue that was empty for this long begins anew."""
 LIFETIME_US = 3_000_000
 """An older summary is ignored, because its node has stopped or cannot reach the ledger."""
 RATE_WINDOW_US = 30_000_000
@@ -47,22 +47,22 @@ RATE_WINDOW_US = 30_000_000
 
 @dataclass(slots=True)
 class _Record:
-    """The source of one `LineSummary`.
+    """The source of one `QueueSummary`.
 
     Attributes:
-        seen_time: When `wait` was last found in the lines.
+        seen_time: When `wait` was last found in the queues.
         reply_counts: Recent times, each with the `reply_count` then.
     """
 
     began_time: Instant
     turn_time: Instant
     seen_time: int = 0
-    wait: LineWait | None = None
+    wait: QueueWait | None = None
     reply_time: Instant | None = None
     reply_count: int = 0
     reply_counts: deque[tuple[Instant, int]] = field(default_factory=deque[tuple[Instant, int]])
 
-    def update(self, wait: LineWait | None, now: Instant) -> None:
+    def update(self, wait: QueueWait | None, now: Instant) -> None:
         if wait is not None:
             if now - self.seen_time > BREAK_US:
                 self.began_time = now
@@ -83,13 +83,13 @@ class _Record:
         return (self.reply_count - first_count) * 1e6 / max(1, now - first_time)
 
 
-class LineProgress:
-    """Callers on the hot path test `records` or `claims` before they call a method.
+class QueueProgress:
+    """Callers on the hot path test `records` or `contenders` before they call a method.
 
     Attributes:
         own: This node's latest summaries.
         of_peers: Those of the other nodes.
-        claims: By participant, the peers' summaries whose calls wait for a shared limit.
+        contenders: By participant, the peers' summaries whose calls wait for a shared limit.
         has_work: Set when there may be something to publish.
     """
 
@@ -97,13 +97,13 @@ class LineProgress:
         self._clock = clock
         self._directory = directory
         self._heard_times: dict[str, Instant] = {}  # by participant
-        self.records: dict[LineName, _Record] = {}
-        self.own: list[LineSummary] = []
-        self.of_peers: list[LineSummary] = []
-        self.claims: dict[str, list[LineSummary]] = {}
+        self.records: dict[QueueName, _Record] = {}
+        self.own: list[QueueSummary] = []
+        self.of_peers: list[QueueSummary] = []
+        self.contenders: dict[str, list[QueueSummary]] = {}
         self.has_work = asyncio.Event()
 
-    def record_answer(self, name: LineName, answer: AttemptResult) -> None:
+    def record_answer(self, name: QueueName, answer: AttemptResult) -> None:
         now = self._clock.now()
         record = self._record(name, now)
         if answer.full_limit:
@@ -113,16 +113,16 @@ class LineProgress:
             record.reply_count += 1
             self._note_reply(name, now)
 
-    def excuse(self, name: LineName) -> None:
-        """Count a line as moving, because it waits for a hold or a rate. Neither is a silence or a stall."""
+    def excuse(self, name: QueueName) -> None:
+        """Count a queue as moving, because it waits for a hold or a rate. Neither is a silence or a stall."""
         self._note_reply(name, self._clock.now())
 
-    def _note_reply(self, name: LineName, time: Instant) -> None:
+    def _note_reply(self, name: QueueName, time: Instant) -> None:
         record = self._record(name, time)
         record.reply_time = max(time, record.reply_time or time)
         self._heard_times[name.participant] = max(time, self._heard_times[name.participant])
 
-    def _record(self, name: LineName, now: Instant) -> _Record:
+    def _record(self, name: QueueName, now: Instant) -> _Record:
         if name not in self.records:
             self.records[name] = _Record(began_time=now, turn_time=now)
             self._heard_times.setdefault(name.participant, now)
@@ -133,19 +133,19 @@ class LineProgress:
         now = self._clock.now()
         return max(0, now - self._heard_times.get(participant, now))
 
-    def limits_to_cede(self, line: Line) -> set[SharedLimit]:
-        """Return the limits at which a call of another node goes before this line."""
+    def limits_to_yield(self, queue: QueueKey) -> set[SharedLimit]:
+        """Return the limits at which a call of another node goes before this queue."""
         now = self._clock.now()
-        record = self.records.get(LineName(line.participant, line.method))
+        record = self.records.get(QueueName(queue.participant, queue.method))
         turn_time = record.turn_time if record and record.wait else now
-        ceded: set[SharedLimit] = set()
-        for claim in self.claims.get(line.participant, ()):
-            if _is_fresh(claim, now):
-                ceded.update(_limits_owed_to(claim, line, turn_time))
-        return ceded
+        yielded: set[SharedLimit] = set()
+        for contender in self.contenders.get(queue.participant, ()):
+            if _is_fresh(contender, now):
+                yielded.update(_limits_owed_to(contender, queue, turn_time))
+        return yielded
 
-    def summarize(self, waits: Mapping[LineName, LineWait]) -> None:
-        """Replace `own` with the lines of each participant at which calls wait, here or at a peer."""
+    def summarize(self, waits: Mapping[QueueName, QueueWait]) -> None:
+        """Replace `own` with the queues of each participant at which calls wait, here or at a peer."""
         now = self._clock.now()
         last_heard_time = max(self._heard_times.values(), default=now)
         if last_heard_time > now + LIFETIME_US:  # The clock was set back.
@@ -159,9 +159,9 @@ class LineProgress:
         busy.update(summary.name.participant for summary in self.of_peers if summary.wait)
         self.own = [self._summary(name, now) for name in self.records if name.participant in busy]
 
-    def _summary(self, name: LineName, now: Instant) -> LineSummary:
+    def _summary(self, name: QueueName, now: Instant) -> QueueSummary:
         record = self.records[name]
-        return LineSummary(
+        return QueueSummary(
             name=name,
             published_time=now,
             wait=record.wait,
@@ -172,11 +172,11 @@ class LineProgress:
             instance_id=min(self._instance_ids(name), default=""),
         )
 
-    def observe(self, summaries: Iterable[LineSummary]) -> None:
+    def observe(self, summaries: Iterable[QueueSummary]) -> None:
         """Learn what the other nodes have published."""
         now = self._clock.now()
         self.of_peers = [summary for summary in summaries if _is_fresh(summary, now)]
-        claims = defaultdict[str, list[LineSummary]](list)
+        contenders = defaultdict[str, list[QueueSummary]](list)
         for summary in self.of_peers:
             if summary.reply_time and summary.instance_id in ("", *self._instance_ids(summary.name)):
                 self._note_reply(summary.name, summary.reply_time)
@@ -184,25 +184,25 @@ class LineProgress:
                 self._record(summary.name, now)  # The peer needs this node's replies.
                 self.has_work.set()
                 if summary.wait.limits:
-                    claims[summary.name.participant].append(summary)
-        self.claims = dict(claims)
+                    contenders[summary.name.participant].append(summary)
+        self.contenders = dict(contenders)
 
-    def _instance_ids(self, name: LineName) -> list[str]:
+    def _instance_ids(self, name: QueueName) -> list[str]:
         instances = self._directory.instances(service=service_of(name.method), participant=name.participant)
         return [instance.instance_id for instance in instances]
 
 
-def _is_fresh(summary: LineSummary, now: Instant) -> bool:
+def _is_fresh(summary: QueueSummary, now: Instant) -> bool:
     return abs(now - summary.published_time) < LIFETIME_US
 
 
-def _limits_owed_to(claim: LineSummary, line: Line, turn_time: Instant) -> Iterable[SharedLimit]:
-    """Return the limits at which a peer's line goes before a line of this node, whose last turn is given."""
-    wait = claim.wait
+def _limits_owed_to(contender: QueueSummary, queue: QueueKey, turn_time: Instant) -> Iterable[SharedLimit]:
+    """Return the limits at which a peer's queue goes before a queue of this node, whose last turn is given."""
+    wait = contender.wait
     assert wait is not None
-    if wait.is_action != line.is_action:
-        has_waited = claim.published_time - wait.oldest_time >= PATIENCE_US
-        return wait.limits if line.is_action and has_waited else ()
-    if claim.turn_time + TURN_US >= turn_time:
+    if wait.is_action != queue.is_action:
+        has_waited = contender.published_time - wait.oldest_time >= PATIENCE_US
+        return wait.limits if queue.is_action and has_waited else ()
+    if contender.turn_time + TURN_US >= turn_time:
         return ()
     return (limit for limit in wait.limits if limit.name != CAPACITY)  # Nodes already divide a capacity evenly.

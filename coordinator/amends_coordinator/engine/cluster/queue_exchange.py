@@ -1,4 +1,4 @@
-"""Publishes the summaries of this node's lines in its ledger row, and reads those of the other nodes.
+"""Publishes the summaries of this node's queues in its ledger row, and reads those of the other nodes.
 
 It does nothing while no call waits anywhere. `Membership` reads the same rows, and so notices a peer's first wait.
 """
@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from amends_coordinator.ports.ledger import LedgerUnavailableError, NodeFencedError
-from amends_coordinator.ports.ledger.lines import LineName, LineWait
+from amends_coordinator.ports.ledger.queues import QueueName, QueueWait
 
 if TYPE_CHECKING:
     from amends_coordinator.engine.execution.context import ExecutionContext
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 INTERVAL_S = 0.25
 
 
-class LineExchange:
+class QueueExchange:
     """One node's loop."""
 
     def __init__(self, context: ExecutionContext) -> None:
@@ -38,11 +38,11 @@ class LineExchange:
                 with suppress(LedgerUnavailableError, NodeFencedError):  # `Membership` handles both.
                     await self._exchange()
 
-    def _waits(self) -> dict[LineName, LineWait]:
+    def _waits(self) -> dict[QueueName, QueueWait]:
         context = self._context
-        in_ledger = LineWait(call_count=0, oldest_time=context.clock.now(), waits_for="a slot")
-        waits = {LineName(head.participant, head.method): in_ledger for head in context.quotas.backlogs}
-        waits |= context.lines.waits()
+        in_ledger = QueueWait(call_count=0, oldest_time=context.clock.now(), waits_for="a slot")
+        waits = {QueueName(head.participant, head.method): in_ledger for head in context.quotas.backlogs}
+        waits |= context.queues.waits()
         for name, wait in waits.items():
             if context.holds.covering("", name.participant) or any(limit.is_rate for limit in wait.limits):
                 context.progress.excuse(name)
@@ -52,9 +52,9 @@ class LineExchange:
         context = self._context
         summaries = context.progress.own
         self._is_published = True  # A write that fails may have been stored.
-        await context.ledger.put_lines(summaries)
+        await context.ledger.put_queues(summaries)
         self._is_published = bool(summaries)
         if context.ledger.shared:
             view = await context.ledger.cluster()
-            context.progress.observe(view.lines_of_peers(context.node))
-            context.lines.serve_within(0)
+            context.progress.observe(view.queues_of_peers(context.node))
+            context.queues.serve_within(0)
