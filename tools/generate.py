@@ -1,8 +1,8 @@
 """Generates Python code and typed stubs from the protos, or checks that the committed code is current.
 
-It has its own environment (requirements/proto.in) because the old protoc needs an older protobuf. The stub plugins run from
-`.venv`. Proto paths equal Python paths, so imports need no rewriting. The check compares against a temporary folder and
-needs no version control.
+It has its own environment (requirements/proto.in) because the old protoc needs an older protobuf. The stub plugins
+run from `.venv`. Proto paths equal Python paths, so imports need no rewriting. The check compares against a temporary
+folder and needs no version control.
 """
 
 from __future__ import annotations
