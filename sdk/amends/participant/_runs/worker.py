@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from contextvars import Context
 from functools import partial
@@ -158,27 +158,22 @@ class Worker:
             return await invoke(function, run, request)
 
         with untraced():
-            await self._drive(function, traced, session)
-
-    async def _drive(
-        self, function: SagaFunction[Any, Any], main: Callable[[Run], Awaitable[EndRunRequest]], session: _RunSession
-    ) -> None:
-        run = None
-        try:
-            run = self.new_run(session.saga_id, await session.history(), session, StepRequests(function.name))
-            self._runs[run] = None
-            if self._is_stopping:
-                run.fail(_HandOverError())
-            await session.end(await run.drive(partial(main, run)))
-        except _RUN_IS_OVER as error:
-            log.debug("a run has ended: %s", error)
-        except Exception as error:  # noqa: BLE001 - the coordinator must hear of every failure
-            with suppress(AmendsError):  # The idle timeout then fails the run.
-                await session.end(self._ending_for(error, function, session.saga_id))
-        finally:
-            if run is not None:
-                del self._runs[run]
-                await run.close()
+            run = None
+            try:
+                run = self.new_run(session.saga_id, await session.history(), session, StepRequests(function.name))
+                self._runs[run] = None
+                if self._is_stopping:
+                    run.fail(_HandOverError())
+                await session.end(await run.drive(partial(traced, run)))
+            except _RUN_IS_OVER as error:
+                log.debug("a run has ended: %s", error)
+            except Exception as error:  # noqa: BLE001 - the coordinator must hear of every failure
+                with suppress(AmendsError):  # The idle timeout then fails the run.
+                    await session.end(self._ending_for(error, function, session.saga_id))
+            finally:
+                if run is not None:
+                    del self._runs[run]
+                    await run.close()
 
     def _ending_for(self, error: Exception, function: SagaFunction[Any, Any], saga_id: str) -> EndRunRequest:
         if isinstance(error, _HandOverError):
