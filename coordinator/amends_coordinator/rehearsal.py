@@ -23,7 +23,7 @@ from amends_coordinator.calls.reflection import Reflection
 from amends_coordinator.calls.tls import Secrets
 from amends_coordinator.core.guards import awaits_locks, is_suspended
 from amends_coordinator.core.model.answer import AttemptResult
-from amends_coordinator.core.model.client import LAUNCH, FunctionPlan, StepRole
+from amends_coordinator.core.model.client import LAUNCH, UNTIL_ROLES, FunctionPlan
 from amends_coordinator.core.model.ids import Instant, NodeId, SagaId
 from amends_coordinator.core.model.plan import SleepPlan
 from amends_coordinator.core.model.states import ACTION, IntentState, Outcome
@@ -369,7 +369,7 @@ def sleeps_ending_before(store: MemoryStore, time: Instant) -> Iterator[tuple[st
         if isinstance(saga.plan, FunctionPlan):
             for intent in saga.intents:
                 step = saga.plan.added.find(intent.step)
-                if step is not None and step.role is StepRole.SLEEP_UNTIL and step.wait_us < time:
+                if step is not None and step.role in UNTIL_ROLES and step.wait_us < time:
                     yield saga.plan.name, step.name
             continue
 

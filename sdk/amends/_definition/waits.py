@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeAlias
 
 from amends._definition.conditions import condition_of, data_source, response_condition
@@ -95,7 +95,7 @@ def wait_form(message: Descriptor, where: str, wait: Wait) -> pb.Step:
     return pb.Step(signal=signal)
 
 
-def check_on_timeout(where: str, on_timeout: str, timeout: timedelta | None) -> None:
+def check_on_timeout(where: str, on_timeout: str, timeout: timedelta | datetime | None) -> None:
     if on_timeout not in ("fail", "continue"):
         raise DefinitionError(f'{where}: on_timeout must be "fail" or "continue", got {on_timeout!r}')
     if on_timeout == "continue" and timeout is None:

@@ -1704,7 +1704,7 @@ class Wait(_message.Message):
 
     @_builtins.property
     def end_time(self) -> _timestamp_pb2.Timestamp:
-        """At this time. Only for a sleep."""
+        """At this time. A signal that arrived before it wins, even if the wait begins later."""
 
     def __init__(
         self,

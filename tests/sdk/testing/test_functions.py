@@ -58,6 +58,49 @@ def test_blocking_function_survives_crashes_and_takes_a_signal():
     assert isinstance(end, Committed)
 
 
+async def skip_cards(saga: RunningSaga, bill: Bill) -> Card:
+    if bill.text == "late":
+        await saga.sleep("pause", 5 * DAY)
+    last = Card(0)
+    while card := await saga.wait_for("card", Card, deadline=START + 3 * DAY, on_timeout="continue"):
+        last = card
+    return last
+
+
+def skip_cards_in_thread(saga: SyncRunningSaga, bill: Bill) -> Card:
+    last = Card(0)
+    while card := saga.wait_for("card", Card, deadline=START + 3 * DAY, on_timeout="continue"):
+        last = card
+    return last
+
+
+@pytest.mark.parametrize(
+    ("body", "text", "signal_days", "end_day"),
+    [(skip_cards, "", (1, 2), 3), (skip_cards_in_thread, "", (1, 2), 3), (skip_cards, "late", (1, 2, 4), 5)],
+)
+def test_loop_keeps_its_deadline_and_takes_only_earlier_signals(body, text, signal_days, end_day):
+    async def scenario(rehearsal):
+        handle = await rehearsal.client.start(function, Bill(text))
+        for day in signal_days:
+            await asyncio.sleep((START + day * DAY - rehearsal.now).total_seconds())
+            await handle.signal("card", Card(day))
+        return await handle.wait()
+
+    function, service = function_of(body, signals={"card": Card})
+    end, rehearsal = rehearse(scenario, service)
+    assert (end.output, (rehearsal.now - START).days) == (Card(2), end_day)
+
+
+@pytest.mark.parametrize("options", [{"deadline": START, "timeout": DAY}, {"deadline": START.replace(tzinfo=None)}])
+def test_invalid_deadline_is_refused(options):
+    async def invalid(saga: RunningSaga, bill: Bill) -> None:
+        await saga.wait_for("card", Card, **options)
+
+    function, service = function_of(invalid, signals={"card": Card})
+    with pytest.raises(FunctionFailedError, match=r"DefinitionError.*deadline"):
+        rehearse(lambda it: it.run(function, Bill()), service)
+
+
 def test_clock_pauses_while_a_blocking_function_works():
     def slow(saga: SyncRunningSaga, bill: Bill) -> None:
         time.sleep(0.2)

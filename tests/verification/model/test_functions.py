@@ -11,6 +11,7 @@ SLICE = (
     FunctionScenario("", 2, locks=True),
     FunctionScenario("pivot", 1),
     FunctionScenario("card", 1),
+    FunctionScenario("offer offer", 0),
     FunctionScenario("call child", 0),
     FunctionScenario("pivot pivot retriable", 0, queues=True),
     FunctionScenario("sleep stop stop", 0),

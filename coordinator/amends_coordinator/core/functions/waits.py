@@ -13,7 +13,7 @@ from amends_coordinator.core.commands import CommandRefusedError, Refusal
 from amends_coordinator.core.flow import start_timer
 from amends_coordinator.core.functions.launches import change_state, is_suspended, number_outcome, state_of
 from amends_coordinator.core.functions.steps import require_room
-from amends_coordinator.core.model.client import AddedStep, FunctionPlan, StepRole, queued_step, signal_of
+from amends_coordinator.core.model.client import UNTIL_ROLES, AddedStep, FunctionPlan, StepRole, queued_step, signal_of
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.plan import SignalPlan
 from amends_coordinator.core.model.states import ACTION, RUNNING, IntentState
@@ -73,7 +73,7 @@ def _end_time(draft: Draft, name: StepName) -> Instant | None:
     """Store and return when an open wait ends without a signal."""
     step = client_driven.plan_of(draft).added[name]
     wait = _intent(draft, name)
-    if step.role is not StepRole.SLEEP_UNTIL:
+    if step.role not in UNTIL_ROLES:
         return start_timer(draft, wait, step.wait_us) if step.wait_us else None
     if wait.wait_end_time != step.wait_us:  # a given time does not move with a restore
         draft.put(wait, next_attempt_time=Instant(step.wait_us))

@@ -101,11 +101,14 @@ class StepRole(FastStrEnum):
     SLEEP = "SLEEP"
     SLEEP_UNTIL = "SLEEP_UNTIL"
     SIGNAL = "SIGNAL"
+    SIGNAL_UNTIL = "SIGNAL_UNTIL"  # a wait for a signal with a deadline
     QUEUED_SIGNAL = "QUEUED_SIGNAL"
 
 
 SLEEP_ROLES = frozenset({StepRole.SLEEP, StepRole.SLEEP_UNTIL})
-DECLARED_ROLES = SLEEP_ROLES | {StepRole.LAUNCH, StepRole.SIGNAL, StepRole.QUEUED_SIGNAL}
+SIGNAL_ROLES = frozenset({StepRole.SIGNAL, StepRole.SIGNAL_UNTIL})
+UNTIL_ROLES = frozenset({StepRole.SLEEP_UNTIL, StepRole.SIGNAL_UNTIL})
+DECLARED_ROLES = SLEEP_ROLES | SIGNAL_ROLES | {StepRole.LAUNCH, StepRole.QUEUED_SIGNAL}
 """The steps whose template is the definition of their saga function. No step depends on them."""
 
 _NAMED_ROLES = DECLARED_ROLES | {StepRole.COMMIT}
@@ -142,7 +145,7 @@ class AddedStep(Struct, frozen=True, kw_only=True):
 
     @property
     def wait_us(self) -> int:
-        """A wait's length, 0 if it has no end, or the instant of `SLEEP_UNTIL`. `effect_timeout_us` stores it."""
+        """A wait's length, 0 if it has no end, or its end for `UNTIL_ROLES`. `effect_timeout_us` stores it."""
         return self.effect_timeout_us
 
     def to_plan(self) -> StepPlan:

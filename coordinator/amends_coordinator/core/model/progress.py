@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from amends_coordinator.core.model.client import DECLARED_ROLES, ClientPlan, StepRole
+from amends_coordinator.core.model.client import DECLARED_ROLES, SIGNAL_ROLES, ClientPlan
 from amends_coordinator.core.model.ids import DefinitionVersion
 from amends_coordinator.core.model.states import ACTION, Direction, IntentState, SagaState
 
@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.ids import StepName
     from amends_coordinator.core.model.saga import Saga
 
-UNCOUNTED_ROLES = DECLARED_ROLES - {StepRole.SIGNAL}
+UNCOUNTED_ROLES = DECLARED_ROLES - SIGNAL_ROLES
 """A sleep or a queued signal needs no code. A running saga function needs its launch again, whatever its state."""
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple
 
 from amends._shared.payloads.rules import class_rules, field_name
-from amends_coordinator.core.model.client import StepRole
+from amends_coordinator.core.model.client import SIGNAL_ROLES, StepRole
 from amends_coordinator.core.model.states import IntentState
 from amends_coordinator.definitions.versions.differences import changed_defaults, refused_differences
 from amends_coordinator.definitions.versions.problems import Problem, source_of
@@ -49,7 +49,7 @@ def declared_problems(
     Raises `DescriptorError` if the code's output type cannot be loaded.
     """
     if definition.function:
-        waits = {step.step for step in sagas.steps if step.role == StepRole.SIGNAL}
+        waits = {step.step for step in sagas.steps if step.role in SIGNAL_ROLES}
         yield from ((signal, Problem("", _UNDECLARED_SIGNAL)) for signal in waits - declared.signal_steps)
         is_same_class = definition.output_type.rpartition(".")[2] == declared.output_type.rpartition(".")[2]
         if is_same_class and definition.steps[0].action.method in code.methods:

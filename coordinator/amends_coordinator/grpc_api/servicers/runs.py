@@ -130,12 +130,12 @@ class RunService:
         wait_us = 0
         if wait.HasField("timeout"):
             wait_us = max(1, wait.timeout.seconds * 1_000_000 + wait.timeout.nanos // 1_000)
-        elif wait.HasField("end_time") and not signal:
-            role = StepRole.SLEEP_UNTIL
+        elif wait.HasField("end_time"):
+            role = StepRole.SIGNAL_UNTIL if signal else StepRole.SLEEP_UNTIL
             longest_us += self._clock.now()
             wait_us = max(1, wait.end_time.seconds * 1_000_000 + wait.end_time.nanos // 1_000)
-        elif wait.HasField("end_time") or not signal:
-            checks.fault(path, f"{quote(name)}: a sleep needs an end, and only a sleep may have an end_time")
+        elif not signal:
+            checks.fault(path, f"{quote(name)}: a sleep needs a timeout or an end_time")
 
         if wait_us > longest_us:
             checks.fault(path, f"{quote(name)} would wait beyond the limit of {readable(LONGEST_SAGA_US)}")

@@ -145,12 +145,27 @@ class SyncRunningSaga(RunMembers):
 
     @overload
     def wait_for(
-        self, name: str, message: type[Res], *, timeout: timedelta | None = None, on_timeout: Literal["fail"] = "fail"
+        self,
+        name: str,
+        message: type[Res],
+        *,
+        timeout: timedelta | None = None,
+        deadline: datetime | None = None,
+        on_timeout: Literal["fail"] = "fail",
     ) -> Res: ...
     @overload
     def wait_for(self, name: str, message: type[Res], *, timeout: timedelta, on_timeout: OnTimeout) -> Res | None: ...
+    @overload
+    def wait_for(self, name: str, message: type[Res], *, deadline: datetime, on_timeout: OnTimeout) -> Res | None: ...
     def wait_for(
-        self, name: str, message: type[Res], *, timeout: Any = None, on_timeout: OnTimeout = "fail"
+        self,
+        name: str,
+        message: type[Res],
+        *,
+        timeout: timedelta | None = None,
+        deadline: datetime | None = None,
+        on_timeout: OnTimeout = "fail",
     ) -> Res | None:
         """See `RunningSaga.wait_for`."""
-        return self._thread.call(lambda: self._saga.wait_for(name, message, timeout=timeout, on_timeout=on_timeout))
+        options: dict[str, Any] = {"timeout": timeout, "deadline": deadline, "on_timeout": on_timeout}
+        return self._thread.call(lambda: self._saga.wait_for(name, message, **options))

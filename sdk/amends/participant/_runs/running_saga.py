@@ -228,15 +228,31 @@ class RunningSaga(RunMembers):
 
     @overload
     async def wait_for(
-        self, name: str, message: type[Res], *, timeout: timedelta | None = None, on_timeout: Literal["fail"] = "fail"
+        self,
+        name: str,
+        message: type[Res],
+        *,
+        timeout: timedelta | None = None,
+        deadline: datetime | None = None,
+        on_timeout: Literal["fail"] = "fail",
     ) -> Res: ...
     @overload
     async def wait_for(
         self, name: str, message: type[Res], *, timeout: timedelta, on_timeout: OnTimeout
     ) -> Res | None: ...
+    @overload
+    async def wait_for(
+        self, name: str, message: type[Res], *, deadline: datetime, on_timeout: OnTimeout
+    ) -> Res | None: ...
     @_step_method
     async def wait_for(
-        self, name: str, message: type[Res], *, timeout: timedelta | None = None, on_timeout: OnTimeout = "fail"
+        self,
+        name: str,
+        message: type[Res],
+        *,
+        timeout: timedelta | None = None,
+        deadline: datetime | None = None,
+        on_timeout: OnTimeout = "fail",
     ) -> Res | None:
         """Return the next signal of a name, which may have arrived early. A loop can use the same name each time.
 
@@ -246,6 +262,8 @@ class RunningSaga(RunMembers):
             name: One of the function's `signals`.
             message: That signal's class.
             timeout: How long to wait. Default: only the saga's timeout applies.
+            deadline: In place of `timeout`, a time with its time zone. A loop that skips some signals then keeps its
+                end. A signal that arrived before the deadline is returned, even if the wait begins after it.
             on_timeout: With "continue", a timeout returns None.
 
         Raises:
@@ -254,11 +272,16 @@ class RunningSaga(RunMembers):
         where = f"signal {name!r}"
         self._function.signal(name, message)  # raises unless it is declared
         check_type(f"{where}: timeout", timeout, timedelta)
-        check_on_timeout(where, on_timeout, timeout)
+        check_instant(f"{where}: deadline", deadline)
+        check_on_timeout(where, on_timeout, deadline or timeout)
+        if timeout is not None and deadline is not None:
+            raise DefinitionError(f"{where}: pass either timeout= or deadline=, not both")
 
         self._wait_counts[name] += 1
         step_name = wait_step(name, self._wait_counts[name])
         step = AskedWait(step_name, Wait(step=step_name, timeout=duration_message(timeout)))
+        if deadline is not None:
+            step.wait.end_time.FromDatetime(deadline)
         self._run.ask(step)
         outcome = await self._run.branches.wait(step.outcome)
 

@@ -68,7 +68,7 @@ def _steps(dialect: str) -> ColumnElement[Any]:
 
     added = saga_step.c
     signal = func.rtrim(func.rtrim(added.step, "0123456789"), "-", type_=Text())
-    names = {StepRole.COMMIT.value: added.step, StepRole.SIGNAL.value: signal}
+    names = {StepRole.COMMIT.value: added.step, StepRole.SIGNAL.value: signal, StepRole.SIGNAL_UNTIL.value: signal}
     template_step = case(names, value=added.role, else_=TEMPLATE_STEP)
     begun = and_(_action.c.saga_id == added.saga_id, _action.c.step == added.step, is_action)
     added_with_calls = saga_step.outerjoin(_action, begun).outerjoin(_undo, undoes)

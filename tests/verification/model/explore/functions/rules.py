@@ -97,7 +97,7 @@ def _waits(before, event, after):
         if wait.step not in awaited:
             yield f"S3: {wait.step} ended although no suspended function awaits it"
         step = after.saga.plan.added[wait.step]
-        end_time = step.wait_us + (0 if step.role == "SLEEP_UNTIL" else wait.created_time)
+        end_time = step.wait_us + (0 if step.role in ("SLEEP_UNTIL", "SIGNAL_UNTIL") else wait.created_time)
         if wait.signal is None and not (step.wait_us and end_time <= event.at.now):
             yield f"S3: {wait.step} ended before its time"
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from functools import cached_property
 
-from amends_coordinator.core.model.client import StepRole, signal_of
+from amends_coordinator.core.model.client import SIGNAL_ROLES, StepRole, signal_of
 from amends_coordinator.core.model.states import OnUnknown, StepKind
 from tests.support.core.functions import added_call, added_wait
 from tests.support.core.sagas import child, pivot, retriable, retry, step
@@ -26,6 +26,7 @@ WAITS = {
     "sleep": (StepRole.SLEEP, 100),
     "until": (StepRole.SLEEP_UNTIL, 150),
     "card": (StepRole.SIGNAL, 200),
+    "offer": (StepRole.SIGNAL_UNTIL, 150),
     "stop": (StepRole.SIGNAL, 0),
 }
 """The role and the seconds of each wait. The wait for `stop` has no timeout."""
@@ -58,13 +59,13 @@ class FunctionScenario:
     @cached_property
     def signals(self):
         """The name and the payload of one signal for each wait. A sender may repeat them."""
-        return [(signal_of(wait.name), wait.name.encode()) for wait in self.steps if wait.role is StepRole.SIGNAL]
+        return [(signal_of(wait.name), wait.name.encode()) for wait in self.steps if wait.role in SIGNAL_ROLES]
 
 
 def _step(word, number):
     if word in WAITS:
         role, seconds = WAITS[word]
-        separator = "-" if role is StepRole.SIGNAL else "_"
+        separator = "-" if role in SIGNAL_ROLES else "_"
         return added_wait(f"{word}{separator}{number}", role, seconds)
     role = StepRole.ON_COMPENSATED if word == "on_compensated" else StepRole.CALL
     return added_call(replace(CALLS[word], name=f"{word}_{number}"), role)
@@ -87,6 +88,7 @@ FUNCTION_SCENARIOS = (
     FunctionScenario("pivot stop", 1),
     FunctionScenario("pivot_child until", 1),
     FunctionScenario("card card", 1),
+    FunctionScenario("offer offer", 1),
     FunctionScenario("sleep stop", 1),
     FunctionScenario("sleep card stop", 0),
     FunctionScenario("call sleep child call", 0),
