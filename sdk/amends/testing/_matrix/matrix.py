@@ -95,9 +95,10 @@ class FaultMatrix(Generic[In, Out]):
         scenarios: Further inputs and worlds, each with its outcome. The calls that they reach get faults too.
         key_conflicts: The hosts of HTTP APIs that answer 409 while an idempotency key is in use, such as
             `["api.stripe.com"]`. A request of `amends.http` that repeats a key there gets cases with that answer.
+        saga_id: The saga's id in every case, for a webhook or a step that derives it from your data.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - each option has a default and is given by name
         self,
         saga: Saga[In, Out],
         *,
@@ -108,8 +109,10 @@ class FaultMatrix(Generic[In, Out]):
         metadata: Mapping[str, str] | None = None,
         scenarios: Iterable[Scenario[In]] = (),
         key_conflicts: Collection[str] = (),
+        saga_id: str = "case",
     ) -> None:
         self._key_conflicts = host_names(key_conflicts)
+        self._saga_id = saga_id
         self.saga = saga
         self.input = input
         self.world = world
@@ -450,7 +453,7 @@ class FaultMatrix(Generic[In, Out]):
         return next((scenario for scenario in self.scenarios if scenario.name == case.scenario), None)
 
     def _spec(self, case: FaultCase) -> MatrixSpec:
-        spec = MatrixSpec(self.saga, self.input, self.world, self.forbid, self.signals, self.metadata)
+        spec = MatrixSpec(self.saga, self.input, self.world, self.forbid, self.signals, self.metadata, self._saga_id)
         scenario = self._scenario(case)
         given = {name: getattr(scenario, name, None) for name in ("input", "world", "signals", "metadata")}
         changes: dict[str, Any] = {name: value for name, value in given.items() if value is not None}

@@ -5,15 +5,17 @@ other fault. A step that no earlier path has run gets its cases on this path. Th
 the later steps in turn, which finds the fallback of a fallback. A child that is a saga function gets an explorer of
 its own.
 
-Three rules bound the number of cases:
+Four rules bound the number of cases:
 
 * A scenario has cases for every step that it runs, but a rejection only for the steps that have none yet.
 * A method that already has every fault gets only those that its handler can tell apart.
+* A step in a saga function's loop gets cases in `MAX_ITERATIONS` iterations. Paths still lead through the others.
 * `MAX_REJECTIONS` and `MAX_COMBINATIONS` limit the search. The reports say when either leaves out a path.
 """
 
 from __future__ import annotations
 
+import re
 from collections import deque
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
@@ -27,6 +29,7 @@ from amends.testing._matrix.discovery import Recorder, calls_of, discovered_case
 from amends.testing._matrix.family import below, path_in
 from amends.testing._matrix.faults import ACTION, COMPENSATION
 from amends.testing._matrix.function_cases import FunctionCases
+from amends.testing._matrix.traces import Trace
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
@@ -38,6 +41,9 @@ MAX_REJECTIONS = 4
 
 MAX_COMBINATIONS = 12
 """How often a scenario combines the rejections of steps that do not lead to one another."""
+
+MAX_ITERATIONS = 2
+"""How many steps of a function get cases if they call the same methods, and their names differ only in numbers."""
 
 REDUNDANT_FAULTS = frozenset(
     {fault.name for fault in (*catalogue.KILLED, *catalogue.UNTIL_PARKED)}
@@ -75,6 +81,7 @@ class Explorer:
         self._ran: set[str] = set()
         self._covered: set[Hashable] = set()
         self._methods: set[Hashable] = set()
+        self._iterations: dict[Hashable, set[str]] = {}
         self.skipped_paths: dict[str, str] = {}
 
     def explore(self, baseline: FaultCase, listed: Iterable[FaultCase] | None = None) -> bool:
@@ -182,10 +189,24 @@ class Explorer:
     def _placed(self, cases: Iterable[FaultCase], start: FaultCase, record: Record) -> Iterator[FaultCase]:
         """Put cases on a path, without the faults that would repeat what their method has been through."""
         tested = {step.name for step in record.all_steps if _method(step, record) in self._methods}
+        repeats = self._later_iterations(record)
         for case in cases:
-            if case.fault == NO_FAULT or (case.fault in REDUNDANT_FAULTS and _own_step(case) in tested):
+            step = _own_step(case)
+            if case.fault == NO_FAULT or step in repeats or (case.fault in REDUNDANT_FAULTS and step in tested):
                 continue
             yield _on_path(case, start)
+
+    def _later_iterations(self, record: Record) -> set[str]:
+        """Count the iterations of a function's loops, and return the steps beyond `MAX_ITERATIONS`."""
+        later: set[str] = set()
+        for step in record.steps if isinstance(record.saga, Trace) else ():
+            key = (re.sub(r"\d+", "", step.name), _calls(step), bool(record.rejected(step)))
+            names = self._iterations.setdefault(key, set())
+            if len(names) < MAX_ITERATIONS:
+                names.add(step.name)
+            elif step.name not in names:
+                later.add(step.name)
+        return later
 
     def _add(self, cases: Iterable[FaultCase], record: Record, steps: Sequence[AnyStep]) -> None:
         """Add the cases of these steps of a run, and those that they reveal."""

@@ -99,7 +99,7 @@ MATRICES = {
         ("renew/pay_0/action/abort-during", "COMMITTED"),
         ("renew/pay_0/action/abort-then-rejected", "COMPENSATED"),
         ("renew/pay_0-rejected/pay_1-rejected/card_updated-2/signal/signal-early", "COMMITTED"),
-        ("renew/pay_0-rejected/pay_1-rejected/pay_2/action/sealed-rejection", "COMPENSATED"),
+        ("renew/pay_0-rejected/pay_1-rejected/pay_2-rejected/amends_run/action/replayed", "COMPENSATED"),
         ("subscribe/trial/sleep/killed-while-sleeping", "COMMITTED"),
         ("subscribe/card_updated-1/signal/signal-repeated", "COMMITTED"),
         ("subscribe/card_updated-1/signal/signal-late", "COMPENSATED"),
@@ -162,6 +162,25 @@ def test_webhook_that_drops_its_event_is_found():
 
     result = matrix_of(subscribe, signals={"card_updated": Webhook(drop, 1)}).run("subscribe/no-fault")
     assert "a webhook lost an event" in result.report()
+
+
+def test_only_two_iterations_of_a_loop_get_faults():
+    async def reminders(saga: RunningSaga, bill: Bill) -> None:
+        await sell(saga, bill)
+        for number in range(4):
+            await saga.call(f"mail_{number}", send(bill))
+        await saga.call("farewell", send(bill))
+
+    steps = {case.step for case in matrix_of(*function_of(reminders)).cases()}
+    assert steps == {"", "amends_run", "seat", "pay", "mail_0", "mail_1", "farewell"}
+
+
+def test_matrix_names_its_saga():
+    async def deliver_by_id(client, world, saga_id, number):
+        await deliver(client, world, "club-1", number)
+
+    matrix = matrix_of(subscribe, signals={"card_updated": Webhook(deliver_by_id, 1)}, saga_id="club-1")
+    assert matrix.run("subscribe/no-fault").end == "COMMITTED"
 
 
 def test_listing_for_a_test_with_fixtures_creates_no_world():
