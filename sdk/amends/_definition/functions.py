@@ -177,8 +177,6 @@ class Service(BaseService):
 
         # Other threads may query by the time that a step runs, so SQLAlchemy gets its listeners now.
         engine_events.attach()
-        if not (ignore_database_writes or barrier or barrier_attribute) and "amends.http" in sys.modules:
-            database_writes.watch_sqlalchemy()
 
         self.name = name
         self.guarantee = guarantee
@@ -422,6 +420,10 @@ class Service(BaseService):
         step_class: Any = MethodStep if signature_of(function, 1).is_method else FunctionStep
         step: FunctionStep[Any, Any] = step_class(self, function, self._reserve, aliases, is_transaction=is_transaction)
         step.limits = declared_limits(f"{self.name}/{step.rpc}", concurrency, rate) + self._limits
+
+        has_promise = self.ignore_database_writes or self.barrier or self.barrier_attribute
+        if not has_promise and is_user_step(function) and "amends.http" in sys.modules:
+            database_writes.watch_sqlalchemy()
 
         for old in self.steps:  # A notebook has run the step's cell again. The other two functions may be elsewhere.
             is_same_step = (
@@ -805,6 +807,11 @@ class _LazyDescriptor:
         if current_types != (self.input_type.full_name, self.output_type.full_name):
             raise DefinitionError(f"{current.full_name} was declared again with other types: define the saga again")
         return getattr(current, name)
+
+
+def is_user_step(function: Callable[..., Any]) -> bool:
+    """The SDK's own steps launch a saga function or build a payload, so they write to no database."""
+    return not (hasattr(function, "launches") or built_class(function))
 
 
 def has_barrier_lookup(method: Method[..., Any, Any]) -> bool:

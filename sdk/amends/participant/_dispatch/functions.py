@@ -27,6 +27,7 @@ from amends._definition.functions import (
     MethodStep,
     Service,
     bound_step,
+    is_user_step,
     served_methods,
 )
 from amends._definition.methods import Call
@@ -100,7 +101,8 @@ def _handlers(service: Service, instance: object) -> Iterator[tuple[str, grpc.Rp
     """Yield the handler of each method by its path, under the service's name and its aliases."""
     steps = [_bound(step, instance) for step in service.steps]
     declared = declared_barrier(service, instance)
-    ignores_writes = service.ignore_database_writes or (declared is not None and declared.has_database)
+    has_promise = service.ignore_database_writes or (declared is not None and declared.has_database)
+    ignores_writes = has_promise or not any(is_user_step(step.function) for step in service.steps)
     if not ignores_writes and "amends.http" in sys.modules:
         database_writes.watch_sqlalchemy()
 
