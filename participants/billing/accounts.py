@@ -1,7 +1,7 @@
 """The steps on the application's database. The barrier makes each write safe to repeat."""
 
-from dataclasses import dataclass, replace
-from datetime import datetime
+from dataclasses import dataclass
+from datetime import UTC, datetime
 
 from sqlalchemy import update
 from sqlalchemy.ext.asyncio import AsyncSession
@@ -38,13 +38,19 @@ class Payout:
 service = Service("billing.Accounts", barrier=sessions, concurrency=4)
 
 
-def renewal_id(subscription_id: str, month: int) -> str:
-    return f"renewal-{subscription_id}-{month}"
+def unpaid_period(subscription: Subscription) -> Period:
+    return Period(subscription.id, datetime.fromtimestamp(subscription.start_s, UTC), subscription.paid_months)
 
 
-def start_renewal(period: Period, session: AsyncSession) -> None:
-    """Start the period's saga if the transaction commits. A start by name picks up a new version of the function."""
-    outbox.start_saga("renewal", period, saga_id=renewal_id(period.subscription_id, period.month), session=session)
+def renewal_id(subscription: Subscription) -> str:
+    """Name the saga of the unpaid period. An id runs only once, so a resumed subscription needs another."""
+    saga_id = f"renewal-{subscription.id}-{subscription.paid_months}"
+    return f"{saga_id}.{subscription.resume_count}" if subscription.resume_count else saga_id
+
+
+def start_renewal(subscription: Subscription, session: AsyncSession) -> None:
+    """Start that saga if the transaction commits. A start by name picks up a new version of the function."""
+    outbox.start_saga("renewal", unpaid_period(subscription), saga_id=renewal_id(subscription), session=session)
 
 
 @service.step
@@ -69,7 +75,7 @@ async def extend(bill: Bill, session: AsyncSession) -> None:
     subscription.paid_months += bill.charge.month_count
     session.add(Payment(subscription_id=subscription.id, month=bill.period.month, cents=bill.charge.cents))
     if subscription.state == "active":
-        start_renewal(replace(bill.period, month=subscription.paid_months), session)
+        start_renewal(subscription, session)
 
 
 @service.transaction

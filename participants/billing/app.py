@@ -7,7 +7,7 @@ After a crash in between, the caller has no answer and repeats the request.
 import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager, suppress
-from datetime import UTC, datetime
+from datetime import datetime, timedelta
 from functools import partial
 from secrets import compare_digest
 from time import time
@@ -15,7 +15,7 @@ from typing import Annotated
 
 from fastapi import Body, Depends, FastAPI, Header, HTTPException, Path, Request
 from fastapi.responses import JSONResponse
-from sqlalchemy import ColumnElement, update
+from sqlalchemy import ColumnElement, select, update
 from sqlalchemy.exc import IntegrityError
 
 import amends
@@ -77,8 +77,7 @@ async def change(subscription_id: str, *conditions: ColumnElement[bool], **value
     """Update a subscription, and return the id of the only renewal that may still act on the old values."""
     async with sessions.begin() as session:
         await session.execute(update(Subscription).filter_by(id=subscription_id).where(*conditions).values(values))
-    subscription = await load(subscription_id)
-    return accounts.renewal_id(subscription_id, subscription.paid_months)
+    return accounts.renewal_id(await load(subscription_id))
 
 
 @app.put("/subscriptions/{subscription_id}", status_code=204)
@@ -86,8 +85,9 @@ async def subscribe(subscription_id: Id, plan: PlanField, card: Annotated[str, B
     """A repeat changes nothing. A customer who returns after a cancellation or a suspension needs a new id."""
     try:
         async with sessions.begin() as session:
-            session.add(Subscription(id=subscription_id, plan=plan, card=card))
-            accounts.start_renewal(accounts.Period(subscription_id, datetime.fromtimestamp(time(), UTC)), session)
+            subscription = Subscription(id=subscription_id, plan=plan, card=card, paid_months=0, start_s=time())
+            session.add(subscription)
+            accounts.start_renewal(subscription, session)
     except IntegrityError:
         existing = await load(subscription_id)
         if (existing.state, existing.plan, existing.card) != ("active", plan, card):
@@ -112,6 +112,39 @@ async def cancel(client: Client, subscription_id: Id) -> None:
     saga_id = await change(subscription_id, state="cancelled")
     with suppress(amends.SagaNotFoundError, amends.PastPointOfNoReturnError):
         await client.abort(saga_id, "the customer has cancelled")
+
+
+@app.get("/overdue")
+async def list_overdue() -> list[str]:
+    """List the active subscriptions that should have paid or been suspended by now."""
+    async with sessions() as session:
+        active = await session.scalars(select(Subscription).filter_by(state="active"))
+    limit_s = time() - dates.OVERDUE_AFTER.total_seconds()
+    return [
+        period.subscription_id
+        for period in map(accounts.unpaid_period, active)
+        if dates.due_time(period.start_time, period.month).timestamp() < limit_s
+    ]
+
+
+@app.post("/subscriptions/{subscription_id}/resume", status_code=204)
+async def resume(client: Client, subscription_id: Id, *, not_charged: bool = False) -> None:
+    """Replace a renewal that has rolled back. The new one has new idempotency keys, so the old must not have paid."""
+    seen = await load(subscription_id)
+    end = None
+    with suppress(amends.SagaNotFoundError, amends.WaitTimeoutError):
+        end = await client.handle(sagas.renewal, accounts.renewal_id(seen)).wait(timedelta(seconds=1))
+    if seen.state != "active" or not isinstance(end, amends.Compensated):
+        raise HTTPException(409, "this subscription is not active, or its renewal has not rolled back")
+    if end.unproven and not not_charged:
+        raise HTTPException(409, "check that the provider has no charge, then repeat with ?not_charged=true")
+
+    unchanged = update(Subscription).filter_by(id=subscription_id, resume_count=seen.resume_count)
+    async with sessions.begin() as session:
+        if resumed := await session.scalar(
+            unchanged.values(resume_count=seen.resume_count + 1).returning(Subscription)
+        ):
+            accounts.start_renewal(resumed, session)
 
 
 @app.post("/webhooks/cards", status_code=204)

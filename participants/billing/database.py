@@ -27,6 +27,8 @@ class Subscription(Base):
     card_version: Mapped[int] = mapped_column(default=0)
     state: Mapped[Literal["active", "suspended", "cancelled"]] = mapped_column(default="active")
     paid_months: Mapped[int] = mapped_column(default=0)
+    start_s: Mapped[float]  # Unix time, because SQLite stores no time zone
+    resume_count: Mapped[int] = mapped_column(default=0)
 
 
 class Payment(Base):

@@ -5,6 +5,7 @@ from datetime import datetime, timedelta
 from dateutil.relativedelta import relativedelta
 
 RETRY_AFTER = [timedelta(days=3), timedelta(days=6), timedelta(days=9)]
+OVERDUE_AFTER = timedelta(days=10)
 PAYOUT_CRON = "0 2 * * *"
 PAYOUT_ID_FORMAT = "payout-%Y-%m-%d"
 PAYOUT_CATCH_UP = timedelta(hours=24)

@@ -1,6 +1,5 @@
 """The saga functions: one renewal for each period of a subscription, and one payout for each day."""
 
-import asyncio
 from collections.abc import Awaitable
 from datetime import datetime, timedelta
 from itertools import count
@@ -15,7 +14,7 @@ ATTEMPT_LIMIT = 15  # Each new card adds an attempt.
 PATIENT = Retry(total_timeout=timedelta(days=1), maximum_delay=timedelta(hours=1), maximum_refusal_count=100)
 """A renewal that gives up starts no next one. By default, a wrong API key would cause that after ten attempts."""
 
-service = Service("billing.Sagas", barrier=False, ignore_database_writes=True)
+service = Service("billing.Sagas")
 
 
 @service.saga(timeout=timedelta(days=400), signals={"card_updated": CardUpdated})
@@ -34,7 +33,7 @@ async def renewal(saga: RunningSaga, period: Period) -> None:
             retry_times = [bill.read_time + delay for delay in dates.RETRY_AFTER]
 
         if retry_times and attempt < ATTEMPT_LIMIT:
-            if await ends_first(saga.sleep(f"retry_{attempt}", until=retry_times[0]), wait_for_new_card(saga, bill)):
+            if not await wait_for_new_card(saga, bill, retry_times[0]):
                 retry_times.pop(0)
         elif await succeeds(saga.pivot(f"suspend_{attempt}", suspend(bill), retry=PATIENT), unless="BILL_OUTDATED"):
             return
@@ -51,21 +50,12 @@ async def succeeds(step: Awaitable[Any], *, unless: str) -> bool:
     return True
 
 
-async def wait_for_new_card(saga: RunningSaga, bill: Bill) -> None:
+async def wait_for_new_card(saga: RunningSaga, bill: Bill, deadline: datetime) -> bool:
     """Signals queue up during the whole period, so skip those whose card is no newer than the declined one."""
-    while True:
-        event = await saga.wait_for("card_updated", CardUpdated)
+    while event := await saga.wait_for("card_updated", CardUpdated, deadline=deadline, on_timeout="continue"):
         if event.version > bill.card_version:
-            return
-
-
-async def ends_first(wait: Awaitable[None], other: Awaitable[None]) -> bool:
-    """Race two waits, and cancel the loser. A `timeout=` would start again after each skipped signal."""
-    tasks = [asyncio.ensure_future(wait), asyncio.ensure_future(other)]
-    done, pending = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-    for task in pending:
-        task.cancel()
-    return tasks[0] in done
+            return True
+    return False
 
 
 @service.saga(timeout=timedelta(days=2))

@@ -4,7 +4,6 @@ from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import asdict
 from datetime import UTC, datetime
-from unittest.mock import patch
 
 import httpx
 import pytest
@@ -63,20 +62,19 @@ async def opened(
     """Begin with one subscription that has paid for its first month."""
     async with isolated(httpx.MockTransport(world.provider.answer)):
         async with sessions.begin() as session:
-            session.add(Subscription(id="club", plan="monthly", card=card, state=state, paid_months=1))
+            session.add(Subscription(id="club", plan="monthly", card=card, state=state, paid_months=1, start_s=START_S))
             session.add(Payment(subscription_id="club", month=0, cents=900))
         yield world
 
 
 async def post_event(client: SagaClient, _: World, saga_id: str, event: CardUpdated) -> None:
-    """Call the application's webhook. The matrix chooses the saga's id, so the webhook cannot derive it."""
-    with patch("billing.accounts.renewal_id", return_value=saga_id):
-        async with api_client(client) as http:
-            response = await http.post("/webhooks/cards", json=asdict(event))
+    async with api_client(client) as http:
+        response = await http.post("/webhooks/cards", json=asdict(event))
     response.raise_for_status()
 
 
 PERIOD = Period("club", datetime(2099, 12, 1, 0, 5, tzinfo=UTC), month=1)  # Virtual time begins on 1 January 2100.
+START_S = PERIOD.start_time.timestamp()
 RENEWAL = FaultMatrix(
     renewal,
     input=PERIOD,
@@ -89,6 +87,7 @@ DECLINED = FaultMatrix(
     input=PERIOD,
     world=lambda: opened(RenewalWorld(), card=DECLINED_CARD),
     signals={"card_updated": Webhook(post_event, CardUpdated("club", "valid", version=1))},
+    saga_id="renewal-club-1",  # The webhook derives this id from the subscription.
 )
 PAYOUT = FaultMatrix(payout, input=Payout("payout-2100-01-01"), world=lambda: opened(PayoutWorld()))
 

@@ -51,6 +51,9 @@ class Billing:
     async def cancel(self):
         return (await self.http.delete("/subscriptions/club")).status_code
 
+    async def resume(self, **params):
+        return (await self.http.post("/subscriptions/club/resume", params=params)).status_code
+
     async def change_plan(self, plan, name="club"):
         (await self.http.put(f"/subscriptions/{name}/plan", json={"plan": plan})).raise_for_status()
 
@@ -245,6 +248,21 @@ async def test_a_wrong_api_key_costs_the_customer_no_retry(billing):
     billing.error_status = None
     await billing.reach(days=11)
     assert [int(day) for day in billing.attempt_days()] == [0, 3, 6, 9]
+
+
+@rehearsed
+async def test_a_rolled_back_renewal_is_listed_and_resumes_once(billing):
+    await billing.subscribe()
+    await billing.reach(days=1)
+    assert await billing.resume() == 409
+    await billing.rehearsal.client.abort("renewal-club-1", "a mistake")
+    await billing.reach(days=40)
+    assert (await billing.http.get("/overdue")).json() == ["club"]
+
+    assert 204 in await asyncio.gather(billing.resume(), billing.resume())
+    await billing.reach(days=61)
+    assert (await billing.http.get("/overdue")).json() == []
+    assert billing.dates("club") == ["2104-01-31", "2104-03-11", "2104-03-31"]
 
 
 @rehearsed
