@@ -11,11 +11,13 @@ from types import SimpleNamespace
 import pytest
 from sqlalchemy import text
 
-from amends import Committed, Rejected, Service
+from amends import Committed, Rejected, Service, outbox
 from amends.testing import Rehearsal, monotonic, run
 from tests.support.docs.pages import DOCS, named_files
 
 DAY_S = 86_400
+FIRST = datetime(2100, 1, 1, 1, tzinfo=UTC)
+RARE_POLLS = outbox.RelayOptions(poll_interval=timedelta(days=30), lease=timedelta(days=900))
 
 
 @pytest.fixture(scope="module")
@@ -41,7 +43,8 @@ def recipe(modules, tmp_path):
     modules.store.open_database(tmp_path / "store.db")
     with modules.store.sessions.begin() as session:
         session.execute(text(modules.subscription.SCHEMA))
-        session.execute(text("INSERT INTO subscription VALUES ('club', 'visa', 900, true, 0)"))
+        session.execute(text("INSERT INTO subscription VALUES ('club', 'visa', 0, 900, true, '', NULL)"))
+        outbox.TABLES.create_all(session.connection())
     yield modules
     modules.store.sessions.kw["bind"].dispose()
 
@@ -106,16 +109,21 @@ def test_two_workers_and_a_changed_input_start_each_day_once(recipe, monkeypatch
 
 
 @asynccontextmanager
-async def subscribed(recipe, *services, first=None, months=1, **options):
+async def subscribed(recipe, *services, first=FIRST, months=1, cancelled=False, **options):
     subscription = recipe.subscription
     async with Rehearsal({"store": [recipe.store.store, subscription.renewals, *services]}, **options) as rehearsal:
-        subscription.client = rehearsal.client
-        await subscription.start(subscription.Period("club", first or rehearsal.now + timedelta(hours=1), months))
-        yield rehearsal
+        recipe.client = rehearsal.client
+        with recipe.store.sessions.begin() as session:
+            subscription.start(subscription.Period("club", first, months), session)
+        if cancelled:
+            await subscription.cancel(rehearsal.client, "club")
+        async with outbox.Relay(recipe.store.sessions, client=rehearsal.client, options=RARE_POLLS):
+            yield rehearsal
 
 
-async def end_of(recipe, number):
-    handle = recipe.subscription.client.handle(recipe.subscription.renewal, f"club-period-{number}")
+async def end_of(recipe, number, resume_count=0):
+    await asyncio.sleep(1)  # The relay delivers the start.
+    handle = recipe.client.handle(recipe.subscription.renewal, f"club-period-{number}-{resume_count}")
     return await handle.wait()
 
 
@@ -125,7 +133,9 @@ def charge_count(recipe):
 
 
 def set_card(recipe, card):
-    recipe.subscription.update("UPDATE subscription SET card = :card RETURNING 1", card=card)
+    sql = "UPDATE subscription SET card = :card, card_version = card_version + 1 RETURNING card_version"
+    with recipe.store.sessions.begin() as session:
+        return recipe.subscription.CardUpdated(session.scalar(text(sql), {"card": card}))
 
 
 @pytest.mark.parametrize(
@@ -137,7 +147,8 @@ def test_periods_follow_the_calendar_of_a_leap_year(recipe, months, dates):
     async def main():
         async with subscribed(recipe, first=first, months=months, start_time=first) as rehearsal:
             for number, date in enumerate(dates):
-                await rehearsal.settled(f"club-period-{number}")
+                await asyncio.sleep(1)
+                await rehearsal.settled(f"club-period-{number}-0")
                 assert isinstance(await end_of(recipe, number), Committed)
                 assert str(rehearsal.now.date()) == date
 
@@ -150,13 +161,14 @@ def test_a_new_card_is_charged_at_once_and_nine_days_of_declines_end_the_chain(r
         set_card(recipe, "expired")
         async with subscribed(recipe) as rehearsal:
             await asyncio.sleep(4 * DAY_S)
-            set_card(recipe, "visa")
-            await rehearsal.client.signal("club-period-0", "card_updated", recipe.subscription.CardUpdated("e1"))
+            await rehearsal.client.signal("club-period-0-0", "card_updated", set_card(recipe, "visa"))
             assert isinstance(await end_of(recipe, 0), Committed)
             assert str(rehearsal.now.date()) == "2100-01-05"
 
-            set_card(recipe, "expired")
-            assert (await end_of(recipe, 1)).reason == "UNPAID"
+            await asyncio.sleep(DAY_S)
+            for _ in range(3):  # Early signals must spend no retry.
+                await rehearsal.client.signal("club-period-1-0", "card_updated", set_card(recipe, "expired"))
+            assert (await end_of(recipe, 1)).reason == "DECLINED"
             assert str(rehearsal.now.date()) == "2100-02-10"
 
     run(main)
@@ -168,28 +180,45 @@ def test_cancellation_stops_a_sleeping_saga(recipe):
         async with subscribed(recipe):
             await end_of(recipe, 0)
             await asyncio.sleep(60)
-            await recipe.subscription.cancel("club")
+            await recipe.subscription.cancel(recipe.client, "club")
             assert (await end_of(recipe, 1)).reason == "ABORTED"
 
     run(main)
     assert charge_count(recipe) == 1
 
 
-def test_cancellation_stops_a_saga_that_is_about_to_start(recipe, monkeypatch):
+def test_cancellation_stops_a_saga_that_is_about_to_start(recipe):
     async def main():
-        async with subscribed(recipe) as rehearsal:
-            start = rehearsal.client.start
-
-            async def cancel_and_start(*arguments, **options):
-                await recipe.subscription.cancel("club")
-                return await start(*arguments, **options)
-
-            monkeypatch.setattr(rehearsal.client, "start", cancel_and_start)
-            await end_of(recipe, 0)
-            assert (await end_of(recipe, 1)).reason == "CANCELLED"
+        async with subscribed(recipe, cancelled=True):
+            assert (await end_of(recipe, 0)).reason == "CANCELLED"
 
     run(main)
-    assert charge_count(recipe) == 1
+    assert charge_count(recipe) == 0
+
+
+def test_another_rejection_is_no_decline_and_the_period_resumes_once(recipe, monkeypatch):
+    provider = Service("demo.LockedProvider", barrier=False)
+    subscription = recipe.subscription
+
+    @provider.step
+    async def charge(payment: recipe.store.Payment) -> None:
+        raise Rejected("wrong API key", reason="WRONG_KEY")
+
+    async def main():
+        async with subscribed(recipe, provider) as rehearsal:
+            assert (await end_of(recipe, 0)).failure.step == "pay_0"
+
+            monkeypatch.undo()
+            for _ in range(2):
+                await subscription.resume(rehearsal.client, subscription.Period("club", FIRST, 1))
+                assert isinstance(await end_of(recipe, 0, resume_count=1), Committed)
+            with pytest.raises(ValueError, match="may be paid"):
+                await subscription.resume(rehearsal.client, subscription.Period("club", FIRST, 1, resume_count=1))
+            assert isinstance(await end_of(recipe, 1), Committed)
+
+    monkeypatch.setattr(subscription, "charge", charge)
+    run(main)
+    assert charge_count(recipe) == 2
 
 
 @pytest.mark.parametrize("is_declined", [False, True])
@@ -205,19 +234,19 @@ def test_cancellation_during_a_charge_allows_no_other(recipe, monkeypatch, is_de
         await may_answer.wait()
         answered.append(payment)
         if is_declined:
-            raise Rejected("declined")
+            raise Rejected("declined", reason="DECLINED")
 
     async def main():
         async with subscribed(recipe, provider) as rehearsal:
             await charging.wait()
-            cancelling = asyncio.create_task(recipe.subscription.cancel("club"))
+            cancelling = asyncio.create_task(recipe.subscription.cancel(recipe.client, "club"))
             await asyncio.sleep(10)
             assert not cancelling.done()
 
             may_answer.set()
             assert isinstance(await end_of(recipe, 0), Committed) is not is_declined
             await cancelling
-            assert [saga.saga_id async for saga in rehearsal.client.list()] == ["club-period-0"]
+            assert [saga.saga_id async for saga in rehearsal.client.list()] == ["club-period-0-0"]
 
     monkeypatch.setattr(recipe.subscription, "charge", charge)
     run(main)
