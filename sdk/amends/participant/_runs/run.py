@@ -373,7 +373,10 @@ def _is_point_of_no_return(step: HistoryStep) -> bool:
 
 
 def _changed(step: str, problem: str) -> RunFailedError:
-    advice = "Restore the code that began this saga, and read clocks and random values only in steps"
+    advice = (
+        "Keep the code that began this saga, and put edits in a second function with the saga's name in name=."
+        " Read clocks and random values only in steps"
+    )
     return RunFailedError(HISTORY_MISMATCH, f"step {step!r} {problem}. {advice}")
 
 
