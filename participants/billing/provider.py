@@ -1,6 +1,7 @@
 """The steps that call the payment provider. It recognizes a repeated request by its `Idempotency-Key`."""
 
 from dataclasses import asdict, dataclass
+from datetime import timedelta
 
 import httpx
 
@@ -38,7 +39,10 @@ class CardUpdated:
     version: int
 
 
-service = Service("billing.Provider", barrier=False, ignore_database_writes=True)
+KEY_LIFETIME = timedelta(hours=23)
+"""Keep this below the time for which your provider remembers a key. A later retry would pay again."""
+
+service = Service("billing.Provider", barrier=False, ignore_database_writes=True, idempotency_window=KEY_LIFETIME)
 api = httpx.AsyncClient(base_url=settings.PROVIDER_URL)
 
 
