@@ -168,4 +168,5 @@ class SyncRunningSaga(RunMembers):
     ) -> Res | None:
         """See `RunningSaga.wait_for`."""
         options: dict[str, Any] = {"timeout": timeout, "deadline": deadline, "on_timeout": on_timeout}
-        return self._thread.call(lambda: self._saga.wait_for(name, message, **options))
+        signal: Res | None = self._thread.call(lambda: self._saga.wait_for(name, message, **options))
+        return signal
