@@ -84,6 +84,22 @@ def test_check_finds_a_renamed_step_and_accepts_a_successor(terminal):
     assert terminal.run("python place_order.py").endswith("paid 1000\nCommitted\n")
 
 
+def test_a_saga_that_ran_a_breaking_edit_continues_in_the_successor(terminal):
+    terminal.copy(GUIDE)
+    original = (terminal.folder / "checkout.py").read_text("utf-8")
+    edited = original.replace("reserve_{n}", "hold_{n}")
+    terminal.write("checkout.py", edited)
+    terminal.write("leave.py", LEAVE_WAITING)
+    terminal.run("python leave.py")
+
+    successor = edited[edited.index("@orders.saga") : edited.index("async def pay")]
+    successor = successor.replace("saga(", 'saga(name="checkout", ').replace("def checkout", "def checkout_v2")
+    first_step = "    await saga.on_compensated"
+    redirect = '    if saga.saga_id in {"order-1"}:\n        return await checkout_v2.function(saga, order)\n'
+    terminal.write("checkout.py", original.replace(first_step, redirect + first_step) + successor)
+    assert terminal.run("python place_order.py").endswith("paid 1000\nCommitted\n")
+
+
 @pytest.mark.timeout(300)
 def test_examples_type_check(terminal):
     terminal.write("mypy.ini", "[mypy]\n")  # Otherwise mypy finds this project's configuration in a parent folder.
