@@ -241,6 +241,21 @@ async def test_no_charge_follows_a_cancellation_that_is_acknowledged_during_an_o
 
 
 @rehearsed
+async def test_a_charge_is_not_repeated_after_the_provider_has_forgotten_its_key(billing):
+    billing.error_status = 504  # The charge may have happened.
+    await billing.subscribe()
+    await billing.reach(minutes=1)
+    billing.error_status = 429
+    await billing.reach(hours=30)
+    billing.error_status = None
+    await billing.reach(hours=33)
+
+    (letter,) = (await billing.rehearsal.client.get("renewal-club-0")).dead_letters
+    assert (letter.step, billing.provider.attempts) == ("charge_1", [])
+    assert await billing.cancel() == 503
+
+
+@rehearsed
 async def test_a_wrong_api_key_costs_the_customer_no_retry(billing):
     billing.error_status = 401
     await billing.subscribe(card=DECLINED_CARD)
