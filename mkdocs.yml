@@ -1,7 +1,6 @@
 site_name: amends
 site_description: A gRPC saga coordinator with a typed Python SDK
 site_dir: build/docs
-use_directory_urls: false  # so that the site also works when opened from disk
 strict: true
 
 validation:
@@ -18,8 +17,15 @@ theme:
 hooks:
   - tools/mkdocs_hooks.py
 
+extra:
+  polyfills:
+    # A page on disk cannot start the search's web worker. Without this copy, the browser would download the shim.
+    - assets/vendor/iframe-worker-1.0.4/shim.js
+
 plugins:
-  - search
+  - search:
+      separator: '[\s\-]+|\.(?!\d)'  # also split at dots, so that "Saga" finds "amends.Saga"
+  - offline  # so that links and search also work when the site is opened from disk
   - mkdocstrings:
       handlers:
         python:
@@ -27,7 +33,7 @@ plugins:
           options:
             preload_modules: [amends_coordinator]  # amends.testing re-exports two of its classes
             filters: public
-            heading_level: 3
+            heading_level: 2
             merge_init_into_class: true
             separate_signature: true
             show_signature_annotations: true
@@ -109,7 +115,18 @@ nav:
       - concepts/glossary.md
   - Reference:
       - reference/compatibility.md
-      - reference/sdk.md
+      - Python SDK:
+          - All names: reference/sdk.md
+          - reference/sdk/definitions.md
+          - reference/sdk/saga-functions.md
+          - reference/sdk/steps.md
+          - reference/sdk/clients.md
+          - reference/sdk/client-driven.md
+          - reference/sdk/servers.md
+          - reference/sdk/exceptions.md
+          - reference/sdk/databases.md
+          - reference/sdk/agents.md
+          - reference/sdk/testing.md
       - reference/cli.md
       - reference/api.md
       - reference/definitions.md

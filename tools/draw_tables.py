@@ -223,13 +223,18 @@ def barrier_statements() -> str:
     return "\n".join(f"`{file.name}`\n\n```sql\n{file.read_text('utf-8')}```\n" for file in files)
 
 
+def sdk_sections() -> str:
+    return "\n".join(f"## {link}\n\n{table(('Name', 'Purpose'), rows)}" for link, rows in sdk_index.sections())
+
+
 GENERATORS: Mapping[str, Callable[[], str]] = {
     "methods": methods,
     "reasons": reasons,
     "settings": settings,
     "relay-options": relay_options,
     "limits": lambda: table(("What", "Limit", "Beyond it"), limit_rows.ROWS),
-    "sdk-index": lambda: table(("Name", "Purpose"), sdk_index.rows()),
+    "sdk-everyday": lambda: table(("Name", "Purpose"), sdk_index.everyday_rows()),
+    "sdk-index": sdk_sections,
     "commands": commands,
     "call-headers": lambda: header_table("Header", "# From the coordinator to a participant"),
     "trailers": lambda: header_table("Trailer", "# Trailers"),

@@ -13,13 +13,40 @@ from itertools import pairwise
 from pathlib import Path
 
 CHECKOUT = Path(__file__).resolve().parent.parent
+REFERENCE = CHECKOUT / "docs" / "reference"
 ENTRY = re.compile(r"^## (.*)|^::: (\S+)(?:\n +options:\n +members: \[(.*)\])?", re.MULTILINE)
+EVERYDAY_NAMES = (
+    "Service",
+    "Saga",
+    "RunningSaga",
+    "Retry",
+    "Rejected",
+    "TryLater",
+    "current_step",
+    "embedded_sync",
+    "SagaClient",
+    "Committed",
+    "Compensated",
+    "CompensationFailed",
+)
 
 
-def rows() -> Iterator[tuple[str, str]]:
+def everyday_rows() -> list[tuple[str, str]]:
+    return [_row("amends", name) for name in EVERYDAY_NAMES]
+
+
+def sections() -> Iterator[tuple[str, list[tuple[str, str]]]]:
+    """Yield a link to each page of the SDK reference, and that page's rows, in the order of the navigation."""
+    navigation = (CHECKOUT / "mkdocs.yml").read_text("utf-8")
+    for path in re.findall(r"reference/(sdk/\S+\.md)", navigation):
+        page = (REFERENCE / path).read_text("utf-8")
+        title = page.splitlines()[0].removeprefix("# ")
+        yield f"[{title}]({path})", list(_rows(page))
+
+
+def _rows(page: str) -> Iterator[tuple[str, str]]:
     """Yield a row for each heading of the page, and for each name that the page renders."""
-    page = (CHECKOUT / "docs" / "reference" / "sdk.md").read_text("utf-8")
-    for heading, path, members in ENTRY.findall(page.partition("<!-- end -->")[2]):
+    for heading, path, members in ENTRY.findall(page):
         module, _, name = path.rpartition(".")
         if heading:
             yield f"**{heading}**", ""

@@ -1,12 +1,9 @@
 """A secured coordinator with a console, and a browser that the tests of a module share."""
 
-import shutil
-
-import pytest
 import pytest_asyncio
-from playwright.async_api import async_playwright, expect
 
 from tests.sdk.console.site import running_site
+from tests.support.chromium import running_chromium
 
 
 @pytest_asyncio.fixture(loop_scope="module")
@@ -17,15 +14,8 @@ async def site(tmp_path):
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def browser():
-    program = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)
-    if program is None:
-        pytest.skip("Chromium is not on PATH")
-    expect.set_options(timeout=30_000)
-    offline = ["--disable-gpu", "--disable-quic", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"]
-    async with async_playwright() as playwright:
-        launched = await playwright.chromium.launch(executable_path=program, args=offline)
+    async with running_chromium() as launched:
         yield launched
-        await launched.close()
 
 
 @pytest_asyncio.fixture(loop_scope="module")
