@@ -17,6 +17,7 @@ from tests.support.cli.sagas import at, stuck_saga
 from tests.support.core.sagas import pivot, saga_of, step
 from tests.support.core.stories import play
 from tests.support.docs.pages import BLOCK, CHECKOUT, DOCS, README, blocks, matches, named_files
+from tests.support.release import RELEASES
 
 PAGES = sorted([*CHECKOUT.glob("*.md"), *DOCS.rglob("*.md"), *(CHECKOUT / "participants").rglob("README.md")])
 SOURCE_FOLDERS = ("benchmarks", "coordinator", "deploy", "participants", "proto", "sdk", "tests", "tools")
@@ -99,8 +100,21 @@ def test_output_comparison(shown, expected):
 
 
 def test_sdk_reference_lists_every_exported_name():
-    listed = set(re.findall(r"^::: amends\.(\w+)$", read("reference/sdk.md"), re.MULTILINE))
+    pages = "".join(page.read_text("utf-8") for page in (DOCS / "reference" / "sdk").glob("*.md"))
+    listed = set(re.findall(r"^::: amends\.(\w+)$", pages, re.MULTILINE))
     assert set(amends.__all__) - listed <= {"__version__"}
+
+
+def test_manual_lists_the_commit_of_every_release():
+    table = sections(DOCS / "reference" / "older-releases.md")["release-commits"]
+    assert re.findall(r"`(\w+)`", table) == list(reversed(RELEASES))
+
+
+@pytest.mark.parametrize(("guide", "package"), [("agents.md", "google-adk"), ("langgraph.md", "langgraph")])
+def test_agent_guide_names_the_pinned_version(guide, package):
+    pins = (CHECKOUT / "requirements" / "dev.txt").read_text("utf-8")
+    (version,) = re.findall(rf"^{package}==(\d+\.\d+)", pins, re.MULTILINE)
+    assert f"tested with {package} {version}." in read(f"guides/{guide}")
 
 
 def test_readme_is_short():
