@@ -12,6 +12,9 @@ calls its handler.
 Every tenth saga also starts five transfers with locks: see `transfers.py`. Their audit reads the participant's own
 records for overlap and order, and requires the ledger's lock tables to end empty.
 
+Every sixth saga also starts a random saga function, async or blocking, which has its own operator and oracle: see
+`tests.support.generated.functions`. Two worker processes share the runs and their steps.
+
 A kill sends SIGKILL to the node with the most unfinished sagas, and every other kill waits for one that runs a child. A
 pause sends SIGSTOP until another node has fenced the paused one. A failover shuts the primary down at once, and then
 promotes the standby.
@@ -27,6 +30,7 @@ The audit prints the first failing sagas, but does not shrink them. It counts:
 * `on_killed_nodes`: unfinished children and handlers that a node owned when it was killed.
 * `streamed`: calls that reached a participant on a call stream.
 * `transfers`: how many found their locks `free`, `waited` for them, or `gave_up` after a timeout or an abort.
+* `functions`: how many functions met each feature, children included. `silent_runs` lost a run to a fault.
 * `takeover`: the time from a kill until all of that node's sagas have a new owner. The aim is the lease plus 3 s.
 
 `test_availability` uses the same load and audit for a rolling restart, and for a failover while commits wait for a

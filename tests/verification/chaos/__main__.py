@@ -1,4 +1,4 @@
-"""Kills and pauses nodes, kills participants and fails PostgreSQL over under load, then audits every saga."""
+"""Kills and pauses nodes, kills participants and workers, and fails PostgreSQL over under load, then audits."""
 # ruff: noqa: T201 - this is a command line program
 
 import argparse
@@ -16,6 +16,7 @@ from functools import partial
 from pathlib import Path
 
 from tests.support.generated.evidence import count_outcomes
+from tests.support.generated.functions.actors import count_functions
 from tests.support.postgres import NOT_TESTED, find_package
 from tests.support.processes import CHECKOUT
 from tests.verification.chaos.audit import KINDS, audit
@@ -27,10 +28,11 @@ FAULTS = {
     "node_kills": System.kill_node,
     "pauses": System.pause_node,
     "participant_kills": System.kill_participant,
+    "worker_kills": System.kill_worker,
     "failovers": System.fail_over,
 }
-FULL = {"sagas": 5_000, "node_kills": 30, "pauses": 5, "participant_kills": 10}
-SHORT = {"sagas": 250, "node_kills": 2, "pauses": 1, "participant_kills": 1}
+FULL = {"sagas": 5_000, "node_kills": 30, "pauses": 5, "participant_kills": 10, "worker_kills": 10}
+SHORT = {"sagas": 250, "node_kills": 2, "pauses": 1, "participant_kills": 1, "worker_kills": 1}
 FINDINGS = "findings.txt"
 
 
@@ -57,10 +59,12 @@ async def run(options, data, package):
     print(f"children: on_killed_nodes={system.interrupted_children}")
     print(f"calls: streamed={system.streamed_count}")
     print("transfers:", _pairs(waits))
-    print("kinds:", _pairs(Counter("driven" if each.saga.runs else "declared" for each in load.evidences)))
+    kinds = Counter("driven" if each.saga.runs else "declared" for each in load.evidences)
+    print("kinds:", _pairs({**kinds, "function": len(load.functions)}))
+    print("functions:", _pairs(count_functions(load.functions)))
     print("clients:", _pairs(Counter("sync" if each.saga.blocking else "async" for each in load.evidences)))
     print("outcomes:", _pairs(count_outcomes(load.evidences)))
-    return {"sagas": len(load.evidences), **injected}, findings
+    return {"sagas": load.started_count, **injected}, findings
 
 
 def main() -> int:

@@ -1,5 +1,7 @@
 """Judges a run with the oracle of the generated sagas, and checks the transfers, the ledger and the nodes."""
 
+from amends.v1.saga_pb2 import Saga
+from tests.support.generated.functions.oracle import judge_functions
 from tests.support.generated.oracle import judge
 from tests.support.generated.scenario import Incident, Scenario
 from tests.support.generated.shrink import describe
@@ -22,6 +24,7 @@ async def audit(system, load):
         findings.append((kind, f"{violation}{details}"))
     findings += await audit_transfers(system, load.transfers)
     states = dict(await system.query("SELECT id, state FROM saga WHERE id <> ALL(%s)", list(load.transfers.runs)))
+    findings += _audit_functions(load, states)
     told = {each.saga_id: each.summary.state for each in evidences.values() if each.summary is not None}
     running = {each.saga_id for each in evidences.values() if not each.finished}
     # The oracle has reported each client that gave up. What such a client read last may be out of date.
@@ -35,3 +38,20 @@ async def audit(system, load):
         if not node.running or "Traceback" in node.log_text():
             findings.append(("inconsistent", f"{name} has exited or logged a traceback"))
     return findings
+
+
+def _audit_functions(load, states):
+    """Yield the findings of the saga functions, and remove their families from the ledger's `states`."""
+    families = {family.case.name: family for family in load.functions}
+    violations = judge_functions(load.functions, load.application.database.rows(), has_faults=True)
+    for number, violation in enumerate(violations):
+        family = families[violation.saga_id.partition("~")[0]]
+        details = f"\n{describe(family.case)}" if number < DETAILED else ""
+        yield violation.rule if violation.rule in KINDS else "inconsistent", f"{violation}{details}"
+
+    for name, family in families.items():
+        stored = {saga_id: states.pop(saga_id) for saga_id in list(states) if saga_id.partition("~")[0] == name}
+        sagas = [record.saga for record in family.records.values()]
+        told = {saga.saga_id: Saga.State.Name(saga.state).removeprefix("STATE_") for saga in sagas}
+        if family.is_finished and not family.error and stored != told:
+            yield "inconsistent", f"the ledger has {stored}, but GetSaga said {told}"

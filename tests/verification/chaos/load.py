@@ -1,4 +1,4 @@
-"""Runs generated sagas and transfers through SDK clients at a steady rate."""
+"""Runs generated sagas, saga functions and transfers through SDK clients at a steady rate."""
 
 import asyncio
 import itertools
@@ -15,12 +15,15 @@ from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
 from tests.support.generated.actors import Host, play
 from tests.support.generated.draw import draw_real_time_saga
 from tests.support.generated.evidence import Evidence
+from tests.support.generated.functions.actors import Family
+from tests.support.generated.functions.draw import draw_real_time_case
 from tests.support.generated.participants import Database
 from tests.support.generated.scenario import PARTICIPANTS
 from tests.support.waiting import eventually
 from tests.verification.chaos.families import FAMILIES
 from tests.verification.chaos.threaded import Threaded
 from tests.verification.chaos.transfers import BANK, Bank, Transfers
+from tests.verification.chaos.worker import open_application
 
 CLIENTS = 6
 SAGAS_PER_SHAPE = 12
@@ -30,6 +33,9 @@ FAMILY_EVERY = 20
 """One saga in this many is a parent."""
 TRANSFERS_EVERY = 10
 """A round of transfers starts with one generated saga in this many."""
+FUNCTION_EVERY = 6
+"""A saga function starts with one generated saga in this many."""
+FUNCTION_ACCOUNTS = ("a", "b", "c")
 MAX_IN_FLIGHT = 64
 """On a slow machine this lowers the rate, so that overload does not look like a fault."""
 FINISH_BOUND_S = 150
@@ -41,14 +47,20 @@ DRIVER_PATIENCE = timedelta(minutes=1)
 class Load:
     """Starts sagas, and keeps what their clients were told."""
 
-    def __init__(self, hosts, databases, transfers):
+    def __init__(self, hosts, databases, transfers, application):
+        self.application = application
+        self.functions = []
         self.transfers = transfers
         self._hosts, self.databases = itertools.cycle(hosts), databases
         self.evidences, self.tasks = [], set()
 
     @property
+    def started_count(self):
+        return len(self.evidences) + len(self.functions)
+
+    @property
     def finished_count(self):
-        return len(self.evidences) - len(self.tasks)
+        return self.started_count - len(self.tasks)
 
     async def progress(self, count):
         """Wait until `count` more sagas have finished."""
@@ -66,11 +78,22 @@ class Load:
                 self.add(Evidence(f"{saga.name}-{len(self.evidences)}", saga))
                 if len(self.evidences) % TRANSFERS_EVERY == 0:
                     self.transfers.start_round(len(self.evidences))
+                if len(self.evidences) % FUNCTION_EVERY == 0:
+                    self._add_function(seed, chance.choice(FUNCTION_ACCOUNTS))
             await asyncio.sleep(1 / rate)
 
     def add(self, evidence):
         self.evidences.append(evidence)
-        task = asyncio.create_task(play(next(self._hosts), evidence))
+        self._spawn(play(next(self._hosts), evidence))
+
+    def _add_function(self, seed, account):
+        name = f"function-{len(self.functions)}"
+        family = Family(next(self._hosts), self.application, draw_real_time_case(f"{seed} {name}", name), account)
+        self.functions.append(family)
+        self._spawn(family.play())
+
+    def _spawn(self, coroutine):
+        task = asyncio.create_task(coroutine)
         self.tasks.add(task)
         task.add_done_callback(self.tasks.discard)
 
@@ -83,7 +106,8 @@ async def running_load(system, *, rate, seed=0, unavailable_timeout=None):
     """
     async with AsyncExitStack() as cleanup:
         databases = {name: Database(name, time.time, system.data / f"{name}.db") for name in PARTICIPANTS}
-        for database in databases.values():
+        application = open_application(system.data)
+        for database in (*databases.values(), application.database):
             cleanup.callback(database.engine.dispose)
         addresses = system.target.split(",")
         channels = [await cleanup.enter_async_context(grpc.aio.insecure_channel(each)) for each in addresses]
@@ -112,7 +136,7 @@ async def running_load(system, *, rate, seed=0, unavailable_timeout=None):
 
         node_clients = [await cleanup.enter_async_context(SagaClient(address)) for address in addresses]
         transfers = Transfers(Bank(databases[BANK]), node_clients, seed)
-        load = Load([await new_host() for _ in range(CLIENTS)], databases, transfers)
+        load = Load([await new_host() for _ in range(CLIENTS)], databases, transfers, application)
         generating = asyncio.create_task(load.generate(rate, seed))
         try:
             yield load

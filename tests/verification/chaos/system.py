@@ -12,6 +12,7 @@ from tests.support.generated.scenario import PARTICIPANTS
 from tests.support.ledger.servers import ask
 from tests.support.postgres import PostgresServer
 from tests.support.scenarios.processes import Process
+from tests.verification.chaos.worker import open_application
 
 BOUND_S = 60
 UNFINISHED = "state NOT IN ('COMMITTED', 'COMPENSATED')"
@@ -19,7 +20,7 @@ IS_CALLING = "id IN (SELECT saga_id FROM intent WHERE state = 'PENDING' AND next
 
 
 class System:
-    """Three nodes, three participants, and a PostgreSQL primary with a synchronous standby.
+    """Three nodes, three participants, two workers, and a PostgreSQL primary with a synchronous standby.
 
     Attributes:
         takeovers_s: For each kill that interrupted calls, the time until live nodes had claimed all of their sagas.
@@ -45,6 +46,7 @@ class System:
             for name in ("node1", "node2", "node3")
         }
         self.participants = []
+        self.workers = []
         self._least_children = itertools.cycle((1, 0))  # every other kill waits for a node that runs a child
 
     @property
@@ -99,6 +101,13 @@ class System:
         await self.participants[0].kill()
         await self.participants[0].start()
 
+    async def kill_worker(self):
+        """Kill each worker in turn, at a moment when a function awaits a step."""
+        self.workers.reverse()
+        await self.until("SELECT 1 FROM intent WHERE state = 'PENDING' AND starts_with(method, 'functions.Guarded/')")
+        await self.workers[0].kill()
+        await self.workers[0].start()
+
     async def fail_over(self):
         """Crash the primary and promote the standby."""
         await asyncio.to_thread(self.primary.kill)
@@ -136,4 +145,10 @@ async def running_system(data, package, *, lease_s):
             arguments = [f"{__package__}.participant", name, system.target, "{port}", str(data / f"{name}.db")]
             system.participants.append(Process(arguments, {}, data / f"{name}.log"))
         await start(system.participants)
+
+        open_application(data).database.engine.dispose()  # Otherwise the workers would race to create the file.
+        for name in ("worker1", "worker2"):
+            arguments = [f"{__package__}.worker", system.target, "{port}", str(data)]
+            system.workers.append(Process(arguments, {}, data / f"{name}.log"))
+        await start(system.workers)
         yield system

@@ -20,6 +20,7 @@ class Scope(NamedTuple):
     Attributes:
         is_caught: An outer statement goes on after a rejection, so no branch may be left running.
         has_signals: Only one of several parallel branches waits for signals.
+        may_be_cancelled: A `TaskGroup` could begin a `finally` block at any moment.
     """
 
     depth: int
@@ -29,6 +30,7 @@ class Scope(NamedTuple):
     is_async: bool
     is_caught: bool = False
     is_final: bool = False
+    may_be_cancelled: bool = False
 
 
 class FunctionDice(Dice):
@@ -129,7 +131,7 @@ class FunctionDice(Dice):
             case "if":
                 return syntax.If(self._block(inner), self._block(inner))
             case "try":
-                cleanup = (self._call("call"),) * self.chance(0.4)
+                cleanup = (self._call("call"),) * (self.chance(0.4) and not scope.may_be_cancelled)
                 return Try(self._block(caught), self._block(inner._replace(is_caught=True)), cleanup)
             case "child":
                 form = self.choice(("call", "detached")) if scope.is_final else "call"
@@ -138,6 +140,8 @@ class FunctionDice(Dice):
         may_raise = self.trouble and not (scope.is_caught or scope.is_final)
         style = self.choice(("collect", "raise", "group")) if may_raise else "collect"
         first = caught if style == "collect" else inner
+        if style == "group":
+            first = first._replace(may_be_cancelled=True)
         scopes = [first] + [first._replace(has_signals=False)] * self.choice((1, 1, 2))
         branches = tuple(Block(self._block(branch)) for branch in scopes)
         return Gather(branches, style, reports_order=not self.is_repeatable)

@@ -100,7 +100,7 @@ class Application:
         if parent == "pivot":
             inner = saga.pivot("inner", call)
         else:
-            inner = saga.step("inner", call, compensation=self.undo_child(Task("inner")))
+            inner = saga.step("inner", call, compensation=self.undo_child)
 
         add_last = saga.retriable if parent == "pivot" else saga.pivot
         last = add_last("last", self.settle(Task("last", inner.response.value, parent == "declined")), retry=PATIENT)
@@ -145,8 +145,8 @@ class Application:
             return _answer(task)
 
         @service.step
-        async def undo_child(task: Task) -> None:
-            with self.database.account(current_step().saga_id, task.name) as account:
+        async def undo_child(_task: Task) -> None:
+            with self.database.account(current_step().saga_id, current_step().step) as account:
                 if current_step().key not in [row.ticket for row in account.rows("undo")]:
                     account.add("undo", current_step().key)
 
@@ -161,7 +161,7 @@ class Application:
 
         self.charge = charge
         self.read = read
-        self.undo_child = undo_child
+        self.undo_child = undo_child(Task("child"))  # One request for all, so that a node validates few new steps.
         return service
 
 
@@ -249,7 +249,7 @@ class Interpreter:
             await self._saga.retriable(name, saga.detached(job))
             return
 
-        options = {"compensation": self._application.undo_child(Task(name))} if child.form == "call" else {}
+        options = {"compensation": self._application.undo_child} if child.form == "call" else {}
         step = getattr(self._saga, child.form)(name, saga(job), **options)
         result = await self._race(step, name, "sleep" * child.races)
         self._value = result.value

@@ -1,0 +1,31 @@
+"""Serves the generated saga functions and their steps. Several of these processes share one name and one database."""
+
+import asyncio
+import sys
+import time
+from pathlib import Path
+
+from amends import ParticipantServer
+from tests.support.generated.functions.service import Application
+from tests.support.generated.participants import Database
+from tests.verification.chaos.participant import Network
+
+WORKER = "worker"
+
+
+def open_application(data):
+    return Application(Database(WORKER, time.time, data / f"{WORKER}.db"))
+
+
+async def serve(coordinators, port, data):
+    application = open_application(Path(data))
+    server = ParticipantServer(WORKER, coordinator=coordinators, port=int(port), interceptors=[Network(Path(data))])
+    for service in (*application.steps, application.worker):
+        server.add(service)
+    await server.start()
+    print(f"listening on {server.address}", flush=True)  # noqa: T201 - the parent waits for this line
+    await server.serve()
+
+
+if __name__ == "__main__":
+    asyncio.run(serve(*sys.argv[1:]))
