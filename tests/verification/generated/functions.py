@@ -143,6 +143,7 @@ class FunctionSimulation:
         self._rehearsal = self._network.rehearsal = Deployment(
             services, fault=self._network, settings=settings, allow_failed_runs=True
         )
+        self._database.epoch_s = self._rehearsal.epoch_s
 
         stub = OperatorServiceStub(self._rehearsal.channel)
         client = self._rehearsal.client

@@ -278,8 +278,11 @@ class Interpreter:
         return winner.result()
 
     async def _run_expire(self, expire, _suffix):
-        timeout = timedelta(seconds=expire.seconds)
-        signal = await self._saga.wait_for(SIGNAL, Result, timeout=timeout, on_timeout=expire.on_timeout)
+        end = {"timeout": timedelta(seconds=expire.seconds)}
+        if self._value % 2:  # A replay reads a later time, which must not move a wait that has begun.
+            database = self._application.database
+            end = {"deadline": database.date_of(database.now() + expire.seconds)}
+        signal = await self._saga.wait_for(SIGNAL, Result, **end, on_timeout=expire.on_timeout)
         assert signal is None
 
     async def _run_loop(self, loop, suffix):
