@@ -134,7 +134,7 @@ async def at_once() -> None:
 @asynccontextmanager
 async def in_process(*interceptors: grpc.aio.ServerInterceptor) -> AsyncGenerator[grpc.aio.Channel]:
     """An in-process channel to the servicer."""
-    participant = Participant("steps", [Behaving()], begin=at_once, interceptors=interceptors)
+    participant = Participant("steps", [Behaving()], begin=at_once, new_worker=None, interceptors=interceptors)
     yield participant.described().channel
     participant.close()
 
@@ -201,7 +201,7 @@ async def test_cancelled_caller_cancels_its_handler() -> None:
                 cancelled.set()
             return DoResponse()
 
-    participant = Participant("steps", [Waiting()], begin=at_once)
+    participant = Participant("steps", [Waiting()], begin=at_once, new_worker=None)
     method: BytesMethod = participant.described().channel.unary_unary(DO)
     call = method(b"", metadata=grpc.aio.Metadata(*STEP))
     calling = asyncio.ensure_future(call)

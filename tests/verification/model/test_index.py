@@ -14,6 +14,7 @@ from amends_coordinator.core.model.layered_map import FlatMap
 from amends_coordinator.core.model.saga import IndexedIntents
 from amends_coordinator.core.model.states import StepKind
 from amends_coordinator.core.outages import waits_only_for_calls
+from tests.support.core.functions import function_of
 from tests.support.core.sagas import saga_of, step
 from tests.verification.model.histories import History
 
@@ -112,13 +113,23 @@ def test_every_version_of_a_layered_map_equals_a_dict():
         assert (len(layered), layered.find(400), 400 in layered) == (len(plain), None, False)
 
 
-def test_extended_plan_keeps_no_outdated_property():
-    def properties(plan):
-        names = [name for name in dir(ClientPlan) if isinstance(getattr(ClientPlan, name), cached_property)]
-        return {name: getattr(plan, name) for name in names}
+def properties(plan):
+    names = [name for name in dir(ClientPlan) if isinstance(getattr(ClientPlan, name), cached_property)]
+    return {name: getattr(plan, name) for name in names}
 
+
+def test_extended_function_plan_keeps_no_outdated_property():
+    plan = function_of().plan
+    roles = [StepRole.CALL, StepRole.ON_COMPENSATED, StepRole.SLEEP, StepRole.FORWARD, StepRole.CALL]
+    for number, role in enumerate(roles):
+        plan = plan.extended([AddedStep(name=f"s{number}", role=role, template=saga_of(step("step")).plan)])
+        assert properties(plan) == properties(dataclasses.replace(plan))
+
+
+def test_extended_plan_keeps_no_outdated_property():
     plan = ClientPlan("client:saga", "0", (), 1)
-    for number, role in enumerate([*StepRole, StepRole.CALL]):
+    roles = [StepRole.CALL, StepRole.EFFECT, StepRole.COMMIT, StepRole.ON_COMPENSATED, StepRole.CALL]
+    for number, role in enumerate(roles):
         name = f"s{number}"
         declared = step(name if role is StepRole.COMMIT else "step")
         if role is StepRole.COMMIT:
