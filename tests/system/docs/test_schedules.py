@@ -30,7 +30,7 @@ def modules(tmp_path_factory):
         for name in names:
             (folder / f"{name}.py").write_text(files[f"{name}.py"], "utf-8")
             patch.delitem(sys.modules, name, raising=False)
-        patch.setattr(sys, "path", [str(folder), *sys.path])
+        patch.syspath_prepend(folder)
         patch.chdir(folder)
         yield SimpleNamespace(**{name: importlib.import_module(name) for name in names})
         for name in names:

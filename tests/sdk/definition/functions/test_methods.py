@@ -1,6 +1,5 @@
 """Steps may be methods. A saga uses the class, and a server gets the instance."""
 
-import sys
 from dataclasses import dataclass
 from types import SimpleNamespace
 
@@ -179,7 +178,7 @@ def test_function_cannot_have_a_method_as_its_compensation():
 
 def test_export_finds_a_service_through_its_class(tmp_path, monkeypatch):
     (tmp_path / "only_the_class.py").write_text(f"from {__name__} import Hotels\n")
-    monkeypatch.setattr(sys, "path", [str(tmp_path), *sys.path])
+    monkeypatch.syspath_prepend(tmp_path)
     assert "rpc CompensateBook" in derived_protos("only_the_class")["methods/Hotels.proto"]
 
 

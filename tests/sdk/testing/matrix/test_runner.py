@@ -122,7 +122,7 @@ def test_world_that_exits_fails_its_case(capsys) -> None:
 
 def test_module_that_exits_is_a_usage_error(tmp_path, monkeypatch, capsys) -> None:
     (tmp_path / "exiting_script.py").write_text("raise SystemExit(0)")
-    monkeypatch.setattr(sys, "path", [str(tmp_path), *sys.path])
+    monkeypatch.syspath_prepend(tmp_path)
     assert main(["exiting_script:ORDER"]) == 2
     assert "exiting_script exits when it is imported" in capsys.readouterr().err
 
