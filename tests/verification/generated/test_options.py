@@ -16,6 +16,7 @@ from amends import barrier
 from amends.v1 import operator_service_pb2
 from tests.support.generated import actors, declared, participants, services
 from tests.support.generated.draw import draw_scenario
+from tests.support.generated.functions.service import Application
 from tests.verification.generated.simulation import simulate
 
 OWNERS = (
@@ -40,7 +41,7 @@ COMMANDS = [method for method in OPERATOR.methods if not method.name.startswith(
 EXEMPT = {
     "they only read": (
         *("Saga.definition", "Saga.fingerprint", "Saga.steps", "Saga.steps_once_compensated", "Service.proto_files"),
-        *("Service.descriptor", "Service.descriptors"),
+        *("Service.descriptor", "Service.descriptors", "Service.saga_functions"),
         *(
             "Step.action",
             "Step.has_action",
@@ -71,10 +72,15 @@ EXEMPT = {
         *(f"OpenSaga.{each}(undo{option})" for each in ("call", "effect") for option in ("", "_timeout", "_retry")),
         *(f"SagaClient.{each}(timeout)" for each in ("run", "open", "attach")),
     ),
-    "they concern JSON payloads, which the differential test draws": ("Saga.__init__(built_by)", "Service.builds"),
+    "they concern JSON payloads, which the differential test draws": (
+        "Saga.__init__(built_by)",
+        "Service.builds",
+        "Service.saga(built_by)",
+    ),
     "it reads the value of `barrier` from an instance, which tests/sdk/definition/functions/test_methods.py covers": (
         "Service.__init__(barrier_attribute)",
     ),
+    "no generated function is renamed": ("Service.saga(aliases)",),
     "only the outbox relay calls it": ("SagaClient.start_stored",),
     "it acts on the participant's database alone, after an hour or more": ("barrier.purge",),
 }
@@ -203,6 +209,7 @@ def test_generator_uses_every_public_option(used):
     required, seen = required_options(), Counter()
     for guard in services.FUNCTION_GUARDS:
         participants.service_of(participants.Database("left", now=None), guard, declares=True)
+    Application(participants.Database("left", now=None))
     for scenario in map(draw_scenario, range(3_000)):
         if required <= used:
             break

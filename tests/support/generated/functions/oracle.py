@@ -204,6 +204,7 @@ class _SagaOracle:
         rollback = [row for row in self._rows if row.kind == "undo" or row.step in self._notices]
         for first, second in itertools.combinations(rollback, 2):
             is_overridden = "force" in self._record.events or BY_HAND in (first.ticket, second.ticket)
+            is_overridden |= second.step.endswith("_stuck")  # S5: the default policy passes a parked compensation.
             is_earlier = second.step in self._steps and first.step in self._steps[second.step].after
             if second.kind == "undo" and (first.kind == "do" or (is_earlier and not is_overridden)):
                 yield "wrong-order", f"the rollback reached {first.step} before {second.step}"

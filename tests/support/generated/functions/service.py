@@ -9,7 +9,17 @@ from functools import cache
 
 from sqlalchemy.orm import Session
 
-from amends import Guarantee, Rejected, Retry, RunningSaga, Saga, Service, SyncRunningSaga, current_step
+from amends import (
+    CompensationFailurePolicy,
+    Guarantee,
+    Rejected,
+    Retry,
+    RunningSaga,
+    Saga,
+    Service,
+    SyncRunningSaga,
+    current_step,
+)
 from amends.errors import StepRejected
 from tests.support.generated.functions.syntax import FAILING, FAILING_ATTEMPTS, SHORT_TIMEOUT_S, mix
 from tests.support.generated.shrink import decode, encode
@@ -63,23 +73,25 @@ class Application:
 
         signals = {SIGNAL: Result}
         self._functions = {
-            "plain": self._function("plain"),
-            "locked": self._function("locked"),
+            "plain": self._function("plain", participant="worker"),
+            "locked": self._function(
+                "locked", lock_timeout=LONG, compensation_failure_policy=CompensationFailurePolicy.HALT
+            ),
             "signalled": self._function("signalled", signals=signals),
             "short": self._function("short", timedelta(seconds=SHORT_TIMEOUT_S), signals=signals),
         }
         locked = self._functions["locked"]
         locked.lock("function-account", locked.input.account)
 
-        @self.worker.saga(timeout=LONG, retry=LAUNCHES, signals=signals)
-        def blocking(saga: SyncRunningSaga, job: Job) -> Result:
+        @self.worker.saga(timeout=LONG, retry=LAUNCHES, signals=signals, name="blocking", concurrency=1)
+        def run_blocking(saga: SyncRunningSaga, job: Job) -> Result:
             try:
                 Interpreter(self, _Awaitable(saga), job).run().send(None)
             except StopIteration as end:
                 return end.value
             raise AssertionError("a blocking program has used the event loop")
 
-        self._functions["blocking"] = blocking
+        self._functions["blocking"] = run_blocking
 
     def saga_of(self, program):
         if program.parent:
