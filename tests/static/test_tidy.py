@@ -63,6 +63,7 @@ ON_VIRTUAL_TIME = (
     "tests/system/control_flow/",
     "tests/verification/differential/",
     "tests/verification/planted/",
+    "tests/sdk/functions/shop.py",
 )
 """These suites and helpers run on virtual time, where sleeping is instant. Other modules have the marker."""
 
@@ -73,6 +74,7 @@ FAULT_SCHEDULES = (
     "tests/verification/model/simulation/",
     "tests/verification/chaos/",
     "tests/verification/soak/",
+    "tests/verification/fuzz/requests.py",
     "tests/sdk/django/test_pool.py",
     "tests/system/compatibility/replica.py",
     "tests/verification/generated/",

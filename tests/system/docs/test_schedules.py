@@ -15,6 +15,8 @@ from amends import Committed, Rejected, Service, outbox
 from amends.testing import Rehearsal, monotonic, run
 from tests.support.docs.pages import DOCS, named_files
 
+pytestmark = pytest.mark.virtual_time
+
 DAY_S = 86_400
 FIRST = datetime(2100, 1, 1, 1, tzinfo=UTC)
 RARE_POLLS = outbox.RelayOptions(poll_interval=timedelta(days=30), lease=timedelta(days=900))

@@ -9,7 +9,7 @@ from concurrent.futures import Future
 from contextlib import suppress
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Any, Literal, TypeAlias, Unpack, overload
+from typing import Any, Literal, TypeAlias, Unpack, cast, overload
 
 from amends._client.step_requests import ActionOptions, CallOptions, DeferOptions
 from amends._definition.methods import Call, Compensation, MethodOrCall
@@ -167,6 +167,5 @@ class SyncRunningSaga(RunMembers):
         on_timeout: OnTimeout = "fail",
     ) -> Res | None:
         """See `RunningSaga.wait_for`."""
-        options: dict[str, Any] = {"timeout": timeout, "deadline": deadline, "on_timeout": on_timeout}
-        signal: Res | None = self._thread.call(lambda: self._saga.wait_for(name, message, **options))
-        return signal
+        wait = cast("Callable[..., Awaitable[Res | None]]", self._saga.wait_for)  # no overload takes both limits
+        return self._thread.call(lambda: wait(name, message, timeout=timeout, deadline=deadline, on_timeout=on_timeout))
