@@ -18,11 +18,11 @@ def test_example_of_the_package_runs(terminal, no_inference):
     no_inference.check("example.py")
 
 
-def test_package_lists_a_dozen_existing_names():
+def test_package_lists_a_few_existing_names():
     table = amends.__doc__.partition("only these names:\n\n")[2].partition("\n\n")[0]
     rows = re.findall(r"^    (\w.*?)(?:  |$)", table, re.MULTILINE)
     names = {name for row in rows for name in row.split(", ")}
-    assert len(names) == 12
+    assert len(names) == 13
     assert names - set(amends.__all__) == {"amends.http.send"}
 
 

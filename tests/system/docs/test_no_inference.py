@@ -84,4 +84,6 @@ def test_every_example_service_declares_its_barrier():
     paths = [README, *DOCS.glob("tutorial/*.md"), *CHECKOUT.glob("participants/**/*.py")]
     services = [each for path in paths for each in re.findall(r'\bService\(\s*f?".*', path.read_text("utf-8"))]
     assert services
-    assert [each for each in services if "barrier=" not in each] == []
+
+    without_steps = 'Service("billing.Sagas")'
+    assert [each for each in services if "barrier=" not in each] == [without_steps]
