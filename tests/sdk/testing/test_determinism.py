@@ -70,3 +70,23 @@ def test_handler_does_not_overtake_one_whose_thread_still_looks_asleep(monkeypat
 
     run(main)
     assert ended == ["first", "second"]
+
+
+def test_clock_waits_for_a_waking_thread_outside_a_handler(monkeypatch):
+    monkeypatch.setattr("amends.testing._runtime.pacing.WAKING_S", 20)
+
+    async def query():
+        loop = asyncio.get_running_loop()
+        done = loop.create_future()
+        waking = threading.Timer(0.2, loop.call_soon_threadsafe, [done.set_result, None])
+        waking.name = WATCHDOG
+        waking.start()
+        await done
+        return loop.time()
+
+    async def main():
+        await asyncio.to_thread(int)
+        ended_s, _ = await asyncio.gather(query(), asyncio.sleep(30))
+        return ended_s
+
+    assert run(main) == 0

@@ -48,7 +48,7 @@ SETTLE_S = 0.005
 """The first seconds of a wait for a listener pass in real time."""
 
 WAKING_S = 0.05
-"""Real seconds that a thread gets to start a handler's job. A busy kernel reports a woken thread as asleep at first."""
+"""Real seconds that a thread gets to start a job. A busy kernel reports a woken thread as asleep at first."""
 
 FREE_SLEEPS = 4
 """A handler that sleeps more often is polling."""
@@ -168,7 +168,7 @@ class Pacer:
         self._held: dict[asyncio.Future[Any], set[Hashable] | None] = {}
         self._held_calls: dict[asyncio.Future[Any], Call | None] = {}
         self._handed_over = WeakKeyDictionary[asyncio.Future[Any], float]()
-        """The handlers' futures that a thread may complete, with the real time of their creation."""
+        """The user's futures that a thread may complete, with the real time of their creation."""
         self._has_served = False
         self._is_quiet = False
 
@@ -190,7 +190,8 @@ class Pacer:
             is_internal = creator in _PRIMITIVES or creator.startswith(_OWN_PACKAGES)
             self._is_quiet = is_internal and self._is_routine(task)
         is_own_wait = is_held or creator in _PRIMITIVES or creator.startswith("amends.testing.")
-        if call not in (None, self.main) and not is_own_wait:
+        is_users = call not in (None, self.main) or not creator.startswith(_OWN_PACKAGES)
+        if is_users and not is_own_wait:
             self._handed_over[future] = time.monotonic()
         if is_held:
             self._held[future] = None
@@ -368,11 +369,11 @@ class Pacer:
         return real_s
 
     def _waking_s(self) -> float:
-        """Return the real seconds for which a thread that looks idle may still start a handler's job."""
+        """Return the real seconds for which a thread that looks idle may still start a job."""
         since_s = time.monotonic() - WAKING_S
         pending = {job: at_s for job, at_s in self._handed_over.items() if at_s > since_s and not job.done()}
         self._handed_over = WeakKeyDictionary(pending)
-        if pending and self.calls and self._threads.has_workers:
+        if pending and self._threads.has_workers:
             return max(pending.values()) - since_s
         return 0.0
 
