@@ -86,7 +86,6 @@ def test_clock_waits_for_a_waking_thread_outside_a_handler(monkeypatch):
 
     async def main():
         await asyncio.to_thread(int)
-        ended_s, _ = await asyncio.gather(query(), asyncio.sleep(30))
-        return ended_s
+        return await asyncio.wait_for(asyncio.create_task(query()), 30)
 
     assert run(main) == 0
