@@ -3,11 +3,12 @@
 import asyncio
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime, timedelta
-from unittest.mock import patch
+from unittest.mock import AsyncMock, Mock, patch
 
 import httpx
 import pytest
 
+from amends import Compensated
 from amends.outbox import Relay, RelayOptions
 from amends.testing import Rehearsal, run
 from billing import app, sagas
@@ -252,6 +253,7 @@ async def test_a_charge_is_not_repeated_after_the_provider_has_forgotten_its_key
 
     (letter,) = (await billing.rehearsal.client.get("renewal-club-0")).dead_letters
     assert (letter.step, billing.provider.attempts) == ("charge_1", [])
+    assert await billing.resume(not_charged=True) == 409
     assert await billing.cancel() == 503
 
 
@@ -278,6 +280,22 @@ async def test_a_rolled_back_renewal_is_listed_and_resumes_once(billing):
     await billing.reach(days=61)
     assert (await billing.http.get("/overdue")).json() == []
     assert billing.dates("club") == ["2104-01-31", "2104-03-11", "2104-03-31"]
+
+
+@rehearsed
+async def test_an_unproven_rollback_resumes_only_after_a_check(billing):
+    await billing.subscribe()
+    await billing.reach(days=1)
+    await billing.rehearsal.client.abort("renewal-club-1", "a mistake")
+
+    # A ledger that was restored from a backup reports this result.
+    restored = Mock(wait=AsyncMock(return_value=Mock(Compensated, unproven=True)))
+    with patch.object(billing.rehearsal.client, "handle", return_value=restored):
+        assert await billing.resume() == 409
+        assert await billing.resume(not_charged=True) == 204
+
+    await billing.reach(days=30)
+    assert billing.dates("club") == ["2104-01-31", "2104-02-29"]
 
 
 @rehearsed
