@@ -318,6 +318,7 @@ def _static_participants(
 
 def _engine_settings(settings: Settings) -> EngineSettings:
     config = settings.telemetry()
+    # Without a `trace_ratio`, calls forward the initiator's `traceparent` and name no span of the coordinator.
     propagates_traces = config.traces_enabled and "tracecontext" in config.propagators
     return EngineSettings(
         sweep_interval_s=settings.sweep_interval_s,

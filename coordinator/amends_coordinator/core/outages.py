@@ -110,9 +110,12 @@ def _has_pending_effect(intents: IndexedIntents) -> bool:
 
 
 def _delays_older_steps(saga: Saga) -> bool:
+    """Whether a rollback waits for a call with a time limit, after which it must move on without an answer."""
     intents = saga.intents
     if _has_pending_effect(intents):
         return True  # an effect has a timeout
+
+    # `compensations_owed` includes those in progress, so a surplus means that some are not being called.
     if not 0 < len(intents.pending) < saga.compensations_owed:
         return False
     if not saga.plan.fan_outs:
@@ -125,5 +128,6 @@ def _delays_older_steps(saga: Saga) -> bool:
     is_awaited = Calls.AWAITED in rollback.calls.lists and guards.stalled_is_skipped(saga.plan.failure_policy)
     if not is_awaited and Timer.BEST_EFFORT not in view.index.timers.lists:
         return False
+
     not_begun = rollback.steps.undoable & ~rollback.steps.begun
     return not saga.plan.fan_outs or bool(not_begun)

@@ -60,6 +60,7 @@ def resume_paused(saga: Saga, paused_time: Instant, at: EventContext) -> Decisio
 
     draft.change(deadline_time=Instant(saga.deadline_time + lost_us))
     draft.change(unproven=with_doubt(saga).unproven)
+    # An older node does not know the marks that a restore leaves on the session and the intents.
     draft.require_format(RECOVERY_FORMAT)
     if saga.client is not None and (guards.abort_applies(saga) or guards.pivot_is_open(saga)):
         draft.change(client=replace(saga.client, restored=True))

@@ -106,6 +106,8 @@ class ClientRunner:
             baggage=request.baggage,
             metadata=request.metadata,
         )
+
+        # Both branches set the format that keeps older nodes away, so the newer format comes last.
         if plan.on_dead_letter is not None:
             saga = with_links(saga, None)
         if plan.needs_function_format:

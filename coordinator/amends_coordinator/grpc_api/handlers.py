@@ -164,6 +164,7 @@ def _unary(name: str, implementation: Method, method: MethodDescriptor, boundary
             finally:
                 boundary.tracker.leave()
         except grpc.aio.AbortError:
+            # `context.abort` raises this error after it has sent the status.
             raise
         except Exception as error:  # noqa: BLE001 - every error must become a status with a reason
             await boundary.refuse(context, error, method=name)

@@ -162,6 +162,7 @@ def payload_response(
         checks.fault("offset", f"must be from 0 to {len(value)}, got {request.offset}")
     checks.raise_if_any()
 
+    # A whole payload leaves the same margin below the client's limit as a chunk does below the default limit.
     room_bytes = limit_bytes - (DEFAULT_LIMIT_BYTES - CHUNK_BYTES)
     if request.offset or len(value) > room_bytes:
         end = request.offset + CHUNK_BYTES

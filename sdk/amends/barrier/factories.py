@@ -31,6 +31,7 @@ def new_session(sessions: Any, error: type[Exception] = BarrierUseError) -> Any:
         factory = sessions.session_factory if _is_empty_scope(sessions) else sessions
         session = factory() if callable(factory) else None
     except NotInStep:
+        # A factory may read the current step. Its startup check catches this error and waits for the first call.
         raise
     except Exception as problem:
         advice = misuse(problem)

@@ -104,6 +104,7 @@ class _Database:
         connection = connections[self._alias]
         keep = False
         try:
+            # An alias may set `AUTOCOMMIT` to False, and `Transaction` refuses such a connection.
             if not connection.get_autocommit():
                 connection.set_autocommit(True)
 

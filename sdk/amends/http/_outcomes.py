@@ -136,6 +136,7 @@ class Classifier:
         response = exchange.response
         error = exchange.error
         if response is not None and not response.is_success:
+            # The status has arrived, so it counts even if reading the body failed.
             response = _with_body(response)
             return response if response.status_code in exchange.succeeded else self._failure(response)
         if error is None and response is not None:
@@ -143,6 +144,7 @@ class Classifier:
         if error is None:
             return HttpOutcomeUnknownError(f"{self._what} was replaced by the client's authentication flow")
 
+        # A custom transport does not report its writes, so `written` alone cannot prove that nothing was sent.
         if response is None and not exchange.written:
             if isinstance(error, classes("UnsupportedProtocol", "InvalidURL")):
                 return invalid_url(exchange.method)

@@ -142,6 +142,7 @@ class TypeIndex:
                         changed[owner] = deepcopy(self.files[owner])
                     _merge_by_name(getattr(changed[owner], kind), [symbol])
                 getattr(file, kind).remove(symbol)
+                # Source info refers to declarations by index, and the removal has shifted them.
                 file.ClearField("source_code_info")
 
         # Unrelated teams often choose the same number for a custom option.

@@ -38,6 +38,7 @@ def has_too_many_entries(message: Message) -> bool:
                 count += len(value)
                 if count > MAX_ENTRIES:
                     return True
+
             if (
                 field.message_type is not None
                 and not is_map(field)

@@ -98,6 +98,7 @@ def check_template(
             continue
 
         clash = targets.clash(bound, index)
+        # A `default_value` binding sets nothing, so it cannot displace another member of a oneof.
         if clash is None and not binding.HasField("default_value"):
             clash = targets.oneof_clash(bound, source)
         if clash:
@@ -109,6 +110,7 @@ def check_template(
             where = f"{place}.{binding.WhichOneof('source')}"
             violations.add(where, f"{quote(binding.target)}: {misfit}; bind a field of the target's type")
 
+    # A forwarded message skips its Python validators, so it must already have the target's type.
     if template.forwards_message:
         whole = forwarded_binding(template)
         shape = None

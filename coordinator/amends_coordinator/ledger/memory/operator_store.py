@@ -89,6 +89,7 @@ class MemoryOperatorStore(MemoryAccess):
                 entry = audit.for_run(aborted.id, number)
                 self.store.audit[entry.id] = entry
                 if aborted.state is SagaState.RUNNING:
+                    # The saga is about to roll back, so it is claimed first, even if its participant is saturated.
                     run.goes_first = True
                     run.waits_for = None
         return AbortResult(accepted=True, stored=outline(self._readable(record.stored)))

@@ -308,11 +308,13 @@ def value_constraints(value: ValueType, given: Mapping[str, Any], config: Mappin
         configured = {name: config[f"str_{name}"] for name in (*LENGTHS, *TRANSFORMS) if config.get(f"str_{name}")}
         constraints = configured | constraints
 
+    # By default, Pydantic allows infinity and NaN in a float but not in a decimal.
     if tag in ("float", "decimal"):
         constraints.setdefault("allow_inf_nan", config.get("allow_inf_nan", tag == "float"))
         if tag == "float" and constraints["allow_inf_nan"]:
             del constraints["allow_inf_nan"]
 
+    # The coordinator matches patterns only with the Rust engine, which takes linear time.
     needs_python = isinstance(constraints.get("pattern"), re.Pattern) or config.get("regex_engine") == "python-re"
     checkable = set(_CONSTRAINTS.get(tag, ()))
     if needs_python:

@@ -249,6 +249,7 @@ def _acquire_lookup(store: Store, call: GuardedCall) -> RuleMatch:
     """Insert a tombstone unless the action has a row. The lookup of a retriable step only reads."""
     query = lookup_of(call.step.kind)
     if query is Query.RETRIABLE_LOOKUP:
+        # A tombstone would block the action, which must still run.
         row = store.read(call.step.ledger, call.action_key)
     else:
         row = store.insert_or_read(call.tombstone(RowState.NULL))
@@ -260,6 +261,7 @@ def _acquire_lookup(store: Store, call: GuardedCall) -> RuleMatch:
         return RuleMatch(Rule.REUSED, row)
 
     judged = RuleMatch(rule_for(query, row.state), row)
+    # A saga that is not rolling back would build on the action's work, so it must not find work that was undone.
     if judged.rule in {Rule.REPEAT, Rule.RESUME} and terms.is_forward(call.step):
         return _judge_undo(store, call, row, if_undone=Rule.GONE) or judged
     return judged

@@ -340,6 +340,7 @@ def _adapt(
             return response
         return finish()
 
+    # With `wraps`, the dispatcher's error about a returned awaitable names the user's function and its line.
     @wraps(function)
     def run_sync(message: Message, context: HandlerContext) -> object:
         arguments, respond = prepare(marked(message, current_step_or_none()))

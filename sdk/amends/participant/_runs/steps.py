@@ -76,6 +76,7 @@ class AskedCall:
             if options.pop("at_most_once", False):
                 raise DefinitionError(f"step {self.name!r} follows the point of no return, so it can't be at_most_once")
         elif is_final and kind is StepKind.READ_ONLY and not self.call.method.child:
+            # The saga can no longer roll back, so a read gets the retry budget of a call that must succeed.
             retry = options.get("retry") or _LONG_RETRY
             options["retry"] = replace(retry, total_timeout=retry.total_timeout or _LONG_RETRY.total_timeout)
 
@@ -88,5 +89,6 @@ class AskedCall:
 
         prepared.message.function = True
         if self.call.method.child:
+            # The step's options name the child saga, and a call cannot have both a saga and a method.
             prepared.message.method = ""
         return prepared

@@ -29,6 +29,7 @@ def adapt_queries(connection: Connection) -> None:
             return f"({subqueries[table.name]})" + ("" if has_alias else f" AS {table.name}")
 
         def get_from_hint_text(self, table: Any, hint: str | None) -> Any:
+            # The hints are SQLite's `INDEXED BY`, which is a syntax error after a subquery.
             is_subquery = getattr(table, "element", table).name in subqueries
             return None if is_subquery else base.get_from_hint_text(self, table, hint)
 

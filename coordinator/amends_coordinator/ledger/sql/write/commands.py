@@ -209,6 +209,7 @@ def _is_opened(session: str | None) -> bool:
 
 
 def _stopping_changes(row: RowMapping, failure: Failure) -> dict[str, object]:
+    # The saga is about to roll back, so it is claimed first, even if its participant is saturated.
     changes = abort_changes(failure.time) | {"goes_first": True, "waits_for": ""}
     if row["is_without_failure"]:
         changes |= {
