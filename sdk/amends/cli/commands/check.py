@@ -104,19 +104,13 @@ def check(  # noqa: PLR0913 - one argument for each option
     """
     if participant and against is None:
         raise CommandError("--participant needs --against.", exit_code=USAGE)
+
     services: list[ServedService] | None = None if against is None else []
     with nullcontext() if against is None else dry_import():  # A target's threads outlive its import.
         given = list(candidates(targets, described_types(descriptors, proto, include), services))
-        results = checked_together(given, None if against is None else clean(against))
-        results = [
-            replace(checked, faults=checked.unbuilt, explanation=None) if checked.unbuilt else checked
-            for checked in results
-        ]
-        intended = set(missing_ok or ()).union(*(candidate.missing_ok for candidate in given))
-        results = [_with_condition_warnings(checked, intended) for checked in results]
-        if against is not None:
-            results = asyncio.run(with_version_warnings(results, clean(against)))
+        results = _check_definitions(given, None if against is None else clean(against), missing_ok or ())
         report: dict[str, object] = {"definitions": [as_json(checked) for checked in results]}
+
         findings = None
         notes: list[str] = []
         has_code = not all(target.lower().endswith(".json") for target in targets)
@@ -137,8 +131,21 @@ def check(  # noqa: PLR0913 - one argument for each option
         _print_results(results, notes, findings)
     if any(checked.source.lower().endswith(".json") and checked.lacks_types for checked in results):
         typer.echo("Types that a definition file doesn't carry come from --descriptors FILE or --proto FILE.", err=True)
+
     has_errors = any(checked.faults or (strict and checked.warnings) for checked in results)
     raise typer.Exit(1 if findings or has_errors else 0)
+
+
+def _check_definitions(given: list[Candidate], address: str | None, missing_ok: Sequence[str]) -> list[Checked]:
+    """Validate the definitions and add their warnings. With an address, also compare them with the stored versions."""
+    results = [
+        replace(checked, faults=checked.unbuilt, explanation=None) if checked.unbuilt else checked
+        for checked in checked_together(given, address)
+    ]
+
+    intended = set(missing_ok).union(*(candidate.missing_ok for candidate in given))
+    results = [_with_condition_warnings(checked, intended) for checked in results]
+    return results if address is None else asyncio.run(with_version_warnings(results, address))
 
 
 def _print_results(results: Sequence[Checked], notes: Sequence[str], findings: list[Incompatibility] | None) -> None:
