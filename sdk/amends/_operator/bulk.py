@@ -187,6 +187,7 @@ class BulkRun(PacedRun):
         groups: list[DeadLetterGroup] = []
         while True:
             page = await self._call(self._operator.ListDeadLetters, request)
+            # Only the first page has groups, and they count the dead letters of all pages.
             groups += page.groups
             if any(_is_unfiltered(group, request) for group in page.groups):
                 raise OutdatedCoordinatorError("this coordinator ignores dead-letter filters; upgrade it first")
@@ -234,6 +235,7 @@ class BulkRun(PacedRun):
         """Send one command. Return an error that concerns only this dead letter, and raise any other."""
         request = deepcopy(self._command)
         request.dead_letter_id = letter_id
+        # Each response would otherwise list all of the saga's dead letters.
         request.omit_saga = True
 
         await self._pace()

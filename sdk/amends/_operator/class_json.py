@@ -54,6 +54,7 @@ def proto_json(value: Json, kind: Descriptor, path: str = "") -> Json:
     if form == BOX and not is_boxed:
         # JSON has the bare value, but its message has one field that holds it.
         content = kind.fields[0]
+        # ProtoJSON writes the message around an empty list as `{}`.
         is_empty_box = value == {} and is_repeated(content) and value_field(content) is content
         value = {BOX_KEY: [] if is_empty_box else value}
     elif form == TUPLE and shape is list:
@@ -166,6 +167,7 @@ def _value(value: Json, field: FieldDescriptor, declared: PayloadField, path: st
         if text in rule.choice_values:
             return rule.choices[list(rule.choice_values).index(text)]
     if rule.format == PayloadValue.FORMAT_DECIMAL and value.__class__ in (int, WrittenFloat):
+        # A float would lose digits and trailing zeros, so a Decimal gets the number as it was typed.
         return value.text if isinstance(value, WrittenFloat) else str(value)
 
     if declared.validator == PayloadField.VALIDATOR_CHANGES and not payload_form(field.message_type):

@@ -95,6 +95,7 @@ def parse_json(
     except InvalidFieldError as error:
         path, problem = error.args
     except (ParseError, ValueError, TypeError, LookupError, AttributeError, OverflowError, RecursionError) as error:
+        # Protobuf's parser names the failed field only in the text of its error.
         path = ".".join(_declared_names(kind, FAILED_FIELD.findall(str(error))))
         problem = FAILED_FIELD.sub("", str(error)).rstrip(". ")
         if path:

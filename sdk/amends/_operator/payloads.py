@@ -64,6 +64,7 @@ def pool_of(definition: SagaDefinition) -> DescriptorPool:
             file = FileDescriptorProto.FromString(Default().FindFileByName(name).serialized_pb)
         else:
             file = files[name]
+        # A pool accepts a file only after its imports.
         for dependency in file.dependency:
             add(dependency)
         pool.AddSerializedFile(file.SerializeToString())
@@ -142,6 +143,7 @@ def pack_payload(
     payload = Any()
     try:
         parsed = parse_json(value, GetMessageClass(kind)(), pool, option, fill)
+        # A repeated command then sends equal bytes, even if the payload has a map.
         payload.Pack(parsed, deterministic=True)
     except EncodeError as error:  # a required proto2 field is unset
         raise CommandError(f"{option}: {error}.") from error
@@ -218,6 +220,7 @@ class SagaEncoder:
         rows = (*result.get("intents", []), *result.get("deadLetters", []))
         for row, payloads in zip(rows, row_payloads, strict=True):
             row.update(payloads)
+        # A protobuf map has no stable order.
         if saga.labels:
             result["labels"] = dict(sorted(saga.labels.items()))
         return result

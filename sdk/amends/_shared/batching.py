@@ -401,6 +401,7 @@ class ServerStream(abc.ABC, Generic[ResultT]):
                     self._changed.clear()
                     await self._changed.wait()
 
+            # Awaiting the finished reader raises its error, if it had one.
             if reading.done():
                 await reading
         finally:

@@ -90,6 +90,7 @@ def connect_in_time(connection: Connection, limit_s: float) -> bool:
         connections[connection.alias] = connection  # A receiver of `connection_created` may look it up.
         connection.ensure_connection()
 
+    # Django otherwise refuses the use of a connection outside the thread that created it.
     connection.inc_thread_sharing()
     connecting = in_new_thread(connect, name="amends-pool-wait")
     finished, _ = futures.wait([connecting], limit_s)
@@ -191,6 +192,7 @@ async def _wait(work: Callable[[], Awaitable[T]], doing: str) -> T:
     watching = asyncio.create_task(_watch(limit, doing), name="watch Django's connection pools")
     try:
         async with limit:
+            # This lets `_watch` make its first check before the work begins.
             await asyncio.sleep(0)
             refusal = watching.result() if watching.done() else None
             if refusal is not None:

@@ -39,6 +39,7 @@ def repair_advice(letter_id: str, reason: str, coordinator: str = "", direction:
         options = ["--reason", why]
         if coordinator:
             options += ["--coordinator", coordinator]
+        # Without `--`, the CLI would read such an id as an option.
         words = [*options, "--", *arguments] if letter_id.startswith("-") else [*arguments, *options]
         return f"`amends deadletter {verb} {shlex.join(words)}`"
 

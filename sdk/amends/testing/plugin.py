@@ -148,6 +148,7 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> Generator[None, pluggy.Re
     case.was_run = False
     case.result = None
     if isinstance(case.case, LateCases):
+        # Without the case's name, all parts of one test have the same id, and so share one discovery.
         case.case = replace(case.case, test=pyfuncitem.nodeid.replace(case.case.name, ""))
 
     outcome = yield
@@ -171,6 +172,7 @@ def _notes_of(item: pytest.Function, case: MatrixCase) -> Iterator[tuple[str, st
     omissions = item.config.stash[OMISSIONS]
     if omissions.get(case):
         yield NOT_RUN, f"{test}: {case.case.saga} {omissions[case]}"
+    # Only the first case of a matrix is a key, so the notes on the whole matrix are computed once.
     if case in omissions and result.consistent:
         yield from ((NOT_RUN, f"{test}: {limit}") for limit in case.matrix.limits_reached())
         if missing := case.matrix.not_run():

@@ -40,12 +40,14 @@ async def bulk(visit: Visit, *, verb: str) -> Response:
     page = await visit.api.call(visit.api.operator.ListDeadLetters, filters)
     groups = by_cause(page.groups)
     total = sum(group.count for group in groups)
+    # The form sends back the open time of the newest dead letter that it showed.
     until = visit.form.get("until", "")
 
     async def apply(reason: str) -> str:
         command: Command = RetryDeadLetterRequest(reason=reason, forced="force" in visit.form, claimed_actor=ACTOR)
         if verb == "resolve":
             resolution = read_enum("resolution", Resolution.DESCRIPTOR, visit.form.get("resolution", ""))
+            # No claimed actor: it would replace the signed-in user as the call's `resolved_by`.
             command = ResolveDeadLetterRequest(reason=reason, resolution=resolution)
 
         try:

@@ -68,6 +68,7 @@ async def rerun_matching(visit: Visit) -> Response:
     await run.select(list_request(visit), until_ns=until_ns)
 
     async def apply(reason: str) -> str:
+        # `run` holds this message, and copies it for each saga.
         command.reason = reason
         return visit.backend.add_job(Job(run, verb="rerun", reason=reason))
 

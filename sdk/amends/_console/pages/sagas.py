@@ -130,6 +130,7 @@ async def saga_detail(visit: Visit) -> Response:
         audit=audit,
         offline=offline,
         pending=pending,
+        # The page lists only the first few, so the blocked children come first.
         children=sorted(filter(awaits_child, saga.intents), key=lambda intent: not intent.last_error),
         holds=[hold for hold in holds if any(covers(hold, saga, intent) for intent in pending)],
         signals=[step.name for step in definition.steps if form_of(step) is Form.SIGNAL and step.name not in settled],

@@ -76,6 +76,7 @@ def read_json(source: Any) -> Any:
         if not fields[tag].HasField("struct_value"):
             raise ValueError(f"{DICT} must hold an object")
         fields = fields[tag].struct_value.fields
+    # A protobuf map has no stable order.
     return {key: read_json(fields[key]) for key in sorted(fields)}
 
 
@@ -91,6 +92,7 @@ def _write(target: Any, value: Any) -> None:
     if value is None:
         target.null_value = NULL_VALUE
     elif issubclass(kind, list):
+        # Without `SetInParent`, an empty list or object would leave the `Value` unset, which reads as None.
         target.list_value.SetInParent()
         for element in value:
             _write(target.list_value.values.add(), element)

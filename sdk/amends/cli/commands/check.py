@@ -337,6 +337,7 @@ def checked_definition(definition: SagaDefinition, source: str, registered: Regi
 
     explanation = explain(resolved)
     explanation = replace(explanation, warnings=(*explanation.warnings, *refused))
+    # These stay apart from the faults, because `check` fails on them and `definition apply` only warns.
     unbuilt = tuple(unbuilt_inputs(resolved))
     return Checked(
         source=source, name=name, definition=definition, resolved=resolved, explanation=explanation, unbuilt=unbuilt

@@ -103,6 +103,7 @@ class _Replayer:
             return
 
         history = await self._api.call(self._api.sagas.GetSagaHistory, GetSagaHistoryRequest(saga_id=saga.saga_id))
+        # This fills the cache for `_is_same`, which runs in the replay's thread, away from the channel's event loop.
         for step in history.steps:
             if step.template_version:
                 await self._definition(TEMPLATE_NAME, step.template_version)

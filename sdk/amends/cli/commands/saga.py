@@ -84,6 +84,7 @@ def start(
         definition_version=registered.version,
         input=pack_payload(registered, value),
         labels=labels,
+        # Earlier releases exit with 1 for a malformed --metadata, and not with the usage code.
         metadata=read_headers(metadata or [], "--metadata", exit_code=1),
     )
     raise typer.Exit(run_until_interrupted(_start(coordinator, request, wait=wait)))
@@ -172,6 +173,7 @@ def list_sagas(
         async with connect(coordinator) as api:
             count = 0
             encoder = SagaEncoder(api)
+            # The extra saga shows whether the limit has cut the list.
             async for saga in api.newest_sagas(filters, limit + 1):
                 count += 1
                 if not as_json:

@@ -132,6 +132,7 @@ async def _follow_list(address: str, filters: ListSagasRequest, limit: int) -> i
                     raise
 
                 outage = None
+                # Once the coordinator has answered, the address is known to be right, so the watch outlasts an outage.
                 limit_s = api.timeouts.watch_unavailable_s
                 view.show_list(sagas, shows_progress_time=filters.HasField("stalled_for"))
                 await asyncio.sleep(POLL_INTERVAL_S)

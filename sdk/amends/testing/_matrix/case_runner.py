@@ -381,6 +381,7 @@ class CaseRunner:
         if (later.state, later.output, later.failure) != (ended.state, ended.output, ended.failure):
             self.add_finding(f"S8: the saga was {state_text(ended)} and is {state_text(later)} a while later")
 
+        # `on_compensated` steps and related sagas may run after the end. Only the latter's calls have a `saga_id`.
         once_compensated = {step.name for step in self.script.saga.steps_once_compensated}
         for call in self.script.calls[calls_at_end:]:
             if call.step not in once_compensated and not call.saga_id:
@@ -442,6 +443,7 @@ class CaseRunner:
             if builder.definition().HasField("on_dead_letter") or saga.parent_saga_id in with_handler:
                 with_handler.add(saga.saga_id)
             started = [relative for relative in relatives if relative.parent_id == saga.saga_id]
+            # A relative whose `saga` is None calls a dead letter handler.
             notice_count = len([relative for relative in started if relative.saga is None])
             if saga.saga_id in with_handler and notice_count != len(saga.dead_letters):
                 self.add_finding(

@@ -324,6 +324,7 @@ class Cases:
         for fault in catalogue.AROUND_CHILD:
             yield self._case(step, direction, fault, ends, before=before)
 
+        # If the parent cannot roll back in turn, a child's rollback parks the call for an operator.
         may_fail = child.detached or step.options.best_effort
         must_succeed = not may_fail and (ends == BACK or not self._can_roll_back(step))
         rejection = inner.any_rollback() if must_succeed else None

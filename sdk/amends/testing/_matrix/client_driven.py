@@ -141,6 +141,7 @@ class Recording(Fragment):
         for name in _step_names(request):
             if all(step.name != name for step in self._steps):
                 step = self.built[name]
+                # A program orders its steps by awaiting them, so a step depends on those that have settled.
                 step.after = step.after or tuple(self._settled)
                 self._steps.append(step)
 
@@ -433,6 +434,7 @@ class ProgramCases(Cases):
         resumed = usual | BACK if renames else usual
 
         for step, point in (*recording.points, *during_actions):
+            # Once the client has committed, the coordinator finishes the saga without it.
             committed = point == "after-commit" or step in by_coordinator
             yield self._crash(step, point, usual if committed else rolled_back, restart=False)
             if recording.resumes:

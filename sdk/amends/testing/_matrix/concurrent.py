@@ -308,6 +308,7 @@ class _Together(RunFactory):
         if len({runner.saga_id for runner in self._runners}) < len(self._runners):
             raise DefinitionError("the programs of a concurrent matrix must open sagas with different IDs")
         ends = [share.end for share in shares if share.end is not None]
+        # The runner of a saga that never ended has already reported it.
         if len(ends) < len(shares):
             return []
         return await findings_of(lambda: world.check_all(ends), "check_all")

@@ -51,6 +51,7 @@ def point_cases(call: Call) -> Iterator[FaultCase]:
     specs = [spec for visits in points.values() for spec in _specs(visits, kind)]
     for spec in specs:
         yield _case(call, spec)
+
     if kind in (ACTION, COMPENSATION, CLIENT):
         branches: set[Hashable] = set()
         for spec in specs:
@@ -58,8 +59,10 @@ def point_cases(call: Call) -> Iterator[FaultCase]:
             is_statement = first_visit.point.is_statement
             if not (spec.persistent or spec.failure == CRASH or is_statement):
                 yield from _error_path_cases(call, replace(spec, delays_retry=False), set(points), branches)
+            # `delays_retry` marks at most one fault of each point, whose first call fails after its effect.
             if kind == ACTION and spec.delays_retry:
                 yield from _refused_retry_cases(call, replace(spec, delays_retry=False))
+
     if kind == ACTION:
         yield from _cases_of_unknown(call, specs)
 
@@ -74,6 +77,7 @@ def _error_path_cases(call: Call, first: PointSpec, known: set[str], branches: s
     visits_in_first_attempt = _by_point(attempts[:1]).get(first.point, ())
     if len(visits_in_first_attempt) > first.number:  # the handler retries the point itself
         first_faults.append(replace(first, persistent=True))
+
     for first_fault in first_faults:
         failed = call.after(_injectors(call, first_fault))
         new_points = {name: visits[:1] for name, visits in _by_point(failed.visits).items() if name not in known}
@@ -81,8 +85,10 @@ def _error_path_cases(call: Call, first: PointSpec, known: set[str], branches: s
         for visits in new_points.values():
             for spec in _specs(visits, ""):
                 yield _case(failed, spec, first=first_fault)
+
         succeeded = [SUCCEEDED in attempt.replies for attempt in failed.attempts]
         branch = tuple((visit.point.name, visit.returned) for visits in failed.visits for visit in visits)
+        # Without new points, a later attempt that succeeds is an ordinary retry.
         has_fallback = any(succeeded) if new_points else any(succeeded[:1])
         if has_fallback and branch not in branches:
             branches.add(branch)
@@ -107,6 +113,8 @@ def _fallback_cases(call: Call, first: PointSpec) -> Iterator[FaultCase]:
         return
     yield then(failed, "soft-abort", "the saga rolls back", soft_abort)
     yield then(failed, "abort-without-reply", "the saga is aborted without the reply", lambda: (LeftUnknown(step),))
+
+    # The points that every compensation reaches already have their cases.
     usual = _by_point(call.after(soft_abort, COMPENSATION).visits)
     for name, visits in _by_point(undo.visits).items():
         if name in usual:
@@ -154,6 +162,7 @@ def _specs(visits: Sequence[Visit], kind: str) -> Iterator[PointSpec]:
     for number in first_second_and_last:
         visit = visits[number - 1]
         for index, failure in enumerate(visit.point.failures):
+            # Only a compensation or a lookup can mistake this error for missing work. An error path has no `kind`.
             if failure.suggests_absence and (is_action or not kind):
                 continue
             spec = PointSpec(point=visit.point.name, number=number, failure=failure.name, after=False)
@@ -167,6 +176,8 @@ def _specs(visits: Sequence[Visit], kind: str) -> Iterator[PointSpec]:
                 yield replace(spec, after=True, delays_retry=is_main and is_first_failure and number == 1)
                 if is_action:
                     yield replace(spec, after=True, persistent=True)
+
+        # A point outside the handler's context may stand for another process, so it cannot crash the participant.
         if visit.has_context and not visit.point.is_statement and kind in (ACTION, COMPENSATION):
             crash = PointSpec(point=visit.point.name, number=number, failure=CRASH, after=False)
             yield crash

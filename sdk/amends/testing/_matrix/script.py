@@ -141,6 +141,7 @@ class Script(RunFactory):
         if path:
             await self._follow(site, path)
         if any(change.state == "WAITING" for change in site.changes):
+            # A webhook provider now repeats the events that its handler refused before the wait began.
             await self.progress.report()
 
         for injector in self.injectors:
@@ -229,6 +230,7 @@ class Script(RunFactory):
 
         call = relative.call
         if call is not None and not call.outcome and site.state in EITHER:
+            # A child that has rolled back can have no later effect, like a sealed rejection.
             call.outcome = SEALED if site.state == COMPENSATED else SUCCEEDED
             call.end_order = self._next()
             if call.outcome == SUCCEEDED:
@@ -257,6 +259,7 @@ class Script(RunFactory):
             saga_id=owner, step=self._path(owner) + name, direction=direction, key=path, attempt=1, order=self._next()
         )
         call.is_child = True
+        # The parent does not wait for a detached child, so the start is the whole call.
         if child.detached:
             call.outcome = SUCCEEDED
             call.end_order = self._next()

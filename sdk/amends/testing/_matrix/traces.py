@@ -93,6 +93,7 @@ class TracedRun(Run):
 
     def ask(self, step: AskedCall | AskedWait) -> None:
         super().ask(step)
+        # `RecordingRequests` reports the calls. A wait builds no `Step`, so the trace needs a stand-in.
         if isinstance(step, AskedWait):
             options = StepOptions()
             duration = options.form.signal.timeout if signal_of(step.name) else options.form.sleep

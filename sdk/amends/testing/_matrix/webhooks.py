@@ -182,6 +182,7 @@ class Provider:
         saga = await client.get(self.saga_id)
         root = await client.get(root_id)
         intent = next(intent for intent in saga.intents if intent.step == self.step)
+        # A rollback drops the wait whatever its cause, so only the saga's failure shows a timeout.
         if intent.state == saga_pb2.Intent.STATE_DROPPED:
             has_timed_out = "TIMED_OUT" in (saga.failure.reason, root.failure.reason)
         else:
@@ -220,6 +221,7 @@ class Provider:
         self.environment.note(Noted(f"{name} gets {event!r}"))
 
         try:
+            # Virtual time then treats the webhook's threads and sleeps as those of a step handler.
             with handling(None):
                 if is_async(deliver):
                     returned = await deliver(self.environment.client, *arguments)

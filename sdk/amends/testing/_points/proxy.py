@@ -106,6 +106,7 @@ def _function(target: Callable[..., Any], wrapping: Wrapping) -> Callable[..., A
     def finish(result: object, after: AfterEffect | None) -> object:
         if _is_resource(result):  # an error in its place would leak it
             return wrap(result, wrapping)
+        # A lazy result has not had its effect yet, so no failure can follow that effect.
         is_lazy = inspect.isawaitable(result) or inspect.isgenerator(result) or inspect.isasyncgen(result)
         if after is not None and not is_lazy:
             after()
@@ -194,6 +195,7 @@ def _forwarder(name: str) -> Callable[..., Any]:
     def forward(proxy: object, /, *args: Any) -> Any:
         target = _state(proxy).target
         args = tuple(_unwrapped(argument) for argument in args)
+        # Unlike the method, the operator also tries the other operand's comparison with the real target.
         if name == "__eq__":
             return target == args[0]
         if name == "__ne__":

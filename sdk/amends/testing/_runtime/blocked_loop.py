@@ -58,6 +58,7 @@ class LoopWatch:
         """Watch the block. If the loop was blocked, raise on exit too, because a handler may have caught the error."""
         has_signals = hasattr(signal, "SIGURG") and self._thread is threading.main_thread()
         previous = signal.getsignal(signal.SIGURG) if has_signals else None
+        # `getsignal` returns None for a handler that C code installed, which Python could not restore.
         self._can_interrupt = previous is not None
         if previous is not None:
             signal.signal(signal.SIGURG, self._interrupt)  # ignored by default, so a late one does no harm

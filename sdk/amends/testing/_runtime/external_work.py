@@ -122,9 +122,12 @@ class Threads:
         wants_job = wait is _Wait.QUEUE or _is_called_by_queue(frame)
         if wants_job and not is_running:
             self._workers.add(thread)
+
         if wait is _Wait.TIMED and wants_job and not is_in_pool(frame):
+            # The thread polls its queue. It has no job, but its timeout will wake it.
             activity.listeners.add(thread)
         elif wait in (_Wait.QUEUE, _Wait.LOCK) and not is_running:
+            # Without /proc, a thread that has just been woken still looks blocked.
             if not HAS_PROC:
                 activity.listeners.add(thread)
         elif thread in self._workers or (thread not in self._services and is_awaited()) or is_in_pool(frame):
@@ -136,6 +139,7 @@ class Threads:
             if not is_running:
                 self._services.add(thread)
             elif thread in self._services and not is_awaited() and not _has_lost_callers(frame):
+                # A running thread pauses the clock, and nobody waits for this one.
                 activity.running.remove(thread)
 
 
@@ -153,6 +157,8 @@ def _state(thread: threading.Thread, frame: FrameType) -> object:
             os.close(descriptor)
     except OSError:  # it has ended
         return frame.f_code, frame.f_lasti
+
+    # R is runnable. D is an uninterruptible wait, as for a disk, which ends by itself.
     if b"State:\tR" in status or b"State:\tD" in status:
         return None
     _, _, context_switches = status.partition(b"voluntary_ctxt_switches")
@@ -251,6 +257,7 @@ class Descriptors:
             return
         descriptor = raw.fileno()
         self._transports[transport] = descriptor
+        # A closed connection may have had the same descriptor.
         self._writers.pop(descriptor, None)
         for name in ("write", "writelines", "resume_reading"):
 
@@ -280,6 +287,7 @@ class Descriptors:
         servers = {_port(open_socket.local) for open_socket in open_sockets if open_socket.is_server}
         addresses = {open_socket.local for open_socket in open_sockets if open_socket.local}
         followed = {descriptor for transport, descriptor in self._transports.items() if not transport.is_closing()}
+
         for key in keys:
             connection = sockets[key.fd]
             if key.fd in self.grpc:

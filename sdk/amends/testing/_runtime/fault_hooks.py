@@ -122,6 +122,7 @@ class JournalingHooks(CoordinatorHooks):
                 self._died(site.participant)
                 raise ProcessDied from death
 
+        # The SDK's dispatcher calls this hook after the handler has returned, and before its barrier commits.
         about_to_commit.set(commit)
         self._note(Delivered(site))
         answer: Answer | None = None

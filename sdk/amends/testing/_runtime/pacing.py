@@ -163,13 +163,17 @@ class Pacer:
         self._timer_counts = WeakKeyDictionary[asyncio.Task[Any], int]()
         self._pause: _Pause | None = None
         self._services: set[Hashable] = set()
+        # Threads that keep running but owe no result. They would otherwise pause the clock for ever.
         self._spinning: set[Hashable] = set()
+        # Listeners that let a call reach its deadline. They no longer slow the clock down.
         self._mute: set[Hashable] = set()
+        # The futures inside `held`, each with the work that it started, or None until that is known.
         self._held: dict[asyncio.Future[Any], set[Hashable] | None] = {}
         self._held_calls: dict[asyncio.Future[Any], Call | None] = {}
         self._handed_over = WeakKeyDictionary[asyncio.Future[Any], float]()
         """The user's futures that a thread may complete, with the real time of their creation."""
         self._has_served = False
+        # True while only routine work has run since the last idle observation, so `observe` may skip the threads.
         self._is_quiet = False
 
     @property
@@ -189,10 +193,12 @@ class Pacer:
         if self._is_quiet:
             is_internal = creator in _PRIMITIVES or creator.startswith(_OWN_PACKAGES)
             self._is_quiet = is_internal and self._is_routine(task)
+
         is_own_wait = is_held or creator in _PRIMITIVES or creator.startswith("amends.testing.")
         is_users = call not in (None, self.main) or not creator.startswith(_OWN_PACKAGES)
         if is_users and not is_own_wait:
             self._handed_over[future] = time.monotonic()
+
         if is_held:
             self._held[future] = None
             self._held_calls[future] = call
@@ -216,6 +222,8 @@ class Pacer:
         call = self._caller(task)
         if call is None and (_module_of_task(task) or module).startswith(_OWN_PACKAGES):
             return
+
+        # The callback of `asyncio.sleep` has "cancel" in its name, but it is no timeout.
         name = str(getattr(callback, "__name__", "")).lower()
         is_timeout = name != "_set_result_unless_cancelled" and any(word in name for word in _TIMEOUT_WORDS)
         span = Span(self._loop.time(), handle.when())
@@ -226,10 +234,12 @@ class Pacer:
             is_periodic = count > 1 or (self._has_served and not self.calls)
         elif call is not None and call is not self.main and not is_timeout:
             call.slept(span.end_s - span.begin_s)
+
         if is_periodic and self._is_quiet:
             self._forget_previous(span)
         self._timers.append(_Timer(handle, span, call, is_timeout, is_periodic))
         if len(self._timers) > self._timer_limit:
+            # `_live_timers` also drops the ended timers. Doubling the limit keeps those scans rare.
             self._timer_limit = 2 * len(self._live_timers()) + FEW_TIMERS
 
     def begin(self, call: Call) -> None:
@@ -287,12 +297,14 @@ class Pacer:
         if not (activity.running or activity.pending or activity.listeners or self._held):
             self._pause = None
             return False
+
         self._excuse_held(activity)
         if self._pause is not None:
             self._find_services(activity, self._pause, has_turns=has_turns)
         activity.demote(self._services)
         activity.running -= self._spinning - activity.pending
         activity.listeners = {listener for listener in activity.listeners if not self._is_mute(listener)}
+
         if not (activity.pending or activity.running):
             self._pause = None
         elif self._pause is None:
@@ -334,12 +346,14 @@ class Pacer:
         pause = self._pause
         if pause is None or not self._has_been_silent(self._handler_silence_s()):
             return False
+
         timers = self._live_timers()
         spans = [call.span for call in self.calls if call.span is not None]
         limits_s = [span.begin_s + DEADLINE_SHARE * (span.end_s - span.begin_s) for span in spans]
         limit_s = min(limits_s, default=math.inf)
         timeouts_s = [timer.span.end_s for timer in timers if timer.is_timeout and timer.call]
         first_timeout_s = min(timeouts_s, default=math.inf)
+
         for timer in timers:
             end_s = timer.span.end_s
             if not (timer.is_timeout or timer.is_periodic):
@@ -347,6 +361,7 @@ class Pacer:
             elif end_s > limit_s:
                 continue
             elif timer.is_timeout or end_s >= first_timeout_s:
+                # A move to a later periodic timer would fire a call's timeout on the way, so it waits as long.
                 silence_s = TIMEOUT_SILENCE_S
             else:
                 silence_s = BACKGROUND_SILENCE_S
@@ -465,7 +480,9 @@ class Pacer:
                 continue
             if call is self.main and self._is_main_idle():
                 continue
+
             timers = [timer for timer in self._live_timers() if timer.call is call]
+            # A call that sleeps waits for virtual time, and not for a listener.
             if not call.is_polling and any(not timer.is_timeout for timer in timers):
                 continue
             spans = [timer.span for timer in timers if timer.is_timeout]

@@ -547,6 +547,7 @@ def is_settled(store: MemoryStore, saga_id: str) -> bool:
             return False
 
     child_calls = [intent for intent in saga.intents if intent.awaits_child] if saga.plan.child_call_count else []
+    # A parent shows why its child is blocked in `last_error`, so it has not settled before that write.
     if not all(call.last_error and not call.in_flight and _is_blocked(store, call.child_id) for call in child_calls):
         return False
 

@@ -247,12 +247,17 @@ class Scheduler:
         guarded = step is not None and step.state.guard is not None
         point = Point(call, place, lane.visits[call, place], guarded, continues)
         lane.points.append(point)
+
+        # A paused handler's deadline keeps running, so another lane's sleep must not use it up.
         left_s = None if step is None else step.time_remaining()
         if left_s is not None:
             self._sleep_left_s = min(self._sleep_left_s, left_s / 4)
+
+        # A lane that holds a database lock on the loop's thread never pauses. The next lane would block the loop on it.
         self.transactions.check(lane.number)
         if self.transactions.blocks_loop(lane.number):
             return True
+
         if self._running is None:
             lane.stalled = False
             self._run(lane)
@@ -305,6 +310,8 @@ class Scheduler:
                 continue
             if not any(other.waiters for other in self.lanes):
                 continue
+
+            # Another lane would block the event loop on the database lock that the sleeper holds.
             if lane.sleepers and self.transactions.blocks_loop(lane.number):
                 continue
             if lane.sleepers and self._sleep_left_s > 0:
@@ -315,6 +322,7 @@ class Scheduler:
                     continue
                 except TimeoutError:
                     self._sleep_left_s = 0
+
             with self._lock:
                 if self._running is lane:
                     self._stall(lane)

@@ -114,6 +114,8 @@ class _LaneCoroutine(Coroutine[Any, Any, Any]):
     def _step(self, resume: Any, *arguments: Any) -> Any:
         if self._lane.finished:
             return resume(*arguments)
+
+        # `threading.setprofile` does not reach the loop's thread. A profiler that is already active stays in place.
         profiles = sys.getprofile() is None
         if profiles:
             sys.setprofile(_profile)
@@ -123,13 +125,16 @@ class _LaneCoroutine(Coroutine[Any, Any, Any]):
             if profiles:
                 sys.setprofile(None)
             self._lane.scheduler.moved()
+
         chain = list(_awaiting(self._inner))
         frames = [frame for _, frame in chain]
         self._place = _place(frames)
         last_user_line = self._place[-1] if self._place else None
         callees = [callee for (_, caller), (callee, _) in pairwise(chain) if _line(caller) == last_user_line]
+        # One library call may suspend several times. `Point.continues` marks all but the first.
         self._continues = bool(callees) and self._callee() is callees[-1]
         self._callee = ref(callees[-1]) if callees else object
+        # `asyncio.sleep(0)` yields None and sets no timer.
         if awaited is not None and frames and frames[-1].f_code is asyncio.sleep.__code__:
             self._lane.sleepers.add(self)
         return awaited
@@ -187,14 +192,17 @@ def _statement(frame: FrameType, name: str, owner: object, *, blocks: bool, quer
     lane = current_lane.get()
     if lane is None or lane.finished:
         return
+    # Only a connection's `__exit__` ends a transaction. A cursor's does not.
     if name in ("cursor", "__exit__") and blocks and not _is_connection(owner):
         return
     if name != "cursor":
         _pause(lane, frame)
+
     is_plain_select = isinstance(query, str) and PLAIN_SELECT.match(query)
     may_lock = name != "cursor" and not is_plain_select
     connection = owner if _is_connection(owner) else getattr(owner, "connection", None)
     if isinstance(connection, sqlite3.Connection) or _package(frame) == "aiosqlite":
+        # A concurrent matrix then notes that SQLite's single writer hides lost updates.
         lane.scheduler.uses_sqlite = True
     on_loop = blocks and running_loop() is not None
     lane.scheduler.transactions.use(

@@ -327,6 +327,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         elif self.begin_next():
             return True
         elif delay_s is None:
+            # If nothing can wake the loop, `jump` reports the deadlock.
             may_move = not pacer.may_be_woken()
         else:
             may_move = pacer.real_s_before(when_s) <= 0
@@ -410,6 +411,7 @@ class _Selector(selectors.DefaultSelector):
         loop = self._loop
         loop.iterations += 1
         if timeout is not None and timeout <= 0:
+            # This raises `StuckError` if a busy loop keeps the clock paused for too long.
             loop.real_s_left()
             return self._poll(0) if loop.pacer.descriptors.any_watched else []
         wait_s, longest_s = LOOK_AGAIN_S
