@@ -146,6 +146,7 @@ class SagaClient:
             busy_s=0.0 if unavailable_timeout else BUSY_LIMIT_S,
         )
 
+        # The clients of `amends.testing` replace these two factories.
         self._new_saga_id = new_saga_id
         self._new_requests: Callable[[str], StepRequests] = StepRequests
         self._transport: Transport | None = None
@@ -249,6 +250,7 @@ class SagaClient:
         handle = self.handle(saga, request.saga_id, output=output)
 
         if len(request.input.value) > LARGE_INPUT_BYTES:  # The coordinator would hold the request while it waits.
+            # A wait of zero still tells `_start` that the caller waits for the outcome.
             request.wait_timeout.SetInParent()
         elif timeout is None or timeout.total_seconds() > START_WAIT_S:
             request.wait_timeout.seconds = START_WAIT_S

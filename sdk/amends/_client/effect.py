@@ -142,6 +142,7 @@ class Effects:
     ) -> AsyncGenerator[SagaEffect[U]]:
         """Announce an effect, and report it however the block ends. The block is not interrupted at its timeout."""
         request = prepared.message
+        # With this id, the coordinator ignores our failure report once another announcement has begun a later attempt.
         request.request_id = uuid4().hex
         async with self._turn(request):
             intent, deadline_s = await self._begin(prepared)
@@ -218,6 +219,7 @@ class Effects:
             record_exception(trace.get_current_span(), error, details=wants_exception_details(), attributes=attributes)
 
         is_interrupted = not isinstance(error, Exception)  # as by a cancellation or Ctrl-C
+        # Another attempt may have performed the effect, so the rejection holds only if the coordinator confirms it.
         in_doubt = _is_rejection(report) and not is_interrupted and not is_only_attempt
 
         sending = self._session.spawn(self._send(report))

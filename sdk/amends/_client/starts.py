@@ -149,6 +149,7 @@ class StartBatcher:
             attempt.sent_s = asyncio.get_running_loop().time()
 
         if attempt.descriptors is not None:
+            # The caller may send this request again, and a second merge would repeat every file.
             request = copy.deepcopy(request)
             request.descriptors.MergeFromString(attempt.descriptors.data)
         return await unary(request)
@@ -273,6 +274,7 @@ class StartStream(ClientStream[_Start, pb.End, pb.OpenStartsResponse]):
 
     async def drive(self, request: bytes, fields: Mapping[str, Any], size_bytes: int, timeout_s: float) -> pb.End:
         """Send one client-driven request. Raises `StreamEndedError` if it must move to a unary call."""
+        # `submit` assigns this id before it first suspends.
         request_id = self._last_id + 1
         self._driven_ids.add(request_id)
         try:

@@ -334,6 +334,7 @@ class Transport:
             try:
                 attempt = partial(self._queued_attempt, unary if outage else batched, doing, is_start=True)
                 if waits:
+                    # The caller may hold a pooled Django connection that the saga's steps need.
                     return await django_pools.wait(attempt, doing)
                 return await attempt()
             except CoordinatorUnavailableError as error:
@@ -449,6 +450,7 @@ class Transport:
             error.__traceback__ = None
             if self._closed:
                 raise _closed_error(doing) from error  # gRPC cancels the calls of a closed channel
+            # In generation 0 the channel has never disconnected, so no reconnect caused this error.
             if not self.failover.generation:
                 raise
             if self._is_ledger_down():  # another call found that out, and its failover cancelled this one

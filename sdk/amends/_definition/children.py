@@ -93,6 +93,7 @@ def check_child(parent: Scope, child: Child, where: str, options: Mapping[str, o
             " amends.Saga, or start that saga with client.run()"
         )
     for member, path in child.scope.family().items():
+        # A saga function chooses its steps at run time, so it may call itself.
         if member.saga == parent.saga and not parent.is_function:
             cycle = " -> ".join((parent.saga, *path))
             raise DefinitionError(f"{where}: a saga cannot contain itself ({cycle})")

@@ -365,6 +365,7 @@ class Service(BaseService):
             raise DefinitionError("a saga function needs a timeout: pass a timedelta that allows for all its waits")
         check_type("signals", signals, Mapping)
         check_type("retry", retry, Retry)
+        # This only validates `concurrency`. The worker that runs the function enforces it.
         declared_limits(self.name, concurrency, None)
 
         def declare(function: Callable[..., Any]) -> SagaFunction[Any, Any]:
@@ -421,6 +422,7 @@ class Service(BaseService):
         step: FunctionStep[Any, Any] = step_class(self, function, self._reserve, aliases, is_transaction=is_transaction)
         step.limits = declared_limits(f"{self.name}/{step.rpc}", concurrency, rate) + self._limits
 
+        # `amends.http` sees database writes through listeners, which are unsafe to add once other threads query.
         has_promise = self.ignore_database_writes or self.barrier or self.barrier_attribute
         if not has_promise and is_user_step(function) and "amends.http" in sys.modules:
             database_writes.watch_sqlalchemy()

@@ -203,6 +203,7 @@ def _check_message_type(given: object, wanted: Descriptor, what: str) -> None:
 def check_call(given: object, where: str) -> None:
     """Raise `DefinitionError` unless `given` is a `Call`."""
     if isinstance(given, Call):
+        # A handler fails if it describes a call that no saga uses.
         note_used(cast("object", given))
         return
 

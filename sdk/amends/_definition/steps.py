@@ -402,6 +402,7 @@ class Step(Generic[Req, Res]):
         elif options.by_key and child_of(self):
             raise DefinitionError(f"{where} takes no by_key, because no participant sees the key of a child saga")
 
+        # This invalidates the cached definitions of this saga and of its parents.
         self._scope.changes += 1
         return StepCall(call, options)
 

@@ -117,6 +117,7 @@ class Template(Unbuilt):
         The literals of a definition must survive JSON, so their marks go in a field of their own, if they say anything.
         """
         template = saga_definition_pb2.MessageTemplate(forwards_message=self.forwards_message)
+        # This is a copy, because the functions below change the message in place.
         literals = self.message_type.FromString(self.literals.SerializePartialToString())
         if inline_marks:
             mark_removed(literals)

@@ -91,6 +91,7 @@ class Node:
 
         self._name = options.name
         self._services = arguments.items(options.services)
+        # The CLI may import the application only to find its services. This ends that import before a node starts.
         stop_dry_import(served for service in self._services for served in read_servicer(service))
 
         self._settings, self._identity = identify(options.url, options.settings)
@@ -242,6 +243,7 @@ class Node:
                     self._settings, ready=lambda _: ready.set(), stopping=self._stopping, embedding=embedding
                 )
             except (bootstrap.SettingsError, bootstrap.CannotListenError, bootstrap.LedgerError) as error:
+                # `ForeignNodeError` is a `LedgerLockedError` too, but its node is not a predecessor that will drain.
                 if isinstance(error, bootstrap.ForeignNodeError) or not isinstance(error, bootstrap.LedgerLockedError):
                     raise EmbeddedError(str(error)) from error
                 if loop.time() >= limit_s:

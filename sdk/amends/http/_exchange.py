@@ -116,6 +116,7 @@ class Exchange:
 
         if event.endswith(".connect_tcp.started"):
             self._is_traced = True
+        # A CONNECT request only opens a proxy's tunnel, so it does not count as a write.
         elif event.endswith(".send_request_headers.started") and info["request"].method != b"CONNECT":
             if self.written:
                 raise StoppedError
@@ -153,6 +154,7 @@ async def perform(client: httpx.Client | httpx.AsyncClient, exchange: Exchange) 
     With a sync client the coroutine blocks and never suspends.
     """
     try:
+        # The fault matrix of `amends.testing` raises `InjectedError` here, or from `after_effect`.
         after_effect = reach(lambda: point_of(exchange.method, exchange.url, exchange.key, exchange.arguments))
         if isinstance(client, classes("AsyncClient")):
             await suspend_if_interleaved()

@@ -285,6 +285,7 @@ class ParticipantServer:
         interceptors = (masking, *self._interceptors) if self._interceptors else ()
         served = ServedCalls(calls, services=self._services.values(), threads=threads)
         streams = CallStreamHandler(served.service, interceptors, lambda: calls.streaming_instance_id)
+        # `streams` comes first, so that the stream's own RPC skips the application's interceptors.
         server = grpc.aio.server(options=SERVER_OPTIONS, interceptors=(streams, *interceptors) if interceptors else ())
         server.add_generic_rpc_handlers((served, streams))
         health.add_to(server)

@@ -556,6 +556,7 @@ class Codec:
         try:
             attributes = self._apply_own_rules(message, marks, result)
         except UnreadablePayloadError as error:
+            # `_validate` clears `__cause__` if a field is sensitive, but `__context__` still has the original error.
             if self.kind.breaks_declared_rule(error.__context__, unchecked, changed):
                 raise
             return {}

@@ -207,6 +207,7 @@ class _Resolver:
             if constraints:  # Only Python can check the constraints that remain.
                 self._declared.add_validator(CHECKS)
 
+        # A JSON value stores None itself, as JSON null.
         field.rule.nullable = nullable and (container is not None or field.item is not JSON)
         for name, part in (("value", field.item), ("key", field.key)):
             if part is not None and part.rule.ListFields():
@@ -269,6 +270,7 @@ class _Resolver:
         if isinstance(item, Codec):
             if constraints:
                 self._declared.add_validator(CHECKS)
+            # A model can apply rules to a plain dataclass inside it, and the dataclass's descriptor cannot carry them.
             if item.is_named and item.kind.config is None and constrains_dataclass(item.kind.cls, self._config):
                 self._declared.add_validator(CHANGES)
                 self._declared.takes_dicts = True
@@ -415,6 +417,7 @@ def _describe_default(codec: Codec, field: FieldCodec, parents: tuple[type, ...]
 
     is_secret = declared.redacted or field.item.secret or (isinstance(field.item, Codec) and field.item.holds_secrets)
     if marks.ListFields():
+        # None and an empty collection are encoded as marks alone, so there is no value to store.
         rule.default_kind = PayloadField.DEFAULT_NULL if marks.null_fields else PayloadField.DEFAULT_EMPTY
     elif not (is_secret and default):
         rule.default_kind = rule.DEFAULT_VALUE

@@ -147,6 +147,7 @@ class _Pydantic(PayloadClass):
 
         self.validates_again = (self.config or {}).get("revalidate_instances") == "always"
         for validator in decorators.model_validators.values():
+            # Pydantic also runs an "after" or "wrap" validator when a parent model receives a finished instance.
             self.validates_again |= validator.info.mode != "before"
             is_opaque = validator.info.mode != "after" or not only_checks(validator.func)
             self.add_hook(validator.func, opaque=is_opaque)
@@ -167,6 +168,7 @@ class Model(_Pydantic):
             raise DefinitionError(f"{cls.__name__}.{name} is a private attribute, which would be lost: make it a field")
 
         try:
+            # Pydantic leaves a model incomplete if an annotation names a class that is defined later.
             cls.model_rebuild()
         except (pydantic.PydanticUserError, pydantic.PydanticUndefinedAnnotation) as error:
             raise DefinitionError(f"cannot resolve the annotations of {cls.__name__}: {error.message}") from error

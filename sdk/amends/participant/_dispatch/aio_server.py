@@ -143,6 +143,7 @@ def _step_handler(
         verdict = await calls.answer(call)
 
         text, trailers = call.trailers(verdict)
+        # Echoing the offer tells the coordinator that this instance accepts a call stream.
         offer = metadata.get(headers.CALL_STREAM)
         if offer and offer == calls.streaming_instance_id:
             trailers = (*trailers, (headers.CALL_STREAM, offer))

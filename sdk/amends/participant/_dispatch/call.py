@@ -129,6 +129,7 @@ class Call:
             if verdict.abort_reason is not None:
                 trailers = (*trailers, (headers.ABORT, verdict.abort_reason))
             if verdict.unguarded:
+                # The handler skipped its barrier, so the coordinator must not assume that other attempts are covered.
                 trailers = (*trailers, (headers.SEALED, "0"))
             # Without this trailer the coordinator must assume an older barrier, and marks the saga `unproven`.
             if headers.IF_UNRECORDED in self.metadata and self.metadata.get(headers.ACTION_TARGET) == "other":

@@ -111,6 +111,7 @@ class _Stream(ServerStream[_Result]):
             call_id = call.call_id
             method = call.method
             deadline_s = written_s + call.timeout_s
+            # The negated comparison also refuses a timeout of NaN.
             if call_id in self._in_flight or not deadline_s < written_s + MAX_TIMEOUT_S:
                 raise DecodeError(f"call {call_id} is already running or has an invalid timeout")
 

@@ -162,6 +162,7 @@ def _queue(work: Callable[[], None]) -> bool:
 
     for connection in others:
         if not connection.in_atomic_block and connection not in shared:
+            # With these flags, Django tests the connection before its next query, in the thread that owns it.
             connection.health_check_enabled |= connection.errors_occurred
             connection.health_check_done = False
 

@@ -103,6 +103,7 @@ def _handlers(service: Service, instance: object) -> Iterator[tuple[str, grpc.Rp
     declared = declared_barrier(service, instance)
     has_promise = service.ignore_database_writes or (declared is not None and declared.has_database)
     ignores_writes = has_promise or not any(is_user_step(step.function) for step in service.steps)
+    # `amends.http` sees database writes through listeners, which are unsafe to add once other threads query.
     if not ignores_writes and "amends.http" in sys.modules:
         database_writes.watch_sqlalchemy()
 
@@ -203,6 +204,7 @@ def _behaviours(step: FunctionStep[Any, Any], declared: DeclaredBarrier | None) 
             behaviours[COMPENSATE] = declared.compensation(step, compensation)
 
     for prefix, behaviour in behaviours.items():
+        # A lookup function replaces the barrier's own lookup, and runs outside its transaction.
         is_covered = step.is_transaction and not (prefix == LOOKUP and step.lookup_function)
         yield prefix, behaviour if declared is None else declared.enforced(behaviour, is_covered=is_covered)
 

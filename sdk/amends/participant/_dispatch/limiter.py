@@ -105,6 +105,7 @@ class Limiter:
         loop = None if self._pool is None else asyncio.get_running_loop()
         threads: tuple[_Usage, ...] = ()
         if self._pool and method.sync:
+            # The second usage has no limit of its own. It counts this method's waits for `MANY_SAGA_WAITS`.
             threads = (self._pool, self._usage(Limit(f"threads of {method.name}")))
         is_action = step is None or step.direction is Direction.ACTION
         declared = tuple(map(self._usage, method.limits))

@@ -65,6 +65,7 @@ def read_servicer(servicer: object) -> list[ServedService]:
         _check_handlers(servicer, base, service)
         _check_annotations(service)
         served[service.name] = service
+        # `amends.http` sees database writes through listeners, which are unsafe to add once other threads query.
         if not getattr(servicer, "ignore_database_writes", False) and "amends.http" in sys.modules:
             database_writes.watch_sqlalchemy()
 

@@ -119,6 +119,7 @@ class StepCalls:
 
         self.streaming_instance_id: str | None = None  # set if the server accepts call streams
         self.launch: Callable[..., Awaitable[None]] | None = None  # set if it runs saga functions
+        # Other threads may query by the time that a step runs, so SQLAlchemy gets its listeners now.
         engine_events.attach()
 
     @cached_property
@@ -366,6 +367,7 @@ async def _run_handler(call: Call, step: StepContext | None) -> object:
     if step is not None:
         token = CURRENT_STEP.set(step)
         if method.sync:
+            # The Django barrier refuses a block in any other thread, because this one could not commit it.
             step.state.thread_id = threading.get_ident()
 
     try:
@@ -393,6 +395,7 @@ async def _run_handler(call: Call, step: StepContext | None) -> object:
     finally:
         if step is not None and token is not None:
             CURRENT_STEP.reset(token)
+            # A task that outlives the handler can then no longer open a barrier or call `amends.http.send`.
             step.state.answered = True
 
 
@@ -439,6 +442,7 @@ async def _conclude(
             guard.explain(error)  # No reply is sent, but this logs a lost lock.
         raise
     finally:
+        # The transaction has ended, so a later write must not be reported as one that bypassed the barrier.
         step.state.barrier_connection = None
         if step.state.after_guard is not None:
             step.state.after_guard()

@@ -149,6 +149,7 @@ class StoredResponses:
                     raise
             else:
                 if not _has_found(step):
+                    # A result of None means that the handler has already set an error status.
                     skipped = result is not None and self._may_have_skipped(step, never_ran=never_ran)
                     return self._fail(context) if skipped else result
 
@@ -192,6 +193,7 @@ class StoredResponses:
         state.thread_id = step.state.thread_id
         state.restarts_with_action = True
         state.forbids_remote_writes = True
+        # The header's marks describe the compensation's request, so the action must not attach them again.
         state.marks_attached = True
 
         request = marked(_copy(undo_request), step).action_request

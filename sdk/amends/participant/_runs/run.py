@@ -76,6 +76,7 @@ class Run:
     ) -> None:
         self.saga_id = saga_id
         self.scope = requests.scope
+        # This lets `check_child` accept child sagas, which other client-driven sagas cannot have.
         self.scope.is_function = True
         self.branches = Branches()
         self._coordinator = coordinator
@@ -127,6 +128,7 @@ class Run:
         else:
             if not step.equals(recorded):
                 self._uncompared.append((step, recorded))
+            # An `on_compensated` step is only recorded during a run, so there is no outcome to wait for.
             if not (recorded.outcome_number or recorded.on_compensated):
                 self._resumed.append((step, recorded))
 
@@ -295,6 +297,7 @@ class Run:
                 self._require_seen_effects()
             elif step.kind is StepKind.PIVOT:
                 raise DefinitionError(f"the pivot {step.name!r} follows the point of no return: use call()")
+            # No rollback follows the point of no return, so a later `on_compensated` step could never run.
             if not (step.on_compensated and self._is_final):
                 request = step.request(self._requests, is_final=self._is_final)
                 is_exclusive = is_crossing or step.on_compensated

@@ -60,6 +60,7 @@ def _step_method(method: AsyncMethod) -> AsyncMethod:
                 return await method(saga, name, *arguments, **options)
 
         coroutine = step()
+        # If this reference dies while it is still listed, `Run` reports that the step was never awaited.
         reference = weakref.ref(coroutine)
         run.branches.unawaited[reference] = name
         return coroutine
