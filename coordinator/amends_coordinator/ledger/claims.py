@@ -93,6 +93,7 @@ class ClaimSelector:
             self._large_bytes += size_bytes
         else:
             self.skipped_large = True
+            # The reasons stay apart, because only a saga that lacked room makes `result` ask for another claim.
             self._lacks_room |= not self.takes_large
             self._skipped_oversized |= self.takes_large
             return False

@@ -80,6 +80,7 @@ class Exports:
         except Exception as error:  # the SDK raises many types for its own variables
             raise ExportError(f"invalid OTEL_* variable: {redact_headers(str(error))}") from error
 
+        # Local totals are filled in by an exporter wrapper, and the Prometheus reader has no hook for one.
         local = LocalAggregates(enabled=not config.prometheus_port)
         self._prometheus = _PrometheusEndpoint(config) if config.prometheus_port else None
         readers: list[MetricReader] = [] if self._prometheus is None else [self._prometheus.reader]
@@ -97,6 +98,7 @@ class Exports:
             PeriodicExportingMetricReader(local.exporter(exporter), config.interval_s * 1e3)
             for exporter in metric_exporters
         ]
+        # The SDK's `atexit` hook would wait for a failing backend. `close` flushes with a time limit instead.
         self._meters = MeterProvider(readers, resource=resource, shutdown_on_exit=False)
         self.metrics = Metrics(self._meters.get_meter("amends_coordinator"), self.gauges, local)
 
@@ -135,6 +137,7 @@ def _otlp_exporters(target: OtlpTarget | None, grpc_class: Any, http_class: Any)
     try:
         is_url = target.http or "://" in target.endpoint
         url = urlsplit(target.endpoint if is_url else f"http://{target.endpoint}")
+        # Reading `port` also raises `ValueError` if it is not a number or is out of range.
         if url.scheme not in {"http", "https"} or not url.hostname or url.port == 0:
             raise ValueError
     except ValueError:  # the message omits the URL, which may contain a password

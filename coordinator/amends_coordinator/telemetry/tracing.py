@@ -119,6 +119,7 @@ class SagaTraces:
         with suppress(LedgerError):  # the sweeper reports outages
             crashed_nodes: set[str] = set()
             earliest = fenced_time
+            # The list is newest first, so the crashed node's predecessors follow it.
             for row in dropwhile(lambda row: row.node_id != crashed, await ledger.list_nodes()):
                 crashed_nodes.add(row.node_id)
                 earliest = Instant((row.heartbeat_time or row.started_time) - self._queued_us)
@@ -391,6 +392,7 @@ def _saga_spans(saga: Saga, *, has_root: bool, was_running: bool) -> Iterator[_S
     current = identity | {names.TRACE_STATE: saga.state.value}
     if saga.unproven:
         current[names.TRACE_UNPROVEN] = True
+    # `on_compensated` steps run after this span is exported, and a replay must build the same span.
     intents = (intent for intent in saga.intents if not _runs_after_end(saga, intent.step))
     left_out = sum(sum(intent.attempts_left_out.values()) for intent in intents)
     if left_out:
@@ -444,6 +446,7 @@ def _events(saga: Saga) -> Iterator[_Event]:
         cause: _Attributes = {names.TRACE_STEP: failure.step or "", names.TRACE_REASON: failure.reason}
         yield _Event(names.EVENT_FAILURE, failure.time, cause | {names.TRACE_MESSAGE: failure.message[:TEXT_LIMIT]})
 
+    # The id of a "continued" span hashes its events, so neither their order nor later steps may change them.
     for letter in sorted(saga.dead_letters, key=lambda letter: letter.id):
         if _runs_after_end(saga, letter.step):
             continue
@@ -511,6 +514,7 @@ def _attempt_spans(saga: Saga, intent: Intent, attempts: Iterable[Attempt]) -> I
         end_time = attempt.end_time or intent.updated_time
         error = None
         message = ""
+        # A launch succeeds once it reaches its worker, so only its `reason` shows that the run failed.
         run_error = attempt.reason if began_run(intent, attempt) else ""
         if run_error or attempt.status_code != "OK" or outcome is not Outcome.SUCCEEDED:
             error = run_error or attempt.status_code or outcome.value.lower()

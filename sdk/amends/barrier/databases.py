@@ -171,6 +171,7 @@ class SessionStore(Store):
         """
         connection = self._connection
         order = binds.commit_order(self.session)
+        # The `before_commit` listener refuses to commit a session that is still lent.
         _LENT.discard(self.session)
         try:
             commit_replicated(self.session, connection)

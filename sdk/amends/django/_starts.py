@@ -72,6 +72,7 @@ def start_saga(
         _warn_if_only_a_test_is_atomic(alias)
         _insert(alias, row)
     elif guard is not None and guard.store.alias == alias and isinstance(guard.work, GuardedEffect):
+        # An effect has no transaction until it records its result, and that transaction runs the hooks.
         guard.work.hooks.append(lambda _: _insert(alias, row))
     else:
         raise OutboxUseError(

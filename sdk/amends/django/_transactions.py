@@ -98,6 +98,7 @@ class Transaction:
 
         if self._unconfirmed is not None:
             raise self._unconfirmed
+        # `atomic` rolls back without an error if the connection has `needs_rollback` set.
         if not self._committed:
             raise BarrierUseError("Django rolled the barrier's transaction back instead of committing it")
 

@@ -142,6 +142,7 @@ class MemoryClusterStore(MemoryAccess):
                 record.stored = replace(stored, owner=None)
                 continue
 
+            # A released saga is due as of its last write, so the oldest are claimed first.
             saga = replace(stored.saga, due_time=stored.saga.updated_time)
             record.stored = replace(stored, saga=saga, version=stored.version + 1, owner=None)
             record.goes_first = True
@@ -150,6 +151,7 @@ class MemoryClusterStore(MemoryAccess):
                 crashes = stored.crash_count + 1 if made_no_progress else 1
                 record.crash_progress_time = saga.progress_time
                 record.stored = replace(record.stored, crash_count=crashes)
+                # `CRASH_QUEUES` lists the highest count first, so the first match is the strictest queue.
                 queues = (queue for count, queue in CRASH_QUEUES.items() if crashes >= count)
                 record.waits_for = next(queues, record.waits_for)
 

@@ -99,6 +99,7 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
         node = await self._writing()
         record = self.store.records.get(new.saga.id)
         if record is not None:
+            # The same token means a resend of the request that started the saga.
             return Started(started=record.start_token == new.start_token, stored=self._readable(record.stored))
 
         plan = new.saga.plan
@@ -139,6 +140,7 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
             raise WriteRefusedError(f"saga {write.saga.id} was not changed: the ledger has no saga with this id")
         stored = record.stored
         if stored.version != write.seen_version or stored.owner != node:
+            # The same number means a resend of a write that was stored, but whose response was lost.
             if record.write_number == write.number:
                 return write.seen_version + 1
             raise SupersededError(self._readable(stored))
@@ -188,12 +190,17 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
             record = self.store.records[saga_id]
             if record.waits_for == CRASH_LOOP:
                 self.put_letter_of(saga_id, reason=DeadLetterReason.DRIVER_FAILED, last_error=CRASH_LOOP_ERROR, now=now)
+                # Without a due time, no node claims the saga until an operator's command makes it due again.
                 record.stored = replace(record.stored, saga=replace(record.stored.saga, due_time=None))
                 continue
+
+            # A full queue must not delay the rollback after a timeout. A crash suspect stays on probation even then.
             is_exempt = _has_timed_out(record.stored.saga, now) and not record.is_suspect
             queue = None if is_exempt else record.waits_for
             if selector.considers(saga_id, queue):
                 selector.offer(saga_id, queue, saga_bytes(record.stored.saga))
+
+        # The sweeper then asks for `grant_locks`, so a grant that another node left undone is not lost.
         selector.locks_pending = bool(self._grantable())
         return self._take(selector, node, now)
 
@@ -352,6 +359,7 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
     def _list_queue(self, wanted: SagaFilter, lock_id: LockId, *, limit: int, after: Position | None) -> Page:
         queues = self.store.lock_queues()
         named = {other for other in queues if wanted.any_lock_value and name_of(other) == name_of(lock_id)}
+        # Positions order only one queue, so the sagas of a name's different values are ordered by creation time.
         if named <= {lock_id}:
             places = [(Instant(record.lock_position), record) for record in queues.get(lock_id, ())]
         else:
@@ -401,10 +409,12 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
         queues = defaultdict[QueueName, list["Intent"]](list)
         for record in self.store.records.values():
             saga = record.stored.saga
+            # `queue_sizes` counts the due sagas that wait in a queue.
             if saga.due_time is None or (record.waits_for is not None and saga.due_time <= now):
                 continue
             for call in saga.intents:
                 has_failed = call.state is IntentState.PENDING and call.method and call.last_error
+                # A queued call has its place in the queue as its next attempt time, which was past when written.
                 if has_failed and (call.next_attempt_time is None or call.next_attempt_time > call.updated_time):
                     queues[QueueName(call.participant, call.method)].append(call)
 
@@ -432,6 +442,7 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
             stored,
             self.store.default_versions.get(stored.name),
             is_new=stored is newest,
+            # A former default needs `make_default`, so registering it again does not replace its successor.
             wants_default=make_default or key in self.store.never_default,
         )
         if change.becomes_default:

@@ -50,6 +50,7 @@ class MemoryOperatorStore(MemoryAccess):
         if audit is not None and audit.id in self.store.audit:
             return record.stored.version
 
+        # A signal also applies to a newer version, because a busy fan-out would otherwise win every race.
         is_current = record.stored.version == write.seen_version
         merge = merged if is_current and not write.is_ignored_signal else _merged_signal
         saga = merge(record.stored.saga, write)
@@ -262,6 +263,7 @@ def _merged_signal(saga: Saga, write: Write) -> Saga | None:
     intents = {intent.key: intent for intent in saga.intents}
     old = intents.get(new.key)
     if write.is_ignored_signal:
+        # A wait has no retry budget, so `refusals` stores its count of ignored signals.
         if old is not None and (old.state, old.signal, old.refusals + 1) != (new.state, None, new.refusals):
             return None
         intents[new.key] = replace(old or new, refusals=new.refusals)
@@ -272,6 +274,7 @@ def _merged_signal(saga: Saga, write: Write) -> Saga | None:
     if isinstance(saga.plan, FunctionPlan):
         if not write.is_in_same_run(saga.client):
             return None
+        # The run may have added steps since the decision chose a position.
         step = replace(write.steps[0], position=len(saga.plan.added))
         saga = replace(saga, plan=saga.plan.extended([step]))
 

@@ -174,6 +174,8 @@ class MemoryStore:
         """Implement `StoredSaga.lock_waiter_count`."""
         if not record.stored.saga.attention_required:
             return 0
+
+        # A blocked child also delays the locks of an ancestor that awaits it.
         while not record.lock_ids:
             links = record.stored.saga.links
             if links is None or links.parent is None or not links.parent.is_awaited:
@@ -324,6 +326,8 @@ def purged(record: Record) -> StoredSaga:
     saga = record.stored.saga
     failure = None if saga.failure is None else replace(saga.failure, message="", metadata=())
     letters = tuple(replace(letter, last_error="", report=None) for letter in saga.dead_letters)
+
+    # The added steps hold requests, so they are purged like the intents.
     plan = saga.plan
     if isinstance(plan, FunctionPlan):
         plan = FunctionPlan.of(plan.declared)
@@ -363,6 +367,7 @@ def merged(old: Saga, write: Write) -> Saga:
         tracestate=old.tracestate,
         baggage=old.baggage,
         metadata=old.metadata,
+        # Only a start or a grant writes `lock_time`, and each load finds the `blockers` again.
         lock_time=old.lock_time,
         blockers=(),
         intents=old.intents.updated({intent.key: intent for intent in write.intents}),

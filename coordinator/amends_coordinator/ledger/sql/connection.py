@@ -91,6 +91,7 @@ class WriteConnection:
             self.drop()
             raise unavailable(self._dialect, error) from error
 
+        # A commit confirms only the reads that ran on the same server. See `read.pool`.
         self.server = self._dialect.server(connection)
         return result
 

@@ -119,6 +119,7 @@ def stored_saga(
         lock_time=row["lock_time"],
     )
 
+    # A release rewrites only interrupted sagas, so the row may still name a released node. See `handover`.
     owner = None if row["is_released"] else row["owner"]
     return StoredSaga(
         saga=saga,
@@ -166,6 +167,7 @@ def _failure(row: RowMapping) -> Failure | None:
 
 def _intent(row: RowMapping) -> Intent:
     metadata = dict(_metadata(row["error_metadata"]))
+    # These two fields have no columns, so `encode` stores them among the error's metadata.
     waits_for = metadata.pop(WAITS_FOR_KEY, "")
     outcome_number = int(metadata.pop(OUTCOME_NUMBER_KEY, 0))
 

@@ -42,6 +42,7 @@ def find_expired(connection: Connection, *, written_before: Instant, after: Inst
     prefix = func.substr(_SAGA.id + "~", 1, KEPT_LENGTH, type_=Text())
     any_below = select(below).where(below >= prefix, below < prefix + "\x7f").limit(1).scalar_subquery()
     statement = select(_SAGA.id, written, any_below).with_hint(*_BY_LAST_WRITE).order_by(written)
+    # The next page begins after the window's last time, so this one includes every saga with that time.
     rows = connection.execute(statement.where(is_next, written <= window[-1], _has_expired(written_before), ~_IS_CHILD))
 
     roots = (

@@ -56,9 +56,11 @@ def place(connection: Connection, dialect: SqlDialect, hold: Hold, audit: AuditE
         claimed_actor=clean(hold.claimed_actor),
         created_time=hold.created_time,
     )
+    # Without `preserve_rowcount`, SQLAlchemy keeps the row count only for UPDATE and DELETE.
     changed = connection.execute(insert.execution_options(preserve_rowcount=True)).rowcount
 
     if hold.after_restore:
+        # The insert skips an existing hold, which needs the flag too to keep sagas and retention paused.
         ordinary = (_HOLD.c.scope == hold.key.scope.value, _HOLD.c.target == hold.key.target, ~_HOLD.c.after_restore)
         changed += connection.execute(update(_HOLD).where(*ordinary).values(after_restore=True)).rowcount
         changed += _pause_sagas(connection, dialect, hold.created_time)

@@ -98,6 +98,7 @@ def _rewrite(
     query = select(*key_columns, *(table.c[name] for name in names)).order_by(*key_columns).limit(BATCH_ROWS)
     if after:
         query = query.where(tuple_(*key_columns) > tuple_(*after))
+    # Without the row locks, the update below could overwrite what a running node has written since this read.
     rows = connection.execute(query.with_for_update(key_share=True)).mappings().all()
 
     def needs_rewrite(value: object) -> bool:

@@ -238,9 +238,11 @@ class SqlLedger:
             self.keeps_whole_responses = migrate.keeps_whole_responses(connection)
             self.unlimited_until = migrate.unlimited_until(connection)
             if self._name:
+                # This precedes `membership.register`, because only a ledger without node rows takes a name.
                 membership.name_new_ledger(connection, self._name_if_new)
                 membership.require_name(connection, self._name)
             if not self.shared:
+                # `membership.register` is about to fence these nodes. This node then exports their lost spans.
                 self.crashed_nodes = membership.unfenced_nodes(connection)
             foreign = membership.register(connection, self._dialect, access.node, lease_s, self._application)
             if foreign is None:
@@ -340,6 +342,7 @@ class SqlLedger:
                 raise LedgerUnavailableError(f"retention has just deleted an earlier saga {saga.id}; try again")
             return Started(started=verdict is Verdict.WRITTEN_EARLIER, stored=stored)
 
+        # A load of this saga can then share its large payloads instead of reading a second copy.
         if len(saga.input) > INLINE_BYTES:
             self._live.add(saga)
         return Started(started=True, stored=StoredSaga(saga=saga, version=1, owner=new.owner, waits_for=new.waits_for))
@@ -407,6 +410,7 @@ class SqlLedger:
         access = self._opened()
         await self._take_over_stranded(access)
 
+        # The writer may repeat the transaction, so the dead letters are collected and reported once, after the commit.
         letters: set[DeadLetterId] = set()
         take = partial(
             tasks.claim, node_id=access.node, now=now, limit=limit, held=held, room=room, on_crash_loop=letters.add
@@ -422,6 +426,7 @@ class SqlLedger:
             resumed_all = await self._resume(selector_or_paused, now)
             selector = await access.writer.run(take)
             if not resumed_all:
+                # This sets `Claimed.has_more`, so that the next batch is resumed soon.
                 selector.cut_short()
 
         self._notify_opened(DeadLetterReason.DRIVER_FAILED, letters, CRASH_LOOP_ERROR)
@@ -455,6 +460,7 @@ class SqlLedger:
             await access.writer.run(lambda connection: tasks.set_due_time(connection, list(unreadable), later))
             await self.report_unreadable(unreadable, now)
 
+        # The load ran in a later transaction than the claim, so a saga may have another owner by now.
         loaded = (results.get(saga_id) for saga_id in ids)
         return selector.result(
             stored for stored in loaded if isinstance(stored, StoredSaga) and stored.owner == access.node

@@ -137,8 +137,10 @@ def _migrate(connection: Connection, dialect: SqlDialect) -> None:
         connection.exec_driver_sql(f"DROP TABLE {_SHARED_VERSION_TABLE}")
 
     if revision is None:
+        # NULL lets the first node name the ledger. An upgraded ledger keeps its name, and so its idempotency keys.
         connection.execute(update(compatibility).values(ledger_name=None))
     elif revision <= _FIRST_RELEASE_REVISION:
+        # The first release's SDK expects responses of any size, so `grpc_api.response_size` lifts its default limit.
         connection.execute(update(compatibility).values(whole_responses=True))
     fence_incompatible(connection, dialect)
 

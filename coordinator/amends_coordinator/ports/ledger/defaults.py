@@ -47,6 +47,7 @@ class Registrant:
         self, definition: StoredDefinition, current: DefaultVersion | None, *, is_new: bool, wants_default: bool
     ) -> DefaultChange:
         """Decide inside the transaction, because an operator may have chosen `current` since the API checked it."""
+        # An empty owner means that authentication is off, so the registrant may be an operator too.
         is_protected = current is not None and current.owner == OPERATOR and self.owner not in ("", OPERATOR)
         is_allowed = current is None or (self.may_replace and not is_protected)
         becomes_default = wants_default and is_allowed and current != DefaultVersion(definition.version, self.owner)

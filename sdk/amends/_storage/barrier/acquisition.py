@@ -204,6 +204,7 @@ def _acquire_compensation(store: Store, call: GuardedCall) -> RuleMatch:
     happened = terms.is_known_to_have_happened(step)
     action_state = RowState.NEVER if action is None else action.state
     rule = rule_for(Query.UNDONE_ACTION, action_state)
+    # A response that matches `rejected_if` is stored as done, but the coordinator counts it as a rejection.
     if action is not None and terms.was_declined(step, action):
         rule = Rule.UNRECORDED if happened else Rule.NOTHING
     elif rule is Rule.NOTHING and happened:

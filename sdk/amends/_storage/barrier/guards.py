@@ -65,6 +65,7 @@ class GuardedWork(ABC):
 
         state = self.call.step.state
         self.restarts = verdict is None and state.restarts_with_action and state.stored_action is not None
+        # The compensation began without its action's response. Nothing commits, so `stored_responses` can run it again.
         if self.restarts:
             return
 
@@ -374,6 +375,7 @@ def _attach(guard: AsyncBlock[Any] | SyncBlock[Any], name: str) -> GuardedCall:
     declared = step.state.action_reader
     opened = guard.reader
     if declared is None or not declared.declared_by:
+        # Without `barrier=`, `stored_responses` learns from this which database holds the action's response.
         step.state.action_reader = opened
     elif declared.source != opened.source and declared.database() != opened.database():
         raise BarrierUseError(
@@ -385,5 +387,6 @@ def _attach(guard: AsyncBlock[Any] | SyncBlock[Any], name: str) -> GuardedCall:
         raise Decided  # A compensation has replayed its action only to learn the database.
 
     step.state.guard = guard
+    # `lost_locks` measures from here how long the call has lost to other transactions.
     step.state.guard_start_s = time.monotonic()
     return GuardedCall(step, served)

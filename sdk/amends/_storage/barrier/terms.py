@@ -81,6 +81,7 @@ def matches(condition: dict[str, Any], response: Message) -> bool:  # Any: parse
         is_set = parent.HasField(field.name) if field.has_presence else bool(value)
         path.append(field)
 
+    # The coordinator sets "python" if the payload is a Python class, whose fields are tested as Python values.
     if condition.get("python"):
         is_true = holds(response, path, values=condition.get("values", ()), present=bool(condition.get("present")))
     elif "values" in condition:

@@ -91,6 +91,7 @@ class GuardedTransaction(GuardedWork):
                 limit_lock_wait(store, call)
                 row = store.insert_or_read({**call.own_row(RowState.REJECTED), **acquisition.columns_of(final)})
                 if row is None:
+                    # A purge may have deleted the row of a successful attempt, which a sealed rejection would deny.
                     acquisition.check_not_purged(store, call)
                     verdict: Verdict | None = call.reject(final, sealed=True)
                 else:

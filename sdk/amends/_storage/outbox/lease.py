@@ -109,6 +109,7 @@ class RelayLease:
                 if await self._start_batches():
                     continue
 
+                # The relay keeps the lease until a whole pause passes without events, so steady traffic reuses it.
                 idle = not (self._batches or self._held or self._paused)
                 if idle and polled_empty:
                     return

@@ -99,6 +99,7 @@ class Router:
             raise PublishError("This relay cannot start sagas. Pass client= to every Relay of this outbox.")
 
         start = StoredStart(event.payload)
+        # The client sends the current trace context, so the saga joins the trace of the code that stored the start.
         token = context.attach(TraceContextTextMapPropagator().extract(event.headers))
         try:
             if isinstance(self._client, SagaClient):

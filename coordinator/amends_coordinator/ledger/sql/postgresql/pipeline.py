@@ -63,6 +63,7 @@ def execute(connection: PGconn, statements: Sequence[Statement], prepared: dict[
         _wait(connection, select.POLLIN | select.POLLOUT)
 
     results: list[PGresult] = []
+    # In pipeline mode, None only separates the statements' results. The result of the Sync marks the end.
     while connection.status == _OK:
         if connection.is_busy():
             _wait(connection, select.POLLIN)

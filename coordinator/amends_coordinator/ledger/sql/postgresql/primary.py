@@ -70,6 +70,7 @@ def connect(options: Mapping[str, Any], *, timeout_s: float, grace_s: float) -> 
     if not timelines:
         reasons = "; ".join(str(errors[index]) for index in sorted(errors))
         raise psycopg.OperationalError(reasons or "no host answered")
+    # `max` returns the first of equal items, so sorting lets the order of the hosts break a tie.
     newest_index = max(sorted(timelines), key=lambda index: timelines[index])
     return psycopg.connect(**hosts[newest_index])
 

@@ -151,6 +151,7 @@ def find_schema(connection: Connection, client: ConnectionInfo, application: App
             schema = _choose(view)
             logins = login.login
         else:
+            # This reverts `undo_set`, so the second view sees the session with its `SET`.
             connection.exec_driver_sql("ROLLBACK TO SAVEPOINT login")
             schema, logins = _choose_after_set(view, _View(connection, application))
     finally:

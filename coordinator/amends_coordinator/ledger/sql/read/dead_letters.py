@@ -242,6 +242,7 @@ def _wanted(statement: Select[Any], wanted: LetterFilter, time_check: str) -> Se
     if wanted.method:
         statement = statement.where(_called_method == wanted.method)
     if wanted.step is not None:
+        # The name of a fan-out also matches its items, whose names add a dot and an index.
         is_item = func.substr(_step, 1, len(wanted.step) + 1) == f"{wanted.step}."
         statement = statement.where(or_(_step == wanted.step, is_item))
 

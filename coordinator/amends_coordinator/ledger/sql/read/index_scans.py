@@ -122,6 +122,7 @@ def plans(wanted: SagaFilter) -> list[QueryPlan]:
     if wanted.served_by is not None:
         by_other_table.append(_served(states, wanted.served_by))
 
+    # A plain scan by state is the last resort. It competes with another table's index only if it excludes a state.
     if not by_state and (not by_other_table or len(states) < STATES):
         by_state.append(_by_state(states, _in_state))
     return by_state + by_other_table

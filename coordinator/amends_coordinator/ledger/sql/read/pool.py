@@ -81,6 +81,7 @@ class ReadPool:
             if error.connection_invalidated:
                 self._replace_connections(running)
                 if not running.was_interrupted:
+                    # `run` retries this error on a new connection. An interrupted query has already used up its time.
                     raise _WrongServerError(str(failure)) from error
             raise failure from error
         except SQLAlchemyError as error:

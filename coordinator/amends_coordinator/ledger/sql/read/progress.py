@@ -61,9 +61,12 @@ def _steps(dialect: str) -> ColumnElement[Any]:
         _undo.c.step == _action.c.step,
         _undo.c.direction == Direction.COMPENSATION.value,
     )
+
+    # All items of a fan-out count as one step, whose name ends with the dot.
     without_index = func.rtrim(_action.c.step, "0123456789", type_=Text())
     declared_name = case((_action.c.step.contains("."), without_index), else_=_action.c.step)
     declared = select(listed("//" + declared_name)).select_from(_action.outerjoin(_undo, undoes))
+    # A QUEUED wait without a response has only ignored signals, so it has not begun.
     declared = declared.where(or_(_action.c.state != IntentState.QUEUED.value, _action.c.response.is_not(None)))
 
     added = saga_step.c

@@ -38,6 +38,7 @@ def retries(connection: Connection, now: Instant) -> dict[QueueName, Retries]:
     is_in_no_queue = or_(saga.waits_for == "", saga.due_time > now)  # `sizes` counts the others
     active = select(saga.id).where(text(schema.ACTIVE), saga.due_time.is_not(None), is_in_no_queue)
     due_next = active.order_by(saga.due_time).limit(RETRY_SCAN_LIMIT)
+    # The index of due sagas begins with `goes_first`, so each value needs its own scan to avoid a sort.
     by_priority = (due_next.where(saga.goes_first == goes_first).subquery() for goes_first in (true(), false()))
     saga_ids = union_all(*map(select, by_priority))
 

@@ -127,6 +127,7 @@ def _load_chunk(
             _set_page_cache(connection, DEFAULT_CACHE_KIB)
         is_whole = not (is_large and outline)
         reads_large_payloads = (is_large and is_whole) or has_large_output(row)
+        # Large loads take turns, so that a second load of a saga can share the payloads of the first.
         with live.loading if reads_large_payloads else nullcontext():
             if is_whole:
                 children = children.with_payloads(connection, live.newest(saga_id) if is_large else None)
@@ -307,6 +308,7 @@ def list_sagas(
         steps |= _steps_done(connection, unfinished[start : start + CHUNK])
 
     sagas = tuple(readable[saga_id] for saga_id in ids if saga_id in readable)
+    # A lock's queue is paged by position, which `Page.cursor_after` cannot derive from a saga.
     queue_positions = {saga_id: position for position, saga_id in positions} if wanted.lock_id else {}
     return Page(sagas=sagas, next=next_position, steps_done=steps, queue_positions=queue_positions)
 
@@ -429,6 +431,7 @@ def _list_definitions(
     connection: Connection, *, limit: int, before: tuple[Instant, str, DefinitionVersion] | None, time_check: str
 ) -> DefinitionPage:
     table = schema.saga_definition
+    # Contents are large, so the first query sorts only the keys.
     keys = select(table.c.created_time, table.c.name, table.c.version)
     if time_check:
         keys = keys.where(is_valid_time(table.c.created_time, time_check))

@@ -73,6 +73,7 @@ def append_command(connection: Connection, dialect: SqlDialect, write: Write, au
     if audit is not None and is_audited(connection, audit):
         return version
 
+    # A signal also applies to a newer version, because a busy fan-out would otherwise win every race.
     if version == write.seen_version and not write.is_ignored_signal:
         _store(connection, dialect, write)
     elif not (write.is_signal and _takes_signal(row, write) and _merge_signal(connection, dialect, write)):
@@ -123,6 +124,7 @@ def _merge_signal(connection: Connection, dialect: SqlDialect, write: Write) -> 
     stored = connection.execute(query).first()
 
     if stored is None:
+        # The saga may have gained intents and steps since the decision chose their positions.
         position = connection.execute(select(func.count()).where(table.c.saga_id == write.saga.id)).scalar_one()
         connection.execute(insert(table), new | {"position": position})
         for step in rows[encode.STEPS]:
@@ -132,6 +134,7 @@ def _merge_signal(connection: Connection, dialect: SqlDialect, write: Write) -> 
     else:
         state, lacks_response, ignored_count = stored
         if write.is_ignored_signal:
+            # A wait has no retry budget, so `refusals` stores its count of ignored signals.
             applies = state == new["state"] and ignored_count + 1 == new["refusals"]
             changes = {"refusals": new["refusals"]}
         else:
@@ -141,6 +144,7 @@ def _merge_signal(connection: Connection, dialect: SqlDialect, write: Write) -> 
             return False
         connection.execute(update(table).where(is_same_intent).values(changes))
 
+    # Even an empty change increments the version, so the owner cannot overwrite the intent from a stale copy.
     _change_saga(connection, write.saga.id, {} if write.is_ignored_signal else {"due_time": now, "waits_for": ""})
     return True
 

@@ -190,6 +190,7 @@ def _decide(
         is_granted = guards.may_grant_locks(saga_id, first_in_queues[saga_id])
         if is_granted:
             granted.append(saga_id)
+        # A waiter whose `lock_timeout` is already over is claimed too, so that it rolls back without a sweep.
         if row.may_run and (is_granted or row.is_due):
             offers.append(saga_id)
 
@@ -244,7 +245,9 @@ def _write_verdicts(
         "lock_time": lock_time,
         "updated_time": lock_time,
         "progress_time": lock_time,
+        # The saga counts as due since its start, so it goes before newer sagas.
         "due_time": _SAGA.created_time,
+        # A grant does not know the saga's timeout. The core's `clamp_deadline` shortens this one.
         "deadline_time": now + GRANTED_TIMEOUT_US,
     }
 

@@ -93,6 +93,7 @@ def claim(
                 elif letter := _end_crash_loop(connection, saga_id, now):
                     on_crash_loop(letter)
             if skipped := sizes.offer_all(connection, selector, offers):
+                # The mark lets later queries skip these sagas, and reach the small ones behind them.
                 sizes.mark_large(connection, skipped)
                 marked_count += len(skipped)
 
@@ -104,6 +105,8 @@ def claim(
     claimed = [saga_id for saga_id in selector.picked if saga_id in unowned]
     if claimed:
         connection.execute(update(saga).where(saga.c.id.in_(claimed)).values(owner=node_id, version=saga.c.version + 1))
+
+    # The sweeper then asks for `grant_locks`, so a grant that another node left undone is not lost.
     selector.locks_pending = locks.is_pending(connection)
     return selector
 
@@ -196,6 +199,7 @@ def put_definition(
     is_this_version = (table.c.name == definition.name, table.c.version == definition.version)
     rank = connection.execute(select(table.c.default_rank).where(*is_this_version)).scalar()
     current, top_rank = reads.default_version(connection, definition.name)
+    # A former default needs `make_default`, so registering it again does not replace its successor.
     wants_default = make_default or rank in (None, NEVER_DEFAULT)
     change = registrant.change(definition, current, is_new=rank is None, wants_default=wants_default)
 
@@ -236,6 +240,7 @@ def put_participant(
     }
     connection.execute(dialect.insert_or_update(schema.participant, key=("name",), changed=changed), row)
     if instance is None:
+        # The participant is static. Its one instance is derived from `connection`, and is not stored.
         _remove_instances(connection, participant.name)
         return
 
@@ -293,6 +298,8 @@ def purge(connection: Connection, *, ended_before: Instant, limit: int) -> int:
 
     for table in (schema.intent, schema.saga_step, schema.saga_label, schema.saga_participant, schema.large_saga):
         connection.execute(delete(table).where(table.c.saga_id.in_(ids)))
+
+    # The dead letters remain, but their errors and the failure message may quote payloads.
     letters = schema.dead_letter
     connection.execute(update(letters).where(letters.c.saga_id.in_(ids)).values(last_error="", report=None))
 
