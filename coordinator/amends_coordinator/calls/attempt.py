@@ -75,6 +75,7 @@ async def send(
         secret: extra headers for this participant. Their values are redacted from errors.
         instances: short ids of the registered instances that may receive the call.
     """
+    # Only now is the receiver known. Another instance than the action's may have a barrier without its row.
     if request.barrier.row_instances:
         barrier = request.barrier._replace(row_in_doubt=request.barrier.doubts_row_at(instances))
         request = structs.replace(request, barrier=barrier)
@@ -90,6 +91,7 @@ async def send(
             return timed_out(timeout_s)
 
         answer = _error_answer(error, secret)
+        # A participant that cannot test `rejected_if` refuses the conditional direction with this code.
         if request.barrier.conditional and answer.status_code == "UNIMPLEMENTED":
             return replace(answer, message=clean_text(f"{CONDITIONAL_REFUSED} ({answer.message})"))
         raised = _by_key(error.trailing_metadata()).get(headers.EXCEPTION)
@@ -253,6 +255,7 @@ def _ok_answer(
         abort_reason=abort_reason,
         unguarded=unguarded,
         instances=instances,
+        # Another participant never had the action's row, so it has withheld nothing.
         row_withheld=is_withheld and request.participant == request.action_participant,
     )
 

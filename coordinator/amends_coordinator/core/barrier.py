@@ -59,12 +59,15 @@ def barrier_terms(
     if intent.direction is ACTION:
         return step.action_terms
     if intent.direction is Direction.LOOKUP:
+        # A lookup without a method of its own is a replay of the action.
         if step.lookup is None:
             return step.action_terms._replace(replay_after=action.attempt)
         return FORWARD_LOOKUP if guards.builds_on_lookup(state) else NO_TERMS
 
+    # The coordinator has already tested the response of a successful action.
     rejected_if = "" if action.state is IntentState.SUCCEEDED else step.action.rejected_if
     if not guards.is_known_to_have_happened(action):
+        # `may_replay` lets the participant call the action's handler again to find its stored response.
         limits_repeats = step.at_most_once or step.action.idempotency_window_us or step.guarantee is Guarantee.NONE
         may_replay = not limits_repeats and step.action.rejection_in is None
         return BarrierTerms(rejected_if=rejected_if, conditional=guards.may_have_declined(step), may_replay=may_replay)

@@ -61,6 +61,7 @@ MAX_UNDO_KEYS = 8
 def settle_child(draft: Draft, call: Intent, answer: AttemptResult) -> Failure | None:
     """Apply the result of an attempt or a report to a pending or waiting call. A failure asks for a rollback."""
     child = answer.child
+    # A detached step succeeds once its child exists, and the parent never learns the child's outcome.
     if child is not None and plan_of(draft.saga, call).detached:
         child = None
         answer = AttemptResult(outcome=Outcome.SUCCEEDED, status_code="OK", response=b"")
@@ -79,6 +80,7 @@ def settle_child(draft: Draft, call: Intent, answer: AttemptResult) -> Failure |
     elif child is None:
         _start_again(draft, draft.close_attempt(call, answer), answer)
     elif child.may_abort and guards.must_abort_child(draft.saga, call):
+        # Only an attempt aborts a child, so the rollback needs another one.
         recall(draft, call)
     elif call.state is not IntentState.WAITING:
         draft.move(call, IntentMove.WAIT, unsettled=True, last_error=answer.message)

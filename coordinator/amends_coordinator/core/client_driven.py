@@ -357,6 +357,7 @@ def _commit(draft: Draft, request: Commit) -> None:
             raise name_in_use(draft, step.name)
         append(draft, step)
 
+    # The API derives the number of done steps from this count, even after retention has purged the intents.
     rejected_count = sum(
         1 for intent in draft.intents if intent.state is IntentState.REJECTED and intent.direction is ACTION
     )
@@ -442,6 +443,7 @@ def _settle_effect(draft: Draft, action: Intent, report: Report) -> None:
         if happened and DeadLetterReason.TERMINATED in draft.dead_letters.reasons:
             undo = new_intent(draft, draft.plan.by_name[report.step], Direction.COMPENSATION)
             draft.park(undo, DeadLetterReason.TERMINATED)  # only an operator restarts a terminated saga
+        # The rollback may have stopped at this effect. `advance_rollback` stops it again if it is still blocked.
         if draft.saga.state is SagaState.COMPENSATION_FAILED:
             draft.move_saga(SagaMove.RESUMED)
     elif _is_new_report(draft, action, report):

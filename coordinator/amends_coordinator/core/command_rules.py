@@ -207,6 +207,7 @@ def _retry_action(draft: Draft, step: StepPlan, parked: Intent, *, forced: bool)
         _stop_lookup(draft, step)
         _call_again(draft, parked, key_expired=window_ended)
     elif step.lookup is not None and parked.attempt > 0:
+        # The action must not be sent again, so the retry repeats its lookup instead.
         draft.move(parked, IntentMove.GIVEN_UP)
         schedule_lookup(draft, step)
     elif expired and not rolls_back:
@@ -388,6 +389,7 @@ def _terminate(draft: Draft, command: Terminate) -> None:
     for step in draft.steps_and_items():
         _terminate_backward(draft, step)
 
+    # `advance_rollback` needs a compensating saga. Every remaining call is parked, so it starts none.
     _resume_rollback(draft)
     advance_rollback(draft)
 

@@ -192,6 +192,7 @@ class Draft(SagaView):
         if number == 1 or (intent.was_held and intent.attempts[-1].outcome is Outcome.NOT_SENT):
             self._progressed = True  # The time on hold is no stall.
         if intent.waits_for:
+            # The idempotency window counts from `created_time`, and a key is unused until its first attempt.
             created_time = self.at.now if number == 1 else intent.created_time
             intent = replace(intent, waits_for="", created_time=created_time)
 
@@ -220,6 +221,7 @@ class Draft(SagaView):
 
         if answer.status_code == "OK" and answer.response is not None:
             return self.put(intent, attempts=attempts)
+        # A client that repeats a rejected step must get the same error, so only its saga stores the metadata.
         metadata = () if self.saga.client is None else answer.metadata
         return self.put(
             intent, attempts=attempts, last_error=answer.message, last_code=answer.status_code, error_metadata=metadata

@@ -125,11 +125,13 @@ def record_signal(draft: Draft, signal: Signal) -> bool:
     if saga.state is not RUNNING or saga.abort_requested:
         state = "aborted" if saga.state is RUNNING else saga.state
         raise CommandRefusedError(Refusal.SIGNAL_NOT_EXPECTED, f"saga {saga.id} is {state} and takes no more signals")
+    # A late signal revives a parked wait, and the move closes its dead letter.
     if action.state is IntentState.PARKED:
         action = draft.move(action, IntentMove.QUEUE)
     if action.state not in ACCEPTS_SIGNAL:
         raise CommandRefusedError(Refusal.SIGNAL_NOT_EXPECTED, f"step {step.name} is already {action.state}")
     arrival_time = signal.arrival_time or draft.at.now
+    # A pause after a restore counts against no timeout, but the wait's end moves only at the release.
     if _has_timed_out(draft, step, action, arrival_time) and not signal.is_paused:
         raise CommandRefusedError(Refusal.SIGNAL_NOT_EXPECTED, f"the wait of step {step.name} has timed out")
 

@@ -118,6 +118,7 @@ def _delays_older_steps(saga: Saga) -> bool:
     # `compensations_owed` includes those in progress, so a surplus means that some are not being called.
     if not 0 < len(intents.pending) < saga.compensations_owed:
         return False
+    # With a fan-out, the surplus may be only items that wait for its concurrency limit, so the index must decide.
     if not saga.plan.fan_outs:
         last_key = next(reversed(intents.pending))
         if max_queue_wait_us(saga, intents.by_key[last_key]) is not None:
@@ -129,5 +130,6 @@ def _delays_older_steps(saga: Saga) -> bool:
     if not is_awaited and Timer.BEST_EFFORT not in view.index.timers.lists:
         return False
 
+    # A fan-out has begun once any item has a compensation, so its remaining items do not count as older steps.
     not_begun = rollback.steps.undoable & ~rollback.steps.begun
     return not saga.plan.fan_outs or bool(not_begun)

@@ -197,6 +197,7 @@ async def _build_payload(
     if answer is None:
         return None
     if answer.outcome is Outcome.SUCCEEDED and answer.response is not None:
+        # A constructor may give another result each time, so a repeat is recognised by the payload as it was sent.
         return with_sent_digest(payload_type, answer.response, request.payload)
     if answer.outcome in _REJECTED:
         raise PayloadError(answer.message, path="payload" if request.step else "input")
@@ -283,5 +284,6 @@ async def _call_with_slot(context: ExecutionContext, call: CallRequest) -> Attem
         finally:
             context.queues.leave(waiter)
 
+        # A call that was turned away did not run, so it queues again.
         if not answer.full_limit or asyncio.get_running_loop().time() >= end_s:
             return answer

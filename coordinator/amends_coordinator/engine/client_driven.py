@@ -122,6 +122,7 @@ class ClientRunner:
             input_hash_recipe=RECIPE,
         )
 
+        # This keeps the sweeper from adopting the saga before the insert's reply arrives.
         self._supervisor.begin_insert(saga.id)
         try:
             started = await self._context.ledger.start(new)
@@ -193,6 +194,7 @@ class ClientRunner:
         size_bytes = stored.saga.payload_bytes
         with self._watch_hub.subscribe(saga_id, until, reloads=True) as subscription:
             subscription.offer(stored)
+            # The executor may have written again before the subscription began.
             executor = self._supervisor.executor(saga_id)
             if executor is not None and executor.stored.version > stored.version:
                 subscription.offer(executor.stored)
@@ -201,6 +203,7 @@ class ClientRunner:
             if subscription.latest is not None:
                 return subscription.latest
 
+        # The subscription has dropped a large saga, so it is loaded again within the memory limit.
         async with self._queued_calls:
             await self._loading.acquire(size_bytes)
         try:

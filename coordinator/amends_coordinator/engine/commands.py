@@ -115,8 +115,10 @@ class CommandRunner:
 
         answer, latest = found
         if not answer.accepted:
+            # The ledger also refuses a replaced driver, which must get its own error.
             if driver:
                 require_driver(answer.stored.saga, driver)
+            # A rejected pivot takes a function's point of no return back, so the abort waits for an open one.
             if latest.saga.plan.is_function:
                 deferral = replace(request, saga_id=latest.saga.id, details={"awaits_pivot": True})
                 command = DeferAbort(at=self._context.event_context(), message=cause.message)
@@ -272,6 +274,7 @@ class CommandRunner:
             is_paused = stored.paused_time is not None
             if isinstance(command, Signal) and is_paused:
                 command = replace(command, is_paused=True)
+            # The release marks a paused saga unproven, but this command may end the saga before then.
             decision = decide_command(with_doubt(stored.saga) if is_paused else stored.saga, command)
             if isinstance(command, Delivery) and not decision.changed:
                 return stored

@@ -126,6 +126,7 @@ class Relatives:
             try:
                 stored = await self._commands.abort_or_defer(call.child_id, aborter) or stored
             except CommandRefusedError:
+                # The child has passed its point of no return since it was read.
                 stored = await self._context.ledger.load_outline(call.child_id) or stored
 
         try:

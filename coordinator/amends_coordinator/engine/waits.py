@@ -128,6 +128,7 @@ class Waits:
 
     def of_call(self, saga: Saga, call: Intent) -> tuple[str, str]:
         """Return a pending call's `waits_for` and `last_error` as they are now."""
+        # A hold never keeps a parent from starting or aborting a child.
         if call.waiting and not call.is_child:
             hold = self._hold_on(saga, call.participant)
             if hold:
@@ -248,6 +249,7 @@ def _merge(summaries: Sequence[QueueSummary]) -> dict[QueueName, QueueReport]:
 
     merged: dict[QueueName, QueueReport] = {}
     for name, reports in waits.items():
+        # On a tie, a node with calls in memory wins, because one with only a backlog does not know the cause.
         longest_still = min(reports, key=lambda report: (report.moved_time, not report.length))
         merged[name] = longest_still._replace(
             length=sum(report.length for report in reports),

@@ -163,6 +163,7 @@ class WatchHub:
                 if stored is not None:
                     return stored
 
+            # The wait now returns any version, so the subscription must keep a large one too.
             subscription.reloads = False
             if subscription.version and (self._context.ledger.shared or subscription.latest is None):
                 stored = await self._snapshot(saga_id, subscription)

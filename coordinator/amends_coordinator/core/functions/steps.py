@@ -32,6 +32,7 @@ def add_call(draft: Draft, step: AddedStep) -> None:
     """Record a run's call or `on_compensated` step, unless it repeats a recorded one."""
     known = client_driven.plan_of(draft).added.find(step.name)
     if known is not None:
+        # A run always sends `CALL`, which `_admit` may have stored as `FORWARD`.
         as_requested = replace(known, role=StepRole.CALL) if known.role is StepRole.FORWARD else known
         if not client_driven.is_repeat(as_requested, step):
             raise client_driven.name_in_use(draft, step.name)
@@ -45,6 +46,7 @@ def add_call(draft: Draft, step: AddedStep) -> None:
     forget_failed_runs(draft)
 
     step_plan = draft.plan.by_name[step.name]
+    # The check reads the new step from the plan. A refusal discards the whole draft.
     if step.template.child_call_count:
         children.check_added_child(draft.saga, step_plan)
     if step.role is not StepRole.ON_COMPENSATED:

@@ -138,6 +138,7 @@ def store_signal(draft: Draft, signal: Signal) -> bool:
 
     arrival_time = signal.arrival_time or draft.at.now
     waits = [name for name in state_of(draft).waits if signal_of(name) == signal.step]
+    # A wait that was over before this signal arrived must end first, so the signal then joins the queue.
     if waits and is_suspended(draft) and _first_ending(draft, arrival_time) is None:
         _end(draft, waits[0], signal.payload)
         return True

@@ -167,6 +167,7 @@ class AddedStep(Struct, frozen=True, kw_only=True):
 
         step = self.template.by_name[self.template_step]
         if self.role in (StepRole.CALL, StepRole.FORWARD):
+            # The client may read any response, so an operator who resolves the call as `HAPPENED` must give one.
             return replace(step, name=self.name, response_read=True)
 
         step = replace(step, name=self.name)
@@ -309,6 +310,7 @@ class ClientPlan(Plan):
 
         if commit_steps is self.commit_steps and on_compensated is self.on_compensated:
             return plan
+        # These steps change `graph` and `forward_only`, so here the cached properties must be dropped.
         return replace(plan, commit_steps=commit_steps, on_compensated=on_compensated)
 
 

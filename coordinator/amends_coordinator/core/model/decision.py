@@ -70,6 +70,7 @@ class Decision(Struct, frozen=True):
                 intents=tuple(rows[key] for key in changed),
                 dead_letters=(*self.records.dead_letters, *second.records.dead_letters),
                 announced=tuple(rows[key] for key in announced if rows[key].in_flight),
+                # Only the first decision of a chain can be a client's request, so `second` adds no steps.
                 steps=self.records.steps,
             ),
             instructions=(*kept, *second.instructions),

@@ -225,6 +225,7 @@ class Sweeper:
         memory.large_backlogged = claimed.skipped_large or may_be_missed
         memory.oversized_backlogged = claimed.skipped_oversized
 
+        # A queued saga's due time is its place in the queue, which tells `end_claim` where the backlog now begins.
         taken = defaultdict[QuotaKey, list[int]](list)
         for stored in claimed:
             if stored.waits_for is not None and stored.waits_for.kind is WaitKind.SLOT:

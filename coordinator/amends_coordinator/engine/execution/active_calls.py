@@ -71,6 +71,7 @@ class ActiveCalls:
         admission = self._admission
         instruction = call.instruction
         step, direction = call.key
+        # An attempt that a coordinator pause or a hold interrupts costs its budget no time (S12).
         pause_token = context.pauses.enter(now)
         interrupted = False
         waiter = None

@@ -101,6 +101,7 @@ class Executor:
                 if len(self._admission.waiters) > len(self._calls.due):  # a wait may have ended during the insert
                     self._events.append(Woken(self._context.event_context()))
                 if first is not None:
+                    # An adopted saga may hold payloads of unknown code, so `VersionRouter.is_behind` needs this time.
                     self._writer.loaded_s = self._context.clock.elapsed_s()
                     self._events.appendleft(first)  # ahead of any reload request that arrived earlier
 
@@ -203,6 +204,7 @@ class Executor:
             self._is_delivering = False
 
         if decision.changed:
+            # The decision's `WakeAt` sets the timer again, if the saga still needs one.
             self._timer.time = None
             if decision.saga.state is not before.state:
                 self._submissions.stop_lingering()

@@ -46,6 +46,7 @@ class Heartbeats:
         idle_since = session.active_time
         if at.ledger_uptime is not None:
             idle_since = max(idle_since, at.ledger_uptime.since)
+        # A new owner restarts the idle timeout, and a pending call suspends it.
         is_late = known is None and session.node == at.node and at.now >= idle_since + session.idle_timeout_us
         if is_late and not client_awaits_call(saga.pending):
             return False

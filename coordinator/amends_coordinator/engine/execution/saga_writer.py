@@ -90,6 +90,7 @@ class SagaWriter:
             try:
                 decision = admission.decide(before, event, self.definition, built)
                 if not decision.changed:
+                    # Nothing is written, but the saga must still take or give up its places in the quotas.
                     decision = admission.admit(before, decision, event.at)
                     self._release_response(event)
                     return decision, before
@@ -146,6 +147,7 @@ class SagaWriter:
             began_s = context.clock.elapsed_s()
             try:
                 version = await context.ledger.append(write)
+                # A write proves that this node is not fenced. On a shared ledger, only heartbeats renew the lease.
                 context.lease.renew(began_s)
                 return version
             except LedgerUnavailableError:

@@ -91,6 +91,7 @@ class Submissions:
         if result.cancelled():
             return
 
+        # The saga leaves `IdleSagas` while it has work, and lingers again afterwards.
         self.stop_lingering()
         self.expects_request = True
         self.evicted = False

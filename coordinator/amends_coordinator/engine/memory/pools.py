@@ -126,6 +126,7 @@ class MemoryBudget:
             share.size_bytes = size_bytes
             return
 
+        # The saga is taken out first, so that `is_full` measures only the others.
         self._count(share, -share.size_bytes)
         share.pool = pool
         share.size_bytes = size_bytes

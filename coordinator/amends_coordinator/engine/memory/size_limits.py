@@ -203,6 +203,7 @@ def _forecast(
 
     output_bytes = definition.output_size.shared_bytes(saga, measure=measure)
     forward_bytes = stored_bytes + action_bytes
+    # A saga either rolls back or commits, so only the larger of the two counts.
     must_succeed_bytes = max(compensation_bytes, forward_only_bytes + output_bytes)
     return _Forecast(own_bytes=forward_bytes + output_bytes, total_bytes=forward_bytes + must_succeed_bytes)
 
@@ -220,6 +221,7 @@ def _calls(saga: Saga, step: StepPlan, *, is_current: bool) -> Sequence[StepName
 
     if not isinstance(step.form, ForEachPlan):
         return (step.name,)
+    # A fan-out whose list is unreadable or too long fails before it makes a call.
     try:
         count = started.item_count if started else step.form.count(saga.payloads)
     except UnreadableResponseError:

@@ -143,6 +143,7 @@ def unserved_calls(plan: Plan, participants: Sequence[Announced], own_services: 
 
     for step in (*plan.steps, *plan.on_compensated):
         for _, call in step.calls():
+            # The client performs an effect itself, so no service has to serve it.
             if call.method == EFFECT_METHOD:
                 continue
             service = call.method.partition("/")[0]

@@ -162,6 +162,7 @@ class KnownParticipants:
             latest_services = self._participants[name].services
             methods = self._barrier_methods[name]
             for row in self.instances_of(name):
+                # An instance that has no lists of its own, such as a static one, uses its participant's latest.
                 if row.barrier_methods is None:
                     row = replace(row, barrier_methods=methods)  # noqa: PLW2901 - only the completed row is used
                     self._instances[name][row.instance_id] = row  # kept for the next call

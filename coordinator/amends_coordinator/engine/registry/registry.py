@@ -137,6 +137,7 @@ class Registry:
             except DecodeError as error:
                 self._telemetry.participant_unreadable(participant.name, error)
 
+        # The ledger returns all announced instances. A static one has no row there, so it stays.
         for row in self._known.all_instances():
             if row.connection is None:
                 self._known.drop_instance(row.participant, row.instance_id)

@@ -116,10 +116,12 @@ class VersionRouter:
 
         metadata = request.metadata
         if checked:
+            # The header lets the participant's Python class drop these fields instead of refusing the request.
             field_numbers = ",".join(map(str, sorted(checked)))
             metadata += ((headers.CHECKED_FIELDS, field_numbers),)
         versions = versions.difference(mismatches)
         request = replace(request, code_versions=versions, metadata=metadata)
+        # A capable instance is of no use if it shares its address with one that cannot serve the call.
         if not mismatches or capable_instances(instances, versions):
             return request, None
 

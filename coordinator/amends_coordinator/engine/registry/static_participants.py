@@ -45,6 +45,7 @@ class StaticParticipants:
             LedgerUnavailableError: Retry later.
         """
         await self._registry.refresh()
+        # `put_static` checks the name again under its lock. This check fails before the slow reflection.
         self._registry.require_name_for_static(request.participant)
         if faults := await to_thread(self._describing.faults, request.connection):
             raise UnusableConnectionError(faults)
