@@ -162,6 +162,7 @@ class _DryRun:
 
         count = None
         if state.knows(pb.Binding(input=step.participant_input)):
+            # This raises `PayloadError` if the input selects an invalid participant name.
             state.compiled.participant(state.saga, planned.name)
         if isinstance(planned.form, ForEachPlan) and state.knows(as_binding(step.for_each)):
             count = planned.form.count(payloads)
@@ -186,6 +187,7 @@ class _DryRun:
             raise PayloadError(f"step {step.name} would sleep beyond the limit of 400 days")
         if plan.is_forward_only(planned.name):
             return 0  # The timeout no longer rolls the saga back.
+        # A default timeout begins again while a child runs, so earlier sleeps may not count against it.
         earlier_sleeps_us = begin_us if runs and not plan.has_default_timeout else 0
         if earlier_sleeps_us + length_us >= plan.timeout_us:
             timeout = readable(plan.timeout_us)

@@ -121,7 +121,7 @@ class Coordinator:
         )
 
         dependencies = ApiDependencies(
-            settings=replace(api_settings(settings, security), development=on_event is not None),
+            settings=replace(api_settings(settings, security), development=on_event is not None),  # only `amends dev`
             runner=self._engine,
             commands=self._engine.commands,
             waits=self._engine.waits,
@@ -168,6 +168,7 @@ class Coordinator:
             await liveness
 
         if self._settings.start_held:
+            # This must precede the node's first heartbeat and claim, or a restored saga could run.
             await self._engine.commands.hold_after_restore()
         await self._registry.open()
         await self._declared.add_known()

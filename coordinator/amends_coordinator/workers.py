@@ -97,6 +97,7 @@ async def _run_worker(
         process.kill()
 
     with supervisor_end:
+        # Once this process has closed its copy, a worker that dies before it is ready causes an `EOFError` below.
         with worker_end:
             process.start()
         stopper = asyncio.create_task(stop_on_request(), name="stop worker")

@@ -179,6 +179,7 @@ def create_token(path: Path, **fields: Any) -> str:
 
     table = "\n[[principal]]\n"
     for key, value in given.items():
+        # TOML accepts JSON's strings and arrays, but not the surrogate pairs that `ensure_ascii` would write.
         text = value.isoformat() if isinstance(value, datetime) else json.dumps(value, ensure_ascii=False)
         table += f"{key} = {text}\n"
 

@@ -148,6 +148,7 @@ class CompiledDefinition:
             step: tuple(find_path(scope.steps[StepName(step)].response, path) for path in paths)
             for step, paths in response_reads(definition).items()
         }
+        # The start of a saga can check a sleep only if both its time and its condition come from the input.
         self._input_sleeps = {
             StepName(step.name): time_source(step).input
             for step in definition.steps
@@ -246,6 +247,7 @@ class CompiledDefinition:
         try:
             parsed = self._parse_input(value)
             if self._has_python_input:
+                # With `built_by`, the class's constructor checks the constraints, in order with its validators.
                 gaps = complete(parsed, "input", sender=sender, constrained=not self.plan.built_by)
                 if unbuilt:
                     require_builder(parsed, gaps, "input")
@@ -327,6 +329,7 @@ class CompiledDefinition:
             raise PayloadError(f"{self.name} has no signal {quote(step)}; its signals: {listing(waits)}", path="step")
 
         wanted = self._types[StepName(step), ACTION].response
+        # A repeat must still match the stored signal after the sender's class has removed a field.
         value = with_removed_fields(wanted, stored or b"", value)
         if not has_type(wanted, type_name, value, may_be_renamed=is_declared):
             raise PayloadError(f"step {step} waits for {wanted.full_name}, not {quote(type_name)}", path="payload")

@@ -429,6 +429,7 @@ def _literals(template: pb.MessageTemplate, target: Descriptor, pool: Descriptor
 def _warnings(resolved: pb.SagaDefinition, plan: Plan, schema: Schema) -> Iterator[Violation]:
     places = {step.name: f"steps[{index}].signal" for index, step in enumerate(resolved.steps)}
     for name, checks in entry_checks(resolved, schema).items():
+        # The `built_by` service runs the validators of a payload that is sent as JSON.
         if resolved.built_by:
             continue
         if fields := checks.unchecked_fields():
@@ -491,6 +492,7 @@ def _step_warnings(step: pb.Step, planned: StepPlan, schema: Schema) -> Iterator
             ),
         )
 
+    # The outcome of a child saga is never unknown.
     if _parks_unknown(planned) and not step.action.HasField("saga"):
         yield (
             "compensation",

@@ -125,6 +125,7 @@ def _step_plan(step: pb.Step, read_steps: frozenset[str], schema: Schema) -> Ste
         lookup=_call_plan(step.lookup, step, schema) if has_lookup else None,
         participant=step.participant,
         guarantee=guarantee,
+        # The action of a retriable step must still run, so its lookup never seals the key.
         lookup_seals=guarantee is Guarantee.BARRIER and has_lookup and kind is not StepKind.RETRIABLE,
         on_unknown=OnUnknown(pb.OnUnknown.Name(on_unknown).removeprefix("ON_UNKNOWN_")),
         settle_delay_us=step.settle_delay.ToMicroseconds() if step.HasField("settle_delay") else None,

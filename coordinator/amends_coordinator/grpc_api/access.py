@@ -140,6 +140,7 @@ class AccessControl:
                 grants=self._rules.grants,
                 audit=audit,
             )
+            # An operator receives these results unmasked without a grant, so the access is audited.
             if policy.results and policy.scoped and not policy.creates and principal.is_operator:
                 saga_id = _parse(method, data).saga_id  # The handlers of starts know whether the saga is new.
                 await caller.audit_results(saga_id, await self._definition_of(saga_id))

@@ -177,6 +177,7 @@ def _stream(name: str, implementation: Streaming, method: MethodDescriptor, boun
 
     async def handle(data: bytes, context: Context) -> None:
         try:
+            # A stream is not counted, because shutdown would then wait for every open watch.
             boundary.tracker.require_open()
             async with aclosing(implementation(parse_request(request_class, data), context)) as messages:
                 async for message in messages:

@@ -120,6 +120,7 @@ def write_summary(
 
     if saga.client is not None:
         _write_session(message, saga, saga.client)
+    # A saga from `OpenSaga` has no input. A saga function has both a session and an input.
     if stored.purged is None and (saga.client is None or plan.is_function):
         write_any(message.input, definition.input_type, saga.input, definition.schema)
     if stored.purged is not None:
@@ -362,6 +363,7 @@ def intent_message(
     else:
         form = stored.saga.plan.by_name[intent.step].form
         if isinstance(form, SleepPlan):
+            # A sleep that reads its time from a payload, or ends at a given time, has no `duration_us`.
             elapsed_us = (intent.wait_end_time or intent.updated_time) - intent.created_time
             message.sleep_duration.FromMicroseconds(form.duration_us or max(0, elapsed_us))
         elif isinstance(form, SignalPlan):
@@ -447,6 +449,7 @@ def rejection_message(action: Intent) -> saga_pb2.Failure | None:
     if action.state is not IntentState.REJECTED:
         return None
 
+    # An action whose request could not be built is rejected without an attempt.
     reason = "BINDING_FAILED"
     if action.attempts:
         reason = action.attempts[-1].reason or action.last_code or "REJECTED"

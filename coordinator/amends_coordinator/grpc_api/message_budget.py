@@ -169,6 +169,7 @@ class RequestBudget:
         def release() -> None:
             nonlocal size_bytes
             self._held_bytes -= size_bytes
+            # The `finally` block, or a second call, must not subtract the size again.
             size_bytes = 0
             reservation.end()
 
@@ -176,6 +177,7 @@ class RequestBudget:
         token = _release_request.set(release)
         try:
             reservation = await self._reserve(size_bytes, peer)
+            # The reservation also ends with its task, so the `finally` block does not end it.
             reservation.limit(LONGEST_STORE_S)
             yield
         finally:

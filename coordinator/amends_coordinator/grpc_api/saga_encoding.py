@@ -159,6 +159,7 @@ class SagaEncoder:
         part = self._intent_part(empty)
         payloads = named_payloads(part)
         for name, payload in payloads.items():
+            # The ledger reports one size for an omitted intent, so its request and response get equal shares.
             share_bytes = size // len(payloads)
             rounded_up_bytes = (share_bytes // OUTLINE_STEP_BYTES + 1) * OUTLINE_STEP_BYTES
             omit(payload, name, rounded_up_bytes)

@@ -310,6 +310,7 @@ def _root(kind: str, step: StepName, place: BindingTarget, scope: BindingScope) 
     part = kind.removeprefix("step_")
     types = scope.steps[step]
     may_be_missing = step in (place.may_lack_request if part == "request" else place.may_lack_response)
+    # `stored_part` would split the validated request off the stored response again for every item.
     reuses_response = is_shared and part == "response"
     parse_response = with_cache(without_request(parse_uncached, message), message, is_response=True)
 

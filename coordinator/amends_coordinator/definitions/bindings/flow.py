@@ -103,6 +103,7 @@ class FlowReaders:
             return lambda saga, index: read(parse_input(saga.input))[index]
 
         parse = without_request(_parser(kind), kind)
+        # If the source is a fan-out too, each item reads a different response, so the items have nothing to share.
         if step not in self.fan_outs:
             parse = with_cache(parse, kind, is_response=True)
 

@@ -181,6 +181,7 @@ def python_writer(target: Target) -> Write:
     def write_collection(built: Message, value: Value) -> None:
         write(built, value)
         holder = target.holder(built)
+        # protobuf serializes nothing for an empty collection, so only a mark tells it from None or an omitted field.
         if not has_value(holder, field):
             add_marks(holder, PayloadMarks(empty_fields=[field.number]))
 
@@ -198,6 +199,7 @@ def python_move(source: Sequence[FieldDescriptor], target: Target, *, needs_vali
         value = read_path(origin, source, needs_validation=needs_validation)
         if value is None and declares_default:
             value = source[-1].default_value
+        # A JSON value stores None as its own null. `mark_literals` has already set other nullable targets to None.
         if value is not None or is_json:
             write(built, value)
         elif is_refused:

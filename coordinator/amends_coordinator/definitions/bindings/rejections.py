@@ -41,6 +41,7 @@ def rejection_reader(condition: pb.Condition, response: Descriptor) -> Callable[
     matches = response_test(condition, response)
     parse = message_class(response).FromString
     shape = field_shape(fields[-1])
+    # Redaction masks only payloads, so a `debug_redact` value must stay out of the rejection's text.
     hidden = shape.form != "single" or any(field.GetOptions().debug_redact for field in fields)
 
     def read(payload: bytes) -> Rejection | None:

@@ -88,6 +88,7 @@ class Target:
             elif self.shape.message is not None:
                 last.enter(holder).CopyFrom(value)
             else:
+                # This extends a list up to the index, so that the assignment finds its element.
                 last.enter(holder)
                 getattr(holder, last.field.name)[last.key] = value
 

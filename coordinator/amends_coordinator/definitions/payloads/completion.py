@@ -193,6 +193,7 @@ class _Completion:
             is_validated = field.number in validated or (self._sender is Sender.SDK and rules.form == DATACLASS)
             if rule.validator and not is_validated and (rule.validates_default or not is_default):
                 self.gaps.append(Gap(Need.RUN_VALIDATOR, inner, field_place))
+            # Pydantic does not check a default against the field's constraints.
             if self._constrained and is_repeated(field) and not is_default and field.number not in marks.null_fields:
                 try:
                     check_item_count(len(getattr(message, field.name)), rule)
@@ -227,6 +228,7 @@ class _Completion:
             raise PayloadError(
                 f"{problem}; if the field was renamed or retyped, use the definition's class", path=place
             )
+        # An SDK that predates marks leaves a dataclass's field unset only if it is None or empty.
         is_first_format = rules.form == DATACLASS and not rule.needs_marks and self._sender is not Sender.OTHER
         if sent is None and is_ambiguous(field, rule) and not is_first_format:
             self.gaps.append(Gap(Need.TELL_ABSENCE, path, place))
@@ -299,6 +301,7 @@ def make_unique(message: Any, field: FieldDescriptor, rule: PayloadField) -> Non
         is_decimal = rule.value.format == PayloadValue.FORMAT_DECIMAL  # 1.0 equals 1.00
         first_by_value: dict[object, Any] = {}
         for member in reversed(members):
+            # A NaN stays text, because `Decimal` NaNs are never equal and a signalling one cannot be hashed.
             value = Decimal(member) if is_decimal and "NaN" not in member else member
             first_by_value[value] = member
         members[:] = sorted(first_by_value.values())

@@ -99,6 +99,7 @@ def _write_map(buffer: io.BytesIO, message: Any, field: FieldDescriptor, *, with
     keys = new()
     for key in entries:
         getattr(keys, field.name)[key]  # creates the entry
+    # `Empty` declares no fields, so it keeps each entry as an unknown field, in wire order.
     ordered = UnknownFieldSet(Empty.FromString(_serialized(keys, without_marks=False)))
 
     for index in range(len(ordered)):

@@ -110,6 +110,7 @@ class TypeIndex:
                 changed[name] = deepcopy(file)
                 changed[name].name = name
             elif not file.public_dependency and not any(symbols_of(file)):
+                # The index already has all its symbols, so the existing file can stand in for it.
                 pass
             elif self._can_extend(name, file):
                 target = changed.setdefault(name, deepcopy(self.files[name]))
@@ -164,6 +165,7 @@ class TypeIndex:
         owners = {symbol: name for name, file in changed.items() for symbol in member_names(file)}
         merged = self.files | changed
         for name, file in changed.items():
+            # A merge can put a referenced type in another file than its source had, and that file needs an import.
             needed = {owners.get(reference) or self._owners.get(reference, name) for reference in _references(file)}
             file.dependency.extend(sorted(needed - _visible_files(file, merged)))
 

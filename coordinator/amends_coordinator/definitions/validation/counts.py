@@ -39,6 +39,7 @@ def has_too_many_entries(message: Message) -> bool:
                 if count > MAX_ENTRIES:
                     return True
 
+            # protoc's source info has dozens of entries for each field, so counting it would refuse valid files.
             if (
                 field.message_type is not None
                 and not is_map(field)

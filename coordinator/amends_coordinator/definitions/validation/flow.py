@@ -65,6 +65,7 @@ def check_form(step: pb.Step, path: str, violations: ViolationList) -> None:
         elif kinds and step.kind not in [pb.StepKind.Value(f"STEP_KIND_{kind}") for kind in kinds]:
             violations.add(f"{path}.{name}", f"only allowed on a step of kind {' or '.join(kinds)}")
 
+        # A field without an entry may be combined with any other.
         allowed = _ALLOWED_FIELDS.get(name, given)
         for other in given:
             if other not in allowed:

@@ -167,6 +167,7 @@ def _resolve(
 
     resolved = pb.SagaDefinition()
     resolved.CopyFrom(definition)
+    # These fields are output only, but an exported definition that is sent back has them.
     resolved.ClearField("version")
     resolved.ClearField("create_time")
     resolved.ClearField("explicit_timeout")
@@ -281,6 +282,7 @@ class _Resolution:
         self._check_header()
         check_function(definition, self._violations)
         order = fill_order(definition, self._violations)
+        # The default timeout needs each step's `after`. Locks and waits then take their defaults from the timeout.
         rule = DurationRule(path="timeout", default_us=default_timeout_us(definition), longest_us=LONGEST_SAGA_US)
         rule.fill(definition.timeout, self._violations, given=definition.HasField("timeout"))
         check_locks(definition, self._input, self._violations)
@@ -291,6 +293,7 @@ class _Resolution:
             check_child_options(step, path, self._violations)
             types = self._fill_calls(step, path)
             self._types.setdefault(step.name, types)
+            # This precedes `fill_flow`, whose default would hide a signal's missing timeout.
             check_wait(step, types, path, self._violations)
             fill_flow(step, definition, path, self._violations, forward_only=order.is_forward_only(index))
             fill_options(step, path, self._violations)

@@ -124,6 +124,7 @@ class CallResolver:
             )
 
     def _fill_lookup(self, step: pb.Step, action: MethodDescriptor | None, path: str, origin: str) -> None:
+        # `check_child_options` reports a lookup that is a saga.
         if not step.HasField("lookup") or step.lookup.HasField("saga"):
             return
 

@@ -141,6 +141,7 @@ def check_python_fields(template: pb.MessageTemplate, target: Descriptor, path: 
         elif field.name not in filled | bound and may_generate_id(field):
             violations.add(path, f"{field_name(field)} would get a new default on each attempt; bind it")
         elif field.name not in bound and has_value(literals, field):
+            # Pydantic does not check a default against the field's constraints.
             is_default = marks is not None and field.number in marks.default_fields
             try:
                 check_field(literals, (field,), rule, path, constrained=not is_default)

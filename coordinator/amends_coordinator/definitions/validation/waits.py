@@ -123,6 +123,7 @@ def _invented_value(binding: pb.Binding, message: Descriptor, target: Target, ou
     other_answers = answers - {fields[0].name} if is_answer else frozenset[str]()
     if outcomes.isdisjoint({TIMED_OUT, NO_RESPONSE}) and not other_answers:
         return ""
+    # A binding copies the declared default of an unset source, so even an optional target would get a value.
     if _shows_absence(target) and not (other_answers and fields[-1].has_default_value):
         return ""
 

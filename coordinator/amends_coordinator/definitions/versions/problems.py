@@ -92,6 +92,7 @@ def call_problems(
         ):
             yield Problem(difference.field, str(difference), source_of(difference, call.request))
 
+    # A lookup's response stands in for the action's. No binding can read that of a compensation.
     if direction is not Direction.COMPENSATION:
         for path in definition.response_reads(StepName(remaining.step.name)):
             if lacking := response_difference(path, code, method, accepts_default=False):

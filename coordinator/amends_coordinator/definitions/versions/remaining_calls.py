@@ -40,6 +40,7 @@ def remaining_calls(
     `builders` has the method that builds each step's signal, if any. A call that is a saga has not started its child.
     """
     steps = {step.name: step for step in (*definition.steps, *definition.on_compensated)}
+    # `StepProgress` names the items of a fan-out by their step and a trailing dot.
     begun = sorted(step for step in sagas.steps if step.template == template and step.step.rstrip(".") in steps)
     later = () if template else sorted(steps.keys() - {progress.step for progress in begun})
     cleanups = {step.name for step in definition.on_compensated}

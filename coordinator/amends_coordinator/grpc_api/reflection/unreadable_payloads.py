@@ -118,6 +118,7 @@ def _fits_json(message: Message, schema: Schema) -> bool:
 
         for field, value in current.ListFields():
             if field.type == FieldDescriptor.TYPE_STRING:
+                # protobuf returns a proto2 string with invalid UTF-8 as `bytes`.
                 if not all(isinstance(text, str) for text in _values(field, value)):
                     return False
             elif field.message_type is not None:

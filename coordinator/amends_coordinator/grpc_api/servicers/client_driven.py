@@ -215,6 +215,7 @@ class ClientDrivenService:
         session = stored.saga.client if stored.saga.is_opened else None
         if session is None or (request.name and stored.saga.plan.name != start.definition.name):
             raise SagaIdInUseError(stored.saga.id, "definition" if session is None else "name")
+        # Retention removes a saga's metadata, so a purged saga has none to compare.
         if stored.purged is None and start.metadata not in ((), stored.saga.metadata):
             raise SagaIdInUseError(stored.saga.id, "set of metadata")
 
@@ -302,11 +303,13 @@ class ClientDrivenService:
     async def ReportStep(self, request: pb.ReportStepRequest, context: Origin) -> pb.ReportStepResponse:
         checks = Checks()
         happened = request.HasField("compensation_request")
+        # Any driver may report, because an effect can finish after another client has resumed the saga.
         saga_id = checks.saga_id("saga_id", request.saga_id)
         name = _step_name(checks, request.step)
         checks.size("compensation_request", len(request.compensation_request.value), limit_bytes=self._limit_bytes)
         if happened and request.outcome_unknown:
             checks.fault("outcome_unknown", "is not allowed with compensation_request")
+        # An older coordinator does not know `not_started`, and applies `outcome_unknown` instead.
         if request.not_started and not (request.outcome_unknown and request.request_id):
             checks.fault("not_started", "requires outcome_unknown and request_id")
         checks.free_text("request_id", request.request_id, limit_bytes=REQUEST_ID_LIMIT_BYTES)

@@ -130,6 +130,7 @@ class OperatorService:
 
         found = await self._letter(letter_id)
         response = await self._response(request.response, found) if request.HasField("response") else None
+        # The checks have refused a missing resolution, so the fallback only satisfies the type checker.
         stored = await self._commands.resolve(
             letter_id, actor, resolution=resolution or Resolution.HAPPENED, response=response
         )

@@ -109,6 +109,7 @@ class SagaReader:
             checks.fault("further_names", f"takes at most {MAX_FURTHER_NAMES} names, got {len(request.further_names)}")
         checks.raise_if_any()
 
+        # Only "input" and "output" have no slash, and `load_steps` returns them when it is given no steps.
         names = [request.name, *request.further_names] if "/" in request.name else []
         steps = list(dict.fromkeys(map(_step_of, names)))
         reservation = await self._budget.reserve(BATCH_BYTES)
@@ -257,6 +258,7 @@ class SagaReader:
     ) -> tuple[StoredSaga, bytes]:
         """Return this or a later version of a saga with its response, loading the payloads that the response needs."""
         is_outline = allows_outline and _whole_bytes(stored) > OUTLINE_BYTES
+        # The ledger's outline empties a large report, and `GetSagaPayload` has no name by which to fetch one.
         needs_reports = is_outline and any(letter.report == b"" for letter in stored.saga.dead_letters)
         if stored.omitted_bytes and (needs_reports or not is_outline):
             stored = _require_saga(stored.saga.id, await self._ledger.load(stored.saga.id))

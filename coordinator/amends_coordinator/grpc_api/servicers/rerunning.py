@@ -131,6 +131,7 @@ class RerunHandler:
         # Only the history of a function shows its children and its `on_compensated` steps.
         if any(plan.on_compensated or plan.is_function for plan in original_plans):
             await self._check_descendants(original)
+        # An older node would drop the rerun's link to its original.
         if node_ids := await older_nodes(self._ledger):
             raise NodeTooOldError("a rerun needs", node_ids)
 
@@ -148,6 +149,7 @@ class RerunHandler:
                 ancestors=links.ancestors,
                 original=reruns.link_to(original),
             )
+            # This raises `PayloadError` if the input selects an invalid participant name.
             reader.chosen_participants(start.input)
             self._runner.check_start(start)
         except PayloadError as error:

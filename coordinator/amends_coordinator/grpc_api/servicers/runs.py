@@ -127,6 +127,7 @@ class RunService:
 
         role = StepRole.SIGNAL if signal else StepRole.SLEEP
         longest_us = LONGEST_SAGA_US
+        # The core reads 0 as a wait without an end, so a given time is at least 1. See `AddedStep.wait_us`.
         wait_us = 0
         if wait.HasField("timeout"):
             wait_us = max(1, wait.timeout.seconds * 1_000_000 + wait.timeout.nanos // 1_000)

@@ -97,6 +97,7 @@ class StartHandler:
         for name in compiled.descendant_names:
             require_start(current_caller.get().principal, name)
 
+        # The builders are keyed by the step of their signal, and "" stands for the input.
         unbuilt = "" in compiled.payload_builders and not request.input_built
         metadata = tuple(sorted(request.metadata.items())) if request.metadata else ()
         try:
@@ -179,6 +180,7 @@ class StartHandler:
 
         if not any(_is_input_of(stored, compiled, sent_type, candidate) for candidate in candidates):
             raise SagaIdInUseError(stored.saga.id, "input")
+        # Retention removes a saga's metadata, so a purged saga has none to compare.
         if stored.purged is None and dict(request.metadata) != dict(stored.saga.metadata):
             raise SagaIdInUseError(stored.saga.id, "set of metadata")
         return Started(started=False, stored=stored), compiled
