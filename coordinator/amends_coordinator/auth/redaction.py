@@ -49,6 +49,7 @@ def redacted(type_name: str, value: bytes, schema: Schema, depth: int = 0) -> by
     if sensitive:
         redact(message, schema, depth)
 
+    # `serialize_large` returns the same bytes with one copy in memory, where the protobuf encoder makes three.
     if len(value) > LARGE_MESSAGE_BYTES:
         return serialize_large(message)
     return message.SerializePartialToString(deterministic=True)

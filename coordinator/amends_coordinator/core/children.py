@@ -354,6 +354,7 @@ def result_of(child: Saga) -> AttemptResult:
     if child.state is SagaState.COMMITTED:
         return AttemptResult(outcome=Outcome.SUCCEEDED, status_code="OK", response=child.output or b"", child=facts)
     failure = child.failure
+    # A failed child counts as a rejection only once it is compensated, because its effects may remain until then (S4).
     if not guards.child_is_undone(child) or failure is None:
         return AttemptResult(outcome=Outcome.UNKNOWN, message=status(SagaView(child)), child=facts)
     return AttemptResult(

@@ -233,6 +233,7 @@ class _Call:
             # A repr, because the caller may change the body's objects before the next call.
             payload = (options.get(option) for option in sorted(HTTPX_OPTIONS - {"auth"}))
             content = repr([method, self._url, *payload])
+            # The hash lets `Writes.add` tell a retry from a different request with the same idempotency key.
             self._write = Write(self._what, self._key, hash(content))
             self._scope.writes.add(self._write)
 

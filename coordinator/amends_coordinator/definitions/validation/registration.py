@@ -447,6 +447,7 @@ class _Resolution:
         self._check(call, scope, place)
 
         if target is not None and len(self._violations) == earlier_count:
+            # This precedes `resolve_by_name`, because only a template that the author wrote relaxes `check_filled`.
             has_template = call.request.ByteSize() > 0
             resolve_by_name(call.request, target, sources, place, self._violations)
             # Avoid follow-up errors if the action or the call is already invalid.

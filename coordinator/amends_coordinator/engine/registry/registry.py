@@ -357,6 +357,7 @@ class Registry:
             raise NameTakenError(name, is_static=True)
 
         if announcement.descriptors is None:
+            # A renewal omits the descriptors, so it needs those of an earlier announcement.
             if known is None:
                 raise UnknownParticipantError(name)
             descriptors = known.descriptors

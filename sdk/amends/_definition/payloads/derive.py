@@ -104,6 +104,7 @@ def _class_codec(cls: type, parents: tuple[type, ...]) -> Codec:
     else:
         kind = KeyedDict(cls) if is_typed_dict(cls) else Dataclass(cls)
 
+    # Sorting keeps the descriptor the same when a user reorders the class's fields.
     declared = sorted(kind.fields, key=lambda field: field.name)
     _check_field_names(cls, [field.name for field in declared])
     field_codecs = {field.name: _Resolver(kind, field, parents).resolve() for field in declared}

@@ -191,6 +191,7 @@ class StoredResponses:
         state = replay.state
         state.served = step.state.served
         state.thread_id = step.state.thread_id
+        # This flag makes the action's barrier raise `Decided`, because the replay only has to find its database.
         state.restarts_with_action = True
         state.forbids_remote_writes = True
         # The header's marks describe the compensation's request, so the action must not attach them again.

@@ -102,6 +102,7 @@ class Explorer:
             return False
 
         cases = self._cases_for(record)
+        # A program may generate new step names in each run, so `known_steps` lets a fault find its step by position.
         start = replace(baseline, known_steps=record.known_steps)
         first_path_cases = self._placed(cases.all(), start, record) if listed is None else listed
         self._add(first_path_cases, record, cases.steps())

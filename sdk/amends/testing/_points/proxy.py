@@ -100,6 +100,7 @@ def _function(target: Callable[..., Any], wrapping: Wrapping) -> Callable[..., A
         return finish(result, after)
 
     async def finish_async(work: Awaitable[object], after: AfterEffect | None) -> object:
+        # A fake may never yield to the event loop, so this lets another handler run as a real dependency would.
         await suspend_if_interleaved()
         return finish(await work, after)
 
