@@ -293,7 +293,7 @@ class CommandRunner:
 
             if only_counts or (isinstance(command, Signal) and version > stored.version + 1):  # the ledger merged it
                 return await self._context.ledger.load(request.saga_id)
-            return StoredSaga(saga=decision.saga, version=version, owner=stored.owner)
+            return StoredSaga(saga=decision.saga, version=version, owner=stored.owner, paused_time=stored.paused_time)
         raise SagaBusyError(
             f"the command conflicted with {MAX_CONFLICTS} other writes to saga {request.saga_id}"
             " and changed nothing; try again"
