@@ -22,7 +22,7 @@ from amends._shared.missing_responses import condition_warnings
 from amends._shared.saga_functions import LAUNCH_STEP
 from amends.cli.commands.definition_files import Descriptors, Includes, Protos, described_types
 from amends.cli.commands.replays import launch_methods, replay_sagas
-from amends.cli.commands.targets import Candidate, candidates
+from amends.cli.commands.targets import Candidate, candidates, holds_json
 from amends.cli.commands.version_changes import with_version_warnings
 from amends.cli.connection import call, is_ledger_url
 from amends.cli.render.check_report import Checked, as_json, print_report
@@ -113,7 +113,7 @@ def check(  # noqa: PLR0913 - one argument for each option
 
         findings = None
         notes: list[str] = []
-        has_code = not all(target.lower().endswith(".json") for target in targets)
+        has_code = not all(map(holds_json, targets))
         # A module that fails to import has a fault and no name. Its services would be reported as missing.
         if against is not None and has_code and all(checked.name for checked in results):
             request = _code_request(services or [], participant)
@@ -129,7 +129,7 @@ def check(  # noqa: PLR0913 - one argument for each option
         typer.echo(dump_json(report))
     else:
         _print_results(results, notes, findings)
-    if any(checked.source.lower().endswith(".json") and checked.lacks_types for checked in results):
+    if any(checked.lacks_types and holds_json(checked.source) for checked in results):
         typer.echo("Types that a definition file doesn't carry come from --descriptors FILE or --proto FILE.", err=True)
 
     has_errors = any(checked.faults or (strict and checked.warnings) for checked in results)

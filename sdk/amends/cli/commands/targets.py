@@ -63,7 +63,7 @@ def candidates(
     seen: set[int] = set()
     for target in targets:
         place, name = split_reference(target)
-        if (place.lower().endswith(".json") or _is_stream(place)) and not name:
+        if holds_json(place) and not name:
             definition = read_definition(Path(place), described)
             yield Candidate(place, definition.name, definition)
             continue
@@ -104,10 +104,10 @@ def _services_in(modules: Sequence[ModuleType]) -> list[ServedService]:
     return [service for service in services if not service.name.startswith(("grpc.", "amends."))]
 
 
-def _is_stream(place: str) -> bool:
-    """Return whether a target is standard input or a pipe, such as a shell's `<(...)`."""
+def holds_json(place: str) -> bool:
+    """Return whether a target is a JSON file, standard input or a pipe, such as a shell's `<(...)`."""
     try:
-        return place == "/dev/stdin" or Path(place).is_fifo()
+        return place.lower().endswith(".json") or place == "/dev/stdin" or Path(place).is_fifo()
     except OSError:  # for example, the text is too long for a name
         return False
 

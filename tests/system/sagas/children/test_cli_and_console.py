@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import os
 from dataclasses import dataclass
 from datetime import timedelta
 
@@ -151,6 +152,10 @@ async def test_a_json_parent_names_a_given_or_a_registered_child(tmp_path, addre
     against = await cli("check", "tour.json", "--against", address)
     assert "child saga stuck, version" in against
     assert "unfinished saga" not in against
+    os.mkfifo(tmp_path / "pipe")
+    writing = asyncio.to_thread((tmp_path / "pipe").write_text, json.dumps(tour))
+    piped, _ = await asyncio.gather(cli("check", "pipe", "--against", address), writing)
+    assert piped == against
     assert "child saga stuck, version" in checked
     assert "on_dead_letter, for each dead letter" in checked
     version = (await cli("definition", "apply", "tour.json")).split()[1].rstrip(":")
