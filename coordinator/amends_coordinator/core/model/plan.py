@@ -454,7 +454,7 @@ class Plan:
     child_call_count: int = 0
     """The calls that are sagas, in this definition and those below it. A fan-out counts as one item."""
     has_default_timeout: bool = False
-    """Whether a parent's timeout equals its default. A stored definition does not say whether it was given."""
+    """Whether the saga waits for a child, under a timeout that the user did not choose."""
     lock_names: tuple[str, ...] = ()
     """The names of the locks that the saga takes before its first step. Its input gives their values."""
     lock_timeout_us: int = 0

@@ -396,8 +396,6 @@ def _describe_default(codec: Codec, field: FieldCodec, parents: tuple[type, ...]
     """Record in a field's rule which kind of default it has, and the value if the descriptor may hold it."""
     declared = field.declared
     rule = field.rule
-    if not declared.has_default:
-        return
 
     factory = declared.factory if _needs_analysis(declared.factory) else None
     if not declared.varies and factory is not None and reads_configuration(factory, _returns_setting):
