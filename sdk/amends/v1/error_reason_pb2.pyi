@@ -93,8 +93,8 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     lookup's response.
     """
     ERROR_REASON_SAGA_BUSY: _ErrorReason.ValueType  # 24
-    """ABORTED: Concurrent writes to the saga kept conflicting with the request, or a client-driven saga is paused after a
-    restore. Retry after the delay in `RetryInfo`.
+    """ABORTED: Concurrent writes to the saga kept conflicting with the request, a client-driven saga is paused after a
+    restore, or a stored abort waits for a saga function's pivot. Retry after the delay in `RetryInfo`.
     """
     ERROR_REASON_TOO_MANY_WATCHERS: _ErrorReason.ValueType  # 25
     """RESOURCE_EXHAUSTED: Open `WatchSaga` streams reached `AMENDS_MAX_WATCHERS` (see `QuotaFailure`). Retry later or use
@@ -111,14 +111,16 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     run the release that wrote it.
     """
     ERROR_REASON_DRIVER_REPLACED: _ErrorReason.ValueType  # 29
-    """FAILED_PRECONDITION: Another client resumed the saga. Stop driving it, and do not abort it."""
+    """FAILED_PRECONDITION: Another client resumed the saga, or this run of a saga function has ended. Stop driving the
+    saga, and do not abort it.
+    """
     ERROR_REASON_STEP_NAME_IN_USE: _ErrorReason.ValueType  # 30
     """ALREADY_EXISTS: The step name was used with a different method or request. Example: a loop must number its steps."""
     ERROR_REASON_STEPS_OPEN: _ErrorReason.ValueType  # 31
     """FAILED_PRECONDITION: A step has no outcome yet. Wait for it or report it, then commit again."""
     ERROR_REASON_TOO_MANY_STEPS: _ErrorReason.ValueType  # 32
     """FAILED_PRECONDITION: The saga has reached its limit of 2,000 steps, or the step would exceed
-    `AMENDS_SAGA_LIMIT_BYTES`. Commit or abort it, and split the work.
+    `AMENDS_SAGA_LIMIT_BYTES`. Split the work into several sagas. A client must still commit or abort this one.
     """
     ERROR_REASON_STEP_NOT_ANNOUNCED: _ErrorReason.ValueType  # 33
     """FAILED_PRECONDITION: The saga has no effect with this name. Call `AnnounceStep` first."""
@@ -227,8 +229,8 @@ ERROR_REASON_ACTION_HAPPENED: ErrorReason.ValueType  # 23
 lookup's response.
 """
 ERROR_REASON_SAGA_BUSY: ErrorReason.ValueType  # 24
-"""ABORTED: Concurrent writes to the saga kept conflicting with the request, or a client-driven saga is paused after a
-restore. Retry after the delay in `RetryInfo`.
+"""ABORTED: Concurrent writes to the saga kept conflicting with the request, a client-driven saga is paused after a
+restore, or a stored abort waits for a saga function's pivot. Retry after the delay in `RetryInfo`.
 """
 ERROR_REASON_TOO_MANY_WATCHERS: ErrorReason.ValueType  # 25
 """RESOURCE_EXHAUSTED: Open `WatchSaga` streams reached `AMENDS_MAX_WATCHERS` (see `QuotaFailure`). Retry later or use
@@ -245,14 +247,16 @@ ERROR_REASON_DEFINITION_UNREADABLE: ErrorReason.ValueType  # 28
 run the release that wrote it.
 """
 ERROR_REASON_DRIVER_REPLACED: ErrorReason.ValueType  # 29
-"""FAILED_PRECONDITION: Another client resumed the saga. Stop driving it, and do not abort it."""
+"""FAILED_PRECONDITION: Another client resumed the saga, or this run of a saga function has ended. Stop driving the
+saga, and do not abort it.
+"""
 ERROR_REASON_STEP_NAME_IN_USE: ErrorReason.ValueType  # 30
 """ALREADY_EXISTS: The step name was used with a different method or request. Example: a loop must number its steps."""
 ERROR_REASON_STEPS_OPEN: ErrorReason.ValueType  # 31
 """FAILED_PRECONDITION: A step has no outcome yet. Wait for it or report it, then commit again."""
 ERROR_REASON_TOO_MANY_STEPS: ErrorReason.ValueType  # 32
 """FAILED_PRECONDITION: The saga has reached its limit of 2,000 steps, or the step would exceed
-`AMENDS_SAGA_LIMIT_BYTES`. Commit or abort it, and split the work.
+`AMENDS_SAGA_LIMIT_BYTES`. Split the work into several sagas. A client must still commit or abort this one.
 """
 ERROR_REASON_STEP_NOT_ANNOUNCED: ErrorReason.ValueType  # 33
 """FAILED_PRECONDITION: The saga has no effect with this name. Call `AnnounceStep` first."""
