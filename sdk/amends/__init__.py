@@ -264,7 +264,7 @@ __all__ = [
     "not_none",
 ]
 
-__version__ = "0.5.0"
+__version__ = "0.6.0"
 
 HOMES = (
     "errors",
