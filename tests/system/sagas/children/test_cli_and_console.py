@@ -155,7 +155,7 @@ async def test_a_json_parent_names_a_given_or_a_registered_child(tmp_path, addre
     os.mkfifo(tmp_path / "pipe")
     writing = asyncio.to_thread((tmp_path / "pipe").write_text, json.dumps(tour))
     piped, _ = await asyncio.gather(cli("check", "pipe", "--against", address), writing)
-    assert piped == against
+    assert piped == against.replace("(tour.json)", "(pipe)")
     assert "child saga stuck, version" in checked
     assert "on_dead_letter, for each dead letter" in checked
     version = (await cli("definition", "apply", "tour.json")).split()[1].rstrip(":")
