@@ -1,4 +1,4 @@
-# Two nodes, PostgreSQL, the example shop and a telemetry stack, for evaluation on one machine.
+# Two nodes, the console, PostgreSQL, the example shop and a telemetry stack, for evaluation on one machine.
 # It has no TLS, authentication or standby, so ports are published on loopback only. See docs/guides/containers.md.
 name: amends
 
@@ -46,6 +46,14 @@ services:
     <<: *node
     hostname: node-2
     ports: ["127.0.0.1:7071:7070"]
+  console:
+    build: {context: .., dockerfile: deploy/Dockerfile, target: coordinator}
+    restart: unless-stopped
+    # A published port reaches the container from outside, so the console cannot listen on its loopback.
+    command: >-
+      console --host=0.0.0.0 --port=7080 --insecure --coordinator=node-1:7070,node-2:7070
+      --trace-url=http://localhost:16686/trace/{trace_id}
+    ports: ["127.0.0.1:7080:7080"]
 
   orders:
     <<: *shop

@@ -16,7 +16,7 @@ jobs:
     # .ci/run installs Debian packages. Ubuntu ships Chromium only as a snap.
     container:
       image: python:3.11-bookworm
-      options: --init
+      options: --init --privileged  # debootstrap and buildah mount file systems.
     steps:
       - uses: actions/checkout@v4
         with:
