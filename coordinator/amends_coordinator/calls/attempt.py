@@ -75,7 +75,7 @@ async def send(
         secret: extra headers for this participant. Their values are redacted from errors.
         instances: short ids of the registered instances that may receive the call.
     """
-    # Only now is the receiver known. Another instance than the action's may have a barrier without its row.
+    # The receiver is known only now. If it did not run the action, its barrier may lack the action's row.
     if request.barrier.row_instances:
         barrier = request.barrier._replace(row_in_doubt=request.barrier.doubts_row_at(instances))
         request = structs.replace(request, barrier=barrier)

@@ -146,7 +146,6 @@ class SagaIndex(Struct):
         )
         self.items = {**self.items, name: items}
 
-        # Whether the fan-out is idle depends on its items.
         if (fan_out_action := view.intent(name, ACTION)) is not None:
             self._update_step(view, view.plan.by_name[name], fan_out_action)
 

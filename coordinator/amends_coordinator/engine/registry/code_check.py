@@ -138,7 +138,6 @@ class CodeCheck:
 
         calls = list(remaining_calls(sagas, definition, template, compiled.payload_builders))
         if builds_input and (builder := compiled.payload_builders.get("")):
-            # The input's builder is checked as a lookup, like a signal's builder in `remaining_calls`.
             calls.append(RemainingCall(Step(name="(input)"), Direction.LOOKUP, Call(method=builder), frozenset()))
         for remaining in calls:
             if remaining.call.HasField("saga"):

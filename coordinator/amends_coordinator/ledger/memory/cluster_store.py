@@ -151,7 +151,6 @@ class MemoryClusterStore(MemoryAccess):
                 crashes = stored.crash_count + 1 if made_no_progress else 1
                 record.crash_progress_time = saga.progress_time
                 record.stored = replace(record.stored, crash_count=crashes)
-                # `CRASH_QUEUES` lists the highest count first, so the first match is the strictest queue.
                 queues = (queue for count, queue in CRASH_QUEUES.items() if crashes >= count)
                 record.waits_for = next(queues, record.waits_for)
 

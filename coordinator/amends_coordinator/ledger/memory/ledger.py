@@ -414,7 +414,7 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
                 continue
             for call in saga.intents:
                 has_failed = call.state is IntentState.PENDING and call.method and call.last_error
-                # A queued call has its place in the queue as its next attempt time, which was past when written.
+                # A queued call stores its queue position in `next_attempt_time`, which is never after `updated_time`.
                 if has_failed and (call.next_attempt_time is None or call.next_attempt_time > call.updated_time):
                     queues[QueueName(call.participant, call.method)].append(call)
 

@@ -175,7 +175,7 @@ class MemoryStore:
         if not record.stored.saga.attention_required:
             return 0
 
-        # A blocked child also delays the locks of an ancestor that awaits it.
+        # An ancestor keeps its locks while it awaits this child, so count that ancestor's waiters.
         while not record.lock_ids:
             links = record.stored.saga.links
             if links is None or links.parent is None or not links.parent.is_awaited:

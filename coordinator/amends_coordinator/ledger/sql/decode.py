@@ -119,7 +119,7 @@ def stored_saga(
         lock_time=row["lock_time"],
     )
 
-    # A release rewrites only interrupted sagas, so the row may still name a released node. See `handover`.
+    # A handover rewrites only interrupted sagas, so this row may still name a node that has left.
     owner = None if row["is_released"] else row["owner"]
     return StoredSaga(
         saga=saga,

@@ -84,7 +84,7 @@ def start(
         definition_version=registered.version,
         input=pack_payload(registered, value),
         labels=labels,
-        # Earlier releases exit with 1 for a malformed --metadata, and not with the usage code.
+        # Scripts may rely on exit code 1 for a malformed --metadata.
         metadata=read_headers(metadata or [], "--metadata", exit_code=1),
     )
     raise typer.Exit(run_until_interrupted(_start(coordinator, request, wait=wait)))

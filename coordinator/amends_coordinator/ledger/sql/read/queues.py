@@ -43,7 +43,7 @@ def retries(connection: Connection, now: Instant) -> dict[QueueName, Retries]:
     saga_ids = union_all(*map(select, by_priority))
 
     has_failed = (_CALL.state == IntentState.PENDING.value, _CALL.method != "", _CALL.last_error != "")
-    # A queued call has its place in the queue as its next attempt time, which was already past when written.
+    # A queued call stores its queue position in `next_attempt_time`, which is never after `updated_time`.
     is_unqueued = or_(_CALL.next_attempt_time.is_(None), _CALL.next_attempt_time > _CALL.updated_time)
     has_time = is_valid_time(_CALL.created_time, connection.dialect.name)
     queue = (_CALL.participant, _CALL.method)
