@@ -14,7 +14,7 @@ from tests.system.deploy.containers import DEPLOY
 BASE_IMAGE = "docker.io/library/python:3.13-slim"
 DEBIAN_RELEASE = "trixie"
 """The release that has the base image's version of Python."""
-PIP_FILES = ("/etc/pip.conf", "/root/.config/pip/pip.conf", "/root/.pip/pip.conf", "/etc/ssl/certs/ca-certificates.crt")
+PIP_FILES = ("/etc/pip.conf", "~/.config/pip/pip.conf", "~/.pip/pip.conf", "/etc/ssl/certs/ca-certificates.crt")
 
 
 class Images:
@@ -57,7 +57,7 @@ class Images:
 
     def _build(self, stage):
         # pip reaches its index with this machine's settings and certificates.
-        paths = map(Path, {*PIP_FILES, *self._pip_variables.values()})
+        paths = {Path(name).expanduser() for name in (*PIP_FILES, *self._pip_variables.values())}
         volumes = [f"--volume={path}:{path}:ro" for path in paths if path.is_absolute() and path.exists()]
         self._buildah(
             "bud",
