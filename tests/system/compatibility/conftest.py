@@ -7,6 +7,7 @@ from tests.support.release import (
     FIRST_RELEASE,
     FOURTH_RELEASE,
     SECOND_RELEASE,
+    SEVENTH_RELEASE,
     SIXTH_RELEASE,
     THIRD_RELEASE,
     release_tree,
@@ -47,20 +48,35 @@ def sixth_release():
     return release_tree(SIXTH_RELEASE)
 
 
+@pytest.fixture(scope="session")
+def seventh_release():
+    return release_tree(SEVENTH_RELEASE)
+
+
 @pytest.fixture(
-    params=["release", "second_release", "third_release", "fourth_release", "fifth_release", "sixth_release"]
+    params=[
+        "release",
+        "second_release",
+        "third_release",
+        "fourth_release",
+        "fifth_release",
+        "sixth_release",
+        "seventh_release",
+    ]
 )
 def each_release(request):
     return request.getfixturevalue(request.param)
 
 
-@pytest.fixture(params=["second_release", "third_release", "fourth_release", "fifth_release", "sixth_release"])
+@pytest.fixture(
+    params=["second_release", "third_release", "fourth_release", "fifth_release", "sixth_release", "seventh_release"]
+)
 def later_release(request):
     """Each release that has function steps, client-driven sagas and the ADK adapter."""
     return request.getfixturevalue(request.param)
 
 
-@pytest.fixture(params=["third_release", "fourth_release", "fifth_release", "sixth_release"])
+@pytest.fixture(params=["third_release", "fourth_release", "fifth_release", "sixth_release", "seventh_release"])
 def recent_release(request):
     """Each release that also has Pydantic payloads, embedded mode and the LangGraph adapter."""
     return request.getfixturevalue(request.param)

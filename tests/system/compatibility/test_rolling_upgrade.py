@@ -16,7 +16,9 @@ pytestmark = [pytest.mark.compatibility, pytest.mark.slow, pytest.mark.timeout(3
 PROGRAM = "tests.system.compatibility.unchanged_program"
 
 
-@pytest.mark.parametrize("later_release", ["fourth_release", "fifth_release", "sixth_release"], indirect=True)
+@pytest.mark.parametrize(
+    "later_release", ["fourth_release", "fifth_release", "sixth_release", "seventh_release"], indirect=True
+)
 async def test_each_node_finishes_the_sagas_of_the_other(later_release, postgres_database, tmp_path):
     released = {"PYTHONPATH": python_path(later_release)}
 

@@ -15,6 +15,7 @@ from tests.support.waiting import pause
 
 HOUR, BOUND = timedelta(hours=1), timedelta(seconds=90)
 HAS_LONG_SLEEPS = not amends.__version__.startswith("0.3.")
+HAS_SAGA_FUNCTIONS = hasattr(amends, "RunningSaga")
 
 
 @dataclass
@@ -77,6 +78,15 @@ reminder = Saga("reminder", input=Order, built_by=depot)
 reminder.pivot("book", book(reminder.input.parcel))
 reminder.sleep("rest", reminder.input.delay)
 
+if HAS_SAGA_FUNCTIONS:
+
+    @depot.saga(timeout=HOUR, signals={"approval": Reply})
+    async def delivery(saga: amends.RunningSaga, parcel: Parcel) -> Parcel:
+        booked = await saga.call("book", book(parcel))
+        await saga.wait_for("approval", Reply)
+        return await saga.pivot("deliver", book(booked))
+
+
 ORDERS = {
     "commits": (Order(Parcel("Tea"), [Parcel("cup"), Parcel("pot")]), Committed),
     "fails": (Order(Parcel("Tea"), [Parcel("cup"), Parcel("lost")]), Compensated),
@@ -110,6 +120,9 @@ async def begin(client, batch):
     delay = 48 * HOUR if HAS_LONG_SLEEPS else HOUR / 2
     await client.start(reminder, Order(Parcel("tea"), [], delay), saga_id=f"{batch}-sleeps")
     await until_waiting(client, f"{batch}-sleeps", "rest")
+    if HAS_SAGA_FUNCTIONS:
+        await client.start(delivery, Parcel("tea"), saga_id=f"{batch}-function")
+        await until_waiting(client, f"{batch}-function", "book")
     driven = await client.open(saga_id=f"{batch}-driven", idle_timeout=HOUR).__aenter__()
     await driven.call("first", book, Parcel("tea"))
     os._exit(0)  # A normal exit would abort the open saga.
@@ -124,6 +137,10 @@ async def finish(client, batch):
         await client.signal(f"{batch}-{name}~ship", "approval", Reply())
         assert isinstance(await handle.wait(BOUND), outcome)
     await client.get(f"{batch}-sleeps")
+    if HAS_SAGA_FUNCTIONS:
+        handle = await client.start(delivery, Parcel("tea"), saga_id=f"{batch}-function")
+        await handle.signal("approval", Reply())
+        assert await handle.result(BOUND) == Parcel("tea")
     async with client.open(saga_id=f"{batch}-driven", resume=True) as driven:
         for name in ("first", "second"):
             assert await driven.call(name, book, Parcel("tea")) == Parcel("tea")
