@@ -120,9 +120,11 @@ async def begin(client, batch):
     delay = 48 * HOUR if HAS_LONG_SLEEPS else HOUR / 2
     await client.start(reminder, Order(Parcel("tea"), [], delay), saga_id=f"{batch}-sleeps")
     await until_waiting(client, f"{batch}-sleeps", "rest")
+
     if HAS_SAGA_FUNCTIONS:
         await client.start(delivery, Parcel("tea"), saga_id=f"{batch}-function")
-        await until_waiting(client, f"{batch}-function", "book")
+        await until_waiting(client, f"{batch}-function", "approval-1")
+
     driven = await client.open(saga_id=f"{batch}-driven", idle_timeout=HOUR).__aenter__()
     await driven.call("first", book, Parcel("tea"))
     os._exit(0)  # A normal exit would abort the open saga.
@@ -137,10 +139,13 @@ async def finish(client, batch):
         await client.signal(f"{batch}-{name}~ship", "approval", Reply())
         assert isinstance(await handle.wait(BOUND), outcome)
     await client.get(f"{batch}-sleeps")
+
     if HAS_SAGA_FUNCTIONS:
+        assert f"{batch}-function" in listed, listed
         handle = await client.start(delivery, Parcel("tea"), saga_id=f"{batch}-function")
         await handle.signal("approval", Reply())
         assert await handle.result(BOUND) == Parcel("tea")
+
     async with client.open(saga_id=f"{batch}-driven", resume=True) as driven:
         for name in ("first", "second"):
             assert await driven.call(name, book, Parcel("tea")) == Parcel("tea")
