@@ -18,7 +18,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from benchmarks.counter import ProcessCounter
+from benchmarks.counter import ProcessCounter, check_names
 from benchmarks.function_worker import function
 from benchmarks.load import client_driven, declared
 from benchmarks.measuring import Figures, OneOrder, publish
@@ -151,6 +151,8 @@ def main() -> None:
     parser.add_argument("--record", action="store_true", help="store the counts as the new limits")
     options = vars(parser.parse_args())
     cases, functions, record = options.pop("case") or CASES, options.pop("functions"), options.pop("record")
+    check_names()
+
     figures: Figures = {}
     for case in cases:
         counted, sagas = asyncio.run(count_case(case, **options)), WAVES * options["in_flight"]

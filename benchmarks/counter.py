@@ -9,6 +9,7 @@ from __future__ import annotations
 import dis
 import json
 import os
+import pkgutil
 import runpy
 import signal
 import sqlite3
@@ -16,6 +17,7 @@ import sys
 import threading
 from collections import Counter, defaultdict
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from types import CodeType, FrameType
 
@@ -23,12 +25,23 @@ RESUME = dis.opmap["RESUME"]
 MESSAGES = {
     "UnaryUnaryMultiCallable.__call__": 2,
     "UnaryStreamMultiCallable.__call__": 1,
-    "StreamRequestMixin._write": 1,
-    "StreamResponseMixin._read": 1,
+    "_StreamRequestMixin._write": 1,
+    "_StreamResponseMixin._read": 1,
 }
 """The messages that one call of a `grpc.aio` function stands for. Each message is counted at its client."""
 PSYCOPG_STATEMENTS = ("Cursor.execute", "Cursor.executemany", "AsyncCursor.execute", "AsyncCursor.executemany")
 SQLITE_STATEMENTS = ("execute", "executemany")
+
+
+def check_names() -> None:
+    """Raise `LookupError` if a library lacks a counted function, because its count would stay zero."""
+    for name in (*MESSAGES, *PSYCOPG_STATEMENTS):
+        for module in ("grpc.aio._call", "grpc.aio._channel", "psycopg"):
+            with suppress(AttributeError):
+                if pkgutil.resolve_name(f"{module}:{name}").__code__.co_qualname == name:
+                    break
+        else:
+            raise LookupError(f"neither grpcio nor psycopg defines {name}: update the name in benchmarks/counter.py")
 
 
 class FunctionCount:

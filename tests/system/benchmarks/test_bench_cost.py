@@ -2,7 +2,7 @@
 
 import pytest
 
-from benchmarks import bench_cost
+from benchmarks import bench_cost, counter
 
 
 @pytest.mark.parametrize(
@@ -26,3 +26,10 @@ def test_only_a_count_above_its_margin_is_an_excess():
         "b_bytecodes is 1200, and 1000 is recorded",
         "b_statements is 4, and 2 is recorded",
     ]
+
+
+@pytest.mark.parametrize("name", ["Renamed._write", "StreamStreamCall._write"], ids=["missing", "inherited"])
+def test_name_that_matches_no_function_is_an_error(name, monkeypatch):
+    monkeypatch.setitem(counter.MESSAGES, name, 1)
+    with pytest.raises(LookupError, match=name):
+        counter.check_names()
