@@ -27,7 +27,7 @@ from amends._definition.options import (
 from amends._definition.payloads import message_class
 from amends._definition.payloads.classes import without_none
 from amends._definition.proto_files import DerivedService, camel_case, new_file, proto_sources, register_service
-from amends._definition.saga_functions import SagaDecorator, SagaFunction
+from amends._definition.saga_functions import SagaDecorator, SagaFunction, requires_options
 from amends._definition.signatures import hints_fit, is_same_type, signature_of
 from amends._definition.templates import template_of
 from amends._definition.unused_calls import note_described
@@ -318,6 +318,7 @@ class Service(BaseService):
             return partial(self.transaction, concurrency=concurrency, rate=rate, aliases=aliases)
         return self._add(function, concurrency, rate, aliases, is_transaction=True)
 
+    @requires_options
     def saga(  # noqa: PLR0913 - each option is given by name
         self,
         *,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+import weakref
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, ParamSpec, Protocol, TypeAlias, TypeVar, cast
@@ -12,7 +13,7 @@ from google.protobuf.message import Message
 from amends._definition.descriptors import step_options
 from amends._definition.payloads import message_class
 from amends._definition.templates import Template, make_template, template_of
-from amends._definition.unused_calls import note_used
+from amends._definition.unused_calls import note_used, unused_in_run
 from amends.errors import DefinitionError
 from amends.v1 import saga_definition_pb2
 
@@ -43,12 +44,16 @@ class Child(NamedTuple):
     detached: bool
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, weakref_slot=True)
 class Call(Generic[Req, Res]):
     """A method with a request template. Create one by calling a `Method`, and pass it to a step."""
 
     method: Method[..., Req, Res]
     template: Template
+
+    def __post_init__(self) -> None:
+        if (unused := unused_in_run.get()) is not None:
+            unused.append((weakref.ref(self), self.method.full_name))
 
 
 @dataclass(frozen=True, slots=True)

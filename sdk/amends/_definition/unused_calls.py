@@ -1,10 +1,17 @@
-"""Detects a handler that calls another step as if it were a function. That only describes a call, and runs nothing."""
+"""Detects code that calls a step as if it were a plain function. That only describes a call, and runs nothing."""
 
 from __future__ import annotations
 
 from contextvars import ContextVar
+from typing import TypeAlias
+from weakref import ref
+
+WeakCalls: TypeAlias = list[tuple[ref[object], str]]
 
 _unused: ContextVar[list[tuple[object, str]] | None] = ContextVar("amends_unused_calls", default=None)
+
+unused_in_run: ContextVar[WeakCalls | None] = ContextVar("amends_unused_in_run", default=None)
+"""The calls that the current saga function has passed to no step yet, each with its method's name."""
 
 
 class UnusedCalls:
@@ -29,3 +36,5 @@ def note_described(call: object, step: str) -> None:
 def note_used(call: object) -> None:
     if unused := _unused.get():
         unused[:] = [(described, step) for described, step in unused if described is not call]
+    if in_run := unused_in_run.get():
+        in_run[:] = [(reference, method) for reference, method in in_run if reference() is not call]

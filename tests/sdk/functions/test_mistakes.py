@@ -30,6 +30,7 @@ MISTAKES = {
     "is reserved": lambda saga, shop: saga.call("amends_run", shop.do("b")),
     "invalid step name 'go-1'": lambda saga, _: saga.sleep("go-1", MINUTE),
     "takes a call such as": lambda saga, _: saga.call("b", Item("secret")),
+    "declare a step for that work": lambda saga, _: saga.call("free", None),
     "takes no compensation=": lambda saga, shop: saga.pivot("b", shop.do("b"), compensation=shop.step),
     "has no signal 'other'": lambda saga, _: saga.wait_for("other", Event),
     "declared as Event, not Item": lambda saga, _: saga.wait_for("go", Item),
@@ -156,6 +157,11 @@ def test_invalid_option_declares_nothing(shop, options):
     with pytest.raises(DefinitionError):
         shop.saga(**options)(valid)
     assert shop.service.saga_functions == ()
+
+
+def test_bare_decorator_shows_the_right_form(shop):
+    with pytest.raises(TypeError, match=r"write @service.saga\(timeout="):
+        shop.service.saga(valid)
 
 
 def test_function_takes_no_declared_steps(shop):

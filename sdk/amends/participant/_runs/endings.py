@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from amends._client.effect import shorten
+from amends._definition.unused_calls import unused_in_run
 from amends._shared.metadata import fit_metadata
 from amends._shared.saga_functions import FUNCTION_RAISED
 from amends.errors import (
@@ -20,6 +21,8 @@ from amends.v1.saga_pb2 import Failure
 _WITHOUT_PAYLOADS = (CoordinatorError, DefinitionError, UnreadableAnswerError, WrongMessageError)
 """Their messages name steps, fields and types."""
 
+UNUSED_CALL = "Calling %s only describes a call: to run it, pass it to saga.call(name, ...) or saga.pivot(name, ...)"
+
 
 class RunFailedError(AmendsError):
     """A run cannot go on, and its saga gets this reason and message. The function never sees this error."""
@@ -33,8 +36,16 @@ class RunFailedError(AmendsError):
 def raised(error: BaseException) -> RunFailedError:
     """Describe an exception of the user's code."""
     bugs = (leaf for leaf in leaves_of(error) if not isinstance(leaf, Rejected | StepRejected))
-    name = type(next(bugs, error)).__name__
-    return RunFailedError(FUNCTION_RAISED, f"the function raised {name}; see the participant's log", error)
+    bug = next(bugs, error)
+    message = f"the function raised {type(bug).__name__}; see the participant's log"
+
+    # Python raises these for `await charge(payment)` and `charge(payment).receipt`.
+    if isinstance(bug, TypeError | AttributeError) and (unused := unused_in_run.get()):
+        _, method = unused[-1]
+        hint = UNUSED_CALL % method
+        bug.add_note(hint)
+        message += f". {hint}"
+    return RunFailedError(FUNCTION_RAISED, message, error)
 
 
 def refused(error: Exception) -> RunFailedError:

@@ -7,10 +7,12 @@ from types import NoneType
 from typing import Any
 
 from amends._client.arguments import pack
+from amends._definition.methods import Call
 from amends._definition.payloads import to_message
 from amends._definition.saga_functions import SagaFunction
 from amends.errors import WrongMessageError
 from amends.participant._runs.blocking import FunctionThread, SyncRunningSaga
+from amends.participant._runs.endings import UNUSED_CALL
 from amends.participant._runs.run import Run
 from amends.participant._runs.running_saga import RunningSaga, failing
 from amends.v1.saga_service_pb2 import EndRunRequest
@@ -26,6 +28,8 @@ async def invoke(function: SagaFunction[Any, Any], run: Run, request: object) ->
 
     name = function.function.__name__
     with failing(run):
+        if isinstance(output, Call):
+            raise WrongMessageError(UNUSED_CALL % "a step")
         if function.output_class is None and output is not None:
             raise WrongMessageError(f"{name} must return None, got {type(output).__name__}")
         message = to_message(function.output_class or NoneType, output, f"the result of {name}")

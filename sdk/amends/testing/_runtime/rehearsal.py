@@ -140,6 +140,7 @@ class Rehearsal:
       run;
     * `ParticipantServer` or embedded mode would refuse a participant, as for an invalid name or too many services;
     * `settings` has an invalid value, or another thread uses `client`;
+    * a saga function passes a call to no step, or goes on after one of its tasks has raised `Rejected`;
     * a negated `when=` is also true if the step that it reads has no response (see `not_`); or
     * a sleep ends at once, because its `until=` is before `start_time`.
 
@@ -263,6 +264,7 @@ class Rehearsal:
         transport = Transport(TARGET, Timeouts(busy_s=BUSY_LIMIT_S), channel=self.channel, batching=True)
         worker = Worker(functions, transport, calls)
         worker.on_failure = self._run_failed
+        worker.warn = self._warn
         if isinstance(self._fault, RunFactory):
             worker.new_run = self._fault.new_run
             worker.after_step = lambda _request, _response: True
