@@ -86,6 +86,8 @@ class IntentChanges(TypedDict, total=False):
     resolution: Resolution | None
     resolved_by: str
     outcome_number: int
+    earlier_step_count: int
+    event_id: str
 
 
 class SagaChanges(TypedDict, total=False):

@@ -332,7 +332,10 @@ class SyncSagaClient:
         step: The step, which lets type checkers check the message, or its name.
         message: The signal, at most 1 MiB.
         reason: A note for the audit log. At most 512 bytes.
-        raise_if_ignored: Raise `SignalIgnoredError` for such a signal, instead of returning.
+        event_id: Tells a saga function's equal signals apart. Two signals of one name that both have an id are
+            repeats if their ids are equal. Otherwise their payloads decide. At most 256 bytes, and not encrypted.
+        raise_if_ignored: Raise `SignalIgnoredError` for such a signal, instead of returning. If a saga function's
+            wait has missed the signal, keep asking until the function takes it, ends, or only waits again.
 
     Raises:
         SignalConflictError: The step already has a different signal.

@@ -827,6 +827,8 @@ class SignalSagaRequest(_message.Message):
     REASON_FIELD_NUMBER: _builtins.int
     CLAIMED_ACTOR_FIELD_NUMBER: _builtins.int
     DECLARING_DEFINITIONS_FIELD_NUMBER: _builtins.int
+    EVENT_ID_FIELD_NUMBER: _builtins.int
+    REFUSE_UNDECIDED_FIELD_NUMBER: _builtins.int
     saga_id: _builtins.str
     """The saga's id. Required."""
     step: _builtins.str
@@ -835,6 +837,14 @@ class SignalSagaRequest(_message.Message):
     """A note for the audit log, at most 512 bytes. Optional."""
     claimed_actor: _builtins.str
     """As in `AbortSagaRequest`."""
+    event_id: _builtins.str
+    """Identifies the event for a saga function, at most 256 bytes. Two signals of one name that both have an id are
+    repeats if their ids are equal. Any other two are repeats if their payloads are. Optional.
+    """
+    refuse_undecided: _builtins.bool
+    """Fail with `SAGA_BUSY` instead of succeeding, if a saga function is still working after those 3 s. The signal stays
+    stored, and a retry tells whether the function has taken it.
+    """
     @_builtins.property
     def payload(self) -> _any_pb2.Any:
         """The signal, of the step's `message_type`; at most 1 MiB. Required."""
@@ -854,10 +864,12 @@ class SignalSagaRequest(_message.Message):
         reason: _builtins.str = ...,
         claimed_actor: _builtins.str = ...,
         declaring_definitions: _abc.Iterable[_builtins.str] | None = ...,
+        event_id: _builtins.str = ...,
+        refuse_undecided: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["payload", b"payload"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["claimed_actor", b"claimed_actor", "declaring_definitions", b"declaring_definitions", "payload", b"payload", "reason", b"reason", "saga_id", b"saga_id", "step", b"step"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["claimed_actor", b"claimed_actor", "declaring_definitions", b"declaring_definitions", "event_id", b"event_id", "payload", b"payload", "reason", b"reason", "refuse_undecided", b"refuse_undecided", "saga_id", b"saga_id", "step", b"step"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1061,6 +1073,7 @@ class ExecuteStepRequest(_message.Message):
     ON_COMPENSATED_FIELD_NUMBER: _builtins.int
     WAIT_TIMEOUT_FIELD_NUMBER: _builtins.int
     FUNCTION_FIELD_NUMBER: _builtins.int
+    OUTCOME_COUNT_FIELD_NUMBER: _builtins.int
     saga_id: _builtins.str
     """The saga's id. Required."""
     driver: _builtins.int
@@ -1076,6 +1089,10 @@ class ExecuteStepRequest(_message.Message):
     retriable, and its calls may be whole child sagas. A step that passes the point of no return fails with
     `STEPS_OPEN` while another has no outcome, and so does any step beside a pivot. Once that point is final, a pivot or
     a compensatable step fails with `PAST_POINT_OF_NO_RETURN`. A child past a limit fails with `CHILD_REFUSED`.
+    """
+    outcome_count: _builtins.int
+    """The outcomes that the run has seen. If set, a new step fails with `STEPS_OPEN` while the saga has more, or while
+    one of its waits is over. Release 0.6.0 ignores this. Optional.
     """
     @_builtins.property
     def request(self) -> _any_pb2.Any:
@@ -1109,12 +1126,15 @@ class ExecuteStepRequest(_message.Message):
         on_compensated: _builtins.bool = ...,
         wait_timeout: _duration_pb2.Duration | None = ...,
         function: _builtins.bool = ...,
+        outcome_count: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["descriptors", b"descriptors", "options", b"options", "request", b"request", "wait_timeout", b"wait_timeout"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_outcome_count", b"_outcome_count", "descriptors", b"descriptors", "options", b"options", "outcome_count", b"outcome_count", "request", b"request", "wait_timeout", b"wait_timeout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["descriptors", b"descriptors", "driver", b"driver", "function", b"function", "method", b"method", "on_compensated", b"on_compensated", "options", b"options", "request", b"request", "saga_id", b"saga_id", "step", b"step", "wait_timeout", b"wait_timeout"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_outcome_count", b"_outcome_count", "descriptors", b"descriptors", "driver", b"driver", "function", b"function", "method", b"method", "on_compensated", b"on_compensated", "options", b"options", "outcome_count", b"outcome_count", "request", b"request", "saga_id", b"saga_id", "step", b"step", "wait_timeout", b"wait_timeout"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__outcome_count: _TypeAlias = _typing.Literal["outcome_count"]  # noqa: Y015
+    _WhichOneofArgType__outcome_count: _TypeAlias = _typing.Literal["_outcome_count", b"_outcome_count"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__outcome_count) -> _WhichOneofReturnType__outcome_count | None: ...
 
 Global___ExecuteStepRequest: _TypeAlias = ExecuteStepRequest  # noqa: Y015
 
@@ -1422,19 +1442,33 @@ class KeepSagaAliveRequest(_message.Message):
 
     SAGA_ID_FIELD_NUMBER: _builtins.int
     DRIVER_FIELD_NUMBER: _builtins.int
+    SUSPENSION_FIELD_NUMBER: _builtins.int
+    WAIT_TIMEOUT_FIELD_NUMBER: _builtins.int
     saga_id: _builtins.str
     """The saga's id. Required."""
     driver: _builtins.int
     """Number of the driver. Required."""
+    @_builtins.property
+    def suspension(self) -> Global___Suspension:
+        """What the quiet run of a saga function awaits. Unless the saga has more outcomes, these waits begin, also beside
+        pending calls. One of them may then end, until the saga's next outcome. Release 0.6.0 ignores this. Optional.
+        """
+
+    @_builtins.property
+    def wait_timeout(self) -> _duration_pb2.Duration:
+        """With `suspension`: leave the waits as they are, and wait up to this long for the next outcome. Optional."""
+
     def __init__(
         self,
         *,
         saga_id: _builtins.str = ...,
         driver: _builtins.int = ...,
+        suspension: Global___Suspension | None = ...,
+        wait_timeout: _duration_pb2.Duration | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["suspension", b"suspension", "wait_timeout", b"wait_timeout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["driver", b"driver", "saga_id", b"saga_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["driver", b"driver", "saga_id", b"saga_id", "suspension", b"suspension", "wait_timeout", b"wait_timeout"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1447,18 +1481,24 @@ class KeepSagaAliveResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     SAGA_FIELD_NUMBER: _builtins.int
+    OUTCOME_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def saga(self) -> _saga_pb2.Saga:
-        """The saga without its intents."""
+        """The saga without its intents. Unset if the node has used `suspension`."""
+
+    @_builtins.property
+    def outcome(self) -> Global___HistoryStep:
+        """The outcome that follows `suspension.outcome_count`, if it is that of a wait."""
 
     def __init__(
         self,
         *,
         saga: _saga_pb2.Saga | None = ...,
+        outcome: Global___HistoryStep | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["saga", b"saga"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["outcome", b"outcome", "saga", b"saga"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["saga", b"saga"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["outcome", b"outcome", "saga", b"saga"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1539,6 +1579,7 @@ class HistoryStep(_message.Message):
     OUTCOME_NUMBER_FIELD_NUMBER: _builtins.int
     RESPONSE_FIELD_NUMBER: _builtins.int
     REJECTION_FIELD_NUMBER: _builtins.int
+    EARLIER_STEP_COUNT_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The step's name."""
     kind: _saga_definition_pb2.StepKind.ValueType
@@ -1551,8 +1592,10 @@ class HistoryStep(_message.Message):
     """As in `Intent`."""
     outcome_number: _builtins.int
     """The place of its outcome among those of all steps, from 1 and without gaps. Every run must see the outcomes in this
-    order. 0: it has none. A wait gets one only between runs.
+    order. 0: it has none.
     """
+    earlier_step_count: _builtins.int
+    """How many steps the history had when it got its outcome. 0: it has none, or release 0.6.0 has not stored this."""
     @_builtins.property
     def request(self) -> _any_pb2.Any:
         """The request that the run sent, serialized deterministically. Unset for a wait."""
@@ -1577,10 +1620,11 @@ class HistoryStep(_message.Message):
         outcome_number: _builtins.int = ...,
         response: _any_pb2.Any | None = ...,
         rejection: _saga_pb2.Failure | None = ...,
+        earlier_step_count: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["rejection", b"rejection", "request", b"request", "response", b"response"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "method", b"method", "name", b"name", "on_compensated", b"on_compensated", "outcome_number", b"outcome_number", "rejection", b"rejection", "request", b"request", "response", b"response", "template_version", b"template_version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["earlier_step_count", b"earlier_step_count", "kind", b"kind", "method", b"method", "name", b"name", "on_compensated", b"on_compensated", "outcome_number", b"outcome_number", "rejection", b"rejection", "request", b"request", "response", b"response", "template_version", b"template_version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1669,8 +1713,8 @@ class Suspension(_message.Message):
     """The number of outcomes that the run has seen. If the saga has more, another run is launched at once."""
     @_builtins.property
     def waits(self) -> _containers.RepeatedCompositeFieldContainer[Global___Wait]:
-        """All its waits, at most 2,000. One that an earlier run began keeps its end, or is dropped if it is not listed. A new
-        one does not begin while the call of a method is pending.
+        """All its waits, at most 2,000. One that an earlier run began keeps its end, or is dropped if it is not listed. In
+        `EndRun`, a new one does not begin while the call of a method is pending.
         """
 
     def __init__(
@@ -1696,8 +1740,13 @@ class Wait(_message.Message):
     STEP_FIELD_NUMBER: _builtins.int
     TIMEOUT_FIELD_NUMBER: _builtins.int
     END_TIME_FIELD_NUMBER: _builtins.int
+    BEFORE_POINT_OF_NO_RETURN_FIELD_NUMBER: _builtins.int
     step: _builtins.str
     """The name of a sleep, or "{signal}-{N}" for the Nth wait for a signal, from 1. Required."""
+    before_point_of_no_return: _builtins.bool
+    """The function asked for it before it had seen its point of no return. After that point, such a wait ends only while
+    the function is suspended and no call of a method is pending.
+    """
     @_builtins.property
     def timeout(self) -> _duration_pb2.Duration:
         """This long after it begins. Zero or less ends at once."""
@@ -1712,10 +1761,11 @@ class Wait(_message.Message):
         step: _builtins.str = ...,
         timeout: _duration_pb2.Duration | None = ...,
         end_time: _timestamp_pb2.Timestamp | None = ...,
+        before_point_of_no_return: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["end", b"end", "end_time", b"end_time", "timeout", b"timeout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["end", b"end", "end_time", b"end_time", "step", b"step", "timeout", b"timeout"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["before_point_of_no_return", b"before_point_of_no_return", "end", b"end", "end_time", b"end_time", "step", b"step", "timeout", b"timeout"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_end: _TypeAlias = _typing.Literal["timeout", "end_time"]  # noqa: Y015
     _WhichOneofArgType_end: _TypeAlias = _typing.Literal["end", b"end"]  # noqa: Y015

@@ -220,7 +220,9 @@ class SagaServiceServicer(object):
         """Delivers the signal of a step and returns once it is durable. The signal may arrive before the step starts. Safe to
         retry: an equal payload returns OK in any state until the saga is purged, and so does one that `Signal.until`
         ignores. Fails with `SIGNAL_CONFLICT`, `SIGNAL_NOT_EXPECTED` or `BUILDER_UNAVAILABLE`. A saga function queues
-        different signals of one name, until that fails with `TOO_MANY_STEPS`.
+        different signals of one name, until that fails with `TOO_MANY_STEPS`. If its latest wait for that name has no
+        signal and it is still working, the response takes up to 3 s. If the function ends without the signal, this request
+        and its repeats fail with `SIGNAL_NOT_EXPECTED`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -271,6 +273,7 @@ class SagaServiceServicer(object):
 
     def KeepSagaAlive(self, request, context):
         """Restarts the idle timeout and returns the saga, in any state. Fails with `DRIVER_REPLACED`. Safe to retry.
+        The run of a saga function also uses it to begin its waits, and to fetch their outcomes.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -285,7 +288,8 @@ class SagaServiceServicer(object):
 
     def EndRun(self, request, context):
         """Ends a run of a saga function. A run begins with a launch, whose attempt number is its driver number. It repeats
-        its history, and adds steps with `ExecuteStep`. It fails if it sends no request for 10 s while no call is pending.
+        its history, and adds steps with `ExecuteStep`. It fails if it sends no request for 10 s. Pending calls stop that
+        clock, unless the function has had a wait.
         Fails with `SAGA_NOT_RUNNING`, `STEPS_OPEN`, `STEP_NAME_IN_USE` or `TOO_MANY_STEPS`. Safe to retry: every request
         of a run that has ended fails with `DRIVER_REPLACED`.
         """

@@ -55,7 +55,9 @@ class SagaServiceStub:
     """Delivers the signal of a step and returns once it is durable. The signal may arrive before the step starts. Safe to
     retry: an equal payload returns OK in any state until the saga is purged, and so does one that `Signal.until`
     ignores. Fails with `SIGNAL_CONFLICT`, `SIGNAL_NOT_EXPECTED` or `BUILDER_UNAVAILABLE`. A saga function queues
-    different signals of one name, until that fails with `TOO_MANY_STEPS`.
+    different signals of one name, until that fails with `TOO_MANY_STEPS`. If its latest wait for that name has no
+    signal and it is still working, the response takes up to 3 s. If the function ends without the signal, this request
+    and its repeats fail with `SIGNAL_NOT_EXPECTED`.
     """
     OpenSaga: _aio.UnaryUnaryMultiCallable[_saga_service_pb2.OpenSagaRequest, _saga_service_pb2.OpenSagaResponse]
     """Opens a client-driven saga, whose client adds up to 2,000 steps and then commits or aborts. Fails with
@@ -81,12 +83,15 @@ class SagaServiceStub:
     while a step has no outcome, and with `SAGA_NOT_RUNNING` after an abort or timeout. Safe to retry.
     """
     KeepSagaAlive: _aio.UnaryUnaryMultiCallable[_saga_service_pb2.KeepSagaAliveRequest, _saga_service_pb2.KeepSagaAliveResponse]
-    """Restarts the idle timeout and returns the saga, in any state. Fails with `DRIVER_REPLACED`. Safe to retry."""
+    """Restarts the idle timeout and returns the saga, in any state. Fails with `DRIVER_REPLACED`. Safe to retry.
+    The run of a saga function also uses it to begin its waits, and to fetch their outcomes.
+    """
     GetSagaHistory: _aio.UnaryUnaryMultiCallable[_saga_service_pb2.GetSagaHistoryRequest, _saga_service_pb2.GetSagaHistoryResponse]
     """Returns the steps that the runs of a saga function have recorded. The run with driver number 1 has none to read."""
     EndRun: _aio.UnaryUnaryMultiCallable[_saga_service_pb2.EndRunRequest, _saga_service_pb2.EndRunResponse]
     """Ends a run of a saga function. A run begins with a launch, whose attempt number is its driver number. It repeats
-    its history, and adds steps with `ExecuteStep`. It fails if it sends no request for 10 s while no call is pending.
+    its history, and adds steps with `ExecuteStep`. It fails if it sends no request for 10 s. Pending calls stop that
+    clock, unless the function has had a wait.
     Fails with `SAGA_NOT_RUNNING`, `STEPS_OPEN`, `STEP_NAME_IN_USE` or `TOO_MANY_STEPS`. Safe to retry: every request
     of a run that has ended fails with `DRIVER_REPLACED`.
     """
@@ -198,7 +203,9 @@ class SagaServiceServicer(metaclass=_abc_1.ABCMeta):
         """Delivers the signal of a step and returns once it is durable. The signal may arrive before the step starts. Safe to
         retry: an equal payload returns OK in any state until the saga is purged, and so does one that `Signal.until`
         ignores. Fails with `SIGNAL_CONFLICT`, `SIGNAL_NOT_EXPECTED` or `BUILDER_UNAVAILABLE`. A saga function queues
-        different signals of one name, until that fails with `TOO_MANY_STEPS`.
+        different signals of one name, until that fails with `TOO_MANY_STEPS`. If its latest wait for that name has no
+        signal and it is still working, the response takes up to 3 s. If the function ends without the signal, this request
+        and its repeats fail with `SIGNAL_NOT_EXPECTED`.
         """
 
     @_abc_1.abstractmethod
@@ -260,7 +267,9 @@ class SagaServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _saga_service_pb2.KeepSagaAliveRequest,
         context: _aio.ServicerContext[_saga_service_pb2.KeepSagaAliveRequest, _abc.Awaitable[_saga_service_pb2.KeepSagaAliveResponse]],
     ) -> _abc.Awaitable[_saga_service_pb2.KeepSagaAliveResponse]:
-        """Restarts the idle timeout and returns the saga, in any state. Fails with `DRIVER_REPLACED`. Safe to retry."""
+        """Restarts the idle timeout and returns the saga, in any state. Fails with `DRIVER_REPLACED`. Safe to retry.
+        The run of a saga function also uses it to begin its waits, and to fetch their outcomes.
+        """
 
     @_abc_1.abstractmethod
     def GetSagaHistory(
@@ -277,7 +286,8 @@ class SagaServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _aio.ServicerContext[_saga_service_pb2.EndRunRequest, _abc.Awaitable[_saga_service_pb2.EndRunResponse]],
     ) -> _abc.Awaitable[_saga_service_pb2.EndRunResponse]:
         """Ends a run of a saga function. A run begins with a launch, whose attempt number is its driver number. It repeats
-        its history, and adds steps with `ExecuteStep`. It fails if it sends no request for 10 s while no call is pending.
+        its history, and adds steps with `ExecuteStep`. It fails if it sends no request for 10 s. Pending calls stop that
+        clock, unless the function has had a wait.
         Fails with `SAGA_NOT_RUNNING`, `STEPS_OPEN`, `STEP_NAME_IN_USE` or `TOO_MANY_STEPS`. Safe to retry: every request
         of a run that has ended fails with `DRIVER_REPLACED`.
         """

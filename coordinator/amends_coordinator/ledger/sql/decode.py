@@ -47,7 +47,7 @@ from amends_coordinator.core.model.states import (
     SagaState,
 )
 from amends_coordinator.ledger.sql.instants import InstantType, text_to_instant
-from amends_coordinator.ledger.sql.schema import OUTCOME_NUMBER_KEY, WAITS_FOR_KEY
+from amends_coordinator.ledger.sql.schema import EARLIER_STEP_COUNT_KEY, EVENT_ID_KEY, OUTCOME_NUMBER_KEY, WAITS_FOR_KEY
 from amends_coordinator.logger import get_logger
 from amends_coordinator.ports.ledger import InputHash, InstanceRow, ParticipantRow, StoredSaga
 from amends_coordinator.ports.ledger.deployments import Deployment
@@ -167,9 +167,11 @@ def _failure(row: RowMapping) -> Failure | None:
 
 def _intent(row: RowMapping) -> Intent:
     metadata = dict(_metadata(row["error_metadata"]))
-    # These two fields have no columns, so `encode` stores them among the error's metadata.
+    # These fields have no columns, so `encode` stores them among the error's metadata.
     waits_for = metadata.pop(WAITS_FOR_KEY, "")
     outcome_number = int(metadata.pop(OUTCOME_NUMBER_KEY, 0))
+    earlier_step_count = int(metadata.pop(EARLIER_STEP_COUNT_KEY, 0))
+    event_id = metadata.pop(EVENT_ID_KEY, "")
 
     return Intent(
         step=StepName(row["step"]),
@@ -197,6 +199,8 @@ def _intent(row: RowMapping) -> Intent:
         resolution=None if row["resolution"] is None else Resolution(row["resolution"]),
         resolved_by=row["resolved_by"] or "",
         outcome_number=outcome_number,
+        earlier_step_count=earlier_step_count,
+        event_id=event_id,
         created_time=row["created_time"],
         updated_time=row["updated_time"],
     )

@@ -375,7 +375,9 @@ WAITS_FOR_KEY = "\nwaits_for"
 """The entry of `intent.error_metadata` that holds `Intent.waits_for`. A participant's keys have no newline."""
 
 OUTCOME_NUMBER_KEY = "\noutcome_number"
-"""Likewise for `Intent.outcome_number`."""
+EARLIER_STEP_COUNT_KEY = "\nearlier_step_count"
+EVENT_ID_KEY = "\nevent_id"
+"""Likewise for these three fields of `Intent`."""
 
 dead_letter = Table(
     "dead_letter",

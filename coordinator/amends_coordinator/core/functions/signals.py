@@ -1,0 +1,103 @@
+"""Stores the signals of a saga function, and tells their senders what becomes of them.
+
+A signal has *missed* if no wait has taken it, and the latest wait of its name has taken none. That wait is open, has
+timed out or was cancelled. The function may then be about to end without the signal, as an unpaid order does.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from amends_coordinator.core import client_driven
+from amends_coordinator.core.commands import CommandRefusedError, Refusal
+from amends_coordinator.core.draft import Draft
+from amends_coordinator.core.functions import waits
+from amends_coordinator.core.functions.launches import is_suspended, launch_of
+from amends_coordinator.core.functions.steps import require_room
+from amends_coordinator.core.model.client import SIGNAL_ROLES, AddedStep, FunctionPlan, StepRole, queued_step, signal_of
+from amends_coordinator.core.model.plan import SignalPlan
+from amends_coordinator.core.model.states import ACTION, RUNNING, IntentState
+from amends_coordinator.core.settle import new_intent
+
+if TYPE_CHECKING:
+    from amends_coordinator.core.commands import Signal
+    from amends_coordinator.core.model.ids import StepName
+    from amends_coordinator.core.model.plan import Plan
+    from amends_coordinator.core.model.saga import Intent, Saga
+
+
+def store(draft: Draft, signal: Signal) -> bool:
+    """Give a signal to its wait, or queue it. Return False if it repeats an earlier one.
+
+    Raises:
+        CommandRefusedError: The saga has ended, rolls back or is full. A missed signal is refused even as a repeat.
+    """
+    saga = draft.saga
+    earlier = _intents_of(draft, signal.step)
+    stored = _find(draft, signal, earlier)
+    if _is_over(draft) and (stored is None or _has_missed(draft, stored, earlier)):
+        state = "ending" if saga.state is RUNNING else saga.state
+        raise CommandRefusedError(Refusal.SIGNAL_NOT_EXPECTED, f"saga {saga.id} is {state} and takes no more signals")
+    if stored is not None:
+        return False
+
+    # During a run, every signal is queued, because the ledger merges that write and finds a repeat by its step's name.
+    # A signal is also queued behind a wait that was over before it arrived.
+    arrival_time = signal.arrival_time or draft.at.now
+    if is_suspended(draft) and waits.next_ending(draft, arrival_time) is None:
+        for name in waits.racing(draft):
+            if signal_of(name) == signal.step:
+                waits.end(draft, name, signal.payload, signal.event_id)
+                return True
+
+    require_room(draft, len(waits.queued_signals(draft)))
+    signal_count = sum(intent.signal is not None for intent in earlier)
+    name = queued_step(signal.step, signal_count + 1)
+    client_driven.append(draft, AddedStep(name=name, role=StepRole.QUEUED_SIGNAL, template=_declared(draft)))
+    queued = new_intent(draft, draft.plan.by_name[name], ACTION, IntentState.QUEUED)
+    draft.put(queued, response=signal.payload, created_time=arrival_time, event_id=signal.event_id)
+    return True
+
+
+def is_undecided(saga: Saga, signal: Signal) -> bool:
+    """Whether a stored signal has missed, and its function is still working."""
+    draft = Draft(saga, signal.at)
+    intents = _intents_of(draft, signal.step)
+    stored = _find(draft, signal, intents)
+    if stored is None or not _has_missed(draft, stored, intents) or launch_of(draft).state is IntentState.PARKED:
+        return False
+    return draft.has_pending or not is_suspended(draft) or waits.next_ending(draft, draft.at.now) is not None
+
+
+def _is_over(draft: Draft) -> bool:
+    return draft.saga.state is not RUNNING or draft.saga.abort_requested or client_driven.session_of(draft).committing
+
+
+def _intents_of(draft: Draft, name: StepName) -> list[Intent]:
+    """Return the waits and the queued signals of a name, oldest first."""
+    return [intent for intent in draft.intents if signal_of(intent.step) == name]
+
+
+def _find(draft: Draft, signal: Signal, intents: list[Intent]) -> Intent | None:
+    """Return the wait or the queued step that has this signal."""
+    form = _declared(draft).by_name[signal.step].form
+    assert isinstance(form, SignalPlan)
+    for intent in intents:
+        if intent.signal is None:
+            continue
+        have_ids = signal.event_id and intent.event_id
+        is_repeat = signal.event_id == intent.event_id if have_ids else form.is_repeat(intent.signal, signal.payload)
+        if is_repeat:
+            return intent
+    return None
+
+
+def _has_missed(draft: Draft, stored: Intent, intents: list[Intent]) -> bool:
+    added = client_driven.plan_of(draft).added
+    latest_wait = next((intent for intent in reversed(intents) if added[intent.step].role in SIGNAL_ROLES), None)
+    return not stored.outcome_number and latest_wait is not None and latest_wait.signal is None
+
+
+def _declared(draft: Draft) -> Plan:
+    assert isinstance(draft.plan, FunctionPlan)
+    return draft.plan.declared

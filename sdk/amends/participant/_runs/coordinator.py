@@ -1,0 +1,41 @@
+"""What a run needs of its coordinator. A worker sends requests, and `replay` sends none."""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+from amends._client.step_requests import Prepared
+from amends.v1.saga_service_pb2 import ExecuteStepRequest, HistoryStep, Suspension
+
+STEP_WAIT_S = 5.0
+"""The length of a long poll. A step without an outcome by then is slow, and a run does not stay in memory for it."""
+NO_WAIT_S = 0.001
+"""Only records or compares a step. Zero would select the coordinator's default."""
+POLL_PAUSE_S = 0.2
+"""A poll may return at once, as that of a parked step does."""
+
+
+class HandOverError(Exception):
+    """The run ends without a failure, and the coordinator launches another at once."""
+
+
+class Coordinator(Protocol):
+    """An exception from any method ends `Run.drive`, which raises it."""
+
+    has_live_waits: bool
+    """False once `listen` has met a node of release 0.6.0, where a wait begins only when its run has ended."""
+
+    async def is_same(self, recorded: HistoryStep, asked: Prepared[ExecuteStepRequest], /) -> bool:
+        """Return whether a call repeats a recorded one, although its method or its bytes differ."""
+        ...
+
+    async def execute(self, asked: Prepared[ExecuteStepRequest], wait_s: float, /) -> HistoryStep | None:
+        """Record a step unless it is known. Return its outcome, or None if it has none yet. Safe to repeat."""
+        ...
+
+    async def listen(self, suspension: Suspension, wait_s: float, /) -> HistoryStep | None:
+        """Return the next outcome if it is that of a wait. With a `wait_s` of 0, first begin the listed waits."""
+        ...
+
+    async def keep_alive(self) -> None:
+        """Restart the idle timeout if that is due. The run calls this often."""
