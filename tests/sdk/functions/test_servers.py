@@ -10,6 +10,7 @@ from amends import (
     AbortPendingError,
     Committed,
     ParticipantServer,
+    PastPointOfNoReturnError,
     Rejected,
     RunningSaga,
     SagaClient,
@@ -18,6 +19,8 @@ from amends import (
     embedded,
     embedded_sync,
 )
+from amends._client.transport import Transport
+from amends_coordinator.engine import commands
 from tests.sdk.functions.shop import Event, Item
 from tests.support.scenarios.coordinator import in_process_coordinator
 
@@ -140,3 +143,41 @@ async def test_abort_during_a_pivot_is_reported_as_stored_and_stops_the_next_one
         aborted.set()
         assert (await handle.wait(WAIT)).reason == "ABORTED"
     assert shop.log == []
+
+
+@pytest.mark.parametrize("is_declined", [True, False])
+async def test_an_abort_reports_a_pivot_that_ends_after_its_last_attempt(shop, tmp_path, monkeypatch, is_declined):
+    charging = asyncio.Event()
+    may_answer = asyncio.Event()
+    get = Transport.get
+
+    @shop.service.step
+    async def charge(item: Item) -> None:
+        charging.set()
+        await may_answer.wait()
+        if is_declined:
+            raise Rejected("no")
+
+    @shop.saga()
+    async def flow(saga: RunningSaga, item: Item) -> None:
+        await saga.pivot("charge", charge(item))
+
+    async def get_after_the_end(transport, saga_id):
+        may_answer.set()
+        await handle.wait(WAIT)
+        return await get(transport, saga_id)
+
+    monkeypatch.setattr(commands, "PIVOT_POLL_DELAYS_S", ())
+    monkeypatch.setattr(Transport, "get", get_after_the_end)
+    async with (
+        in_process_coordinator(tmp_path) as node,
+        server_of(shop, node),
+        SagaClient(node.address, unavailable_timeout=timedelta(microseconds=1)) as client,
+    ):
+        handle = await node.client.start(flow, Item())
+        await charging.wait()
+        if is_declined:
+            assert (await client.abort(handle.saga_id)).abort_requested
+        else:
+            with pytest.raises(PastPointOfNoReturnError):
+                await client.abort(handle.saga_id)

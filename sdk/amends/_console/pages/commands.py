@@ -30,9 +30,11 @@ async def abort(visit: Visit) -> Response:
         try:
             await visit.api.call(visit.api.sagas.AbortSaga, request)
         except CoordinatorError as error:
-            # A stored abort is no failure, and the saga's page shows it.
-            if error.reason != "SAGA_BUSY" or not (await visit.api.get(saga.saga_id)).abort_pending:
+            if error.reason != "SAGA_BUSY":
                 raise
+            # A stored abort is no failure, and the saga's page shows it. If its pivot has just ended, it has a result.
+            if not (await visit.api.get(saga.saga_id)).abort_pending:
+                await visit.api.call(visit.api.sagas.AbortSaga, request)
 
     return await confirm(visit, "abort", apply, back=f"/sagas/{saga.saga_id}", saga=saga)
 
