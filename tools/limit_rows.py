@@ -48,7 +48,11 @@ ROWS = (
         f"{size(size_limits.MUST_SUCCEED_LIMIT_BYTES)}, or four times that setting",
         "A dead letter opens",
     ),
-    ("A response of a participant", f"{size(payload_bytes)}, or the same setting", "The call's outcome is unknown"),
+    (
+        "A response of a participant",
+        f"{size(payload_bytes)}, or the same setting",
+        "[A query fails, and any other call's outcome is unknown](participant-protocol.md)",
+    ),
     (
         "All payloads of a saga",
         f"{size(defaults.effective_saga_limit_bytes)}, or `AMENDS_SAGA_LIMIT_BYTES`",

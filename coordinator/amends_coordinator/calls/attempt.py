@@ -20,7 +20,7 @@ from amends._shared import headers
 from amends._shared.batching import StreamEndedError
 from amends_coordinator.core.model.answer import WIRING_CODES, AttemptResult, classify
 from amends_coordinator.core.model.barrier import NO_TERMS, BarrierTerms
-from amends_coordinator.core.model.states import Direction, Outcome
+from amends_coordinator.core.model.states import Direction, Outcome, StepKind
 from amends_coordinator.core.text import clean_text
 from amends_coordinator.definitions.bindings.keys import key_uuid
 from amends_coordinator.definitions.bindings.rejections import error_info
@@ -232,7 +232,7 @@ def _ok_answer(
     if response is None:  # a broken server sent OK without a complete message
         return _unknown("OK", "the status was OK, but the response is missing")
     if len(response) > limit_bytes:
-        return _unknown("OK", f"the response has {len(response)} bytes, the limit is {limit_bytes}")
+        return _too_large(request, len(response), limit_bytes)
     if not request.parses(response):
         return _unknown("OK", "the response's bytes don't parse as the method's response type")
 
@@ -257,6 +257,23 @@ def _ok_answer(
         instances=instances,
         # Another participant never had the action's row, so it has withheld nothing.
         row_withheld=is_withheld and request.participant == request.action_participant,
+    )
+
+
+def _too_large(request: CallRequest, size_bytes: int, limit_bytes: int) -> AttemptResult:
+    """Fail a query at once, because it would only repeat its response. A poll expects its response to change.
+
+    A call with an effect is retried, because a repeat may get a short acknowledgement. It keeps the code OK, which no
+    step can declare a rejection.
+    """
+    is_query = request.kind is StepKind.READ_ONLY and not request.barrier.poll_until
+    return AttemptResult(
+        outcome=Outcome.UNKNOWN,
+        status_code="RESOURCE_EXHAUSTED" if is_query else "OK",
+        reason="RESPONSE_TOO_LARGE",
+        message=f"the response has {size_bytes} bytes, the limit is {limit_bytes}; "
+        "return less, such as a URL of the data, or raise AMENDS_PAYLOAD_LIMIT_BYTES",
+        forbids_retry=is_query,
     )
 
 

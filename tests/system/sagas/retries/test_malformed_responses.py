@@ -14,7 +14,7 @@ from google.protobuf.duration_pb2 import Duration
 # googleapis-common-protos ships no marker for mypy.
 from google.rpc import error_details_pb2, status_pb2  # type: ignore[import-untyped]  # ships no types
 
-from amends import Committed, Compensated, Retry, Saga
+from amends import Committed, Compensated, Retry, Saga, is_one_of
 from scenario.v1.scenario_pb2 import DoResponse, ScenarioInput
 from tests.support.scenarios.coordinator import in_process_coordinator
 from tests.support.scenarios.frames import RawResponse, message, raw_response_server, respond_with_http1, tcp_server
@@ -22,7 +22,7 @@ from tests.support.scenarios.raw import Reply, raw_steps
 from tests.support.scenarios.sagas import Do, Undo
 from tests.support.scenarios.shared import Borrow, on_module_loop
 from tests.support.waiting import GROWING_TIMEOUTS_S
-from tests.system.sagas.one_step import BOUND, SHORT, SOON, ends, one_step, outcomes, short
+from tests.system.sagas.one_step import BOUND, COUNTED, SHORT, SOON, ends, one_step, outcomes, short
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -185,3 +185,27 @@ async def test_non_grpc_server_receives_no_calls(tmp_path: Path) -> None:
     assert outcomes(found) == {"NOT_SENT"}
     assert found.failure.reason == "TIMED_OUT"
     assert not found.dead_letters
+
+
+async def test_query_with_an_unusable_response_names_the_cause(tmp_path: Path) -> None:
+    large = Reply(body=DoResponse(effect_id="x" * 1_200_000).SerializeToString())
+    good = Reply(body=GOOD)
+    plan = {"large": [large], "garbage": [Reply(body=b"\xff")], "poll": [large, good], "write": [large, good]}
+    sagas = {name: Saga(name, input=ScenarioInput) for name in plan}
+    for name in ("large", "garbage"):
+        sagas[name].read_only(name, Do(name=name), retry=COUNTED, participant="raw")
+    sagas["poll"].poll("poll", Do(name="poll"), until=lambda response: is_one_of(response.name, "a"), participant="raw")
+    sagas["write"] = one_step("write", counted=True)
+
+    async with raw_steps(plan) as steps, in_process_coordinator(tmp_path) as coordinator:
+        await coordinator.announce("raw", steps.address)
+        found = await ends(coordinator, sagas)
+
+    assert {name: (saga.failure.reason, saga.intents[0].attempt_count) for name, saga in found.items()} == {
+        "large": ("RESPONSE_TOO_LARGE", 1),
+        "garbage": ("UNREADABLE_RESPONSE", 4),
+        "poll": ("", 2),
+        "write": ("", 2),
+    }
+    assert "AMENDS_PAYLOAD_LIMIT_BYTES" in found["large"].failure.message
+    assert found["large"].given_up
