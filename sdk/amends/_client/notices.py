@@ -187,7 +187,8 @@ class Notices:
         if not cause:
             return ""
         if holder_id not in names:
-            return f"saga {waiter.saga_id!r} waits for its locks behind a saga that is blocked: {cause}"
+            locks = "its locks" if waiter.locks else "the locks of a child"
+            return f"saga {waiter.saga_id!r} waits for {locks} behind a saga that is blocked: {cause}"
         return f"saga {waiter.saga_id!r} waits for the lock {names[holder_id]}, whose holder is blocked: {cause}"
 
 

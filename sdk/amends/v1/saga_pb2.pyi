@@ -322,6 +322,9 @@ class Saga(_message.Message):
     """Set while the saga does nothing but wait for a slot at a participant, a hold, its locks or a coordinator, such as
     "a slot for mail.v1.Mail/Send at mail" or "the lock account 'A7', which saga t-1 has". The text is for people, and
     may change.
+
+    `GetSaga` also sets this field and `blocking_saga_id` if an awaited descendant waits for its locks. It reads at
+    most 20 descendants to find one.
     """
     original_saga_id: _builtins.str
     """The saga that this one runs again, if `RerunSaga` started it. Retention may have deleted that saga."""

@@ -18,6 +18,7 @@ from amends_coordinator.core.model.plan import ForEachPlan
 from amends_coordinator.core.model.states import ACTION, RUNNING
 from amends_coordinator.definitions.errors import quote
 from amends_coordinator.engine.reruns import shown_rerun_id
+from amends_coordinator.grpc_api.child_locks import waiting_descendant
 from amends_coordinator.grpc_api.errors import SagaNotFoundError
 from amends_coordinator.grpc_api.given_up import is_given_up
 from amends_coordinator.grpc_api.mapping import (
@@ -90,6 +91,7 @@ class SagaReader:
         reservation, stored = await queued
         definition = await self._definitions.of(stored)
         related_part = await self._rerun_part(stored.saga)
+        related_part += await self._child_lock_part(stored.saga)
         if await is_given_up(self._ledger, stored.saga):
             related_part += _GIVEN_UP_PART
         limit_bytes = self._limit_bytes(context) - len(related_part)
@@ -101,6 +103,19 @@ class SagaReader:
         """Return a serialized response with only `rerun_saga_id`, or b"". A parser merges it with the one before it."""
         rerun_id = await shown_rerun_id(self._ledger, saga)
         return pb.GetSagaResponse(saga=saga_pb2.Saga(rerun_saga_id=rerun_id)).SerializeToString() if rerun_id else b""
+
+    async def _child_lock_part(self, saga: Saga) -> bytes:
+        """Like `_rerun_part`, for a descendant's wait. It omits the locks' values, which are another saga's input."""
+        waiter = await waiting_descendant(self._ledger, saga)
+        if waiter is None:
+            return b""
+
+        names = ", ".join(waiter.saga.plan.lock_names)
+        text = f"the child saga {waiter.saga.id}, which waits for its locks ({names})"
+        if waiter.blocking_saga_id:
+            text += f" behind saga {waiter.blocking_saga_id}"
+        part = saga_pb2.Saga(waits_for=text, blocking_saga_id=waiter.blocking_saga_id or "")
+        return pb.GetSagaResponse(saga=part).SerializeToString()
 
     async def GetSagaPayload(self, request: pb.GetSagaPayloadRequest, context: Context) -> bytes:
         checks = Checks()

@@ -170,6 +170,27 @@ async def test_a_dead_letter_counts_its_waiters_and_a_waiter_names_it(client, ca
     assert "secret" not in caplog.text
 
 
+@pytest.mark.parametrize("depth", [1, 2])
+async def test_a_parent_names_the_descendant_that_waits_for_a_lock(client, caplog, depth):
+    await client.run(quick, Job("stuck", ["secret"], fails=True), saga_id="s")
+    saga = quick
+    for level in range(depth):
+        parent = amends.Saga(f"parent-{level}", input=Job)
+        parent.pivot("job", saga(parent.input))
+        saga = parent
+    handle = await client.start(saga, Job("waiter", ["secret"]), saga_id="p")
+    async with asyncio.timeout(30):
+        while not (await handle.get()).blocking_saga_id:
+            await pause()
+
+    wait = f"waits for the child saga p{'~job' * depth}, which waits for its locks (account) behind saga s"
+    assert wait in await cli(client, "saga", "get", "p")
+    with pytest.raises(WaitTimeoutError, match=re.escape(wait)):
+        await handle.wait(timedelta(milliseconds=10))
+    await Notices(client.get).check("p")
+    assert "'p' waits for the locks of a child behind a saga that is blocked: saga 's' needs an operator" in caplog.text
+
+
 async def test_a_wait_behind_a_healthy_holder_is_no_cause_for_a_warning(client, caplog):
     await start_holder(client, "a")
     await start_waiter(client, "waiter", "a")
