@@ -27,6 +27,7 @@ from amends.v1.operator_service_pb2 import (
     RetryDeadLetterRequest,
 )
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
+from amends.v1.saga_pb2 import DeadLetter
 
 DEFAULT_RATE_PER_S = 50.0
 CONCURRENCY = 32
@@ -165,13 +166,15 @@ class PacedRun(ABC):
 class BulkRun(PacedRun):
     """One command for many dead letters: call `select`, then `apply`. A dry run calls only `select`.
 
-    `command` is the request to send for each dead letter, without its `dead_letter_id`.
+    `command` is the request to send for each dead letter, without its `dead_letter_id`. `terminated_count` is the
+    number of matching dead letters that `select` left out because their sagas were terminated.
     """
 
     def __init__(self, caller: Caller, command: Command, *, rate_per_s: float = DEFAULT_RATE_PER_S) -> None:
         super().__init__(caller, rate_per_s=rate_per_s)
         self._command = command
         self._by_saga: dict[str, list[str]] = {}
+        self.terminated_count = 0
 
     async def select(self, filters: ListDeadLettersRequest, *, until_us: int = 0) -> Sequence[DeadLetterGroup]:
         """List the open dead letters that match, set `progress.total` and return their groups.
@@ -184,6 +187,7 @@ class BulkRun(PacedRun):
         request.page_size = PAGE_SIZE
         request.page_token = ""
 
+        left_out = reason_left_out(filters, is_retry=isinstance(self._command, RetryDeadLetterRequest))
         groups: list[DeadLetterGroup] = []
         while True:
             page = await self._call(self._operator.ListDeadLetters, request)
@@ -195,12 +199,15 @@ class BulkRun(PacedRun):
             until_us = until_us or max((micros(group.newest_open_time) for group in groups), default=0)
             letters = [letter for letter in page.dead_letters if not until_us or micros(letter.open_time) <= until_us]
             for letter in letters:
-                self._by_saga.setdefault(letter.saga_id, []).append(letter.dead_letter_id)
-            self.progress.total += len(letters)
+                if letter.reason == left_out:
+                    self.terminated_count += 1
+                else:
+                    self._by_saga.setdefault(letter.saga_id, []).append(letter.dead_letter_id)
+                    self.progress.total += 1
 
             if not page.next_page_token:
                 self._saga_ids = list(self._by_saga)
-                return groups
+                return [group for group in groups if group.reason != left_out]
             request.page_token = page.next_page_token
 
     async def _apply_to(self, saga_id: str) -> None:
@@ -249,6 +256,12 @@ class BulkRun(PacedRun):
                 raise
             return error
         return None
+
+
+def reason_left_out(filters: ListDeadLettersRequest, *, is_retry: bool) -> int | None:
+    """Return `REASON_TERMINATED` for a retry whose filters name neither that reason nor a saga."""
+    is_named = filters.saga_id or DeadLetter.REASON_TERMINATED in filters.reasons
+    return DeadLetter.REASON_TERMINATED if is_retry and not is_named else None
 
 
 def is_fatal(error: errors.CoordinatorError) -> bool:

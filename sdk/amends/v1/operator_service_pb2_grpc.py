@@ -163,6 +163,9 @@ class OperatorServiceServicer(object):
         `TERMINATED` dead letter opens for each unsettled call, each owed compensation and, past the point of no return,
         each remaining step. Before the point of no return the saga ends `COMPENSATION_FAILED`, or `COMPENSATED` if nothing
         is owed. Past it the saga stays `RUNNING`. Fails with `SAGA_NOT_RUNNING` in `COMMITTED` and `COMPENSATED`.
+
+        A call that is parked already gets one too, with the same error, and its earlier dead letter closes.
+        `ResolveDeadLetter` accepts either id, but `RetryDeadLetter` needs the new one.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

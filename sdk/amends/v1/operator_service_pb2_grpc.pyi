@@ -47,6 +47,9 @@ class OperatorServiceStub:
     `TERMINATED` dead letter opens for each unsettled call, each owed compensation and, past the point of no return,
     each remaining step. Before the point of no return the saga ends `COMPENSATION_FAILED`, or `COMPENSATED` if nothing
     is owed. Past it the saga stays `RUNNING`. Fails with `SAGA_NOT_RUNNING` in `COMMITTED` and `COMPENSATED`.
+
+    A call that is parked already gets one too, with the same error, and its earlier dead letter closes.
+    `ResolveDeadLetter` accepts either id, but `RetryDeadLetter` needs the new one.
     """
     RerunSaga: _aio.UnaryUnaryMultiCallable[_operator_service_pb2.RerunSagaRequest, _operator_service_pb2.RerunSagaResponse]
     """Starts a new saga with the input, labels and metadata of a `COMPENSATED` one. The original gets an audit entry, and
@@ -137,6 +140,9 @@ class OperatorServiceServicer(metaclass=_abc_1.ABCMeta):
         `TERMINATED` dead letter opens for each unsettled call, each owed compensation and, past the point of no return,
         each remaining step. Before the point of no return the saga ends `COMPENSATION_FAILED`, or `COMPENSATED` if nothing
         is owed. Past it the saga stays `RUNNING`. Fails with `SAGA_NOT_RUNNING` in `COMMITTED` and `COMPENSATED`.
+
+        A call that is parked already gets one too, with the same error, and its earlier dead letter closes.
+        `ResolveDeadLetter` accepts either id, but `RetryDeadLetter` needs the new one.
         """
 
     @_abc_1.abstractmethod

@@ -260,7 +260,7 @@ def test_terminate_during_the_pivot_lookup_parks_the_pivot() -> None:
     )
 
 
-def test_second_terminate_opens_no_new_dead_letter() -> None:
+def test_terminate_replaces_an_open_dead_letter_once() -> None:
     """S8."""
     play(
         saga_of(step("reserve", budget=retry(total_s=2)), step("pay")),
@@ -278,6 +278,9 @@ def test_second_terminate_opens_no_new_dead_letter() -> None:
           reserve compensation PARKED
           saga COMPENSATION_FAILED
           dead letter: reserve compensation BUDGET_SPENT
+        terminate
+          dead letter closed: reserve compensation BUDGET_SPENT
+          dead letter: reserve compensation TERMINATED
         terminate
         run now
         wake

@@ -38,6 +38,7 @@ class Letter:
 @dataclass
 class World:
     is_broken: bool = False
+    is_broken_after_payment: bool = False
     is_bank_slow: bool = False
     effects: Counter = field(default_factory=Counter)
 
@@ -96,6 +97,8 @@ async def renew(saga: RunningSaga, bill: Bill) -> Receipt:
         except StepRejected:
             card = await saga.wait_for("card_updated", Card, timeout=timedelta(days=3))
         else:
+            if world.is_broken_after_payment:
+                raise KeyError(receipt.payment)
             await saga.call("mail", notify(Letter(receipt.payment)))
             return receipt
     raise Rejected("unpaid", reason="UNPAID")

@@ -145,6 +145,7 @@ WITHOUT = (
     Without("sleep_has_ended", _always, Scenario(shape="S"), "S3"),
     Without("is_open", _whatever_attempt, Scenario(shape="C", rounds=2), "S2"),
     Without("is_proof", _every_refusal, replace(ALONE, rounds=2), "S4"),
+    Without("termination_replaces", _never, replace(ALONE, operator=True, terminate=True), "L1"),
     Without("response_is_final", _always, replace(ALONE, rounds=2, declines=True), "S4"),
     Without("may_have_declined", _never, DECLINES, "S4"),
     Without("is_known_to_have_happened", _never, ADDED, "S4"),

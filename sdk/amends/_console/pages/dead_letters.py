@@ -7,7 +7,7 @@ from starlette.responses import Response
 
 from amends._console.forms import ACTOR, confirm
 from amends._console.visit import Visit
-from amends._operator.bulk import DEFAULT_RATE_PER_S, BulkRun, Command, Job, OutdatedCoordinatorError
+from amends._operator.bulk import DEFAULT_RATE_PER_S, BulkRun, Command, Job, OutdatedCoordinatorError, reason_left_out
 from amends._operator.errors import CommandError
 from amends._operator.filters import complete_method, letter_filters, read_enum
 from amends._operator.letter_groups import by_cause
@@ -38,7 +38,9 @@ async def bulk(visit: Visit, *, verb: str) -> Response:
     """The form is the dry run: it shows what the filters select. The run leaves out newer dead letters."""
     filters = await _filters(visit)
     page = await visit.api.call(visit.api.operator.ListDeadLetters, filters)
-    groups = by_cause(page.groups)
+    left_out = reason_left_out(filters, is_retry=verb == "retry")
+    terminated_count = sum(group.dead_letter_count for group in page.groups if group.reason == left_out)
+    groups = by_cause(group for group in page.groups if group.reason != left_out)
     total = sum(group.count for group in groups)
     # The form sends back the open time of the newest dead letter that it showed.
     until = visit.form.get("until", "")
@@ -65,7 +67,15 @@ async def bulk(visit: Visit, *, verb: str) -> Response:
 
     back = visit.url("/dead-letters")
     return await confirm(
-        visit, "bulk", apply, back=back, verb=verb, groups=groups, total=total, rate=DEFAULT_RATE_PER_S
+        visit,
+        "bulk",
+        apply,
+        back=back,
+        verb=verb,
+        groups=groups,
+        total=total,
+        terminated_count=terminated_count,
+        rate=DEFAULT_RATE_PER_S,
     )
 
 

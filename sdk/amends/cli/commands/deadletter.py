@@ -129,6 +129,8 @@ def retry_all(
 ) -> None:
     """Retry every open dead letter that matches. Safe to interrupt and repeat.
 
+    The calls of terminated sagas are left out, unless you give --saga or --cause terminated.
+
     Each retry has its own audit entry. A call that parks again is left for the next run. A dead letter that the
     coordinator refuses stays open, and the command exits with 1. A dry run does not predict refusals.
     """
@@ -181,6 +183,11 @@ async def _run_bulk(
         except (ValueError, OutdatedCoordinatorError) as error:
             raise CommandError(f"Cannot start: {error}.", exit_code=USAGE) from error
 
+        if run.terminated_count:
+            typer.echo(
+                f"left out: {run.terminated_count} dead letters of terminated sagas; "
+                "to retry them, add --saga ID or --cause terminated"
+            )
         if dry_run:
             typer.echo(f"dry run: {run.progress.total} dead letters match; nothing was changed")
             return

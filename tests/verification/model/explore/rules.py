@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from amends_coordinator.core.commands import RetryDeadLetter
+from amends_coordinator.core.commands import RetryDeadLetter, Terminate
 from amends_coordinator.core.model.barrier import KEY_REUSED
 from amends_coordinator.core.model.events import Adopted, AttemptEnded, DriverFailed
 from amends_coordinator.core.model.ids import declared_name
@@ -628,6 +628,14 @@ def retries_keep_the_order(move: Move) -> Iterator[str]:
                     yield f"the compensation of {intent.step} is retried before that of {later} is settled"
 
 
+def termination_marks_parked_calls(move: Move) -> Iterator[str]:
+    """Bulk retries recognize the calls of a terminated saga by the reason of their dead letters."""
+    if isinstance(move.cause, Terminate):
+        for letter in move.saga.dead_letters:
+            if letter.closed_time is None and letter.reason not in (*INFORMATIONAL, DeadLetterReason.TERMINATED):
+                yield f"dead letter {letter.id} does not show that its saga was terminated"
+
+
 COMMON_CHECKS: tuple[tuple[str, Callable[[Move], Iterator[str]]], ...] = (
     ("S1", intent_first),
     ("S2", one_key),
@@ -660,4 +668,5 @@ EVENT_CHECKS: tuple[tuple[str, Callable[[Move], Iterator[str]]], ...] = (
 COMMAND_CHECKS: tuple[tuple[str, Callable[[Move], Iterator[str]]], ...] = (
     ("S11", commands_make_no_calls),
     ("S5", retries_keep_the_order),
+    ("L1", termination_marks_parked_calls),
 )

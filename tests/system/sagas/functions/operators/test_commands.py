@@ -166,3 +166,45 @@ async def test_a_revert_and_one_command_finish_the_sagas_of_a_bad_deployment(nod
 
     assert world.effects == Counter((saga_id, effect) for saga_id in saga_ids for effect in ("seat", "payment"))
     assert len([record for record in caplog.records if record.exc_info]) == 2
+
+
+async def parked_past_its_pivot(node, operator, saga_id):
+    world.is_broken_after_payment = True
+    await node.client.start(renew, Bill("ann"), saga_id=saga_id)
+    letter = await operator.open_letter("amends_run", saga_id=saga_id)
+    world.is_broken_after_payment = False
+    return letter
+
+
+@pytest.mark.parametrize("tool", ["cli", "console"])
+@pytest.mark.parametrize(("name", "value"), [("saga", "s"), ("cause", "terminated")])
+async def test_a_bulk_retry_takes_a_terminated_saga_only_by_name(node, operator, cli, browser, *, tool, name, value):
+    async def retry_all(name, value):
+        if tool == "cli":
+            return await cli(f"deadletter retry-all --{name} {value} --reason x")
+        page = await browser.get(f"/dead-letters/retry?{name}={value}")
+        await submit(browser, page, rate="50")
+        return page.text.lower()
+
+    for saga_id in ("s", "other"):
+        await parked_past_its_pivot(node, operator, saga_id)
+    await cli("saga terminate s --reason cancelled")
+
+    assert "left out: 1 dead letter" in await retry_all("step", "amends_run")
+    await operator.wait_for_state("COMMITTED", "other")
+    assert (await operator.saga()).attention_required
+
+    assert "left out" not in await retry_all(name, value)
+    await operator.wait_for_state("COMMITTED")
+
+
+async def test_an_id_from_before_a_termination_can_be_resolved_but_not_retried(node, operator, cli):
+    """A bulk retry that is under way has such ids."""
+    letter = await parked_past_its_pivot(node, operator, "s")
+    await cli("saga terminate s --reason cancelled")
+    earlier, current = (await operator.saga()).dead_letters
+    assert (current.last_error, current.error_reason) == (earlier.last_error, "FUNCTION_RAISED")
+
+    assert "already closed" in await cli(f"deadletter retry {letter} --reason x", 1)
+    await cli(f"""deadletter resolve {letter} happened --reason x --response '{{"payment": "cash"}}'""")
+    await operator.wait_for_state("COMMITTED")
