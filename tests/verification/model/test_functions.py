@@ -11,10 +11,12 @@ SLICE = (
     FunctionScenario("", 2, locks=True),
     FunctionScenario("pivot", 1),
     FunctionScenario("card", 1),
-    FunctionScenario("offer offer", 0),
+    FunctionScenario("offer offer", 0, event_ids=True),
     FunctionScenario("call child", 0),
     FunctionScenario("pivot pivot retriable", 0, queues=True),
-    FunctionScenario("sleep stop stop", 0),
+    FunctionScenario("card stop", 0),
+    FunctionScenario("stop pivot", 0, live=True, relays=True),
+    FunctionScenario("short retriable short", 0, live=True),
 )
 
 

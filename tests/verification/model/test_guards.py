@@ -32,7 +32,7 @@ from amends_coordinator.core import (
     settle,
 )
 from amends_coordinator.core import command_rules as operate
-from amends_coordinator.core.functions import launches, steps, waits
+from amends_coordinator.core.functions import launches, signals, steps, waits
 from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.events import AttemptEnded
 from amends_coordinator.core.model.plan import StepPlan
@@ -436,16 +436,38 @@ def _roll_back_for_a_bug(draft, reason, message):
     backward.roll_back(draft, Failure(step=None, reason=reason, status_code="", message=message, time=draft.at.now))
 
 
-def _keep_cancelled_waits(draft, listed, replace_waits=waits.replace_waits):
+def _keep_cancelled_waits(draft, listed, *, is_live, replace_waits=waits.replace_waits):
     open_waits = [draft.plan.added[name] for name in draft.saga.function.waits]
-    replace_waits(draft, (*open_waits, *listed))
+    replace_waits(draft, structs.replace(listed, waits=(*open_waits, *listed.waits)), is_live=is_live)
 
 
-def _newest_first(draft, queue=waits._queue):
+def _newest_first(draft, queue=waits.queued_signals):
     return queue(draft)[::-1]
 
 
+def _sorted_by_name(draft, queue=waits.queued_signals):
+    return sorted(queue(draft), key=lambda queued: queued.step)
+
+
+def _only_while_suspended(saga, _, launch):
+    return guards.is_suspended(saga, launch)
+
+
+def _even_if_it_cannot_end(_, timers):
+    return [time for time, _ in timers[:1]]
+
+
+def _by_payload(draft, signal, intents, find=signals._find):
+    return find(draft, replace(signal, event_id=""), intents)
+
+
+def _as_the_owner(draft, step, add_call=steps.add_call, **_):
+    add_call(draft, step, is_command=False)
+
+
 PIVOTS = FunctionScenario("pivot pivot", 0)
+LISTENER = FunctionScenario("stop", 0, live=True)
+CANCELLABLE = FunctionScenario("stop pivot", 0, live=True)
 FUNCTION_RULES = (
     (guards, "may_defer_abort", _never, PIVOTS, "S10"),
     (guards, "abort_awaited_pivot", _never, PIVOTS, "S10"),
@@ -463,7 +485,21 @@ FUNCTION_RULES = (
     (restore, "replace_run", _nothing, FunctionScenario("", 1), "S2"),
     (restore, "watch_function", _nothing, FunctionScenario("", 2), "L1"),
     (waits, "replace_waits", _keep_cancelled_waits, FunctionScenario("sleep stop sleep", 0), "S3"),
-    (waits, "_queue", _newest_first, FunctionScenario("stop stop", 0), "S3"),
+    (waits, "queued_signals", _newest_first, FunctionScenario("stop stop", 0), "S3"),
+    (waits, "queued_signals", _sorted_by_name, FunctionScenario("card stop", 0), "S3"),
+    (guards, "has_listed_waits", _always, LISTENER, "S3"),
+    (guards, "has_listed_waits", _only_while_suspended, LISTENER, "L1"),
+    (guards, "pivot_stops_waits", _never, CANCELLABLE, "S6"),
+    (guards, "pivot_stops_waits", bool, FunctionScenario("short pivot_child", 0, live=True), "L1"),
+    (guards, "waits_yielding_to_calls", lambda *_: (), CANCELLABLE, "S6"),
+    (waits, "_is_calling", _never, FunctionScenario("stop retriable", 0, live=True), "S6"),
+    (guards, "has_seen_everything", lambda _, __, is_wait_due: not is_wait_due, CANCELLABLE, "S6"),
+    (guards, "has_seen_everything", lambda state, count, _: count == state.outcome_count, CANCELLABLE, "S6"),
+    (waits, "due_times", _even_if_it_cannot_end, FunctionScenario("short pivot", 0, live=True), "L1"),
+    (signals, "_find", _by_payload, FunctionScenario("stop stop", 0, event_ids=True), "S3"),
+    (signals, "_has_missed", _never, LISTENER, "S3"),
+    (signals, "_is_over", _never, LISTENER, "S3"),
+    (steps, "add_call", _as_the_owner, FunctionScenario("call", 0, relays=True), "S12"),
 )
 
 
@@ -475,6 +511,13 @@ def test_violation_is_found_without_a_rule_of_functions(module, name, wrong, sce
     monkeypatch.setattr(module, name, wrong)
     broken = explore_function(scenario).broken
     assert promise in {trace.partition(":")[0] for trace in broken}, "\n\n".join(broken) or "nothing was found"
+
+
+def test_charge_after_a_cancellation_is_found(monkeypatch) -> None:
+    """S6."""
+    monkeypatch.setattr(guards, "has_seen_everything", _always)
+    (trace,) = explore_function(CANCELLABLE).broken
+    assert trace.startswith("S6: pivot_1 began although stop-1 came first")
 
 
 def test_every_guard_has_a_removal_case() -> None:

@@ -28,7 +28,7 @@ def test_invariants_hold_under_every_fault(capsys):
     kinds = set(re.findall(r"(\w+)=", events))
     assert {*FAULTS, "fence", "lost_reply", "abort", "no_slot", "turn_away"} <= kinds
     assert {"grant", "lost_grant", "lock_timeout"} <= kinds
-    assert {"suspension", "stale_run", "run_crash", "run_error", "deferred_abort"} <= kinds
+    assert {"suspension", "stale_run", "run_crash", "run_error", "deferred_abort", "cancellation"} <= kinds
 
 
 @pytest.mark.slow
@@ -54,6 +54,14 @@ def test_forgotten_abort_of_a_function_is_found(monkeypatch):
     monkeypatch.setattr(guards, "abort_awaited_pivot", lambda _: False)
     reports = (simulate(seed, locking_sagas=0, functions=12) for seed in range(40))
     assert any("goes on after an abort" in found for report in reports for found in report.violations)
+
+
+@pytest.mark.slow
+def test_charge_after_a_cancellation_is_found(monkeypatch):
+    """S6."""
+    monkeypatch.setattr(guards, "has_seen_everything", lambda *_: True)
+    reports = (simulate(seed, locking_sagas=0, functions=12) for seed in range(40))
+    assert any("charges after a cancellation" in found for report in reports for found in report.violations)
 
 
 def _silence_of_own_calls(queues, waiter):

@@ -16,7 +16,7 @@ from amends_coordinator.ports.ledger import LedgerUnavailableError, NodeFencedEr
 from tests.verification.model.simulation.node import LEASE_S, Node
 from tests.verification.model.simulation.scheduler import ProcessLoop
 from tests.verification.model.simulation.worker import Run
-from tests.verification.model.simulation.workload import DECLINED, SIGNAL, Workload
+from tests.verification.model.simulation.workload import CANCEL, CHARGE, DECLINED, SIGNAL, Workload
 from tests.verification.model.simulation.world import LATEST_REQUEST_S, World
 
 NODES, SAGAS, FAULT_COUNT = 3, 20, 8
@@ -152,6 +152,8 @@ class Simulation:
             await self._start_with_locks(saga_id)
         elif is_function:
             await self._start_function(saga_id)
+            if self.random.random() < 0.4:
+                rolls_back |= await self._cancel(saga_id)
         elif self.random.random() < 0.4:
             rolls_back |= not await self._drive(saga_id)
         else:
@@ -186,6 +188,18 @@ class Simulation:
         await asyncio.sleep(self.random.uniform(0, 8))
         with suppress(CommandRefusedError):  # The saga may roll back already.
             await self._request(lambda engine: engine.commands.signal(saga_id, OPERATOR, step=SIGNAL, payload=b""))
+
+    async def _cancel(self, saga_id):
+        """Cancel a function at about the time of its second pivot, and return whether that was in time."""
+        await asyncio.sleep(self.random.uniform(0, 1))
+        with suppress(CommandRefusedError):  # The saga may roll back already, or have ended.
+            stored = await self._request(
+                lambda engine: engine.commands.signal(saga_id, OPERATOR, step=CANCEL, payload=b"")
+            )
+            if CHARGE not in stored.saga.plan.added:
+                self.world.record("cancellation", saga_id)
+                self.world.cancelled.add(saga_id)
+        return saga_id in self.world.cancelled
 
     async def _next_pivot(self, saga_id):
         """Wait until a function has an open pivot or has ended. An abort at a random time would seldom meet one."""

@@ -1,5 +1,6 @@
 """The runs of the simulated saga function. A run sends each request to a random node, and may die or fail."""
 
+import asyncio
 from contextlib import suppress
 
 from amends_coordinator.core.commands import CommandRefusedError, Refusal
@@ -7,13 +8,15 @@ from amends_coordinator.core.model.client import (
     DECLARED_ROLES,
     AddStep,
     EndRun,
+    KeepAlive,
+    Listen,
     RunError,
     RunOutput,
     RunRejection,
     Suspension,
 )
-from amends_coordinator.core.model.states import ACTION, IntentState
-from tests.verification.model.simulation.workload import DECLINED, Workload
+from amends_coordinator.core.model.states import IntentState
+from tests.verification.model.simulation.workload import CHARGE, DECLINED, Workload
 
 RUN_IS_OVER = (Refusal.DRIVER_REPLACED, Refusal.SAGA_ENDED)
 
@@ -31,15 +34,16 @@ class Run:
     async def drive(self):
         try:
             with suppress(ProcessDiedError):
-                end = EndRun(self._driver, await self._function())
-                await self._request(lambda engine: engine.clients.submit(self._saga_id, end))
+                await self._submit(EndRun(self._driver, await self._function()))
         except CommandRefusedError as error:
             self._world.record("stale_run", self._name)
             self._world.require(error.refusal in RUN_IS_OVER, f"run {self._name} was refused: {error}")
 
     async def _function(self):
-        """Ask for every step from the top, and return how the run ends. A wait reads the previous call's reply."""
+        """Ask for every step from the top, and return how the run ends."""
         world = self._world
+        listeners = (Workload().listener,)
+        saga = await self._submit(KeepAlive(self._driver))  # The reply stands for the history.
         for seen_count, step in enumerate(Workload().function_steps):
             if world.chance(0.02):
                 world.record("run_crash", self._name)
@@ -48,27 +52,60 @@ class Run:
                 world.record("run_error", self._name)
                 return RunError("FUNCTION_RAISED")
 
-            is_wait = step.role in DECLARED_ROLES
-            if not is_wait:
-                saga = await self._execute(step)
-            action = saga.intent(step.name, ACTION)
-            if action is None or not action.outcome_number:
-                world.record("suspension", f"{self._name} {step.name}")
-                return Suspension(seen_count, (step,) if is_wait else ())
+            waits = (*listeners, step) if step.role in DECLARED_ROLES else listeners
+            listed = Suspension(seen_count, waits)
+            if saga.function.outcome_count == seen_count:
+                saga = await self._ask(step, listed)
+            if saga is None:
+                world.record("refused_pivot", self._name)
+                return None
 
-            number = action.outcome_number
-            world.require(number == seen_count + 1, f"S2: run {self._name} got {step.name} as outcome {number}")
-            if action.state is IntentState.REJECTED and step.name != DECLINED:
+            outcome = next((row for row in saga.intents if row.outcome_number == seen_count + 1), None)
+            if outcome is None:
+                world.record("suspension", f"{self._name} {step.name}")
+                return listed
+            if any(outcome.step == listener.name for listener in listeners):
+                return RunRejection("CANCELLED")
+
+            world.require(outcome.step == step.name, f"S2: run {self._name} got {outcome.step} instead of {step.name}")
+            if outcome.state is IntentState.REJECTED and step.name != DECLINED:
                 return RunRejection("REJECTED", step=step.name)
+            if step.name == CHARGE:
+                listeners = ()
         return RunOutput(b"")
 
-    async def _execute(self, step):
-        def is_done(saga):
-            return saga.failure is not None or saga.intent(step.name, ACTION).outcome_number > 0
+    async def _ask(self, step, listed):
+        """List the waits, send a call, and wait briefly for an outcome. Return None if a wait has overtaken a pivot."""
+        seen_count = listed.outcome_count
+        listen = Listen(self._driver, listed)
+        if step.role in DECLARED_ROLES:
+            return await self._await_outcome(listen, seen_count)
+        if listed.waits:
+            saga = await self._submit(listen)
+            if saga.function.outcome_count > seen_count:
+                return saga
 
-        request = AddStep(self._driver, step, by_run=True)
+        is_pivot = step.name in (DECLINED, CHARGE)
+        if is_pivot:
+            await asyncio.sleep(self._world.random.uniform(0, 0.5))  # A cancellation may arrive after the list.
+        request = AddStep(self._driver, step, by_run=True, outcome_count=seen_count if is_pivot else None)
+        try:
+            return await self._await_outcome(request, seen_count)
+        except CommandRefusedError as error:
+            if is_pivot and error.refusal is Refusal.STEPS_OPEN:
+                return None
+            raise
+
+    async def _submit(self, request):
+        stored = await self._request(lambda engine: engine.clients.submit(self._saga_id, request))
+        return stored.saga
+
+    async def _await_outcome(self, request, seen_count):
+        def has_news(saga):
+            return saga.failure is not None or saga.function.outcome_count > seen_count
+
         stored = await self._request(
-            lambda engine: engine.clients.submit_and_wait(self._saga_id, request, until=is_done, timeout_s=1)
+            lambda engine: engine.clients.submit_and_wait(self._saga_id, request, until=has_news, timeout_s=1)
         )
         return stored.saga
 

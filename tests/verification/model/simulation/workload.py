@@ -20,7 +20,9 @@ TIMEOUT = timedelta(hours=1)
 LOCK_TIMEOUTS = {"patient": TIMEOUT, "impatient": timedelta(seconds=3), "refusing": timedelta(0)}
 DECLINED = "declined"
 """The first pivot of the function, which is always rejected."""
+CHARGE = "c"
 SIGNAL = "card"
+CANCEL = "cancel"
 
 
 @dataclass
@@ -49,6 +51,7 @@ class Workload:
         self.function = self._store(resolve(_function_definition(sequential)))
         declared = self.catalog.plan(self.function).declared
         pivot, retriable = (self._added(RequestedSteps(StepRole.CALL, [step]), descriptors)[0] for step in steps[2:])
+        self.listener = AddedStep(name=f"{CANCEL}-1", role=StepRole.SIGNAL, template=declared)
         self.function_steps = (
             *self.calls,
             replace(pivot, name=DECLINED),
@@ -76,13 +79,14 @@ class Workload:
 
 def _function_definition(declared):
     launch = {"name": LAUNCH, "kind": "STEP_KIND_READ_ONLY", "action": {"method": declared.steps[0].lookup.method}}
+    signals = [{"name": name, "signal": {"message_type": declared.input_type}} for name in (SIGNAL, CANCEL)]
     return SagaDefinition(
         name="function",
         function=True,
         input_type=declared.input_type,
         timeout=declared.timeout,
         descriptors=declared.descriptors,
-        steps=[launch, {"name": SIGNAL, "signal": {"message_type": declared.input_type}}],
+        steps=[launch, *signals],
     )
 
 

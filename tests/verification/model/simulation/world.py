@@ -14,7 +14,7 @@ from amends_coordinator.ledger.memory.store import MemoryStore
 from tests.support.timelines.stores import BarrierStore, Code, ReceivedCall, Result
 from tests.verification.model.simulation.scheduler import Process
 from tests.verification.model.simulation.turns import Turns
-from tests.verification.model.simulation.workload import DECLINED
+from tests.verification.model.simulation.workload import CHARGE, DECLINED
 
 EPOCH_S = 1_800_000_000
 LATEST_REQUEST_S = 20
@@ -32,6 +32,7 @@ class World:
         turns: The oracle of the sagas with locks.
         on_launch: Begins a run of a saga function.
         aborted: The functions that have stored an abort during their first pivot.
+        cancelled: The functions whose cancellation was acknowledged before their second pivot began.
     """
 
     def __init__(self, seed, *, fencing):
@@ -48,6 +49,7 @@ class World:
         self.turns = Turns(self)
         self.on_launch = None
         self.aborted = set()
+        self.cancelled = set()
         self._barrier = BarrierStore()
         self._attempts, self._requests, self._end_states = set(), {}, {}
         self._in_flight, self._sent = {}, set()
@@ -123,6 +125,8 @@ class World:
         self.require(not self.store.nodes[node_id].fenced, f"S7: fenced node {node_id} sent {attempt}")
         if request.direction is Direction.COMPENSATION:
             self.require(not saga.point_of_no_return_passed, f"S6: {attempt} is past the point of no return")
+        if request.step == CHARGE:
+            self.require(saga.id not in self.cancelled, f"S6: {attempt} charges after a cancellation")
         self.turns.check_call(node, saga)
 
     async def deliver(self, request) -> AttemptResult:

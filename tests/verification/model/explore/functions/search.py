@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections import defaultdict, deque
 
-from amends_coordinator.core.model.client import AddStep, EndRun, Suspension
+from amends_coordinator.core.commands import RelayRequest
+from amends_coordinator.core.model.client import AddStep, EndRun, Listen, Suspension
 from tests.verification.model.explore.explorer import Findings
-from tests.verification.model.explore.functions import rules
+from tests.verification.model.explore.functions import rules, wait_rules
 from tests.verification.model.explore.functions.moves import first_state, moves
 from tests.verification.model.explore.functions.state import ABORT, label_of
 
@@ -30,6 +31,8 @@ def explore_function(scenario):
         traces[key] = trace
         if state.saga.finished:
             ended.add(key)
+        if found := [_report(text, trace) for text in wait_rules.wrong_answers(state)]:
+            return Findings(len(traces), len(traces), decisions, found)
 
         for event, after, queue_violations in moves(scenario, state):
             decisions += 1
@@ -79,8 +82,12 @@ def _describe(event):
             text = f"run {run} asks for {step.name}"
         case EndRun(driver=run, ending=Suspension(outcome_count=count, waits=waits)):
             text = f"run {run} suspends after {count} outcomes, and awaits {[wait.name for wait in waits]}"
+        case Listen(driver=run, suspension=Suspension(outcome_count=count, waits=waits)):
+            text = f"run {run} lists {[wait.name for wait in waits]} after {count} outcomes"
         case _ if hasattr(event, "answer"):
             text = f"{event.step} {event.direction} #{event.attempt} is {event.answer.outcome}"
         case _:
             text = repr(event).replace(repr(event.at), "...")
+    if isinstance(event, RelayRequest):
+        text += ", at another node"
     return f"{text}, while {list(event.at.queued)} have no slot" if event.at.queued else text

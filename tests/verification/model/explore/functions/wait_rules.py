@@ -1,0 +1,207 @@
+"""The checks of a saga function's waits and signals. Like those of `rules`, they call no guard."""
+
+from __future__ import annotations
+
+from math import inf
+
+from amends_coordinator.core.command_rules import decide_command
+from amends_coordinator.core.commands import Command, CommandRefusedError, Signal
+from amends_coordinator.core.functions import signals
+from amends_coordinator.core.model.client import LAUNCH, Listen, signal_of
+from amends_coordinator.core.model.states import ACTION
+from tests.verification.model.explore.functions.state import (
+    RESTORE,
+    ending_of,
+    has_open_pivot,
+    history,
+    identity_of,
+    is_final,
+    label_of,
+    list_in,
+)
+
+
+def unseen_outcomes(state, seen_count):
+    """Return the steps whose outcome a run has not seen, including its waits that are over and have yet to end."""
+    numbered = [row.step for row in state.saga.intents if row.outcome_number > seen_count]
+    return numbered + [name for name in state.facts.awaited if _over_time(state.saga, name) <= state.at.now]
+
+
+def next_endings(state):
+    """Return the waits that nothing but time keeps from ending, with the time at which each is over."""
+    times = {name: _over_time(state.saga, name) for name in _racing(state)}
+    early = _early(state) if state.facts.seen_count is None else ()
+
+    # During a run, later waits stay behind an early wait that is over.
+    blocked_from = min((time for name, time in times.items() if name in early), default=inf)
+    return {name: time for name, time in times.items() if time < blocked_from}
+
+
+def _racing(state):
+    saga = state.saga
+    if not state.facts.awaited or (has_open_pivot(saga) and not saga.intent(saga.function.pivot, ACTION).is_child):
+        return frozenset()
+    is_calling = any(call.step != LAUNCH and not call.is_child for call in saga.pending)
+    return state.facts.awaited - _early(state) if is_calling else state.facts.awaited
+
+
+def _early(state):
+    return state.facts.early if state.facts.early and is_final(state.saga) else frozenset()
+
+
+def _over_time(saga, name):
+    """Return when an open wait got its signal or reaches its end, whichever is first."""
+    wait = saga.intent(name, ACTION)
+    if wait is None or wait.state != "WAITING":
+        return inf
+    times = [row.created_time for row in _queue(saga) if signal_of(row.step) == signal_of(name)]
+    if saga.plan.added[name].wait_us:
+        times.append(wait.wait_end_time or 0)
+    return min(times, default=inf)
+
+
+def _queue(saga):
+    return [row for row in saga.intents if row.state == "QUEUED"]
+
+
+def _with_list(state, event):
+    """Return the state with the waits that the event lists, if it lists any."""
+    listed = list_in(event, state.saga)
+    if listed is None:
+        return state
+    facts = state.facts._replace(
+        awaited=frozenset(wait.name for wait in listed.waits),
+        early=frozenset(listed.early_waits),
+        seen_count=listed.outcome_count if ending_of(event) else None,
+    )
+    return state._replace(facts=facts)
+
+
+def _stale_list(before, event, after):
+    is_stale = isinstance(getattr(event, "request", None), Listen) and list_in(event, before.saga) is None
+    if is_stale and after.saga.plan is not before.saga.plan:
+        yield "S3: a stale list began a wait"
+
+
+def _outcomes(before, event, after):
+    count = before.saga.function.outcome_count
+    if after.saga.function.outcome_count == count:
+        return
+    listing = _with_list(before, event)
+    ended = [row for row in after.saga.intents if row.outcome_number > count and not row.method]
+    for wait in ended:
+        yield from _permission(listing, wait, after)
+        yield from _own_time(wait, after)
+        yield from _order(listing, wait, after)
+
+    # A command ends no timer, and a restore moves them.
+    if not (ended or isinstance(event, Command) or label_of(event) == RESTORE):
+        for name, time in next_endings(listing).items():
+            if time <= event.at.now:
+                yield f"S3: the outcome of a call overtook {name}, which was already over"
+
+
+def _permission(before, wait, after):
+    if wait.step not in before.facts.awaited:
+        yield f"S3: {wait.step} ended although no quiet function awaits it"
+    elif wait.step not in _racing(before) | _racing(before._replace(saga=after.saga)):
+        yield f"S6: {wait.step} ended during a call, although its function can no longer roll back"
+    if wait.outcome_number != before.saga.function.outcome_count + 1:
+        yield f"S3: {wait.step} ended after an outcome that may cancel it"
+    if wait.step not in _racing(before) and after.saga.function.outcome_count > wait.outcome_number:
+        yield f"S6: {wait.step} overtook the call that it had to wait for"
+    if wait.step in _early(before) and before.facts.seen_count is None:
+        yield f"S6: {wait.step} is from before the point of no return, and ended during a run"
+
+
+def _own_time(wait, after):
+    step = after.saga.plan.added[wait.step]
+    end_time = _end_time(after.saga, wait)
+    if wait.signal is None and not (step.wait_us and end_time <= after.at.now):
+        yield f"S3: {wait.step} ended before its time"
+
+    untaken = set(map(identity_of, _queue(after.saga)))
+    for name, identity, time in after.facts.signals:
+        if wait.signal is None and name == signal_of(wait.step) and identity in untaken and time < end_time:
+            yield f"S12: {wait.step} timed out although its signal was in time"
+        if identity == identity_of(wait) and step.wait_us and time > end_time and not after.facts.is_restored:
+            yield f"S3: {wait.step} took a signal that came after its timeout"
+
+
+def _end_time(saga, wait):
+    step = saga.plan.added[wait.step]
+    return step.wait_us + (0 if step.role in ("SLEEP_UNTIL", "SIGNAL_UNTIL") else wait.created_time)
+
+
+def _order(before, wait, after):
+    """The wait that was over first ends first. Signals keep their order even if their times are equal."""
+    rivals = _racing(before).intersection(after.saga.function.waits)
+    arrival_times = {identity: time for _, identity, time in after.facts.signals}
+    own_time = arrival_times.get(identity_of(wait), _end_time(after.saga, wait))
+    for rival in () if after.facts.is_restored else rivals:
+        if _over_time(after.saga, rival) < own_time:
+            yield f"S3: {wait.step} overtook {rival}, which was over first"
+
+    if wait.signal is not None:
+        sent = list(arrival_times)
+        earlier = sent[: sent.index(identity_of(wait))]
+        for row in _queue(after.saga):
+            if identity_of(row) in earlier and signal_of(row.step) in map(signal_of, rivals):
+                yield f"S3: the signal of {wait.step} overtook an earlier signal {signal_of(row.step)}"
+
+
+def _stored_signals(_, __, after):
+    """The waits hold the oldest signals of a name, and the queue holds all the others."""
+    for signal in {name for name, _, _ in after.facts.signals}:
+        rows = [row for row in after.saga.intents if signal_of(row.step) == signal and row.signal is not None]
+        taken = sorted((row for row in rows if row.outcome_number), key=lambda row: row.outcome_number)
+        queued = [row for row in rows if after.saga.plan.added[row.step].role == "QUEUED_SIGNAL"]
+        sent = [identity for name, identity, _ in after.facts.signals if name == signal]
+        if [identity_of(row) for row in (*taken, *queued)] != sent:
+            yield f"S3: a signal {signal} was lost, repeated or taken out of order"
+
+
+def _answers_at_the_end(before, _, after):
+    """The search merges the states of ended functions whatever their signals, so each ending is checked here."""
+    if _is_over(after.saga) and not _is_over(before.saga):
+        yield from wrong_answers(after)
+
+
+def _is_over(saga):
+    return saga.failure is not None or saga.client.committing
+
+
+def wrong_answers(state):
+    """Check the answer to each stored signal, which its sender learns by repeating it."""
+    saga = state.saga
+    for row in saga.intents:
+        name = signal_of(row.step)
+        if not name or row.signal is None:
+            continue
+        waits = [wait for wait in history(saga) if signal_of(wait.step) == name]
+        has_missed = bool(waits) and waits[-1].signal is None and not row.outcome_number
+        repeat = Signal(at=state.at, step=name, payload=row.signal, event_id=row.event_id)
+
+        answer = _answer_to(saga, repeat)
+        expected = _answer_after_a_miss(state) if has_missed else "accepted"
+        if answer != expected:
+            yield f"S3: the signal in {row.step} is {answer}, and must be {expected}"
+
+
+def _answer_to(saga, signal):
+    try:
+        decide_command(saga, signal)
+    except CommandRefusedError:
+        return "refused"
+    return "undecided" if signals.is_undecided(saga, signal) else "accepted"
+
+
+def _answer_after_a_miss(state):
+    if _is_over(state.saga):
+        return "refused"
+    is_wait_due = any(time <= state.at.now for time in next_endings(state).values())
+    is_working = state.facts.seen_count is None or state.saga.intents.pending or is_wait_due
+    return "undecided" if is_working and state.launch.state != "PARKED" else "accepted"
+
+
+CHECKS = (_stale_list, _outcomes, _stored_signals, _answers_at_the_end)
