@@ -241,8 +241,8 @@ class NoStepResponseError(AmendsError):
         self.state = state
 
 
-class StepRejected(AmendsError):
-    """A step of a saga function or a client-driven saga was rejected, and had no effect. Catch this to continue.
+class StepFailed(AmendsError):
+    """A step has failed and has left no effect. Catch this to handle both `StepRejected` and `StepGivenUp`.
 
     Attributes:
         step: The step's name.
@@ -259,6 +259,21 @@ class StepRejected(AmendsError):
         self.status_code = failure.status_code
         self.message = failure.message
         self.metadata = failure.metadata
+
+
+class StepRejected(StepFailed):
+    """A step of a saga function or a client-driven saga was rejected, and had no effect. Catch this to continue.
+
+    From `try_call`, this is always the participant's decision. The other methods also raise it for a step that has
+    spent its retries without an effect. In a saga function, that exception is a `StepGivenUp` too.
+    """
+
+
+class StepGivenUp(StepFailed):
+    """A step of a saga function met an outage, kept failing, or was skipped by an operator. It has left no effect.
+
+    Nobody has declined the request, so try another provider, or try again later.
+    """
 
 
 class SagaCompensated(AmendsError):

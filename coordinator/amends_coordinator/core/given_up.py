@@ -20,7 +20,7 @@ from amends_coordinator.core.model.plan import REJECTED_CODES
 from amends_coordinator.core.model.states import ACTION, Outcome
 
 if TYPE_CHECKING:
-    from amends_coordinator.core.model.saga import Failure, Intent, Saga
+    from amends_coordinator.core.model.saga import Attempt, Failure, Intent, Saga
 
 OUTCOME_UNKNOWN = "OUTCOME_UNKNOWN"
 
@@ -57,9 +57,23 @@ def judge(saga: Saga) -> bool | None:
     action = failed_action(saga)
     if action is None or action.is_child or not action.attempts:
         return None
-    attempt = action.attempts[-1]
-    is_late_refusal = attempt.status_code == "UNKNOWN" and bool(attempt.reason)  # see `AttemptResult.is_final`
-    return attempt.outcome in FAULTS and not is_late_refusal
+    return _ended_in_fault(action.attempts[-1])
+
+
+def judge_step(action: Intent, failure: Failure) -> bool:
+    """Return whether a function's failed step was given up. The answer for a child rests on its reason and code."""
+    if action.is_child or not action.attempts or failure.reason == OUTCOME_UNKNOWN:
+        return may_be_given_up(failure)
+    return _ended_in_fault(action.attempts[-1])
+
+
+def _ended_in_fault(attempt: Attempt) -> bool:
+    return attempt.outcome in FAULTS and not is_late_refusal(attempt)
+
+
+def is_late_refusal(attempt: Attempt) -> bool:
+    """Whether a participant has refused an action after part of its work. See `AttemptResult.is_final`."""
+    return attempt.status_code == "UNKNOWN" and bool(attempt.reason)
 
 
 def failed_action(saga: Saga) -> Intent | None:

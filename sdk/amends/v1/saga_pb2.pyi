@@ -266,6 +266,7 @@ class Saga(_message.Message):
     PIVOT_OPEN_FIELD_NUMBER: _builtins.int
     ABORT_PENDING_FIELD_NUMBER: _builtins.int
     UNTAKEN_SIGNALS_FIELD_NUMBER: _builtins.int
+    STATUS_FIELD_NUMBER: _builtins.int
     saga_id: _builtins.str
     """The id chosen by the client, or a generated UUIDv7."""
     definition_name: _builtins.str
@@ -355,6 +356,10 @@ class Saga(_message.Message):
     """Whether a saga function's pivot has no outcome yet. Its rejection would clear `point_of_no_return_passed`."""
     abort_pending: _builtins.bool
     """Whether an abort is stored, and waits for the outcome of that pivot."""
+    status: _builtins.str
+    """The text that a saga function has last published, also after its end. Like a label, it is neither encrypted nor
+    redacted. Empty once the saga is `purged`.
+    """
     @_builtins.property
     def input(self) -> _any_pb2.Any:
         """The saga's input. Unset once `purged`. In `GetSaga`, `ListSagas`, `WatchSaga` and operator responses, any payload
@@ -500,10 +505,11 @@ class Saga(_message.Message):
         pivot_open: _builtins.bool = ...,
         abort_pending: _builtins.bool = ...,
         untaken_signals: _abc.Iterable[_builtins.str] | None = ...,
+        status: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "deadline_time", b"deadline_time", "due_time", b"due_time", "end_time", b"end_time", "failure", b"failure", "idle_timeout", b"idle_timeout", "input", b"input", "lock_time", b"lock_time", "output", b"output", "pause_time", b"pause_time", "progress_time", b"progress_time", "sleep_end_time", b"sleep_end_time", "update_time", b"update_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort_pending", b"abort_pending", "abort_requested", b"abort_requested", "ancestor_definition_names", b"ancestor_definition_names", "attention_required", b"attention_required", "blocking_saga_id", b"blocking_saga_id", "client_driven", b"client_driven", "compensations_owed", b"compensations_owed", "create_time", b"create_time", "dead_letters", b"dead_letters", "deadline_time", b"deadline_time", "definition_name", b"definition_name", "definition_version", b"definition_version", "due_time", b"due_time", "end_time", b"end_time", "failed_steps", b"failed_steps", "failure", b"failure", "function", b"function", "given_up", b"given_up", "idle_timeout", b"idle_timeout", "input", b"input", "intents", b"intents", "labels", b"labels", "lock_time", b"lock_time", "locks", b"locks", "metadata", b"metadata", "node", b"node", "omitted_dead_letter_count", b"omitted_dead_letter_count", "omitted_intent_count", b"omitted_intent_count", "original_saga_id", b"original_saga_id", "output", b"output", "parent_saga_id", b"parent_saga_id", "parent_step", b"parent_step", "pause_time", b"pause_time", "pivot_open", b"pivot_open", "point_of_no_return_passed", b"point_of_no_return_passed", "progress_time", b"progress_time", "purged", b"purged", "rerun_saga_id", b"rerun_saga_id", "saga_id", b"saga_id", "sleep_end_time", b"sleep_end_time", "state", b"state", "step_count", b"step_count", "succeeded_step_count", b"succeeded_step_count", "suspended", b"suspended", "trace_id", b"trace_id", "traceparent", b"traceparent", "unproven", b"unproven", "untaken_signals", b"untaken_signals", "update_time", b"update_time", "waits_for", b"waits_for", "write_count", b"write_count"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort_pending", b"abort_pending", "abort_requested", b"abort_requested", "ancestor_definition_names", b"ancestor_definition_names", "attention_required", b"attention_required", "blocking_saga_id", b"blocking_saga_id", "client_driven", b"client_driven", "compensations_owed", b"compensations_owed", "create_time", b"create_time", "dead_letters", b"dead_letters", "deadline_time", b"deadline_time", "definition_name", b"definition_name", "definition_version", b"definition_version", "due_time", b"due_time", "end_time", b"end_time", "failed_steps", b"failed_steps", "failure", b"failure", "function", b"function", "given_up", b"given_up", "idle_timeout", b"idle_timeout", "input", b"input", "intents", b"intents", "labels", b"labels", "lock_time", b"lock_time", "locks", b"locks", "metadata", b"metadata", "node", b"node", "omitted_dead_letter_count", b"omitted_dead_letter_count", "omitted_intent_count", b"omitted_intent_count", "original_saga_id", b"original_saga_id", "output", b"output", "parent_saga_id", b"parent_saga_id", "parent_step", b"parent_step", "pause_time", b"pause_time", "pivot_open", b"pivot_open", "point_of_no_return_passed", b"point_of_no_return_passed", "progress_time", b"progress_time", "purged", b"purged", "rerun_saga_id", b"rerun_saga_id", "saga_id", b"saga_id", "sleep_end_time", b"sleep_end_time", "state", b"state", "status", b"status", "step_count", b"step_count", "succeeded_step_count", b"succeeded_step_count", "suspended", b"suspended", "trace_id", b"trace_id", "traceparent", b"traceparent", "unproven", b"unproven", "untaken_signals", b"untaken_signals", "update_time", b"update_time", "waits_for", b"waits_for", "write_count", b"write_count"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -610,6 +616,7 @@ class Failure(_message.Message):
     MESSAGE_FIELD_NUMBER: _builtins.int
     FAILURE_TIME_FIELD_NUMBER: _builtins.int
     METADATA_FIELD_NUMBER: _builtins.int
+    STEP_GIVEN_UP_FIELD_NUMBER: _builtins.int
     step: _builtins.str
     """The step that caused the rollback. Empty for a saga-level cause such as a timeout."""
     reason: _builtins.str
@@ -620,6 +627,8 @@ class Failure(_message.Message):
     """
     message: _builtins.str
     """A human-readable message, at most 2 KiB, with control characters escaped. Empty once the saga is `purged`."""
+    step_given_up: _builtins.bool
+    """Only in the `rejection` of a step: an outage, a failing call or an operator ended it, and no participant's decision."""
     @_builtins.property
     def failure_time(self) -> _timestamp_pb2.Timestamp:
         """When it was recorded."""
@@ -637,10 +646,11 @@ class Failure(_message.Message):
         message: _builtins.str = ...,
         failure_time: _timestamp_pb2.Timestamp | None = ...,
         metadata: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        step_given_up: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["failure_time", b"failure_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["failure_time", b"failure_time", "message", b"message", "metadata", b"metadata", "reason", b"reason", "status_code", b"status_code", "step", b"step"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["failure_time", b"failure_time", "message", b"message", "metadata", b"metadata", "reason", b"reason", "status_code", b"status_code", "step", b"step", "step_given_up", b"step_given_up"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

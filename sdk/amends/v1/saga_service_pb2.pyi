@@ -1074,6 +1074,9 @@ class ExecuteStepRequest(_message.Message):
     WAIT_TIMEOUT_FIELD_NUMBER: _builtins.int
     FUNCTION_FIELD_NUMBER: _builtins.int
     OUTCOME_COUNT_FIELD_NUMBER: _builtins.int
+    TRIED_FIELD_NUMBER: _builtins.int
+    COMPENSATE_FIELD_NUMBER: _builtins.int
+    STATUS_FIELD_NUMBER: _builtins.int
     saga_id: _builtins.str
     """The saga's id. Required."""
     driver: _builtins.int
@@ -1094,6 +1097,18 @@ class ExecuteStepRequest(_message.Message):
     """The outcomes that the run has seen. If set, a new step fails with `STEPS_OPEN` while the saga has more, or while
     one of its waits is over. Release 0.6.0 ignores this. Optional.
     """
+    tried: _builtins.bool
+    """Replaces `function` for a step whose failure the function handles. It never passes the point of no return, may be
+    rejected after it, and is given up in an outage. If its outcome stays unknown, it is compensated alone or parked.
+    A step without a compensation has the kind pivot, and must follow that point. Leave `function` unset, so that
+    release 0.6.0 refuses the request. Fails with `NODE_TOO_OLD` beside such a node.
+    """
+    compensate: _builtins.bool
+    """Compensates `step` of a saga function now, and needs no method or request. The response has no intent. Fails with
+    `NODE_TOO_OLD`, or with `STEP_NOT_ANNOUNCED` unless the step has succeeded and has a compensation.
+    """
+    status: _builtins.str
+    """From a run: the new `Saga.status`, at most 256 bytes. Optional."""
     @_builtins.property
     def request(self) -> _any_pb2.Any:
         """The request. Required."""
@@ -1127,14 +1142,22 @@ class ExecuteStepRequest(_message.Message):
         wait_timeout: _duration_pb2.Duration | None = ...,
         function: _builtins.bool = ...,
         outcome_count: _builtins.int | None = ...,
+        tried: _builtins.bool = ...,
+        compensate: _builtins.bool = ...,
+        status: _builtins.str | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_outcome_count", b"_outcome_count", "descriptors", b"descriptors", "options", b"options", "outcome_count", b"outcome_count", "request", b"request", "wait_timeout", b"wait_timeout"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_outcome_count", b"_outcome_count", "_status", b"_status", "descriptors", b"descriptors", "options", b"options", "outcome_count", b"outcome_count", "request", b"request", "status", b"status", "wait_timeout", b"wait_timeout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_outcome_count", b"_outcome_count", "descriptors", b"descriptors", "driver", b"driver", "function", b"function", "method", b"method", "on_compensated", b"on_compensated", "options", b"options", "outcome_count", b"outcome_count", "request", b"request", "saga_id", b"saga_id", "step", b"step", "wait_timeout", b"wait_timeout"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_outcome_count", b"_outcome_count", "_status", b"_status", "compensate", b"compensate", "descriptors", b"descriptors", "driver", b"driver", "function", b"function", "method", b"method", "on_compensated", b"on_compensated", "options", b"options", "outcome_count", b"outcome_count", "request", b"request", "saga_id", b"saga_id", "status", b"status", "step", b"step", "tried", b"tried", "wait_timeout", b"wait_timeout"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__outcome_count: _TypeAlias = _typing.Literal["outcome_count"]  # noqa: Y015
     _WhichOneofArgType__outcome_count: _TypeAlias = _typing.Literal["_outcome_count", b"_outcome_count"]  # noqa: Y015
+    _WhichOneofReturnType__status: _TypeAlias = _typing.Literal["status"]  # noqa: Y015
+    _WhichOneofArgType__status: _TypeAlias = _typing.Literal["_status", b"_status"]  # noqa: Y015
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__outcome_count) -> _WhichOneofReturnType__outcome_count | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__status) -> _WhichOneofReturnType__status | None: ...
 
 Global___ExecuteStepRequest: _TypeAlias = ExecuteStepRequest  # noqa: Y015
 
@@ -1148,6 +1171,7 @@ class ExecuteStepResponse(_message.Message):
     REJECTION_FIELD_NUMBER: _builtins.int
     SAGA_FAILURE_FIELD_NUMBER: _builtins.int
     OUTCOME_NUMBER_FIELD_NUMBER: _builtins.int
+    OUTCOME_TIME_FIELD_NUMBER: _builtins.int
     outcome_number: _builtins.int
     """As in `HistoryStep`. Only for a saga function."""
     @_builtins.property
@@ -1164,6 +1188,10 @@ class ExecuteStepResponse(_message.Message):
     def saga_failure(self) -> _saga_pb2.Failure:
         """Set if the saga is rolling back or has rolled back, even if this step succeeded. The client must stop."""
 
+    @_builtins.property
+    def outcome_time(self) -> _timestamp_pb2.Timestamp:
+        """As in `HistoryStep`."""
+
     def __init__(
         self,
         *,
@@ -1171,10 +1199,11 @@ class ExecuteStepResponse(_message.Message):
         rejection: _saga_pb2.Failure | None = ...,
         saga_failure: _saga_pb2.Failure | None = ...,
         outcome_number: _builtins.int = ...,
+        outcome_time: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["intent", b"intent", "rejection", b"rejection", "saga_failure", b"saga_failure"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["intent", b"intent", "outcome_time", b"outcome_time", "rejection", b"rejection", "saga_failure", b"saga_failure"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["intent", b"intent", "outcome_number", b"outcome_number", "rejection", b"rejection", "saga_failure", b"saga_failure"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["intent", b"intent", "outcome_number", b"outcome_number", "outcome_time", b"outcome_time", "rejection", b"rejection", "saga_failure", b"saga_failure"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1444,10 +1473,13 @@ class KeepSagaAliveRequest(_message.Message):
     DRIVER_FIELD_NUMBER: _builtins.int
     SUSPENSION_FIELD_NUMBER: _builtins.int
     WAIT_TIMEOUT_FIELD_NUMBER: _builtins.int
+    STATUS_FIELD_NUMBER: _builtins.int
     saga_id: _builtins.str
     """The saga's id. Required."""
     driver: _builtins.int
     """Number of the driver. Required."""
+    status: _builtins.str
+    """With `suspension` and no `wait_timeout`: as in `ExecuteStepRequest`."""
     @_builtins.property
     def suspension(self) -> Global___Suspension:
         """What the quiet run of a saga function awaits. Unless the saga has more outcomes, these waits begin, also beside
@@ -1465,12 +1497,15 @@ class KeepSagaAliveRequest(_message.Message):
         driver: _builtins.int = ...,
         suspension: Global___Suspension | None = ...,
         wait_timeout: _duration_pb2.Duration | None = ...,
+        status: _builtins.str | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["suspension", b"suspension", "wait_timeout", b"wait_timeout"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_status", b"_status", "status", b"status", "suspension", b"suspension", "wait_timeout", b"wait_timeout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["driver", b"driver", "saga_id", b"saga_id", "suspension", b"suspension", "wait_timeout", b"wait_timeout"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_status", b"_status", "driver", b"driver", "saga_id", b"saga_id", "status", b"status", "suspension", b"suspension", "wait_timeout", b"wait_timeout"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__status: _TypeAlias = _typing.Literal["status"]  # noqa: Y015
+    _WhichOneofArgType__status: _TypeAlias = _typing.Literal["_status", b"_status"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__status) -> _WhichOneofReturnType__status | None: ...
 
 Global___KeepSagaAliveRequest: _TypeAlias = KeepSagaAliveRequest  # noqa: Y015
 
@@ -1539,15 +1574,27 @@ class GetSagaHistoryResponse(_message.Message):
     STEPS_FIELD_NUMBER: _builtins.int
     INPUT_FIELD_NUMBER: _builtins.int
     MASKED_FIELD_NUMBER: _builtins.int
+    CREATE_TIME_FIELD_NUMBER: _builtins.int
+    LAUNCH_TIME_FIELD_NUMBER: _builtins.int
     masked: _builtins.bool
     """Whether redaction has cleared a field of any of these payloads."""
     @_builtins.property
     def steps(self) -> _containers.RepeatedCompositeFieldContainer[Global___HistoryStep]:
-        """The steps, in the order in which they were recorded."""
+        """The steps, in the order in which they were recorded. The compensations that the function has asked for follow,
+        each named "{step}/compensation".
+        """
 
     @_builtins.property
     def input(self) -> _any_pb2.Any:
         """The saga's input. Set only without `driver`, because a run gets it from its launch."""
+
+    @_builtins.property
+    def create_time(self) -> _timestamp_pb2.Timestamp:
+        """When the saga was created. Like `input`, a run gets it from its launch, as `amends-saga-time-us`."""
+
+    @_builtins.property
+    def launch_time(self) -> _timestamp_pb2.Timestamp:
+        """When the function was first launched. A run gets it as `amends-step-time`."""
 
     def __init__(
         self,
@@ -1555,10 +1602,12 @@ class GetSagaHistoryResponse(_message.Message):
         steps: _abc.Iterable[Global___HistoryStep] | None = ...,
         input: _any_pb2.Any | None = ...,
         masked: _builtins.bool = ...,
+        create_time: _timestamp_pb2.Timestamp | None = ...,
+        launch_time: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["input", b"input"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "input", b"input", "launch_time", b"launch_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["input", b"input", "masked", b"masked", "steps", b"steps"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "input", b"input", "launch_time", b"launch_time", "masked", b"masked", "steps", b"steps"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1580,6 +1629,7 @@ class HistoryStep(_message.Message):
     RESPONSE_FIELD_NUMBER: _builtins.int
     REJECTION_FIELD_NUMBER: _builtins.int
     EARLIER_STEP_COUNT_FIELD_NUMBER: _builtins.int
+    OUTCOME_TIME_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The step's name."""
     kind: _saga_definition_pb2.StepKind.ValueType
@@ -1608,6 +1658,10 @@ class HistoryStep(_message.Message):
     def rejection(self) -> _saga_pb2.Failure:
         """Set if the step was rejected, an operator found that it did not happen, or no signal arrived in time."""
 
+    @_builtins.property
+    def outcome_time(self) -> _timestamp_pb2.Timestamp:
+        """When the outcome was recorded, by the ledger's clock. It never changes."""
+
     def __init__(
         self,
         *,
@@ -1621,10 +1675,11 @@ class HistoryStep(_message.Message):
         response: _any_pb2.Any | None = ...,
         rejection: _saga_pb2.Failure | None = ...,
         earlier_step_count: _builtins.int = ...,
+        outcome_time: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["rejection", b"rejection", "request", b"request", "response", b"response"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["outcome_time", b"outcome_time", "rejection", b"rejection", "request", b"request", "response", b"response"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["earlier_step_count", b"earlier_step_count", "kind", b"kind", "method", b"method", "name", b"name", "on_compensated", b"on_compensated", "outcome_number", b"outcome_number", "rejection", b"rejection", "request", b"request", "response", b"response", "template_version", b"template_version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["earlier_step_count", b"earlier_step_count", "kind", b"kind", "method", b"method", "name", b"name", "on_compensated", b"on_compensated", "outcome_number", b"outcome_number", "outcome_time", b"outcome_time", "rejection", b"rejection", "request", b"request", "response", b"response", "template_version", b"template_version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1642,10 +1697,13 @@ class EndRunRequest(_message.Message):
     REJECTION_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     SUSPENSION_FIELD_NUMBER: _builtins.int
+    STATUS_FIELD_NUMBER: _builtins.int
     saga_id: _builtins.str
     """The saga's id. Required."""
     driver: _builtins.int
     """Number of the driver. Required."""
+    status: _builtins.str
+    """As in `ExecuteStepRequest`."""
     @_builtins.property
     def output(self) -> _any_pb2.Any:
         """The function returned this, and the saga commits. Without an `output_type`, it is `google.protobuf.Empty`."""
@@ -1658,7 +1716,10 @@ class EndRunRequest(_message.Message):
 
     @_builtins.property
     def error(self) -> _saga_pb2.Failure:
-        """The run failed with this `reason` and `message`. It is launched again, or its launch is parked."""
+        """The run failed with this `reason` and `message`. It is launched again, or its launch is parked. With `step`, the
+        function has not caught that step's failure past the point of no return. If nothing has followed that failure,
+        and the step was not undone, the step loses its outcome and is parked instead.
+        """
 
     @_builtins.property
     def suspension(self) -> Global___Suspension:
@@ -1673,13 +1734,19 @@ class EndRunRequest(_message.Message):
         rejection: _saga_pb2.Failure | None = ...,
         error: _saga_pb2.Failure | None = ...,
         suspension: Global___Suspension | None = ...,
+        status: _builtins.str | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["ending", b"ending", "error", b"error", "output", b"output", "rejection", b"rejection", "suspension", b"suspension"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_status", b"_status", "ending", b"ending", "error", b"error", "output", b"output", "rejection", b"rejection", "status", b"status", "suspension", b"suspension"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["driver", b"driver", "ending", b"ending", "error", b"error", "output", b"output", "rejection", b"rejection", "saga_id", b"saga_id", "suspension", b"suspension"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_status", b"_status", "driver", b"driver", "ending", b"ending", "error", b"error", "output", b"output", "rejection", b"rejection", "saga_id", b"saga_id", "status", b"status", "suspension", b"suspension"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__status: _TypeAlias = _typing.Literal["status"]  # noqa: Y015
+    _WhichOneofArgType__status: _TypeAlias = _typing.Literal["_status", b"_status"]  # noqa: Y015
     _WhichOneofReturnType_ending: _TypeAlias = _typing.Literal["output", "rejection", "error", "suspension"]  # noqa: Y015
     _WhichOneofArgType_ending: _TypeAlias = _typing.Literal["ending", b"ending"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__status) -> _WhichOneofReturnType__status | None: ...
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType_ending) -> _WhichOneofReturnType_ending | None: ...
 
 Global___EndRunRequest: _TypeAlias = EndRunRequest  # noqa: Y015

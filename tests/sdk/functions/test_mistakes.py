@@ -26,7 +26,6 @@ async def poll_forever(_saga, _shop):
 
 
 MISTAKES = {
-    "'a' is used twice": lambda saga, shop: saga.call("a", shop.do("a")),
     "is reserved": lambda saga, shop: saga.call("amends_run", shop.do("b")),
     "invalid step name 'go-1'": lambda saga, _: saga.sleep("go-1", MINUTE),
     "takes a call such as": lambda saga, _: saga.call("b", Item("secret")),

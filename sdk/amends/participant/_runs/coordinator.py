@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from datetime import datetime
 from typing import Protocol
 
 from amends._client.step_requests import Prepared
@@ -24,6 +25,12 @@ class Coordinator(Protocol):
 
     has_live_waits: bool
     """False once `listen` has met a node of release 0.6.0, where a wait begins only when its run has ended."""
+    launch_time: datetime | None
+    """When the function was first launched."""
+    create_time_us: int
+    """When the saga was created. A node of release 0.6.0 leaves it 0."""
+    status: str | None
+    """The function's status, which travels with the run's requests."""
 
     async def is_same(self, recorded: HistoryStep, asked: Prepared[ExecuteStepRequest], /) -> bool:
         """Return whether a call repeats a recorded one, although its method or its bytes differ."""

@@ -10,7 +10,7 @@ from amends.errors import (
     AmendsError,
     CoordinatorError,
     DefinitionError,
-    StepRejected,
+    StepFailed,
     UnreadableAnswerError,
     WrongMessageError,
 )
@@ -35,7 +35,7 @@ class RunFailedError(AmendsError):
 
 def raised(error: BaseException) -> RunFailedError:
     """Describe an exception of the user's code."""
-    bugs = (leaf for leaf in leaves_of(error) if not isinstance(leaf, Rejected | StepRejected))
+    bugs = (leaf for leaf in leaves_of(error) if not isinstance(leaf, Rejected | StepFailed))
     bug = next(bugs, error)
     message = f"the function raised {type(bug).__name__}; see the participant's log"
 
@@ -57,10 +57,20 @@ def refused(error: Exception) -> RunFailedError:
     return raised(error)
 
 
+def too_late(rejection: Failure, cause: BaseException | None) -> RunFailedError:
+    """Describe a rejection past the point of no return. The coordinator may park its step instead of the launch."""
+    message = f"the function cannot roll back past its point of no return: {rejection.reason}"
+    if rejection.step:
+        message += f". Catch StepFailed around step {rejection.step!r}"
+    error = RunFailedError(FUNCTION_RAISED, message, cause)
+    error.failure.step = rejection.step
+    return error
+
+
 def rejection_in(error: BaseException) -> Failure | None:
     """Return the cause of a rollback. A group counts only if it holds nothing but rejections."""
     leaves = list(leaves_of(error))
-    rejections = [leaf for leaf in leaves if isinstance(leaf, Rejected | StepRejected)]
+    rejections = [leaf for leaf in leaves if isinstance(leaf, Rejected | StepFailed)]
     if len(rejections) < len(leaves):
         return None
 
@@ -70,7 +80,7 @@ def rejection_in(error: BaseException) -> Failure | None:
         message=wire.cut_utf8(first.message, wire.TEXT_LIMIT_BYTES).decode(),
         metadata=fit_metadata(first.metadata, wire.METADATA_LIMIT_BYTES),
     )
-    if isinstance(first, StepRejected):
+    if isinstance(first, StepFailed):
         failure.step = first.step
         failure.status_code = first.status_code
     return failure
