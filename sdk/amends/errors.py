@@ -140,7 +140,7 @@ class SignalConflictError(CoordinatorError):
 
 
 class SignalNotExpectedError(CoordinatorError):
-    """The step timed out or was skipped, or the saga no longer runs. The signal was not stored; do not retry."""
+    """The step timed out or was skipped, or the saga no longer runs. No step takes the signal; do not retry."""
 
 
 class SignalIgnoredError(AmendsError):

@@ -73,8 +73,21 @@ class DeadLetterNotice:
     """The participant's reason code in the last attempt, such as "CARD_EXPIRED". Empty if it gave none."""
 
 
+class _Result:
+    """Supplies the default of a field that the pickle of an earlier release lacks."""
+
+    __slots__ = ()
+
+    if not TYPE_CHECKING:  # a type checker would accept every attribute
+
+        def __getattr__(self, name: str) -> object:
+            if name in self.__dataclass_fields__:
+                return self.__dataclass_fields__[name].default
+            raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
+
+
 @dataclass(frozen=True, slots=True)
-class Committed(Generic[Out_co]):
+class Committed(_Result, Generic[Out_co]):
     """Every step succeeded, was skipped, was resolved by an operator, or is listed in `failed_steps`."""
 
     saga_id: str
@@ -90,10 +103,15 @@ class Committed(Generic[Out_co]):
 
     `==` and `hash` ignore it.
     """
+    untaken_signals: tuple[str, ...] = field(default=(), compare=False)
+    """The name of each stored signal that a saga function did not take, oldest first.
+
+    It is empty once retention has removed the details. `==` and `hash` ignore it.
+    """
 
 
 @dataclass(frozen=True, slots=True)
-class Compensated:
+class Compensated(_Result):
     """The saga was rolled back. Every step that may have taken effect was compensated."""
 
     saga_id: str
@@ -111,17 +129,12 @@ class Compensated:
 
     An operator may also rerun the saga later. Abort it before you try again with another id.
     """
-
-    if not TYPE_CHECKING:  # a type checker would accept every attribute
-
-        def __getattr__(self, name: str) -> str:
-            if name == "rerun_saga_id":  # a pickle of an earlier release lacks it
-                return ""
-            raise AttributeError(f"'Compensated' object has no attribute {name!r}")
+    untaken_signals: tuple[str, ...] = field(default=(), compare=False)
+    """As in `Committed`."""
 
 
 @dataclass(frozen=True, slots=True)
-class CompensationFailed:
+class CompensationFailed(_Result):
     """The rollback cannot continue without an operator."""
 
     saga_id: str
@@ -132,3 +145,5 @@ class CompensationFailed:
     """The cause of the rollback."""
     dead_letters: tuple[OpenDeadLetter, ...]
     """The open dead letters, oldest first."""
+    untaken_signals: tuple[str, ...] = field(default=(), compare=False)
+    """As in `Committed`."""

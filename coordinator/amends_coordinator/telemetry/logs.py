@@ -13,6 +13,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, TextIO, cast
 
 from amends._shared.repair import cause_name, repair_advice
+from amends_coordinator.core.functions.signals import untaken_signals
 from amends_coordinator.core.model.states import IntentState, SagaState
 from amends_coordinator.logger import get_logger
 from amends_coordinator.telemetry import names
@@ -70,6 +71,9 @@ class LogTelemetry:
         if saga.state.ended:
             if self._info:
                 self._log.info(names.SAGA_ENDED, **_saga_fields(saga), **_outcome_fields(saga))
+            if untaken := untaken_signals(saga):
+                signals = {names.SIGNALS: ", ".join(dict.fromkeys(untaken)), names.COUNT: len(untaken)}
+                self._log.warning(names.SIGNALS_UNTAKEN, **_saga_fields(saga), **signals)
         elif saga.state is SagaState.COMPENSATION_FAILED:
             self._log.warning(names.SAGA_NEEDS_ATTENTION, **_saga_fields(saga), **_outcome_fields(saga))
         elif self._debug:

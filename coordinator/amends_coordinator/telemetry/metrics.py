@@ -13,6 +13,7 @@ from opentelemetry.metrics import CallbackOptions, Observation
 
 from amends_coordinator.core.client_driven import IDLE_TIMEOUT
 from amends_coordinator.core.decide import TIMED_OUT
+from amends_coordinator.core.functions.signals import untaken_signals
 from amends_coordinator.core.locks import LOCK_TIMED_OUT
 from amends_coordinator.core.model.states import DeadLetterReason, Direction, Outcome, SagaState
 from amends_coordinator.ports.ledger.holds import HoldScope
@@ -96,6 +97,7 @@ class Metrics:
         self._unproven = counter(names.METRIC_UNPROVEN, "{saga}", "Sagas whose outcome rests on an assumption.")
         self._given_up = counter(names.METRIC_GIVEN_UP, "{saga}", "Sagas rolled back by a timeout or a failing call.")
         self._run_failed = counter(names.METRIC_RUN_FAILED, "{run}", "Failed runs of saga functions.")
+        self._untaken = counter(names.METRIC_SIGNAL_UNTAKEN, "{signal}", "Signals that ended functions did not take.")
         self._duration = histogram(names.METRIC_DURATION, "s", "Time from a saga's start to its end.", SAGA_BOUNDS_S)
         self._compensation = histogram(
             names.METRIC_COMPENSATION_DURATION, "s", "Time from a saga's failure to COMPENSATED.", SAGA_BOUNDS_S
@@ -140,6 +142,8 @@ class Metrics:
         self._duration(max(0, ended_time - saga.created_time) / MICROS, labels)
         if saga.unproven:
             self._unproven.add(1, {names.LABEL_DEFINITION: definition})
+        if untaken := untaken_signals(saga):
+            self._untaken.add(len(untaken), {names.LABEL_DEFINITION: definition})
         if saga.state is SagaState.COMPENSATED and saga.failure is not None:
             spent_s = max(0, ended_time - saga.failure.time) / MICROS
             self._compensation(spent_s, {names.LABEL_DEFINITION: definition})
@@ -160,6 +164,8 @@ class Metrics:
         name = saga.plan.name
         if self._definitions.is_new(name):
             self._unproven.add(0, {names.LABEL_DEFINITION: name})
+            if saga.plan.is_function:
+                self._untaken.add(0, {names.LABEL_DEFINITION: name})
             for reason in (*TIMEOUT_REASONS.values(), CALL_FAILED):
                 self._given_up.add(0, {names.LABEL_DEFINITION: name, names.LABEL_REASON: reason})
         return self._definitions.of(name)

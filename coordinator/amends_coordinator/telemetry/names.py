@@ -34,6 +34,7 @@ PORT = "port"
 TASK = "task"
 ERROR = "error"
 COUNT = "count"
+SIGNALS = "signals"
 VARIABLE = "variable"
 SETTING = "setting"
 WAITS_FOR = "waits_for"
@@ -54,6 +55,8 @@ CALL_NOT_SENT = "call not sent"
 """Warning: A method has no reachable participant, or is refused before it runs. Logged once a minute per method."""
 CALLS_QUEUED = "calls wait for a slot"
 """Info: Calls of `method` are queued for the limit in `waits_for`. Logged once a minute per method."""
+SIGNALS_UNTAKEN = "saga ended with untaken signals"
+"""Warning: No wait of a saga function took `count` stored signals. `signals` has their names."""
 SIGNAL_IGNORED = "signal ignored"
 """Info: A signal for `step` matched neither `until` nor `rejected_if`."""
 SAGA_UNREADABLE = "saga unreadable"
@@ -165,6 +168,7 @@ METRIC_ENDED = "amends.saga.ended"
 METRIC_UNPROVEN = "amends.saga.unproven"
 METRIC_GIVEN_UP = "amends.saga.given_up"
 METRIC_RUN_FAILED = "amends.run.failed"
+METRIC_SIGNAL_UNTAKEN = "amends.signal.untaken"
 METRIC_STALLED_OLDEST_AGE = "amends.saga.stalled.oldest_age"
 METRIC_HOLD_OLDEST_AGE = "amends.hold.oldest_age"
 METRIC_LOCK_WAIT_OLDEST_AGE = "amends.lock.wait.oldest_age"
@@ -208,6 +212,7 @@ LABELS: Mapping[str, tuple[str, ...]] = {
     METRIC_UNPROVEN: (LABEL_DEFINITION,),
     METRIC_GIVEN_UP: (LABEL_DEFINITION, LABEL_REASON),
     METRIC_RUN_FAILED: (LABEL_DEFINITION, LABEL_REASON),
+    METRIC_SIGNAL_UNTAKEN: (LABEL_DEFINITION,),
     METRIC_HOLD_OLDEST_AGE: (LABEL_SCOPE,),
     METRIC_LOCK_WAIT_OLDEST_AGE: (LABEL_LOCK,),
     METRIC_RUNNING: (LABEL_STATE,),

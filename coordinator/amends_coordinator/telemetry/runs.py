@@ -1,6 +1,6 @@
 """Reads from a write what has happened to the runs of a saga function.
 
-A function is launched again after every wait, so the number of its launches says nothing about its health.
+A function is launched again after every long wait, so the number of its launches says nothing about its health.
 """
 
 from __future__ import annotations

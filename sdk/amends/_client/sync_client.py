@@ -334,7 +334,7 @@ class SyncSagaClient:
         reason: A note for the audit log. At most 512 bytes.
         event_id: Tells a saga function's equal signals apart. Two signals of one name that both have an id are
             repeats if their ids are equal. Otherwise their payloads decide. At most 256 bytes, and not encrypted.
-        raise_if_ignored: Raise `SignalIgnoredError` for such a signal, instead of returning. If a saga function's
+        raise_if_ignored: Raise `SignalIgnoredError` for a signal that `until=` ignores. If a saga function's
             wait has missed the signal, keep asking until the function takes it, ends, or only waits again.
 
     Raises:
@@ -342,7 +342,8 @@ class SyncSagaClient:
         SignalNotExpectedError: The step or the saga no longer waits.
         InvalidRequestError: The saga has no such step, or the step takes another type.
         SagaNotFoundError: No saga has this id.
-        CoordinatorUnavailableError: The signal may or may not have been stored. Retry it.
+        CoordinatorUnavailableError: The signal may or may not have been stored. Retry it. With `raise_if_ignored`,
+            this also reports a stored signal whose function is still working after `unavailable_timeout`.
     """
     start_stored = _blocking(SagaClient.start_stored)
     """Deliver a start that `outbox.start_saga` stored. The outbox relay calls this."""

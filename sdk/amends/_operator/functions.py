@@ -11,10 +11,14 @@ _AWAITED = (Intent.STATE_PENDING, Intent.STATE_WAITING, Intent.STATE_PARKED, Int
 
 
 def function_notes(saga: Saga) -> Iterator[tuple[str, str]]:
-    """Yield a title and a text for each fact about a running function that no single call shows."""
-    if not saga.function or saga.state != Saga.STATE_RUNNING:
-        return
+    """Yield a title and a text for each fact about a function that no single call shows."""
+    if saga.function and saga.state == Saga.STATE_RUNNING:
+        yield from _running_notes(saga)
+    elif saga.untaken_signals:
+        yield "untaken signals", some_of(saga.untaken_signals)
 
+
+def _running_notes(saga: Saga) -> Iterator[tuple[str, str]]:
     awaited: list[str] = []
     queued: list[str] = []
     for intent in saga.intents:

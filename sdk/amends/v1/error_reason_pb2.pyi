@@ -94,7 +94,8 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     """
     ERROR_REASON_SAGA_BUSY: _ErrorReason.ValueType  # 24
     """ABORTED: Concurrent writes to the saga kept conflicting with the request, a client-driven saga is paused after a
-    restore, or a stored abort waits for a saga function's pivot. Retry after the delay in `RetryInfo`.
+    restore, a stored abort waits for a saga function's pivot, or a function may end without a stored signal. Retry
+    after the delay in `RetryInfo`.
     """
     ERROR_REASON_TOO_MANY_WATCHERS: _ErrorReason.ValueType  # 25
     """RESOURCE_EXHAUSTED: Open `WatchSaga` streams reached `AMENDS_MAX_WATCHERS` (see `QuotaFailure`). Retry later or use
@@ -129,7 +130,7 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     ERROR_REASON_SIGNAL_CONFLICT: _ErrorReason.ValueType  # 35
     """ALREADY_EXISTS: The step already has a different signal, which stands. Example: a second approver declines."""
     ERROR_REASON_SIGNAL_NOT_EXPECTED: _ErrorReason.ValueType  # 36
-    """FAILED_PRECONDITION: The step timed out or was skipped, or the saga no longer runs. The signal was not stored."""
+    """FAILED_PRECONDITION: The step timed out or was skipped, or the saga no longer runs. No step takes the signal."""
     ERROR_REASON_BUILDER_UNAVAILABLE: _ErrorReason.ValueType  # 37
     """UNAVAILABLE: The service that builds the definition's JSON payloads gave no result, and nothing was stored. Start
     or repair that service, then send the request again.
@@ -230,7 +231,8 @@ lookup's response.
 """
 ERROR_REASON_SAGA_BUSY: ErrorReason.ValueType  # 24
 """ABORTED: Concurrent writes to the saga kept conflicting with the request, a client-driven saga is paused after a
-restore, or a stored abort waits for a saga function's pivot. Retry after the delay in `RetryInfo`.
+restore, a stored abort waits for a saga function's pivot, or a function may end without a stored signal. Retry
+after the delay in `RetryInfo`.
 """
 ERROR_REASON_TOO_MANY_WATCHERS: ErrorReason.ValueType  # 25
 """RESOURCE_EXHAUSTED: Open `WatchSaga` streams reached `AMENDS_MAX_WATCHERS` (see `QuotaFailure`). Retry later or use
@@ -265,7 +267,7 @@ ERROR_REASON_NOT_CLIENT_DRIVEN: ErrorReason.ValueType  # 34
 ERROR_REASON_SIGNAL_CONFLICT: ErrorReason.ValueType  # 35
 """ALREADY_EXISTS: The step already has a different signal, which stands. Example: a second approver declines."""
 ERROR_REASON_SIGNAL_NOT_EXPECTED: ErrorReason.ValueType  # 36
-"""FAILED_PRECONDITION: The step timed out or was skipped, or the saga no longer runs. The signal was not stored."""
+"""FAILED_PRECONDITION: The step timed out or was skipped, or the saga no longer runs. No step takes the signal."""
 ERROR_REASON_BUILDER_UNAVAILABLE: ErrorReason.ValueType  # 37
 """UNAVAILABLE: The service that builds the definition's JSON payloads gave no result, and nothing was stored. Start
 or repair that service, then send the request again.

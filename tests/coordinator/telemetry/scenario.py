@@ -83,13 +83,14 @@ async def alert_scenario(data: Path) -> AsyncGenerator[AlertScenario]:
 
 
 async def fail_one_run(coordinator: InProcessCoordinator) -> None:
-    """Commit a saga function in its second run."""
+    """Commit a saga function in its second run, with a signal that it has not taken."""
     service = Service("alerts.Functions", barrier=False)
     bugs = [KeyError()]
 
-    @service.saga(timeout=BOUND, retry=replace(SOON, maximum_refusal_count=2))
+    @service.saga(timeout=BOUND, signals={"unused": ScenarioInput}, retry=replace(SOON, maximum_refusal_count=2))
     async def flaky(saga: RunningSaga, request: ScenarioInput) -> None:
         if bugs:
+            await coordinator.client.signal(saga.saga_id, "unused", request)
             raise bugs.pop()
 
     server = ParticipantServer("functions", coordinator=coordinator.address, stop_grace_s=0)

@@ -146,6 +146,9 @@ def full(saga_id: str) -> Saga:
         key_forced=True,
         resolution=Resolution.UNDONE_BY_HAND,
         resolved_by="ada",
+        outcome_number=4,
+        earlier_step_count=6,
+        event_id='event "größe"',
     )
     undo = replace(intent("reserve"), direction=Direction.COMPENSATION)
     letters = (

@@ -35,6 +35,6 @@ def test_objects_that_a_release_put_in_a_task_queue_load(recent_release):
     assert isinstance(event, Event)
     assert (event.topic, event.payload) == ("orders", b"paid")
     assert (effect.action, options) == (barrier.EffectState.DONE, outbox.RelayOptions(batch_size=7))
-    assert (end.saga_id, end.unproven, end.rerun_saga_id) == ("o-1", False, "")
+    assert (end.saga_id, end.unproven, end.rerun_saga_id, end.untaken_signals) == ("o-1", False, "", ())
     kinds = [barrier.BarrierUseError, outbox.OutboxUseError, outbox.PublishError, outbox.PublisherUnavailableError]
     assert [(type(each), str(each)) for each in errors] == [(kind, "why") for kind in kinds]

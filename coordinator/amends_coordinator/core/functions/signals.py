@@ -69,6 +69,15 @@ def is_undecided(saga: Saga, signal: Signal) -> bool:
     return draft.has_pending or not is_suspended(draft) or waits.next_ending(draft, draft.at.now) is not None
 
 
+def untaken_signals(saga: Saga) -> list[StepName]:
+    """Return the name of each signal that a function has stored and not taken, oldest first."""
+    if not isinstance(saga.plan, FunctionPlan):
+        return []
+    names = {step.name for step in saga.plan.added.values() if step.role is StepRole.QUEUED_SIGNAL}
+    queued = (intent for intent in saga.intents if intent.step in names)
+    return [signal_of(intent.step) for intent in queued if intent.state is not IntentState.SUCCEEDED]
+
+
 def _is_over(draft: Draft) -> bool:
     return draft.saga.state is not RUNNING or draft.saga.abort_requested or client_driven.session_of(draft).committing
 

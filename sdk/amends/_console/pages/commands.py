@@ -59,8 +59,9 @@ async def signal(visit: Visit) -> Response:
 
     async def apply(reason: str) -> None:
         payload = pack_payload(definition, load_json(visit.form.get("payload", ""), "The payload"), signal=step)
+        event_id = visit.form.get("event_id", "").strip()
         request = SignalSagaRequest(
-            saga_id=saga.saga_id, step=step, payload=payload, reason=reason, claimed_actor=ACTOR
+            saga_id=saga.saga_id, step=step, payload=payload, event_id=event_id, reason=reason, claimed_actor=ACTOR
         )
         response = await visit.api.call(visit.api.sagas.SignalSaga, request)
         if response.ignored:

@@ -213,6 +213,7 @@ def signal(
     saga_id: SagaId,
     step: Annotated[str, typer.Argument(metavar="STEP", callback=trimmed, help="The step that takes the signal.")],
     payload: Annotated[str, typer.Option(metavar="JSON|@FILE", help="The signal. @- reads standard input.")],
+    event_id: Annotated[str, typer.Option(metavar="ID", help="Tells the equal signals of a saga function apart.")] = "",
     reason: Reason = "",
     coordinator: Coordinator = DEFAULT_COORDINATOR,
 ) -> None:
@@ -221,7 +222,9 @@ def signal(
     saga = call(coordinator, lambda api: api.sagas.GetSaga, GetSagaRequest(saga_id=saga_id)).saga
     lookup = GetSagaDefinitionRequest(name=saga.definition_name, version=saga.definition_version)
     definition = call(coordinator, lambda api: api.sagas.GetSagaDefinition, lookup).definition
-    request = SignalSagaRequest(saga_id=saga_id, step=step, reason=reason, claimed_actor=login_name())
+    request = SignalSagaRequest(
+        saga_id=saga_id, step=step, event_id=event_id, reason=reason, claimed_actor=login_name()
+    )
     request.payload.CopyFrom(pack_payload(definition, value, signal=step))
     response = call(coordinator, lambda api: api.sagas.SignalSaga, request)
     _report(response.saga, "signal ignored, because it does not match until" if response.ignored else "signal accepted")

@@ -1,5 +1,6 @@
 """The CLI and the console show saga functions, and their commands do what their advice says."""
 
+import asyncio
 import html
 import json
 import re
@@ -7,9 +8,10 @@ from collections import Counter
 
 import pytest
 
+from amends import SyncSagaClient
 from amends.cli.render.show import console
 from amends.cli.render.views import Display, PipeView
-from tests.support.scenarios.billing import MARKUP, Bill, Receipt, awaits_card, book, renew, world
+from tests.support.scenarios.billing import MARKUP, Bill, Card, Receipt, awaits_card, book, renew, world
 from tests.system.sagas.reruns.pages import link, submit
 
 pytestmark = pytest.mark.slow
@@ -49,6 +51,28 @@ async def test_a_function_is_started_signalled_and_shown(node, operator, cli, br
     assert "s~mail" in await cli("saga list --parent s")
     assert "s~mail" in (await form(browser, "List all")).text
     assert "base64" not in await cli("saga get s --json")
+
+
+async def test_event_ids_tell_signals_apart_and_the_untaken_ones_are_shown(node, operator, cli, browser):
+    handle = await node.client.start(renew, Bill("ann", "expired"), saga_id="s")
+    await operator.once(awaits_card)
+    coupon = '{"number": "1"}'
+
+    def send_blocking():
+        with SyncSagaClient(node.address) as client:
+            client.signal("s", "coupon", Card("1"), event_id="a")
+            client.handle(renew, "s").signal("coupon", Card("1"), event_id="b")
+
+    await asyncio.to_thread(send_blocking)
+    for event_id in "bc":
+        await cli(f"saga signal s coupon --payload '{coupon}' --event-id {event_id}")
+    await submit(browser, await form(browser, "Signal coupon"), payload=coupon, event_id="d")
+    assert "untaken" not in await cli("saga get s")
+
+    await handle.signal("card_updated", Card("good"))
+    assert (await handle.wait()).untaken_signals == ("coupon",) * 4
+    assert "untaken signals: coupon" in await cli("saga get s")
+    assert "Untaken signals" in (await browser.get("/sagas/s")).text
 
 
 async def test_a_definition_survives_an_export(node, cli, browser, tmp_path):

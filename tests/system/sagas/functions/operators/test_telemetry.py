@@ -57,6 +57,21 @@ async def test_each_run_has_one_span_and_only_failed_runs_are_errors(tmp_path, c
     assert (caplog.text + "".join(capsys.readouterr())).count("run of a saga function failed") == 1
 
 
+async def test_untaken_signals_are_logged_and_counted(tmp_path, capsys, caplog):
+    async with receiver() as sink, exporting(sink, tmp_path) as node, worker(node.address):
+        handle = await node.client.start(renew, Bill("ann", "expired"), saga_id="s")
+        await handle.signal("coupon", Card("canary-1"))
+        await handle.signal("coupon", Card("canary-2"))
+        await handle.signal("card_updated", Card("good"))
+        await handle.wait()
+
+    assert sink.value("amends.signal.untaken", definition="renew") == 2
+    log = caplog.text + "".join(capsys.readouterr())
+    (warning,) = (line for line in log.splitlines() if "saga ended with untaken signals" in line)
+    assert "coupon" in warning
+    assert "canary" not in warning
+
+
 @pytest.mark.parametrize("settings", [{}, {"ledger_url": "memory:"}], ids=["sqlite", "memory"])
 async def test_a_function_that_wakes_without_a_worker_is_stalled(tmp_path, settings):
     async with receiver() as sink, exporting(sink, tmp_path, **settings) as node:
