@@ -23,6 +23,8 @@ pytestmark = [pytest.mark.security, pytest.mark.slow]
 
 DESK = "secured.Desk"
 RUN = {"saga_id": "s", "driver": 2}
+POLL = pb.KeepSagaAliveRequest(**RUN, suspension={"outcome_count": 1}, wait_timeout={"seconds": 1})
+"""Fetches the second outcome, which is the signal."""
 
 desk = Service(DESK, barrier=False)
 gate = SimpleNamespace(is_reached=False, is_open=False)
@@ -67,6 +69,12 @@ async def reach_second_run(handle):
     await eventually(lambda: gate.is_reached, what="the second run has replayed")
 
 
+async def audited(site):
+    async with site.channel("viewer") as channel:
+        page = await OperatorServiceStub(channel).ListAuditEntries(ListAuditEntriesRequest(saga_id="s"))
+    return sorted((entry.verb, entry.actor) for entry in page.audit_entries)
+
+
 async def test_a_starter_cannot_drive_a_function_and_gets_only_its_output_unmasked(site):
     async with started(site) as handle:
         await reach_second_run(handle)
@@ -78,6 +86,8 @@ async def test_a_starter_cannot_drive_a_function_and_gets_only_its_output_unmask
                     sagas.GetSagaHistory(pb.GetSagaHistoryRequest(**RUN)),
                     sagas.ExecuteStep(step),
                     sagas.KeepSagaAlive(pb.KeepSagaAliveRequest(**RUN)),
+                    sagas.KeepSagaAlive(pb.KeepSagaAliveRequest(**RUN, suspension={"outcome_count": 1})),
+                    sagas.KeepSagaAlive(POLL),
                     sagas.EndRun(pb.EndRunRequest(**RUN, output=packed(StoreResponse()))),
                 ):
                     assert (await refused(call)).reason == "PERMISSION_DENIED"
@@ -97,20 +107,35 @@ async def test_a_history_is_masked_unless_its_disclosure_is_audited(site):
         assert history.masked == (b"canary" not in history.SerializeToString())
         return history.masked
 
-    async def audited():
-        async with site.channel("viewer") as channel:
-            page = await OperatorServiceStub(channel).ListAuditEntries(ListAuditEntriesRequest(saga_id="s"))
-        return sorted((entry.verb, entry.actor) for entry in page.audit_entries)
-
     async with started(site) as handle:
         await reach_second_run(handle)
         for token in ("starter", "viewer", "worker", "operator"):
             assert await is_masked(token)
-        assert await audited() == [("SignalSaga", "starter")]
+        assert await audited(site) == [("SignalSaga", "starter")]
 
         assert not await is_masked("operator", reveal=True)
         assert not await is_masked("operator", driver=2)
-        assert (await audited()).count(("GetSagaHistory", "operator")) == 2
+        assert (await audited(site)).count(("GetSagaHistory", "operator")) == 2
+
+
+async def test_a_live_outcome_is_disclosed_only_to_the_current_run_and_an_operator_is_audited(site):
+    async def poll(token, request=POLL):
+        async with site.channel(token) as channel:
+            return await SagaServiceStub(channel).KeepSagaAlive(request)
+
+    async with started(site) as handle:
+        await reach_second_run(handle)
+        assert b"canary" in (await poll("worker")).outcome.response.value
+
+        # Neither a plain heartbeat nor the number of another run discloses the signal.
+        assert b"canary" not in (await poll("operator", pb.KeepSagaAliveRequest(**RUN))).SerializeToString()
+        for driver, reason in ((0, "INVALID_REQUEST"), (1, "DRIVER_REPLACED")):
+            request = pb.KeepSagaAliveRequest(saga_id="s", driver=driver, suspension=POLL.suspension)
+            assert (await refused(poll("operator", request))).reason == reason
+        assert await audited(site) == [("SignalSaga", "starter")]
+
+        assert b"canary" in (await poll("operator")).outcome.response.value
+        assert await audited(site) == [("KeepSagaAlive", "operator"), ("SignalSaga", "starter")]
 
 
 async def test_the_dead_letter_names_the_grant_that_a_step_needs(site):

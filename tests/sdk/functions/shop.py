@@ -9,6 +9,7 @@ from functools import partial, wraps
 from amends import Rejected, Retry, Service
 from amends.testing import Rehearsal, run
 
+SECOND = timedelta(seconds=1)
 MINUTE = timedelta(minutes=1)
 HOUR = timedelta(hours=1)
 
@@ -80,3 +81,16 @@ def on_virtual_time(test):
 
 def now_s():
     return asyncio.get_running_loop().time()
+
+
+async def at(second):
+    """Sleep until this many virtual seconds have passed since the test began."""
+    await asyncio.sleep(second - now_s())
+
+
+async def first_of(*steps):
+    tasks = [asyncio.create_task(step) for step in steps]
+    (winner,), losers = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    for loser in losers:
+        loser.cancel()
+    return winner.result()

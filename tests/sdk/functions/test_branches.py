@@ -6,17 +6,9 @@ from contextlib import suppress
 import pytest
 
 from amends import Committed, RunningSaga
-from tests.sdk.functions.shop import MINUTE, Event, Item, now_s, on_virtual_time
+from tests.sdk.functions.shop import MINUTE, Event, Item, first_of, now_s, on_virtual_time
 
 pytestmark = pytest.mark.virtual_time
-
-
-async def first_of(*steps):
-    tasks = [asyncio.create_task(step) for step in steps]
-    (winner,), losers = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-    for loser in losers:
-        loser.cancel()
-    return winner.result()
 
 
 @pytest.mark.parametrize("pause_s", [0, 10])
@@ -35,7 +27,7 @@ async def test_racing_waits_lose_no_signal(shop, pause_s):
             await handle.signal(name, Event(event_id))
             await asyncio.sleep(pause_s)
         assert isinstance(await shop.end(handle), Committed)
-    assert sorted(shop.log) == ["1", "2", "3", "4"]
+    assert shop.log == ["1", "2", "3", "4"]
     assert now_s() < len(signals) * pause_s + 1
 
 
