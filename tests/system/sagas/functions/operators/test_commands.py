@@ -36,7 +36,6 @@ async def test_a_function_is_started_signalled_and_shown(node, operator, cli, br
     assert f"input: {bill}" in shown
     assert "suspended: the function waits for the signal card_updated" in shown
     assert "queued signals: coupon" in shown
-    assert re.search(r"#2 .* launched", shown)
 
     page = (await browser.get("/sagas/s")).text
     assert "the function waits for the signal card_updated" in page
@@ -50,6 +49,7 @@ async def test_a_function_is_started_signalled_and_shown(node, operator, cli, br
     assert "child s~mail" in watched
     assert "s~mail" in await cli("saga list --parent s")
     assert "s~mail" in (await form(browser, "List all")).text
+    assert re.search(r"#2 .* launched", await cli("saga get s"))
     assert "base64" not in await cli("saga get s --json")
 
 
