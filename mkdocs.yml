@@ -65,6 +65,7 @@ nav:
   - Write sagas:
       - guides/defining-sagas.md
       - guides/saga-functions.md
+      - guides/function-waits.md
       - guides/retries.md
       - guides/running-sagas.md
       - guides/control-flow.md

@@ -19,7 +19,7 @@ from amends_coordinator.grpc_api import (
     trace_context,
     validation,
 )
-from amends_coordinator.grpc_api.servicers import operator_service, static_requests, statistics
+from amends_coordinator.grpc_api.servicers import operator_service, saga_service, static_requests, statistics
 from amends_coordinator.settings import Settings
 
 
@@ -95,6 +95,7 @@ ROWS = (
         f"{client.MAX_STEPS:,}",
         "A signal gets `TOO_MANY_STEPS`; a step fails the run",
     ),
+    ("The `event_id` of a signal", f"{saga_service.EVENT_ID_LIMIT_BYTES} bytes", ""),
     ("Locks of a saga, with one for each value in a list", f"{locks.MAX_LOCKS:,}", ""),
     ("Sagas that wait for one lock", "No limit", ""),
     (

@@ -5,6 +5,7 @@ import pytest
 from tests.support.docs.pages import DOCS, README, blocks
 
 GUIDE = DOCS / "guides" / "saga-functions.md"
+WAITS_GUIDE = DOCS / "guides" / "function-waits.md"
 
 RUN_BOTH_FORMS = """
 from amends import embedded_sync
@@ -68,6 +69,11 @@ def test_guide_and_its_tests(terminal, selection):
     assert " passed" in terminal.run(f"python -m pytest test_checkout.py -k '{selection}'")
 
 
+def test_each_pattern_of_waits_passes_its_test(terminal):
+    terminal.copy(GUIDE, WAITS_GUIDE)
+    assert "4 passed" in terminal.run("python -m pytest --ignore test_checkout.py")
+
+
 def test_check_finds_a_renamed_step_and_accepts_a_successor(terminal):
     check = "amends check checkout.py store.py --against sqlite:///sagas.db"
     assert check in GUIDE.read_text("utf-8")
@@ -103,5 +109,6 @@ def test_a_saga_that_ran_a_breaking_edit_continues_in_the_successor(terminal):
 @pytest.mark.timeout(300)
 def test_examples_type_check(terminal):
     terminal.write("mypy.ini", "[mypy]\n")  # Otherwise mypy finds this project's configuration in a parent folder.
-    terminal.copy(GUIDE, DOCS / "index.md", DOCS / "guides" / "schedules.md")
-    assert terminal.run("mypy --strict place_order.py two_ways.py reports.py subscription.py").startswith("Success")
+    terminal.copy(GUIDE, WAITS_GUIDE, DOCS / "index.md", DOCS / "guides" / "schedules.md")
+    files = "place_order.py two_ways.py reports.py subscription.py packing.py approvals.py rentals.py invoices.py"
+    assert terminal.run(f"mypy --strict {files}").startswith("Success")

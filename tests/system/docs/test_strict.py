@@ -17,7 +17,11 @@ STAND_INS = {
     "load.md": {"notice"},
 }
 """The sagas whose pivot only prints or returns a fixed answer. They illustrate another feature."""
-NEEDS = {"retries.md": [GUIDES / "defining-sagas.md"], "schedules.md": [GUIDES / "saga-functions.md"]}
+NEEDS = {
+    "retries.md": [GUIDES / "defining-sagas.md"],
+    "schedules.md": [GUIDES / "saga-functions.md"],
+    "function-waits.md": [GUIDES / "saga-functions.md"],
+}
 
 
 def sagas_in(files):
