@@ -23,7 +23,7 @@ _attached: set[str] = set()
 def listen(*, first: bool = False, **listeners: _Listener) -> None:
     """Add a listener for each named event, unless it is there. It runs once `attach` has found SQLAlchemy.
 
-    A listener that writes must be `first`, so that the others see its statements before they see the event.
+    A listener that can refuse a commit must be `first`, so that the others do not see that commit.
     """
     with _lock:
         for name, listener in listeners.items():

@@ -60,12 +60,12 @@ class CommitOrder:
     """The transactions that one transaction of a session has begun, one per connection.
 
     Attributes:
-        final_write: Runs once, after the session's last flush and before any connection commits.
+        final_check: Runs before each connection commits, and raises to prevent that.
     """
 
     def __init__(self) -> None:
         self.transactions: list[RootTransaction] = []
-        self.final_write: Callable[[], None] | None = None
+        self.final_check: Callable[[], None] | None = None
         self._last: Connection | None = None
 
     def commit_last(self, connection: Connection) -> None:
@@ -73,31 +73,20 @@ class CommitOrder:
         if self._last is None:
             self._last = connection
 
-    def finish(self) -> None:
-        """Run the final write if the session has committed no connection, because it joined an outer transaction."""
-        try:
-            self.write()
-        except BaseException:
-            for transaction in self.transactions:
-                transaction.rollback()
-            raise
-
     def close(self) -> None:
         """Ignore later commits. A connection that the application bound outlives the session's transaction."""
-        self.final_write = None
+        self.final_check = None
         self._last = None
 
-    def write(self) -> None:
-        """Run the final write, unless it has run."""
-        write = self.final_write
-        self.final_write = None
-        if write is not None:
-            write()
+    def check(self) -> None:
+        """Run the final check, if there is one."""
+        if self.final_check is not None:
+            self.final_check()
 
     def before_commit(self, connection: Connection) -> None:
         """Do what must precede the commit of `connection`."""
         try:
-            self.write()
+            self.check()
             if connection is self._last:
                 for transaction in self.transactions:
                     if transaction.is_active and transaction.connection is not connection:
@@ -165,7 +154,7 @@ def _on_commit(connection: Connection) -> None:
 
 def _on_prepare(connection: Connection, _xid: object) -> None:
     for order in _CONNECTION_ORDERS.get(connection, ()):
-        order.write()
+        order.check()
 
 
 # Before 2.0.38, SQLAlchemy refuses a listener on one connection if its engine came from `execution_options()`.

@@ -4,21 +4,22 @@ PostgreSQL assigns ids before the commit, so a higher id can become visible firs
 transaction takes a transaction-level advisory lock per key before it inserts. It locks in sorted order and writes
 nothing else afterwards, which prevents deadlocks. SQLite has a single writer and needs no locks.
 
-An event waits with the innermost savepoint, and moves outwards each time one is released. However else a savepoint
-ends, its events end with it. The session has no hook that follows all its listeners and flushes, so `before_commit`
-only schedules the insert, and `binds.CommitOrder` runs it when the connections are about to commit.
+The insert is an ordinary `session.execute`, so that a subclass or a `do_orm_execute` listener can route it with the
+work. It runs once a commit has begun and the session has nothing left to flush. SQLAlchemy has no hook for that moment,
+so the outbox adds its listeners to each session behind the application's. A `before_commit` listener that the session
+gets later may run after the insert. Its events are inserted too, although their locks are then out of order.
 """
 
 from __future__ import annotations
 
 import hashlib
 from contextlib import suppress
-from functools import partial
-from typing import TYPE_CHECKING, Any
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
 from weakref import WeakKeyDictionary, WeakSet
 
 from sqlalchemy import BigInteger, Connection, bindparam, event, func, select
-from sqlalchemy.exc import DBAPIError
+from sqlalchemy.exc import DBAPIError, InvalidRequestError
 from sqlalchemy.orm import Session
 
 from amends._shared import engine_events
@@ -29,47 +30,94 @@ from amends.barrier import binds
 from amends.outbox.tables import OUTBOX, RELAY
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable
 
-    from sqlalchemy import Engine, Executable, RootTransaction
-    from sqlalchemy.orm import ORMExecuteState, SessionTransaction
+    from sqlalchemy import Engine, RootTransaction
+    from sqlalchemy.orm import SessionTransaction
 
     from amends._storage.outbox.rows import Row
 
 DATABASES = ("postgresql", "sqlite")
 
-_ENDED = "This transaction has ended. Publish before the commit, not in an after_commit listener."
-_INSERT = OUTBOX.insert().execution_options(amends_outbox=True)
+_INSERT = OUTBOX.insert()
 _WRITE = OUTBOX.delete()
 ROUTING = {"clause": _WRITE}
 """Selects the engine for writes to the outbox, also for a statement that names no table or does not write."""
 
-_ROWS: WeakKeyDictionary[SessionTransaction, list[Row]] = WeakKeyDictionary()
-"""The queued events of each transaction and savepoint. A transaction has an entry if any of its savepoints has."""
+
+@dataclass
+class _Queue:
+    """The events of one transaction.
+
+    Attributes:
+        rows: The events in the order of publishing.
+        written_count: How many of them are in the table.
+        may_be_committing: A commit or a savepoint's release has begun. No hook tells if a listener then refused it.
+        is_due: The commit has reached the outbox's `before_commit` listener.
+        awaits_flush: The commit has yet to flush the session, and the insert follows that flush.
+    """
+
+    rows: list[Row] = field(default_factory=list["Row"])
+    written_count: int = 0
+    may_be_committing: bool = False
+    is_due: bool = False
+    awaits_flush: bool = False
+
+    def unwritten(self) -> list[Row]:
+        return self.rows[self.written_count :]
+
+    def check_written(self) -> None:
+        if self.unwritten():
+            raise OutboxUseError(
+                "This commit would lose outbox events. Publish them and end each savepoint before session.commit()."
+            )
+
+
+_QUEUES: WeakKeyDictionary[SessionTransaction, _Queue] = WeakKeyDictionary()
+_SAVED_COUNTS: WeakKeyDictionary[SessionTransaction, tuple[int, int]] = WeakKeyDictionary()
+"""How many events were queued, and how many were written, when each savepoint began."""
+_RELEASING: WeakSet[SessionTransaction] = WeakSet()
 _RELEASED: WeakSet[SessionTransaction] = WeakSet()
-_COMMITTING: WeakSet[SessionTransaction] = WeakSet()
-"""The transactions that have begun a commit or a savepoint's release. No hook tells if a listener then refused it."""
-_UNWRITTEN: WeakKeyDictionary[RootTransaction, list[Row]] = WeakKeyDictionary()
-"""The events in each of the application's own transactions that only a session's `commit` would insert."""
+_OUTER_QUEUES: WeakKeyDictionary[RootTransaction, _Queue] = WeakKeyDictionary()
+"""The events in each of the application's own transactions. Only a session's `commit` inserts them."""
 
 
 def add(session: Session, row: Row) -> None:
     """Queue a row for the session's current transaction."""
     bind = check_database(session)
     transaction = session.get_transaction() or session.begin()
-    if transaction in _COMMITTING and not transaction.is_active:
-        raise OutboxUseError(_ENDED)
+    queue = _queue_of(session)
+    if not queue.may_be_committing:
+        _listen_last(session, "before_commit", _write_before_commit)
+    elif not transaction.is_active:
+        raise OutboxUseError("This transaction has ended. Publish before the commit, not in an after_commit listener.")
 
-    rows = _ROWS.setdefault(transaction, [])
-    _innermost_rows(session).append(row)
+    queue.rows.append(row)
+    if outer := _outer_transaction(session, bind):
+        _OUTER_QUEUES[outer] = queue
 
-    outer = bind.get_transaction() if isinstance(bind, Connection) else None
-    if outer is not None and session.join_transaction_mode != "create_savepoint":  # Closing would undo the work too.
-        _UNWRITTEN[outer] = rows
+    if queue.is_due and not queue.awaits_flush and session.is_active and _can_query(bind):
+        _write(session, queue)
 
-    # `_before_commit` has run before any listener that publishes.
-    if transaction in _COMMITTING and session.is_active and _can_query(bind):
-        _schedule_write(session, rows)
+
+def _queue_of(session: Session) -> _Queue:
+    transaction = session.get_transaction()
+    assert transaction is not None
+    return _QUEUES.setdefault(transaction, _Queue())
+
+
+def _outer_transaction(session: Session, bind: Engine | Connection) -> RootTransaction | None:
+    """Return the transaction that can keep the session's work after the session has closed."""
+    if isinstance(bind, Connection) and session.join_transaction_mode != "create_savepoint":
+        return bind.get_transaction()
+    return None
+
+
+def _listen_last(session: Session, name: str, listener: Callable[..., None]) -> None:
+    """SQLAlchemy forbids this while the session runs that event."""
+    with suppress(InvalidRequestError):  # A new session does not have the listener yet.
+        event.remove(session, name, listener)
+    event.listen(session, name, listener)
 
 
 def _can_query(bind: Engine | Connection) -> bool:
@@ -83,70 +131,64 @@ def _can_query(bind: Engine | Connection) -> bool:
     return greenlet.getcurrent().parent is not None
 
 
-def _innermost_rows(session: Session) -> list[Row]:
-    transaction = session.get_nested_transaction() or session.get_transaction()
-    assert transaction is not None
-    return _ROWS.setdefault(transaction, [])
-
-
-def _schedule_write(session: Session, rows: list[Row]) -> None:
-    """Prepare the insert while the session still accepts statements. This locks nothing, and `rows` may still grow."""
-    order = binds.commit_order(session)
-    if order.final_write is not None:
+def _write_before_commit(session: Session) -> None:
+    # A commit that finds a savepoint open looks like its release, until the real release calls this a second time.
+    savepoint = session.get_nested_transaction()
+    if savepoint is not None and savepoint not in _RELEASING:
+        _RELEASING.add(savepoint)
         return
 
+    queue = _queue_of(session)
+    if queue.rows:
+        session.flush()
+    queue.is_due = True
+    binds.commit_order(session).final_check = queue.check_written
+
+    _write_if_flushed(session)
+    if queue.awaits_flush:
+        _listen_last(session, "before_flush", _write_if_flushed)  # Another listener may discard all changes.
+        _listen_last(session, "after_flush_postexec", _write_if_flushed)
+
+
+def _write_if_flushed(session: Session, *_: object) -> None:
+    if session.in_transaction() and (queue := _queue_of(session)).is_due:
+        queue.awaits_flush = bool(session.new or session.dirty or session.deleted)
+        if not queue.awaits_flush:
+            _write(session, queue)
+
+
+def _write(session: Session, queue: _Queue) -> None:
+    # The insert runs the application's listeners. If they publish or flush, they must not insert the same rows again.
+    queue.is_due = False
+    try:
+        while rows := queue.unwritten():
+            _insert(session, rows)
+            queue.written_count += len(rows)
+    finally:
+        queue.is_due = True
+
+
+def _insert(session: Session, rows: list[Row]) -> None:
+    """Lock the keys, and insert the rows."""
     connection = session.connection(bind_arguments=dict(ROUTING))
+    binds.commit_order(session).commit_last(connection)
     if binds.is_autocommit(connection):
         warn_once(
             "this session's connection is in AUTOCOMMIT, so outbox events are not atomic with its work: change the "
             "engine's isolation_level"
         )
 
-    order.final_write = partial(_write, connection, *_intercept_insert(session), rows)
-    order.commit_last(connection)
-
-
-class _Intercepted(Exception):
-    """Stops a statement before it reaches the database."""
-
-
-def _intercept_insert(session: Session) -> tuple[Executable, Mapping[str, Any]]:
-    """Return the insert and its options after the session's `do_orm_execute` listeners, which may choose a schema."""
-    statement: Executable = _INSERT
-    options: dict[str, Any] = {}
-
-    def intercept(state: ORMExecuteState) -> None:
-        nonlocal statement
-        if state.execution_options.get("amends_outbox"):  # An earlier listener may run a statement of its own.
-            statement = state.statement
-            options.update(state.local_execution_options)
-            raise _Intercepted
-
-    event.listen(session, "do_orm_execute", intercept)
-    try:
-        with suppress(_Intercepted):
-            session.execute(_INSERT, bind_arguments=dict(ROUTING))
-    finally:
-        event.remove(session, "do_orm_execute", intercept)
-    return statement, options
-
-
-def _write(connection: Connection, statement: Executable, options: Mapping[str, Any], rows: list[Row]) -> None:
-    """Lock the keys, and move the rows to the table."""
-    if not rows:
-        return
-
     if connection.dialect.name == "postgresql":
         for lock in sorted({_lock(row["key"]) for row in rows}):
             connection.execute(select(func.pg_advisory_xact_lock(bindparam("lock", lock, BigInteger))))
 
     try:
-        connection.execute(statement, rows, execution_options=options)
+        with session.no_autoflush:
+            session.execute(_INSERT, rows, bind_arguments=dict(ROUTING))
     except DBAPIError as problem:
         if (meaning := translate_error(problem)) is problem:
             raise
         raise meaning from problem
-    rows.clear()
 
 
 def translate_error(problem: Exception) -> Exception:
@@ -180,7 +222,7 @@ def _lock(key: str) -> int:
 def _warn_of_outer_commit(connection: Connection) -> None:
     """This is not refused, because the session may still commit its events, or may have dropped their work too."""
     outer = connection.get_transaction()
-    if outer is not None and _UNWRITTEN.get(outer):
+    if outer is not None and outer in _OUTER_QUEUES and _OUTER_QUEUES[outer].unwritten():
         warn_once(
             "a Connection committed without its session's outbox events, so they may be lost: call session.commit() "
             "first"
@@ -193,37 +235,48 @@ engine_events.listen(commit=_warn_of_outer_commit)
 # These listeners run before the application's, which may publish or raise.
 
 
+@event.listens_for(Session, "after_transaction_create", insert=True)
+def _after_create(session: Session, created: SessionTransaction) -> None:
+    """Every session gets the listener, because its first event may come from a listener during the commit."""
+    if created.parent is None:
+        _listen_last(session, "before_commit", _write_before_commit)
+    elif created.nested:
+        queue = _queue_of(session)
+        _SAVED_COUNTS[created] = (len(queue.rows), queue.written_count)
+
+
 @event.listens_for(Session, "before_commit", insert=True)
 def _before_commit(session: Session) -> None:
-    """Savepoints count too: a commit that finds one open looks like its release."""
-    transaction = session.get_transaction()
-    assert transaction is not None
-    _COMMITTING.add(transaction)
-    if transaction in _ROWS:
-        _schedule_write(session, _ROWS[transaction])
+    _queue_of(session).may_be_committing = True
 
 
 @event.listens_for(Session, "after_commit", insert=True)
 def _after_commit(session: Session) -> None:
     if (savepoint := session.get_nested_transaction()) is not None:
         _RELEASED.add(savepoint)
-        return
-
-    transaction = session.get_transaction()
-    if transaction is not None and transaction in _ROWS:
-        binds.commit_order(session).finish()
-        if _ROWS[transaction]:
-            raise OutboxUseError(_ENDED)
+    elif (queue := _queue_of(session)).rows:
+        queue.check_written()  # A session in an outer transaction commits no connection, so nothing has checked yet.
         wake_relays()
 
 
 @event.listens_for(Session, "after_transaction_end", insert=True)
 def _after_end(session: Session, ended: SessionTransaction) -> None:
-    if ended in _RELEASED and ended in _ROWS:
-        _innermost_rows(session).extend(_ROWS.pop(ended))
+    if ended.nested and ended not in _RELEASED:
+        queue = _queue_of(session)
+        row_count, queue.written_count = _SAVED_COUNTS.get(ended, (0, 0))
+        del queue.rows[row_count:]
+        queue.awaits_flush = False
+    elif ended in _QUEUES:
+        # After a failed insert, the application must not commit the work through its own connection.
+        queue = _QUEUES[ended]
+        if queue.is_due and not queue.awaits_flush and queue.unwritten():
+            outer = _outer_transaction(session, check_database(session))
+            if outer is not None and outer.is_active:
+                outer.rollback()
 
 
 @event.listens_for(Session, "after_soft_rollback")
 def _after_rollback(_session: Session, ended: SessionTransaction) -> None:
     """An outer transaction needs no warning of these events."""
-    _ROWS.pop(ended, []).clear()
+    if ended in _QUEUES:
+        _QUEUES[ended].rows.clear()

@@ -90,6 +90,12 @@ def generate(seed, endings=ENDINGS, targets=TARGETS):
     ]
 
 
+def adds_late_listener(transaction, *, has_begun):
+    """Whether the session gets a `before_commit` listener during the transaction, which a barrier begins early."""
+    targets = [listener.target for listener in transaction.listeners if listener.event == "before_commit"]
+    return transaction.ending == "refused" or "session, after the actions" in targets or (has_begun and bool(targets))
+
+
 def _actions(rng, depth):
     return [
         Savepoint(_actions(rng, depth - 1), rng.choice(SAVEPOINT_ENDINGS))

@@ -1,7 +1,9 @@
 """An event is stored exactly if its transaction and every savepoint around it commit (O1), in the order of publishing.
 
-A transaction also locks its keys last and in sorted order, so that it cannot deadlock on them. The programs come from
-`programs.py`. A failure names its seed; `AMENDS_TEST_SEED=N` runs only that one.
+A transaction also locks its keys last and in sorted order, so that it cannot deadlock on them, unless it adds a
+`before_commit` listener to its session after it has begun.
+
+The programs come from `programs.py`. A failure names its seed; `AMENDS_TEST_SEED=N` runs only that one.
 """
 
 import os
@@ -11,13 +13,13 @@ from pprint import pformat
 import grpc
 import pytest
 from sqlalchemy import NullPool, create_engine, delete, event, select
-from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 from amends import barrier
 from amends._storage.outbox.starts import CONTENT_TYPE
 from amends.outbox.tables import OUTBOX
-from tests.sdk.outbox.programs import Main, Note, Order, Run, Second, generate
+from tests.sdk.outbox.programs import Main, Note, Order, Run, Second, adds_late_listener, generate
 from tests.support.barrier import participant as barred
 from tests.support.engines import closed, skip_fsync
 from timeline.v1 import timeline_pb2 as pb
@@ -80,7 +82,7 @@ class Databases:
             self.misordered.append("a row was written after a key was locked")
 
     @contextmanager
-    def checking(self, seed, program):
+    def checking(self, seed, program, *, has_begun=False):
         """Yield a list for what must be stored. Compare it with the databases, and empty them."""
         expected = []
         try:
@@ -89,7 +91,8 @@ class Databases:
             assert stored["event"] == [name for kind, name in expected if kind == "event"]
             for table in ("order", "note"):
                 assert sorted(stored[table]) == sorted(name for kind, name in expected if kind == table)
-            assert self.misordered == []
+            assert self.misordered == [] or any(adds_late_listener(each, has_begun=has_begun) for each in program)
+            self.misordered.clear()
         except Exception as error:
             error.add_note(f"Replay with AMENDS_TEST_SEED={seed}:\n{pformat(program)}")
             raise
@@ -126,10 +129,10 @@ async def databases(database, tmp_path):
     await closed(databases.plain_second)
 
 
-async def run_program(databases, program, bind, **options):
+async def run_program(databases, program, bind, base=Session, **options):
     """Return what the model committed. An async session publishes outside `run_sync` wherever it can."""
 
-    class Listened(Session):
+    class Listened(base):
         pass
 
     is_async = not databases.database.threaded
@@ -163,6 +166,46 @@ async def test_programs_store_what_the_model_commits(database, databases, seeds)
         program = generate(seed)
         with databases.checking(seed, program) as expected:
             expected.extend(await run_program(databases, program, database.engine, autoflush=seed % 2 == 0))
+
+
+@pytest.mark.parametrize("seeds", SEEDS)
+async def test_programs_without_late_listeners_lock_their_keys_last(database, databases, seeds):
+    for seed in chosen(seeds):
+        program = generate(seed, ("commit", "open savepoint", "second bind fails"), targets=("class", "session"))
+        with databases.checking(seed, program) as expected:
+            expected.extend(await run_program(databases, program, database.engine))
+
+
+@pytest.mark.parametrize("seeds", FEWER_SEEDS)
+@pytest.mark.parametrize("setup", ["bind_arguments", "invoke_statement", "subclass"])
+async def test_programs_whose_session_routes_each_statement(database, databases, setup, seeds):
+    """The default database has no outbox, so an insert that bypasses the session fails."""
+
+    class TenantSession(Session):
+        def execute(self, statement, params=None, **options):
+            if setup == "subclass":
+                options["bind_arguments"] = {"bind": databases.main}
+            try:
+                return super().execute(statement, params, **options)
+            except Exception:
+                self.rollback()
+                raise
+
+    @event.listens_for(TenantSession, "do_orm_execute")
+    def route(state):
+        assert state.parameters or state.statement.table is not OUTBOX
+        if setup == "invoke_statement":
+            return state.invoke_statement(bind_arguments={"bind": databases.main})
+        if setup == "bind_arguments":
+            state.bind_arguments["bind"] = databases.main
+        return None
+
+    default = databases.second if database.threaded else AsyncEngine(databases.second)
+    for seed in chosen(seeds):
+        program = generate(seed, ("commit", "refused", "open savepoint", "rollback", "close"))
+        with databases.checking(seed, program) as expected:
+            binds = {Order: database.engine}
+            expected.extend(await run_program(databases, program, default, TenantSession, binds=binds))
 
 
 @pytest.mark.parametrize("seeds", FEWER_SEEDS)
@@ -203,7 +246,7 @@ async def test_programs_in_a_barrier(database, databases, seeds):
             endings = ("commit", "commit", "commit", "second bind fails")
             transaction, _ = generate(seed, endings, targets=("session", "session, after the actions"))
             databases.locks.clear()
-            with databases.checking(seed, transaction) as expected:
+            with databases.checking(seed, [transaction], has_begun=True) as expected:
                 answer = await participant.do(barred.Step(saga_id=f"order-{seed}"))
                 assert (answer.code is grpc.StatusCode.OK) == (transaction.ending == "commit"), answer.text
                 if transaction.ending == "commit":

@@ -1,7 +1,7 @@
 """With each way to set up SQLAlchemy, an event commits with its work (O1), or the error says what to write."""
 
 import asyncio
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 
 import pytest
@@ -276,3 +276,41 @@ async def test_autocommit_gets_one_warning(database, caplog):
     await database.publish("a", "one")
     await database.publish("a", "two")
     assert (len(database.written()), caplog.text.count("not atomic")) == (2, 1)
+
+
+@pytest.mark.usefixtures("orders")
+@pytest.mark.parametrize(("name", "is_refused"), [("before_flush", False), ("before_commit", True)])
+def test_listener_that_discards_the_whole_flush_loses_no_event(database, name, is_refused):
+    def replace_with_event(session, *_):
+        publish_text(session, "a", "one")
+        session.expunge_all()
+
+    with database.sync_sessions() as session:
+        session.add(Order())
+        event.listen(session, name, replace_with_event)
+        with pytest.raises(outbox.OutboxUseError, match="would lose") if is_refused else nullcontext():
+            session.commit()
+    assert database.written() == ([] if is_refused else [("a", "one")])
+
+
+@pytest.mark.usefixtures("orders")
+@pytest.mark.parametrize("publishes", [False, True])
+def test_before_commit_listener_sees_the_unflushed_objects(database, publishes):
+    seen = []
+    with database.sync_sessions.begin() as session:
+        session.add(Order())
+        event.listen(session, "before_commit", lambda _: seen.extend(session.new))
+        if publishes:
+            publish_text(session, "a", "one")
+    assert len(seen) == 1
+
+
+@pytest.mark.parametrize("database", ["postgresql-sync"], indirect=True)
+def test_event_survives_the_rollback_of_the_savepoint_that_inserted_it(database):
+    with database.sync_sessions.begin() as session:
+        publish_text(session, "a", "one")
+        outer = session.begin_nested()
+        with session.begin_nested():
+            session.begin_nested()  # With this left open, the release looks like the commit.
+        outer.rollback()
+    assert database.written() == [("a", "one")]

@@ -107,3 +107,23 @@ def test_session_listener_that_moves_only_inserts_moves_the_event():
         session.commit()
         assert session.scalars(select(OUTBOX.c.key), execution_options=moved).all() == ["a"]
     engine.dispose()
+
+
+@pytest.mark.slow
+async def test_search_path_around_invoke_statement_moves_the_event(postgres_database):
+    database = OutboxDatabase(url_for_case(postgres_database, "postgresql-sync"), threaded=True)
+    tenant = database.engine.execution_options(schema_translate_map={None: "tenant"})
+    await database.alter(CreateSchema("tenant"))
+    outbox.TABLES.create_all(tenant)
+
+    @event.listens_for(database.sessions, "do_orm_execute")
+    def move(state):
+        state.session.connection().exec_driver_sql("SET LOCAL search_path = tenant")
+        result = state.invoke_statement()
+        state.session.connection().exec_driver_sql("SET LOCAL search_path = public")
+        return result
+
+    await database.publish("a", "one")
+    with tenant.connect() as connection:
+        assert connection.scalars(select(OUTBOX.c.key)).all() == ["a"]
+    await database.close()
