@@ -27,4 +27,6 @@ jobs:
         with:
           init-shell: none
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      # The first stage uses Debian's own Python if that can create environments.
+      - run: apt-get -qq update && apt-get -qq install --no-install-recommends python3-venv
       - run: .ci/run

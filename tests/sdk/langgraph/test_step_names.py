@@ -31,6 +31,7 @@ async def test_sync_node_names_its_steps_by_their_data(shop):
         current_sync_saga().call("reserve_TEA-42", take, Item("tea"))
 
     run = await shop.start(shop.chain(reserves, fails))
+    assert [saga async for saga in shop.client.watch("s")]  # The watch ends after the `on_compensated` step.
     assert (type(run.error), shop.log) == (KeyError, ["tea", "undo tea", "sorry"])
 
 

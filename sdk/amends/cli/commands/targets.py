@@ -172,9 +172,6 @@ def _imported(place: str) -> ModuleType:
             return _imported_with_django(place)
     except BUILDER_ERRORS:
         raise
-    except SyntaxError as error:
-        hint = ["Save the file as UTF-8."] if re.search("null bytes|utf-8", str(error), re.IGNORECASE) else []
-        raise CommandError(f"{place} can't be imported: {error}", *hint, exit_code=USAGE) from error
     except SystemExit as error:
         raise CommandError(*_unguarded(place, f"it ended the process (exit {error.code})"), exit_code=USAGE) from error
     except ModuleNotFoundError as error:
@@ -182,6 +179,11 @@ def _imported(place: str) -> ModuleType:
     except ImportError as error:
         raise CommandError(*_missing_name(f"{place}{_line(error, place)}", error), exit_code=USAGE) from error
     except Exception as error:
+        # Early releases of Python 3.11 raise ValueError for the null bytes of a UTF-16 file.
+        if isinstance(error, SyntaxError) or "source code string cannot contain null bytes" in str(error):
+            hint = ["Save the file as UTF-8."] if re.search("null bytes|utf-8", str(error), re.IGNORECASE) else []
+            raise CommandError(f"{place} can't be imported: {error}", *hint, exit_code=USAGE) from error
+
         reason = f"{type(error).__name__}: {error}" if str(error) else type(error).__name__
         raise CommandError(*_unguarded(f"{place}{_line(error, place)}", reason), exit_code=USAGE) from error
 
