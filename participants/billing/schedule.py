@@ -3,8 +3,9 @@
 import asyncio
 import logging
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from datetime import datetime, timedelta
+from itertools import islice
 from zoneinfo import ZoneInfo
 
 from cronsim import CronSim
@@ -12,6 +13,19 @@ from cronsim import CronSim
 from amends import SagaIdInUseError
 
 log = logging.getLogger("schedule")
+
+
+def ticks(cron: str, zone: str, after_s: float) -> Iterator[datetime]:
+    # CronSim adjusts for clock changes only in an expression of five fields, so the seconds are added separately.
+    fields = cron.split()
+    seconds_field = fields.pop(0) if len(fields) == 6 else "0"
+    begin = datetime.fromtimestamp(after_s - 60, ZoneInfo(zone))
+    seconds = {tick.second for tick in islice(CronSim(f"{seconds_field} * * * * *", begin), 60)}
+
+    for minute in CronSim(" ".join(fields), begin):
+        for second in sorted(seconds):
+            if minute.timestamp() + second > after_s:
+                yield minute.replace(second=second)
 
 
 async def run_schedule(
@@ -22,8 +36,8 @@ async def run_schedule(
     catch_up: timedelta,
     clock: Callable[[], float] = time.time,
 ) -> None:
-    window_s = catch_up.total_seconds()
-    for tick in CronSim(cron, datetime.fromtimestamp(clock() - window_s, ZoneInfo(zone))):
+    window_s = max(catch_up.total_seconds(), 60)  # Even a punctual worker wakes up a little late.
+    for tick in ticks(cron, zone, clock() - catch_up.total_seconds()):
         # Timestamps stay right when the clocks change. Short sleeps notice a suspended machine.
         while (left_s := tick.timestamp() - clock()) > 0:
             await asyncio.sleep(min(left_s, 60))

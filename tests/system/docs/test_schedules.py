@@ -56,7 +56,7 @@ async def run_for(days, *loops):
         await asyncio.wait_for(asyncio.gather(*loops), days * DAY_S)
 
 
-def started_ticks(recipe, begin, *, days, catch_up_hours=1, outage_s=0):
+def started_ticks(recipe, begin, *, days, catch_up_hours=1, outage_s=0, cron="30 2 * * *"):
     """Return the day of each tick at 02:30 in Berlin, with the time in UTC at which it started."""
     started = []
 
@@ -65,6 +65,8 @@ def started_ticks(recipe, begin, *, days, catch_up_hours=1, outage_s=0):
         offset_s = begin_s - monotonic()
 
         def clock():
+            nonlocal offset_s
+            offset_s += 0.001  # A real clock advances between two readings.
             return offset_s + monotonic()
 
         async def start(tick):
@@ -73,15 +75,26 @@ def started_ticks(recipe, begin, *, days, catch_up_hours=1, outage_s=0):
             started.append((tick.day, f"{datetime.fromtimestamp(clock(), UTC):%H:%M}"))
 
         options = {"zone": "Europe/Berlin", "catch_up": timedelta(hours=catch_up_hours), "clock": clock}
-        await run_for(days, recipe.schedule.run_schedule(start, "30 2 * * *", **options))
+        await run_for(days, recipe.schedule.run_schedule(start, cron, **options))
 
     run(main, longest=timedelta(days=4))
     return started
 
 
-def test_a_daily_tick_starts_once_when_the_clocks_change(recipe):
-    assert started_ticks(recipe, "2025-03-29", days=3) == [(29, "01:30"), (30, "01:00"), (31, "00:30")]
-    assert started_ticks(recipe, "2025-10-25", days=3) == [(25, "00:30"), (26, "00:30"), (27, "01:30")]
+@pytest.mark.parametrize("cron", ["30 2 * * *", "15 30 2 * * *"])
+def test_a_daily_tick_starts_once_when_the_clocks_change(recipe, cron):
+    assert started_ticks(recipe, "2025-03-29", days=3, cron=cron) == [(29, "01:30"), (30, "01:00"), (31, "00:30")]
+    assert started_ticks(recipe, "2025-10-25", days=3, cron=cron) == [(25, "00:30"), (26, "00:30"), (27, "01:30")]
+
+
+def test_ticks_with_seconds_begin_within_a_minute_and_cross_the_repeated_hour(recipe):
+    after_s = datetime.fromisoformat("2025-10-26T00:59:20Z").timestamp()
+    ticks = recipe.schedule.ticks("*/20 * * * * *", "Europe/Berlin", after_s)
+    assert [next(ticks).timestamp() - after_s for _ in range(4)] == [20, 40, 60, 80]
+
+
+def test_a_schedule_without_catch_up_starts_each_new_tick(recipe):
+    assert started_ticks(recipe, "2025-01-10", days=2, catch_up_hours=0) == [(10, "01:30"), (11, "01:30")]
 
 
 def test_missed_ticks_within_the_window_start_oldest_first(recipe):
