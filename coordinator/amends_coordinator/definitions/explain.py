@@ -439,9 +439,11 @@ def _warnings(resolved: pb.SagaDefinition, plan: Plan, schema: Schema) -> Iterat
                 f" {DECLARE}",
             )
 
-    for name in _long_sleeps(resolved) if resolved.locks else ():
+    # With a zero `lock_timeout`, the lock turns other sagas away, and none of them waits.
+    for name in _long_sleeps(resolved) if plan.lock_timeout_us else ():
         problem = f"the saga holds its locks through the sleep {name}, which may last over a day"
-        yield Violation("locks[0]", f"{problem}; move the locks and the steps that need them into a child saga")
+        remedy = "move the locks and the steps that need them into a child saga"
+        yield Violation("locks[0]", f"{problem}; {remedy}, or accept it with amends check --long-lock-ok {plan.name}")
 
     # A step that is polled may return an unfinished operation, so it gets no warning about its method.
     polls = [step for step in resolved.steps if form_of(step) is Form.POLL]

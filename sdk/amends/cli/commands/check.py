@@ -67,6 +67,10 @@ MissingOk = Annotated[
     list[str] | None,
     typer.Option(metavar="SAGA.STEP", help="Do not warn that this step's condition is true without a response."),
 ]
+LongLockOk = Annotated[
+    list[str] | None,
+    typer.Option(metavar="SAGA", help="Do not warn that this saga holds its locks through a long sleep."),
+]
 
 
 def check(  # noqa: PLR0913 - one argument for each option
@@ -80,6 +84,7 @@ def check(  # noqa: PLR0913 - one argument for each option
     against: Against = None,
     participant: Participant = "",
     missing_ok: MissingOk = None,
+    long_lock_ok: LongLockOk = None,
 ) -> None:
     """Validate saga definitions and explain how each step handles an unknown outcome.
 
@@ -109,6 +114,8 @@ def check(  # noqa: PLR0913 - one argument for each option
     with nullcontext() if against is None else dry_import():  # A target's threads outlive its import.
         given = list(candidates(targets, described_types(descriptors, proto, include), services))
         results = _check_definitions(given, None if against is None else clean(against), missing_ok or ())
+        for saga_name in long_lock_ok or ():
+            results = [checked.accepting(f"--long-lock-ok {saga_name}") for checked in results]
         report: dict[str, object] = {"definitions": [as_json(checked) for checked in results]}
 
         findings = None

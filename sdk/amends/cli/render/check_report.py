@@ -59,6 +59,13 @@ class Checked:
             return self
         return replace(self, explanation=replace(self.explanation, warnings=(*self.warnings, *added)))
 
+    def accepting(self, option: str) -> Checked:
+        """Return a copy without the warnings that end by offering this command-line option."""
+        if self.explanation is None:
+            return self
+        warnings = tuple(warning for warning in self.warnings if not warning.description.endswith(option))
+        return replace(self, explanation=replace(self.explanation, warnings=warnings))
+
     def step_at(self, path: str) -> str:
         """Return the name of the step that a path points into, or an empty string."""
         match = PLACE.match(path)

@@ -4,9 +4,11 @@ from dataclasses import dataclass
 from datetime import timedelta
 
 import pytest
+from typer.testing import CliRunner
 
 from amends import DefinitionError, Saga
 from amends._shared.child_sagas import needs_format_8
+from amends.cli.app import app
 from amends.cli.commands.check import checked_definition
 from amends.testing import Rehearsal, run
 from amends_coordinator.definitions.errors import InvalidDefinitionError
@@ -69,12 +71,26 @@ def test_an_error_advises_a_longer_timeout_only_below_the_limit(days, advice):
         (sleeper(DAY, locked=True), None),
         (sleeper(None, DAY, locked=True), None),
         (sleeper(2 * DAY), None),
+        (sleeper(14 * DAY, locked=True, lock_timeout=timedelta(0)), None),
     ],
 )
 def test_check_warns_of_a_lock_that_is_held_through_a_long_sleep(saga, sleep):
     warnings = checked_definition(saga.definition(), "").warnings
     problems = [warning.description.partition(",")[0] for warning in warnings]
     assert problems == ([f"the saga holds its locks through the sleep {sleep}"] if sleep else [])
+
+
+long_lock = sleeper(2 * DAY, locked=True)
+long_lock_parent = parent_of(long_lock)
+
+
+@pytest.mark.parametrize(
+    ("target", "accepted", "exit_code"),
+    [("long_lock", "sleeper", 0), ("long_lock", "sleep", 1), ("long_lock_parent", "sleeper", 0)],
+)
+def test_strict_check_accepts_the_long_lock_of_a_named_saga(target, accepted, exit_code):
+    result = CliRunner().invoke(app, ["check", "--strict", "--long-lock-ok", accepted, f"{__name__}:{target}"])
+    assert result.exit_code == exit_code, result.output
 
 
 def test_a_saga_that_waited_for_its_lock_gets_its_whole_timeout():
