@@ -18,7 +18,7 @@ NO_STEP = "-"
 """The `failure_step` of a rollback that no step caused."""
 
 _STATES = "running, committed, compensating, compensated or compensation_failed"
-_LOCK_HELP = "Has or waits for this lock. The holder is first. A bare name lists all its values, oldest saga first."
+_LOCK_HELP = "Has or waits for this lock. The holder is first. A bare name then lists all its values, oldest first."
 _DATE_AS_END = "A date means 00:00 UTC, so give the next date to include that day."
 
 

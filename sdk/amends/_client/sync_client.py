@@ -384,8 +384,8 @@ class SyncSagaClient:
         stalled_for: Has work left and has made no progress for this long.
         parent: Was started by the saga with this id, as a child or to call its `on_dead_letter` step.
         without_parent: Was not started by another saga.
-        lock: Has or awaits this lock: `("account", "A7")`. The holder is first. A name alone lists the sagas of all
-            its values, oldest first.
+        lock: Has or awaits this lock: `("account", "A7")`. The holder is first. A name alone lists the queue of the
+            lock without a value, and then the sagas of all its values, oldest first.
         page_size: Sagas per request, up to 1,000. 0 means 100.
 
     Raises:

@@ -526,8 +526,8 @@ class ListSagasRequest(_message.Message):
     this field, so check `Saga.locks` in the response.
     """
     lock_value: _builtins.str
-    """The lock's value, an integer in decimal. Requires `lock_name`. Empty: all locks with that name. If any has a
-    value, their sagas are listed oldest first. Release 0.5.0 lists only the lock that has no value.
+    """The lock's value, an integer in decimal. Requires `lock_name`. Empty: all locks with that name. The queue of
+    the lock without a value comes first, and then the other sagas, oldest first. Release 0.5.0 lists only that queue.
     """
     given_up: _builtins.bool
     """Only sagas with `Saga.given_up`. Default: all. An older coordinator ignores this field and the next two, so check

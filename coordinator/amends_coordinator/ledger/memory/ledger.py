@@ -359,11 +359,10 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
     def _list_queue(self, wanted: SagaFilter, lock_id: LockId, *, limit: int, after: Position | None) -> Page:
         queues = self.store.lock_queues()
         named = {other for other in queues if wanted.any_lock_value and name_of(other) == name_of(lock_id)}
-        # Positions order only one queue, so the sagas of a name's different values are ordered by creation time.
-        if named <= {lock_id}:
-            places = [(Instant(record.lock_position), record) for record in queues.get(lock_id, ())]
-        else:
-            places = [(record.stored.saga.created_time, record) for other in named for record in queues[other]]
+        places = [(Instant(record.lock_position), record) for record in queues.get(lock_id, ())]
+        # The sagas of the name's other values follow by creation time, which is above every position.
+        others = (record for other in named for record in queues[other] if lock_id not in record.lock_ids)
+        places += [(record.stored.saga.created_time, record) for record in others]
 
         by_cursor = {
             (place, record.stored.saga.id): replace(record.stored, waits_for=record.waits_for)

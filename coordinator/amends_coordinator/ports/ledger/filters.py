@@ -62,8 +62,8 @@ class SagaFilter:
     unless they wait for locks or a hold, have only waited for a slot since, or only wait for children while a
     descendant is not stalled. `queues` overrides this for the sagas in some queues. `parent_id` relies on each child
     having a `derived_id`. A purged saga keeps its parent. `lock_id` selects the queue of a lock, in its own order, and
-    excludes `parent_id`. With `any_lock_value`, it selects all queues of the lock's name, oldest saga first, unless
-    its own is the only one. `failure_step` also matches the items of a fan-out. `may_be_given_up` applies the function
+    excludes `parent_id`. With `any_lock_value`, the remaining sagas in the other queues of the lock's name follow,
+    with the oldest first. `failure_step` also matches the items of a fan-out. `may_be_given_up` applies the function
     of that name in `core.given_up`, and the caller judges the sagas that remain.
     """
 

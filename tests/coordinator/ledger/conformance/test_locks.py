@@ -289,6 +289,16 @@ async def test_a_name_lists_each_saga_of_its_queues_once_and_oldest_first(queues
         assert (await queues.ledger.list_sagas(other, limit=limit, before=None)).sagas == ()
 
 
+@pytest.mark.parametrize("limit", [1, 2, 3, 100])
+async def test_a_name_lists_the_queue_of_its_lock_without_a_value_first(queues, limit):
+    for saga_id, accounts in (("tea", "a"), ("holder", [""]), ("cup", "b"), ("both", ["", "a"]), ("last", [""])):
+        await queues.start(saga_id, accounts)
+    expected = ["holder", "both", "last", "tea", "cup"]
+    assert await queues.listed("", any_lock_value=True, limit=limit) == expected
+    await queues.grant()
+    assert await queues.listed("", any_lock_value=True, limit=limit) == expected
+
+
 async def test_a_dead_letter_counts_the_sagas_behind_it(queues):
     for saga_id, accounts in (("holder", "ab"), ("both", "ab"), ("gone", "a"), ("one", "b"), ("other", "c")):
         await queues.start(saga_id, accounts)

@@ -147,11 +147,11 @@ def filtered_rows(
 
 
 @lru_cache(CACHED)
-def queue_rows(shapes: tuple[Shape, ...], *, of_all_values: bool) -> Select[*tuple[Any, ...]]:
+def queue_rows(shapes: tuple[Shape, ...], *, of_other_values: bool) -> Select[*tuple[Any, ...]]:
     """Select the position, check time and id of `size` matching sagas in the queue of a lock.
 
-    They are behind `after_position`, and were started after `after_time` and `after_id`. With `of_all_values`, they are
-    from all queues of the lock's name, and have a creation time in place of both a position and a check time.
+    They are behind `after_position`, and were started after `after_time` and `after_id`. With `of_other_values`, they
+    are only in the other queues of the lock's name. They then have no position, and a creation time for a check time.
     """
     queued = schema.saga_lock.alias("queued").c
     position = locks.listed_position(queued)
@@ -161,9 +161,12 @@ def queue_rows(shapes: tuple[Shape, ...], *, of_all_values: bool) -> Select[*tup
     is_wanted = select(and_(was_created, is_newer, *conditions)).select_from(_saga).where(_saga.c.id == queued.saga_id)
     size = bindparam("size", type_=Integer())
 
-    if of_all_values:
+    if of_other_values:
         created_time = select(_saga.c.created_time).where(_saga.c.id == queued.saga_id).scalar_subquery().label("time")
         sagas = select(null(), created_time, queued.saga_id).where(_has_lock_name(queued), is_wanted.scalar_subquery())
+        own = schema.saga_lock.c
+        own_row = _looked_up(own.saga_id == queued.saga_id, own.lock_id == bindparam("lock_id"))
+        sagas = sagas.where(own_row.scalar_subquery().is_(None))
         return sagas.group_by(queued.saga_id).order_by(created_time, queued.saga_id).limit(size)
 
     is_further = position > bindparam("after_position", type_=BigInteger())
@@ -176,13 +179,6 @@ def queue_rows(shapes: tuple[Shape, ...], *, of_all_values: bool) -> Select[*tup
         .order_by(position, check_time, queued.saga_id)
         .limit(size)
     )
-
-
-@lru_cache(1)
-def row_of_another_value() -> Select[int]:
-    """Select a row from any queue that has the name of `lock_id`, but another value."""
-    queued = schema.saga_lock.c
-    return _looked_up(_has_lock_name(queued), queued.lock_id != bindparam("lock_id"))
 
 
 def _has_lock_name(row: Columns) -> ColumnElement[bool]:

@@ -44,6 +44,9 @@ SHORT_SLICE = 20
 FIRST_SLICE = 250
 MAX_VISITS = 8_000
 
+_BARE_QUEUE_OFFSET = 10**17
+"""Above `UNNUMBERED` plus any creation time, and low enough for a page token."""
+
 
 class Found(NamedTuple):
     """The positions of a page's sagas, and the cursor of the next page (None on the last)."""
@@ -96,37 +99,48 @@ def find(
 def _find_in_queue(
     connection: Connection, wanted: SagaFilter, lock_id: LockId, *, limit: int, after: Position | None
 ) -> Found:
-    """A cursor has a saga's position or, if it has none yet, `UNNUMBERED` plus its creation time.
+    """List the lock's own queue. For a bare name, continue with the sagas of its other values.
 
-    A pass may number the remaining sagas before the next page. It does so in the order of those times.
+    A cursor has a saga's position or, if it has none yet, an offset plus its creation time. A pass may number the
+    remaining sagas before the next page. It does so in the order of those times. The sagas of other values have no
+    common positions, so their cursors always have a time. The offset tells which part of the list a cursor is in.
     """
-    lock = {"lock_id": lock_id, "lock_name": name_of(lock_id)}
-    of_all_values = wanted.any_lock_value and bool(connection.scalar(list_statements.row_of_another_value(), lock))
-
     conditions = index_scans.conditions(wanted).values()
     shapes = tuple(condition.shape for condition in conditions)
-    statement = list_statements.queue_rows(shapes, of_all_values=of_all_values)
     created = index_scans.creation_range(wanted)
-    values = {
-        **_values_of(conditions),
-        **created,
-        **lock,
-        "after_position": -1,
-        "after_time": created["created_earliest"],
-        "after_id": "",
-        "size": limit + 1,
-    }
-    if after is not None:
-        after_place, after_id = after
-        if after_place >= UNNUMBERED:
-            values |= {"after_time": after_place - UNNUMBERED, "after_id": after_id}
-        else:
-            values["after_position"] = after_place
 
-    rows: list[Position] = []
-    for position, check_time, saga_id in connection.execute(statement, values):
-        place = UNNUMBERED + check_time if position is None else position
-        rows.append((Instant(place), saga_id))
+    def read(cursor: Position | None, offset: int, *, of_other_values: bool) -> Iterable[Position]:
+        values = {
+            **_values_of(conditions),
+            **created,
+            "lock_id": lock_id,
+            "lock_name": name_of(lock_id),
+            "after_position": -1,
+            "after_time": created["created_earliest"],
+            "after_id": "",
+            "size": limit + 1,
+        }
+        if cursor is not None:
+            after_place, after_id = cursor
+            if after_place >= offset:
+                values |= {"after_time": after_place - offset, "after_id": after_id}
+            else:
+                values["after_position"] = after_place
+
+        statement = list_statements.queue_rows(shapes, of_other_values=of_other_values)
+        for position, check_time, saga_id in connection.execute(statement, values):
+            place = offset + check_time if position is None else position
+            yield Instant(place), saga_id
+
+    if not wanted.any_lock_value:
+        rows = list(read(after, UNNUMBERED, of_other_values=False))
+    elif after is not None and UNNUMBERED <= after[0] < _BARE_QUEUE_OFFSET:
+        rows = list(read(after, UNNUMBERED, of_other_values=True))
+    else:
+        rows = list(read(after, _BARE_QUEUE_OFFSET, of_other_values=False))
+        if len(rows) <= limit:
+            rows += read(None, UNNUMBERED, of_other_values=True)
+
     next_position = rows[limit - 1] if len(rows) > limit else None
     return Found(rows[:limit], next_position)
 
