@@ -1,0 +1,104 @@
+"""A function reacts to a signal during a long step, at any node and after the death of its worker."""
+
+import asyncio
+
+import pytest
+
+from amends import Compensated
+from amends_coordinator.core.model.client import AddStep, EndRun
+from amends_coordinator.engine.commands import CommandRunner
+from tests.support.scenarios import races
+from tests.support.scenarios.coordinator import in_process_coordinator
+from tests.support.scenarios.races import BOUND, Note, called, calls, serving, start_blocked
+from tests.support.waiting import eventually
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+
+
+@pytest.fixture
+def relayed(monkeypatch):
+    """The saga id and the kind of each request that a node has written for another node's saga."""
+    requests = set()
+    relay = CommandRunner.relay
+
+    async def recording(runner, saga_id, request):
+        stored = await relay(runner, saga_id, request)
+        kind = type(request.ending if isinstance(request, EndRun) else request).__name__
+        requests.add((saga_id, request.step.name if isinstance(request, AddStep) else kind))
+        return stored
+
+    monkeypatch.setattr(CommandRunner, "relay", recording)
+    return requests
+
+
+async def start_packing(client):
+    cancelled = await start_blocked(client, races.cancellable, "cancelled", "pack")
+    paid = await start_blocked(client, races.payable, "paid", "pack")
+    return cancelled, paid
+
+
+async def assert_reactions_while_packing(cancelled, paid):
+    await asyncio.gather(cancelled.signal("cancel", Note()), paid.signal("paid", Note()))
+    await called("paid", "receipt")
+    await called("cancelled", "undo pack")
+
+    races.open_gates()
+    end = await cancelled.wait(BOUND)
+    assert isinstance(end, Compensated)
+    assert end.failure.reason == "CANCELLED"
+    assert await races.close(paid) == "paid packed"
+    assert calls == {"cancelled": ["pack", "undo pack"], "paid": ["pack", "receipt"]}
+
+
+@pytest.mark.parametrize("signal_after", ["Listen", "Suspension"])
+async def test_function_reacts_through_a_node_that_does_not_own_it(signal_after, relayed, postgres_ledger, tmp_path):
+    async with (
+        in_process_coordinator(tmp_path, ledger_url=postgres_ledger, abort_grace_s=0.1) as owner,
+        in_process_coordinator(tmp_path, ledger_url=postgres_ledger, abort_grace_s=0.1) as other,
+        races.serving_steps(owner.address),
+    ):
+        async with serving("functions", races.functions, owner.address):
+            cancelled, paid = await start_packing(owner.client)
+
+        async with serving("functions", races.functions, other.address):
+            expected = {("cancelled", signal_after), ("paid", signal_after)}
+            await eventually(lambda: relayed >= expected, what=f"the other node has written {expected}")
+            await assert_reactions_while_packing(cancelled, paid)
+
+    assert relayed >= {("cancelled", "RunRejection"), ("paid", "receipt")}
+
+
+async def test_killed_worker_does_not_delay_the_reaction_until_the_step_ends(postgres_ledger, tmp_path):
+    async with (
+        in_process_coordinator(tmp_path, ledger_url=postgres_ledger, abort_grace_s=0.1) as owner,
+        in_process_coordinator(tmp_path, ledger_url=postgres_ledger, abort_grace_s=0.1) as other,
+        races.serving_steps(owner.address),
+    ):
+        async with races.worker_process(tmp_path, owner.address) as worker:
+            cancelled, paid = await start_packing(owner.client)
+            await worker.kill()
+
+        async with serving("functions", races.functions, other.address):
+            await assert_reactions_while_packing(cancelled, paid)
+
+
+async def test_check_command_replays_races_without_a_false_alarm(tmp_path):
+    async with (
+        in_process_coordinator(tmp_path) as node,
+        races.serving_steps(node.address),
+        serving("functions", races.functions, node.address),
+    ):
+        _, paid = await start_packing(node.client)
+        await paid.signal("paid", Note())
+        await called("paid", "receipt")
+
+        late = [await start_blocked(node.client, races.cancellable, call, call) for call in ("charge", "ship")]
+        await asyncio.gather(*(handle.signal("cancel", Note()) for handle in late))
+
+        for saga_id, names in {"extended": ["extend", "extend"], "returned": ["extend", "paid"]}.items():
+            rental = await start_blocked(node.client, races.rental, saga_id, "remind")
+            for number, name in enumerate(names):
+                await rental.signal(name, Note(str(number)))
+        await races.awaits_close(rental)
+
+        assert "without a problem: 6 of 6" in await races.check_against(node.address)
