@@ -1,0 +1,110 @@
+"""Saga functions with races, beside and after release 0.6.0, in which no wait begins during a step."""
+
+import asyncio
+
+import pytest
+
+from amends import SagaClient
+from tests.support.release import migrate, python_path
+from tests.support.scenarios import races
+from tests.support.scenarios.coordinator import in_process_coordinator
+from tests.support.scenarios.races import Note, calls, node_process, serving, start_blocked, worker_process
+
+pytestmark = [pytest.mark.compatibility, pytest.mark.slow, pytest.mark.timeout(400)]
+
+ORDER_CALLS = ["pack", "charge", "ship"]
+
+
+async def signal_during(client, function, saga_id, call, *names):
+    """Start a saga, and send it signals while a call is blocked."""
+    handle = await start_blocked(client, function, saga_id, call)
+    for name in names:
+        await handle.signal(name, Note())
+    return handle
+
+
+@pytest.mark.parametrize("released_parts", ["node and worker", "node", "worker"])
+async def test_released_behaviour_holds_and_its_histories_replay(released_parts, seventh_release, tmp_path):
+    released = {"PYTHONPATH": python_path(seventh_release)}
+    ledger_url = f"sqlite:///{tmp_path / 'ledger.db'}"
+    sagas = {"unseen": races.cancellable, "listening": races.cancellable, "paid": races.payable, "rental": races.rental}
+
+    async with (
+        node_process(tmp_path, ledger_url, **(released if "node" in released_parts else {})) as node,
+        worker_process(tmp_path, node.address, **(released if "worker" in released_parts else {})),
+        races.serving_steps(node.address),
+        SagaClient(node.address) as client,
+    ):
+        handles = await asyncio.gather(
+            signal_during(client, races.cancellable, "unseen", "pack", "cancel"),
+            start_blocked(client, races.cancellable, "listening", "charge", text="rest"),
+            signal_during(client, races.payable, "paid", "pack", "paid"),
+            signal_during(client, races.rental, "rental", "remind", "extend", "paid"),
+        )
+        races.open_gates()
+        await asyncio.gather(*map(races.awaits_close, handles))
+    assert calls == {"unseen": ORDER_CALLS, "listening": ORDER_CALLS, "paid": ["pack", "receipt"], "rental": ["remind"]}
+
+    async with (
+        in_process_coordinator(tmp_path, ledger_url=ledger_url) as node,
+        serving("functions", races.functions, node.address),
+        races.serving_steps(node.address),
+    ):
+        outputs = [await races.close(node.client.handle(saga, saga_id)) for saga_id, saga in sagas.items()]
+    assert outputs == ["shipped", "shipped", "packed paid", "extend paid"]
+    assert not calls
+
+
+async def start_batch(client, prefix):
+    """Leave sagas in a step with a signal that they may not have seen, and return their functions by id."""
+    batch = {
+        f"{prefix}-charging": (races.cancellable, "charge", "cancel"),
+        f"{prefix}-shipping": (races.cancellable, "ship", "cancel"),
+        f"{prefix}-paid": (races.payable, "pack", "paid"),
+        f"{prefix}-rental": (races.rental, "remind", "extend", "paid"),
+    }
+    async with asyncio.TaskGroup() as group:
+        for saga_id, (function, *events) in batch.items():
+            group.create_task(signal_during(client, function, saga_id, *events))
+    return {saga_id: function for saga_id, (function, *_) in batch.items()}
+
+
+async def test_rolling_upgrade_finishes_every_saga(seventh_release, postgres_database, tmp_path):
+    released = python_path(seventh_release)
+    await migrate(postgres_database, "")
+
+    async with (
+        node_process(tmp_path, postgres_database, PYTHONPATH=released) as old,
+        worker_process(tmp_path, old.address, PYTHONPATH=released) as old_worker,
+        SagaClient(old.address) as old_client,
+        in_process_coordinator(tmp_path, ledger_url=postgres_database) as new,
+        races.serving_steps(new.address),
+    ):
+        sagas = await start_batch(old_client, "old")
+        await start_blocked(old_client, races.cancellable, "listening", "charge", text="rest")
+        sagas["listening"] = races.cancellable
+        assert "without a problem: 5 of 5" in await races.check_against(old.address)
+
+        async with serving("functions", races.functions, new.address):
+            sagas |= await start_batch(new.client, "mixed")
+            await old_worker.stop()
+            sagas |= await start_batch(old_client, "new")
+            assert await old.stop() == 0
+
+            # Only now, because the old node would end this wait during the pivot.
+            await new.client.signal("listening", "cancel", Note())
+
+            races.open_gates()
+            expected_calls = {
+                races.cancellable: ORDER_CALLS,
+                races.payable: ["pack", "receipt"],
+                races.rental: ["remind"],
+            }
+            for saga_id, function in sagas.items():
+                await races.close(new.client.handle(function, saga_id))
+                # The new node repeats the calls that the old one had in flight.
+                assert list(dict.fromkeys(calls[saga_id])) == expected_calls[function]
+
+            # Without the old node, waits race steps.
+            await signal_during(new.client, races.payable, "upgraded", "pack", "paid")
+            await races.called("upgraded", "receipt")
