@@ -1,0 +1,1 @@
+"""Compares random saga functions with the same code on plain asyncio."""
