@@ -136,7 +136,9 @@ class CodeCheck:
         if (handler := compiled.plan.on_dead_letter) is not None:
             yield from self._problems_of(_unstarted(handler, sagas), (handler.name, handler.version))
 
-        calls = list(remaining_calls(sagas, definition, template, compiled.payload_builders))
+        own = self._definitions.get((sagas.name, sagas.version))  # A template does not tell who has added its step.
+        is_function = own is not None and own[0].function
+        calls = list(remaining_calls(sagas, definition, template, compiled.payload_builders, is_function=is_function))
         if builds_input and (builder := compiled.payload_builders.get("")):
             calls.append(RemainingCall(Step(name="(input)"), Direction.LOOKUP, Call(method=builder), frozenset()))
         for remaining in calls:

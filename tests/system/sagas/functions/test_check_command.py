@@ -227,3 +227,42 @@ async def test_every_ledger_counts_the_calls_and_waits_of_a_function(check, shop
             result = await check({'"go"': '"proceed"', "@reserve.compensate": ""}, "--against", node.address)
     assert "renew, step go, 3 unfinished sagas" in result.stdout
     assert "renew, step checked.Shop/CompensateReserve, 3 unfinished sagas" in result.stdout
+
+
+async def test_only_a_function_needs_a_compensation_past_its_point_of_no_return(check, tmp_path):
+    edits = {'saga.pivot("pay"': 'saga.retriable("pay"', "checked.Shop": "final.Shop"}
+    source = SHOP
+    for old, new in edits.items():
+        source = source.replace(old, new)
+    (tmp_path / "deployed.py").write_text(source)
+    shop = runpy.run_path(str(tmp_path / "deployed.py"), run_name="checked_shop")
+    bill = shop["Bill"](SECRET)
+
+    declared = amends.Saga("declared", input=shop["Bill"])
+    declared.step("seat", shop["reserve"](declared.input))
+    declared.retriable("pay", shop["charge"](declared.input))
+
+    async def drive(client):
+        async with client.open(saga_id="driven") as saga:
+            await saga.call("seat", shop["reserve"](bill))
+            opened.set()
+            await saga.commit(then=[saga.defer("pay", shop["charge"](bill))])
+
+    opened = asyncio.Event()
+    async with in_process_coordinator(tmp_path, stop_grace_s=0.05) as node:
+        server = amends.ParticipantServer("shop", coordinator=node.address, stop_grace_s=0)
+        server.add(shop["shop"])
+        async with server, asyncio.TaskGroup() as tasks:
+            driver = tasks.create_task(drive(node.client))
+            await opened.wait()
+            for saga in (shop["renew"], declared):
+                await node.client.start(saga, bill, saga_id=saga.name)
+            await node.client.signal("renew", "go", bill)
+            for saga_id in ("renew", "declared", "driven"):
+                await reach(node.client, saga_id, "pay")
+
+            result = await check(edits | {"@reserve.compensate": ""}, "--against", node.address, "--json")
+            driver.cancel()
+
+    (finding,) = json.loads(result.stdout)["findings"]
+    assert (finding["definition_name"], finding["step"]) == ("renew", "final.Shop/CompensateReserve")
