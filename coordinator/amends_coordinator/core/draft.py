@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from amends_coordinator.core.guards import REFUSALS, is_suspended
 from amends_coordinator.core.index.view import SagaView
-from amends_coordinator.core.model.client import LAUNCH
+from amends_coordinator.core.model.client import LAUNCH, FunctionPlan, StepRole
 from amends_coordinator.core.model.decision import Decision, Records
 from amends_coordinator.core.model.ids import DeadLetterId, Instant, Metadata, SagaId, StepName, item_name
 from amends_coordinator.core.model.instructions import CALL_OF, Instruction, Park
@@ -41,6 +41,7 @@ from amends_coordinator.core.model.states import (
     SagaState,
 )
 from amends_coordinator.core.model.step_sets import ascending
+from amends_coordinator.core.text import clean_text
 from amends_coordinator.core.transitions import IntentMove, SagaMove, move_intent, move_saga
 
 if TYPE_CHECKING:
@@ -302,7 +303,16 @@ class Draft(SagaView):
         if intent.state is not IntentState.PARKED:
             self.move(intent, IntentMove.PARK)
         error_reason = intent.attempts[-1].reason if intent.attempts else ""
-        self.open_dead_letter(intent.step, intent.direction, reason, intent.last_error, error_reason=error_reason)
+
+        error = intent.last_error
+        if reason is DeadLetterReason.REFUSED and self._hides_rejection_from_function(intent):
+            error = clean_text(f"{error} (to handle a rejection past the point of no return, use try_call())")
+        self.open_dead_letter(intent.step, intent.direction, reason, error, error_reason=error_reason)
+
+    def _hides_rejection_from_function(self, call: Intent) -> bool:
+        if not isinstance(self.plan, FunctionPlan) or self.plan.added[call.step].role is not StepRole.FORWARD:
+            return False
+        return bool(call.attempts) and call.attempts[-1].outcome in (Outcome.REJECTED, Outcome.REJECTED_SEALED)
 
     def instruct(self, instruction: Instruction) -> None:
         self._instructions.append(instruction)
@@ -341,6 +351,9 @@ class Draft(SagaView):
         """Return when the next sleep ends, if every step that has started and is not done is a sleep."""
         if self.saga.state is not RUNNING or self.saga.abort_requested or self.dead_letters.open_count:
             return None
+        if self.saga.function is not None and self.saga.function.compensating:
+            return None
+
         index = self.index
         times = list[Instant]()
         unfinished = index.created & ~(index.done | index.settled)
