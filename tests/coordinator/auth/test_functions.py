@@ -85,6 +85,8 @@ async def test_a_starter_cannot_drive_a_function_and_gets_only_its_output_unmask
                 for call in (
                     sagas.GetSagaHistory(pb.GetSagaHistoryRequest(**RUN)),
                     sagas.ExecuteStep(step),
+                    sagas.ExecuteStep(pb.ExecuteStepRequest(**RUN, tried=True, step="more", request=packed(INPUT))),
+                    sagas.ExecuteStep(pb.ExecuteStepRequest(**RUN, compensate=True, step="first")),
                     sagas.KeepSagaAlive(pb.KeepSagaAliveRequest(**RUN)),
                     sagas.KeepSagaAlive(pb.KeepSagaAliveRequest(**RUN, suspension={"outcome_count": 1})),
                     sagas.KeepSagaAlive(POLL),
