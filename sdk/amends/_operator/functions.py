@@ -5,13 +5,15 @@ from collections.abc import Iterator
 from amends._operator.labels import is_launch, is_sleep
 from amends._shared.formats import some_of
 from amends._shared.saga_functions import signal_of
-from amends.v1.saga_pb2 import DIRECTION_ACTION, Intent, Saga
+from amends.v1.saga_pb2 import DIRECTION_COMPENSATION, DIRECTION_LOOKUP, Intent, Saga
 
 _AWAITED = (Intent.STATE_PENDING, Intent.STATE_WAITING, Intent.STATE_PARKED, Intent.STATE_UNKNOWN)
 
 
 def function_notes(saga: Saga) -> Iterator[tuple[str, str]]:
     """Yield a title and a text for each fact about a function that no single call shows."""
+    if saga.status:
+        yield "status", saga.status
     if saga.function and saga.state == Saga.STATE_RUNNING:
         yield from _running_notes(saga)
     elif saga.untaken_signals:
@@ -26,7 +28,7 @@ def _running_notes(saga: Saga) -> Iterator[tuple[str, str]]:
             yield "running", f"run {intent.attempt_count} of the function is live"
         elif intent.state == Intent.STATE_QUEUED:
             queued.append(signal_of(intent.step))
-        elif intent.state in _AWAITED and intent.direction == DIRECTION_ACTION and not is_launch(intent):
+        elif intent.state in _AWAITED and intent.direction != DIRECTION_LOOKUP and not is_launch(intent):
             awaited.append(_awaited(intent))
 
     if saga.suspended:
@@ -40,6 +42,8 @@ def _running_notes(saga: Saga) -> Iterator[tuple[str, str]]:
 
 
 def _awaited(intent: Intent) -> str:
+    if intent.direction == DIRECTION_COMPENSATION:
+        return f"the compensation of {intent.step}"
     if intent.child_saga_id:
         return f"the child saga {intent.child_saga_id}"
     if signal := signal_of(intent.step):

@@ -71,7 +71,11 @@ class Direction(StrEnum):
 
 
 class StepKind(StrEnum):
-    """A step's role relative to the saga's point of no return."""
+    """A step's role relative to the saga's point of no return.
+
+    A `try_call` without a compensation follows that point. It arrives as `PIVOT`, because it may be rejected and
+    cannot be undone.
+    """
 
     COMPENSATABLE = "compensatable"
     READ_ONLY = "read_only"

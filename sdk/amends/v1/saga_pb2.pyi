@@ -64,11 +64,12 @@ class _ResolutionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Resolution
     """
     RESOLUTION_DID_NOT_HAPPEN: _Resolution.ValueType  # 2
     """The call had no effect. A pivot or compensatable step counts as rejected, and the saga rolls back. A retriable step
-    is skipped. Not allowed for a compensation: retry it or undo the step manually.
+    is skipped. A tried step fails in its saga function, and nothing rolls back. Not allowed for a compensation: retry
+    it or undo the step manually.
     """
     RESOLUTION_UNDONE_BY_HAND: _Resolution.ValueType  # 3
     """The action was undone manually, or there was nothing to undo. No compensation is owed. Allowed only for a
-    compensatable step and its compensation. A running saga rolls back.
+    compensatable step and its compensation. For an action, a running saga rolls back unless the step is a tried one.
     """
 
 class Resolution(_Resolution, metaclass=_ResolutionEnumTypeWrapper):
@@ -82,11 +83,12 @@ compensates it. A compensation counts as done.
 """
 RESOLUTION_DID_NOT_HAPPEN: Resolution.ValueType  # 2
 """The call had no effect. A pivot or compensatable step counts as rejected, and the saga rolls back. A retriable step
-is skipped. Not allowed for a compensation: retry it or undo the step manually.
+is skipped. A tried step fails in its saga function, and nothing rolls back. Not allowed for a compensation: retry
+it or undo the step manually.
 """
 RESOLUTION_UNDONE_BY_HAND: Resolution.ValueType  # 3
 """The action was undone manually, or there was nothing to undo. No compensation is owed. Allowed only for a
-compensatable step and its compensation. A running saga rolls back.
+compensatable step and its compensation. For an action, a running saga rolls back unless the step is a tried one.
 """
 Global___Resolution: _TypeAlias = Resolution  # noqa: Y015
 
@@ -276,7 +278,7 @@ class Saga(_message.Message):
     state: Global___Saga.State.ValueType
     """The current state."""
     compensations_owed: _builtins.int
-    """How many compensations are still owed."""
+    """How many compensations a rollback still owes. Those of a running saga function do not count."""
     attention_required: _builtins.bool
     """Whether at least one dead letter is open, in any state."""
     unproven: _builtins.bool

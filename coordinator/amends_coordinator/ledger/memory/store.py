@@ -334,9 +334,14 @@ def purged(record: Record) -> StoredSaga:
     elif isinstance(plan, ClientPlan):
         plan = ClientPlan(plan.name, plan.version, (), plan.timeout_us, plan.failure_policy)
 
+    session = saga.client
+    if session is not None and session.function is not None:
+        session = replace(session, function=replace(session.function, status=""))
+
     emptied = replace(
         saga,
         plan=plan,
+        client=session,
         input=b"",
         output=None,
         labels=MappingProxyType({}),

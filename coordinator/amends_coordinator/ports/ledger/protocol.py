@@ -245,10 +245,12 @@ class Ledger(DeploymentStore, ClusterStore, HoldStore, OperatorStore, Protocol):
     async def purge(self, *, ended_before: Instant, limit: int) -> int:
         """Purge up to `limit` sagas that ended before an instant, oldest first, and return the count.
 
-        Purging removes the input, output, labels, baggage, chosen participants and intents. It also clears the failure
-        message and dead letter errors, which may quote payloads. The rest of the saga's row, its dead letters and audit
-        entries remain. `version` is incremented and the times are unchanged. Sagas with an open dead letter, remaining
-        work or a locked row are skipped. A batch is also bounded by size, so only a count of 0 means that none is left.
+        Purging removes the input, output, labels, status, baggage, chosen participants and intents. It also clears the
+        failure message and dead letter errors, which may quote payloads. The rest of the saga's row, its dead letters
+        and audit entries remain. `version` is incremented and the times are unchanged.
+
+        Sagas with an open dead letter, remaining work or a locked row are skipped. A batch is also bounded by size, so
+        only a count of 0 means that none is left.
         """
         ...
 

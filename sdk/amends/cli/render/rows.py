@@ -97,5 +97,6 @@ def _note(saga: Saga, *, shows_progress_time: bool) -> Text:
         Text(f"sleeps until {instant(saga.sleep_end_time)}", QUIET) if saga.HasField("sleep_end_time") else Text(),
         Text(wait_text(saga), QUIET),
         Text(f"no progress since {instant(saga.progress_time)}", BACKWARD) if shows_progress_time else Text(),
+        Text(f"status: {cut(saga.status, LONGEST_NAME)}") if saga.status else Text(),
     ]
     return Text(", ").join(note for note in notes if note)

@@ -6,6 +6,7 @@ Each task has its own transaction and must be idempotent, because the writer rep
 from __future__ import annotations
 
 import json
+import re
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
@@ -314,4 +315,18 @@ def purge(connection: Connection, *, ended_before: Instant, limit: int) -> int:
         "version": saga.c.version + 1,
     }
     connection.execute(update(saga).where(saga.c.id.in_(ids)).values(row))
+    _erase_statuses(connection, ids)
     return len(ids)
+
+
+def _erase_statuses(connection: Connection, ids: Sequence[SagaId]) -> None:
+    """Edit each session as text, so that a corrupt one cannot stop retention, and a newer release's fields stay."""
+    saga = schema.saga
+    column = saga.c.client_session
+    with_status = select(saga.c.id, column).where(saga.c.id.in_(ids), column.contains('"status":'))
+    rows = [
+        {"saga_id": saga_id, column.name: re.sub(r'"status":"(\\.|[^"\\])*"', '"status":""', session)}
+        for saga_id, session in connection.execute(with_status)
+    ]
+    if rows:
+        connection.execute(update(saga).where(saga.c.id == bindparam("saga_id")), rows)
