@@ -190,8 +190,10 @@ class Simulation:
             await self._request(lambda engine: engine.commands.signal(saga_id, OPERATOR, step=SIGNAL, payload=b""))
 
     async def _cancel(self, saga_id):
-        """Cancel a function at about the time of its second pivot, and return whether that was in time."""
-        await asyncio.sleep(self.random.uniform(0, 1))
+        """Cancel a function, and return whether that came before its second pivot."""
+        if self.random.random() < 0.7:
+            await self._last_list(saga_id)
+        await asyncio.sleep(self.random.uniform(0, 0.3))
         with suppress(CommandRefusedError):  # The saga may roll back already, or have ended.
             stored = await self._request(
                 lambda engine: engine.commands.signal(saga_id, OPERATOR, step=CANCEL, payload=b"")
@@ -200,6 +202,15 @@ class Simulation:
                 self.world.record("cancellation", saga_id)
                 self.world.cancelled.add(saga_id)
         return saga_id in self.world.cancelled
+
+    async def _last_list(self, saga_id):
+        """Wait until a run has listed its waits just before the second pivot, or will no longer do so."""
+        while True:
+            saga = self.world.store.records[saga_id].stored.saga
+            has_card = any(row.step.startswith(SIGNAL) and row.outcome_number for row in saga.intents)
+            if (has_card and saga.function.listener) or CHARGE in saga.plan.added or saga.failure:
+                return
+            await asyncio.sleep(0.1)
 
     async def _next_pivot(self, saga_id):
         """Wait until a function has an open pivot or has ended. An abort at a random time would seldom meet one."""

@@ -23,6 +23,8 @@ from tests.verification.model.explore.functions.state import (
 
 def unseen_outcomes(state, seen_count):
     """Return the steps whose outcome a run has not seen, including its waits that are over and have yet to end."""
+    if seen_count is None:  # A run that has listed no waits sends no count.
+        return []
     numbered = [row.step for row in state.saga.intents if row.outcome_number > seen_count]
     return numbered + [name for name in state.facts.awaited if _over_time(state.saga, name) <= state.at.now]
 
@@ -135,7 +137,8 @@ def _end_time(saga, wait):
 
 def _order(before, wait, after):
     """The wait that was over first ends first. Signals keep their order even if their times are equal."""
-    rivals = _racing(before).intersection(after.saga.function.waits)
+    # A call that this decision begins takes the early waits out of the race.
+    rivals = _racing(before) & _racing(before._replace(saga=after.saga)) & set(after.saga.function.waits)
     arrival_times = {identity: time for _, identity, time in after.facts.signals}
     own_time = arrival_times.get(identity_of(wait), _end_time(after.saga, wait))
     for rival in () if after.facts.is_restored else rivals:
