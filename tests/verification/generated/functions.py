@@ -1,8 +1,9 @@
 """Runs generated saga functions in a `Rehearsal`, and judges them.
 
-Two rules add to those of `tests.support.generated.functions.oracle`:
+Three rules add to those of `tests.support.generated.functions.oracle`:
 
 * `hold-ignored`: a step took effect under a hold that covers it.
+* `wait-late`: a slow step ended before the short sleep beside it, although nothing disturbed the function.
 * `kills-differ`: a run with kills at every point has other effects or outcomes than a run without.
 """
 
@@ -20,7 +21,7 @@ from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
 from tests.support.generated.actors import AUDIT, Host
 from tests.support.generated.functions.actors import LAUNCH, Family, count_functions
 from tests.support.generated.functions.oracle import judge_functions, outcome_of
-from tests.support.generated.functions.service import Application
+from tests.support.generated.functions.service import OVERTAKEN, Application
 from tests.support.generated.functions.syntax import FAILING_ATTEMPTS
 from tests.support.generated.oracle import Violation
 from tests.support.generated.participants import Database
@@ -164,6 +165,7 @@ class FunctionSimulation:
         self._violations += [Violation("coordinator-error", failure.saga_id, failure.error) for failure in failures[:1]]
         has_faults = any(incident.kind not in ("hold", "down") for incident in self._scenario.incidents)
         self._violations += judge_functions(self._families, rows, has_faults=has_faults)
+        self._violations += self._late_waits()
 
         results = {(row.saga_id, row.step, row.kind, row.detail) for row in rows}
         results |= {(record.saga.saga_id, outcome_of(record.saga)) for record in self._records()}
@@ -172,6 +174,17 @@ class FunctionSimulation:
 
     def _records(self):
         return [record for family in self._families for record in family.records.values()]
+
+    def _late_waits(self):
+        """No wait ends while a function's next run is delayed, so a step may then overtake one."""
+        if self._scenario.incidents or self._scenario.capacity:
+            return
+        for record in self._records():
+            is_disturbed = any(record.run_errors) or "terminate" in record.events
+            for intent in record.saga.intents:
+                if intent.step.endswith(OVERTAKEN) and not is_disturbed:
+                    step = intent.step.removesuffix(OVERTAKEN)
+                    yield Violation("wait-late", record.saga.saga_id, f"{step} ended before its reminder")
 
     def _counts(self):
         counts = count_functions(self._families)

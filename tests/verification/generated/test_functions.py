@@ -11,6 +11,7 @@ from tests.support.generated.functions.draw import draw_function_scenario
 from tests.support.generated.functions.syntax import (
     Block,
     Call,
+    Cancellable,
     Case,
     Child,
     Gather,
@@ -31,6 +32,7 @@ pytestmark = pytest.mark.slow
 
 SEAT = Call("seat", "call")
 PAYMENT = Try((Call("pay", "pivot", is_rejected=True, flaw="slow"),), (Call("pay_again", "pivot"),))
+CANCELLED_TOO_LATE = Cancellable((Call("cancel_pay", "pivot", flaw="slow"), Call("ship", "call")))
 KILLS = ("kill_worker", "kill_node")
 
 
@@ -99,9 +101,22 @@ def test_drawn_edit_repeats_an_effect_without_the_history_check(monkeypatch, cap
         ),
         ("needs_compensation", False, scenario_of(SEAT, Reject()), "effect-left"),
         ("sleep_has_ended", True, scenario_of(Sleep("pause"), SEAT), "wrong-effect"),
+        ("has_listed_waits", False, scenario_of(Call("pack", "call", flaw="slow", rival="reminder")), "wait-late"),
+        ("pivot_stops_waits", False, scenario_of(CANCELLED_TOO_LATE), "failed-run"),
+        ("waits_yielding_to_calls", (), scenario_of(CANCELLED_TOO_LATE), "failed-run"),
     ],
 )
 def test_oracle_finds_a_broken_guard(monkeypatch, guard, answer, scenario, rule):
     assert broken_rules(scenario) == set()
     monkeypatch.setattr(guards, guard, lambda *_: answer)
     assert rule in broken_rules(scenario)
+
+
+def test_oracle_finds_a_charge_after_a_cancellation(monkeypatch):
+    """S6. The listener would end during the first step, and the pivot would be refused, so both guards must go."""
+    scenario = scenario_of(Cancellable((Call("cancel_pack", "call", flaw="slow"), Call("pay", "pivot"))))
+    assert broken_rules(scenario) == set()
+
+    monkeypatch.setattr(guards, "has_listed_waits", lambda *_: False)
+    monkeypatch.setattr(guards, "has_seen_everything", lambda *_: True)
+    assert broken_rules(scenario) == {"cancel-ignored"}

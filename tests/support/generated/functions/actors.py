@@ -15,8 +15,8 @@ from amends.v1 import saga_pb2
 from amends.v1.saga_pb2 import DeadLetter
 from tests.support.generated.actors import AUDIT, ENDED
 from tests.support.generated.evidence import BY_HAND
-from tests.support.generated.functions.service import SIGNAL, Job, Result
-from tests.support.generated.functions.syntax import mix
+from tests.support.generated.functions.service import CANCEL, SIGNAL, Job, Result
+from tests.support.generated.functions.syntax import CANCEL_PREFIX, mix
 from tests.support.generated.shrink import encode
 
 LAUNCH = "amends_run"
@@ -37,6 +37,7 @@ class Record:
         events: The commands that were sent, and their replies.
         skipped: The steps that the operator resolved as not having happened.
         steps_at_abort: Its steps when an abort was first known to wait for a pivot.
+        steps_at_cancel: Its steps just after a cancellation was acknowledged.
         run_errors: The reasons for which its runs have failed.
     """
 
@@ -44,6 +45,7 @@ class Record:
     events: set[str] = field(default_factory=set)
     skipped: set[str] = field(default_factory=set)
     steps_at_abort: set[str] | None = None
+    steps_at_cancel: set[str] | None = None
     run_errors: set[str] = field(default_factory=set)
 
     @property
@@ -138,6 +140,9 @@ class Family:
         for command in [each for each in self._unsent if not each.trigger or getattr(saga, each.trigger)]:
             self._unsent.remove(command)
             commands.create_task(self._send(command, self.case.name if command.hits_root else saga_id))
+        if "cancel" not in record.events and any(intent.step.startswith(CANCEL_PREFIX) for intent in saga.intents):
+            record.events.add("cancel")
+            commands.create_task(self._cancel(record))
         with suppress(SignalNotExpectedError, TimeoutError):
             async with asyncio.timeout(SIGNAL_BOUND_S):
                 await self._send_signals(saga)
@@ -166,9 +171,23 @@ class Family:
         for intent in saga.intents:
             name, _, count = intent.step.partition("_ask_")
             if count and (saga.saga_id, name) not in self._signalled:
+                has_ids = name.endswith("_ids")
                 for number in (*range(int(count)), 0):
-                    await self._host.client.signal(saga.saga_id, SIGNAL, Result(mix(name, number)))
+                    payload = Result(mix(name, 0 if has_ids else number))
+                    event_id = f"{name}-{number}" if has_ids else ""
+                    await self._host.client.signal(saga.saga_id, SIGNAL, payload, event_id=event_id)
                 self._signalled.add((saga.saga_id, name))
+
+    async def _cancel(self, record):
+        saga_id = record.saga.saga_id
+        try:
+            await self._host.client.signal(saga_id, CANCEL, Result(0))
+        except SignalNotExpectedError:
+            record.events.add("cancel_refused")
+            return
+
+        saga = await self._host.client.get(saga_id)
+        record.steps_at_cancel = {intent.step for intent in saga.intents}
 
     async def _send(self, command, saga_id):
         await asyncio.sleep(command.delay_s)
@@ -265,5 +284,7 @@ def count_functions(families):
         counts["mismatches"] += "HISTORY_MISMATCH" in record.run_errors
         counts["silent_runs"] += "FUNCTION_SILENT" in record.run_errors
         counts["abort_in_pivot"] += record.steps_at_abort is not None
+        counts["cancelled"] += saga.failure.reason == "ORDER_CANCELLED"
+        counts["reminders"] += any(intent.step.endswith("_reminder") for intent in saga.intents)
         counts.update(sorted(record.events))
     return counts

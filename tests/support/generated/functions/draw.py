@@ -1,6 +1,7 @@
 """Draws programs, and the commands and incidents that they meet."""
 
 import itertools
+from dataclasses import replace
 from typing import NamedTuple
 
 from tests.support.generated.draw import Dice
@@ -10,6 +11,7 @@ from tests.support.generated.scenario import Incident, Scenario
 
 RETENTION_S = 150
 DEFINITIONS = ("signalled", "signalled", "signalled", "plain", "plain", "locked", "blocking")
+THEME_DEFINITIONS = {"locks": ("locked",), "reruns": ("plain", "plain", "locked"), "cancellations": ("signalled",)}
 COMMANDS = ("abort", "abort", "abandoned_abort", "terminate", "terminate", "run_now", "start")
 TRIGGERS = ("", "", "pivot_open", "suspended", "parent_saga_id", "attention_required", "point_of_no_return_passed")
 
@@ -40,7 +42,7 @@ class FunctionDice(Dice):
         trouble: At 0, a program has one possible set of effects, and needs no operator.
         is_repeatable: Every saga commits, and sends the same requests again after a restore that loses writes.
         theme: "pivots" are slow and meet aborts. "locks" and "reruns" select the definitions that allow them.
-            "terminate" adds that command.
+            "terminate" adds that command, and "cancellations" makes most points of no return `Cancellable`.
     """
 
     is_repeatable = False
@@ -54,6 +56,8 @@ class FunctionDice(Dice):
         commands = [self._command() for _ in range(self.choice((0, 1, 1, 2)))]
         if self.theme == "pivots":
             commands[:1] = [Request(self.choice(("abort", "abandoned_abort")), 0, "pivot_open", self.chance(0.6))]
+        if self.theme == "cancellations":
+            del commands[:1]
         if self.theme == "terminate":
             commands.append(Request("terminate", 0, self.choice(TRIGGERS), self.chance(0.5)))
         rerun = self.maybe(1 if self.theme == "reruns" else 0.2, ("by_id", "by_id", "by_filter"))
@@ -77,14 +81,14 @@ class FunctionDice(Dice):
         body = (self._call("on_compensated"),) * self.chance(0.3) + self._block(scope)
         if scope.may_reject and self.chance(0.15):
             body += (syntax.Reject(),)
-        elif self.chance(0.6) or self.theme == "pivots":
+        elif self.chance(0.6) or self.theme in ("pivots", "cancellations"):
             final = scope._replace(depth=scope.depth + 1, may_reject=False, is_final=True)
             body += (self._point_of_no_return(scope), *self._block(final))
         parents = ("step", "pivot") + ("declined",) * scope.may_reject
         return Program(body, definition, self.maybe(0.2, parents))
 
     def _definition(self, outer):
-        favorites = {"locks": ("locked",), "reruns": ("plain", "plain", "locked")}.get(self.theme)
+        favorites = THEME_DEFINITIONS.get(self.theme)
         may_time_out = bool(self.trouble) and (outer is None or outer.may_reject)
         definition = self.maybe(0.8, favorites) or self.choice(DEFINITIONS + ("short",) * may_time_out)
         if definition == "locked" and (self.is_repeatable or (outer and outer.has_lock)):
@@ -94,6 +98,10 @@ class FunctionDice(Dice):
     def _point_of_no_return(self, scope):
         """Return a pivot or a retriable step, which may follow pivots that are rejected."""
         form = self.choice(("pivot", "pivot", "pivot", "retriable"))
+        may_listen = self.trouble and scope.may_reject and scope.has_signals and scope.is_async
+        if may_listen and self.chance(0.9 if self.theme == "cancellations" else 0.15):
+            return self._cancellable(form)
+
         may_reject = scope.may_reject and form == "pivot"
         if scope.depth < 2 and self.chance(0.15):
             statement = Child(next(self._labels), form, self.program(scope._replace(may_reject=may_reject)))
@@ -108,6 +116,20 @@ class FunctionDice(Dice):
             statement = Try((self._call("pivot", is_rejected=True),), (*pause, statement))
         return statement
 
+    def _cancellable(self, form):
+        """The cancellation comes during any one call: before the point of no return, at it or after it."""
+        forms = ("call", "pivot", form, "call")
+        calls = [Call(next(self._labels), each, flaw=self.maybe(0.3, ("slow",))) for each in forms]
+        position = self.choice((0, 0, 1, 2, 3))
+        trigger = calls[position]
+        calls[position] = replace(trigger, label=syntax.CANCEL_PREFIX + trigger.label, flaw=self.maybe(0.8, ("slow",)))
+
+        packing, declined, charge, shipping = calls
+        pause = (Sleep(next(self._labels)),) * self.chance(0.3)
+        if position == 1:
+            charge = Try((replace(declined, is_rejected=True),), (charge,))
+        return syntax.Cancellable((packing, *pause, charge, shipping))
+
     def _block(self, scope):
         count = self.choice((1, 1, 2) if scope.depth else (1, 2, 3))
         return tuple(self._statement(scope) for _ in range(count))
@@ -120,7 +142,12 @@ class FunctionDice(Dice):
         if not scope.is_caught and self.chance(0.05 * self.trouble):
             return syntax.Bug()
         is_rejected = scope.may_reject and self.chance(0.35 if scope.is_caught else 0.05)
-        return self._call(self.choice(("call", "call", "call", "read")), is_rejected=is_rejected)
+        call = self._call(self.choice(("call", "call", "call", "read")), is_rejected=is_rejected)
+        if not scope.is_async or call.edit:
+            return call
+
+        rival = self.maybe(0.2, ("sleep", "reminder") + ("signal",) * scope.has_signals)
+        return replace(call, rival=rival, flaw="slow" if rival == "reminder" else call.flaw)
 
     def _compound(self, scope):
         inner = scope._replace(depth=scope.depth + 1)
@@ -162,7 +189,7 @@ class FunctionDice(Dice):
         if not scope.has_signals:
             return Sleep(label, seconds, "sleep" * races)
 
-        receive = syntax.Receive(label, self.choice((1, 2)), self.choice((0, 0, seconds)), races)
+        receive = syntax.Receive(label, self.choice((1, 2)), self.choice((0, 0, seconds)), races, self.chance(0.3))
         sleep = Sleep(next(self._labels), seconds, "signal" * scope.is_async)
         expire = syntax.Expire(seconds, "fail" if scope.may_reject and self.chance(0.3) else "continue")
         return self.choice((receive, receive, sleep, expire, Block((sleep, receive))))
@@ -196,7 +223,7 @@ def draw_function_scenario(seed):
         return Scenario(seed, (Case("f0", dice.program()),), (restore,))
 
     dice.trouble = dice.choice((0, 1, 1, 2))
-    dice.theme = dice.maybe(0.6, ("pivots", "pivots", "terminate", "locks", "reruns"))
+    dice.theme = dice.maybe(0.7, ("pivots", "pivots", "terminate", "locks", "reruns", "cancellations"))
     purges = dice.chance(0.12)
     dice.durations_s += (2 * RETENTION_S,) * purges
     cases = tuple(dice.case(f"f{number}") for number in range(2 if dice.theme == "locks" else 1))
@@ -218,5 +245,7 @@ def draw_real_time_case(seed, name):
     dice = FunctionDice(f"real time {seed}")
     dice.durations_s = (0.3, 1)
     dice.trouble = dice.choice((0, 0, 1))
-    dice.theme = dice.maybe(0.3, ("pivots", "locks", "reruns"))
+    dice.theme = dice.maybe(0.4, ("pivots", "locks", "reruns", "cancellations"))
+    if dice.theme == "cancellations":
+        dice.trouble = 1
     return dice.case(name)

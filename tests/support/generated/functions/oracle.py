@@ -8,6 +8,7 @@
 * `wrong-outcome`: the output is wrong, or a rollback has no cause. A crash, a bug or an edit is never one.
 * `failed-run`: a run failed although its code was correct and its processes were alive.
 * `abort-ignored`: the outcome contradicts an abort's reply, or another pivot began after a stored abort.
+* `cancel-ignored`: a listening function passed its point of no return after a cancellation had been acknowledged.
 * `rerun-unsafe`, `rerun-refused`: see docs/reference/operations.md.
 * `lock-overlap`: the effects of two sagas with one lock are interleaved.
 * `unfinished`, `client-error`: the actors did not get to their end.
@@ -149,8 +150,11 @@ class _SagaOracle:
     def check(self, *, has_faults):
         yield from self._check_effects()
         yield from self._check_commit() if self._is_committed else self._check_rollback()
+        yield from self._check_cancellation()
 
         excused = self._reference.run_errors | ({"FUNCTION_SILENT"} if has_faults else set())
+        if {"cancel", "terminate"} <= self._record.events:
+            excused.add("FUNCTION_RAISED")  # A parked call lets the listener end past the point of no return.
         for reason in sorted(self._record.run_errors & RUN_ERRORS - excused):
             yield "failed-run", f"a run failed with {reason}"
 
@@ -193,6 +197,12 @@ class _SagaOracle:
         if steps_at_abort is not None and not steps_at_abort & self._done & self._with_form("pivot"):
             yield "abort-ignored", "an abort waited for a pivot that was rejected, and the saga went on"
 
+    def _check_cancellation(self):
+        steps_at_cancel = self._record.steps_at_cancel
+        charges = self._done & self._reference.cancellable & self._with_form("pivot", "retriable")
+        if steps_at_cancel is not None and (late := charges - steps_at_cancel):
+            yield "cancel-ignored", f"{sorted(late)} began after a cancellation had been acknowledged"
+
     def _check_rollback(self):
         if not self._has_cause():
             yield "wrong-outcome", f"it rolled back with {self._saga.failure.reason}: {self._saga.failure.message}"
@@ -218,6 +228,7 @@ class _SagaOracle:
         age_s = (failure.failure_time.ToMicroseconds() - self._saga.create_time.ToMicroseconds()) / 1e6
         causes = {
             "ABORTED": self._record.events & ABORTS or (parent and parent.saga.HasField("failure")),
+            "ORDER_CANCELLED": self._record.steps_at_cancel is not None,
             "TERMINATED": "terminate" in self._record.events,
             "TIMED_OUT": self._saga.definition_name == "short" and age_s >= SHORT_TIMEOUT_S,
             "RESOLVED_DID_NOT_HAPPEN": failure.step in self._record.skipped,

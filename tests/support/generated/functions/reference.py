@@ -49,6 +49,7 @@ class Reference:
         output: What it returns, or None.
         reasons: Why it may reject. Parallel branches can give several.
         failing: The steps that use up their retries.
+        cancellable: The steps that run beside a listener for a cancellation.
         run_errors: Why a run may fail.
     """
 
@@ -58,6 +59,7 @@ class Reference:
         self._skipped = skipped
         self.steps = {}
         self.failing = set()
+        self.cancellable = set()
         self.run_errors = set()
         self.output = None
         self.reasons = ()
@@ -116,7 +118,7 @@ class Reference:
     def _evaluate_receive(self, receive, path, suffix):
         path.slept_s += receive.delay_s
         for number in range(receive.count):
-            path.value = mix(path.value, mix(receive.label + suffix, number))
+            path.value = mix(path.value, mix(receive.name(suffix), 0 if receive.has_ids else number))
 
     def _evaluate_expire(self, expire, path, _suffix):
         path.slept_s += expire.seconds
@@ -159,6 +161,11 @@ class Reference:
         for fork in forks:
             path.done |= fork.done
             path.slept_s = max(path.slept_s, fork.slept_s)
+
+    def _evaluate_cancellable(self, cancellable, path, suffix):
+        earlier = set(self.steps)
+        self._block(cancellable.body, path, suffix)
+        self.cancellable |= self.steps.keys() - earlier
 
     def _evaluate_reject(self, _reject, _path, _suffix):
         raise _RejectedError("GIVEN_UP")

@@ -25,6 +25,10 @@ from tests.support.generated.functions.syntax import FAILING, FAILING_ATTEMPTS, 
 from tests.support.generated.shrink import decode, encode
 
 SIGNAL = "event"
+CANCEL = "cancel"
+OVERTAKEN = "_overtaken"
+"""Ends the name of the read-only step that reports that a slow step has ended before its reminder."""
+REMINDER = timedelta(seconds=1)
 LONG = timedelta(days=1)
 CALL_TIMEOUT = timedelta(seconds=10)
 PATIENT = Retry(total_timeout=timedelta(hours=1), maximum_delay=timedelta(seconds=3))
@@ -71,7 +75,7 @@ class Application:
         self.worker = Service("functions.Worker")
         self._declared = cache(self._declare)
 
-        signals = {SIGNAL: Result}
+        signals = {SIGNAL: Result, CANCEL: Result}
         self._functions = {
             "plain": self._function("plain", participant="worker"),
             "locked": self._function(
@@ -221,6 +225,21 @@ class Interpreter:
 
     async def _run_call(self, call, suffix):
         name = call.name(suffix)
+        if call.rival == "reminder":
+            await self._call_with_reminder(call, name)
+        else:
+            await self._race(self._call(call, name), name, call.rival)
+
+    async def _call_with_reminder(self, call, name):
+        reminder = asyncio.create_task(self._saga.sleep(f"{name}_reminder", REMINDER))
+        try:
+            await self._call(call, name)
+        finally:
+            is_overtaken = reminder.cancel()
+        if is_overtaken and call.flaw == "slow":
+            await self._read(Task(name + OVERTAKEN))
+
+    async def _call(self, call, name):
         task = Task(name, self._value, call.is_rejected, call.flaw, self._order)
         if call.edit and self._has_row(name, "do") and not self._has_row("", "fix"):
             match call.edit:
@@ -271,7 +290,7 @@ class Interpreter:
         await self._race(self._saga.sleep(name, timedelta(seconds=sleep.seconds)), name, sleep.rival)
 
     async def _run_receive(self, receive, suffix):
-        name = receive.label + suffix
+        name = receive.name(suffix)
         await self._read(Task(f"{name}_ask_{receive.count}"))
         if receive.delay_s:
             await self._saga.sleep(name, timedelta(seconds=receive.delay_s))
@@ -332,6 +351,15 @@ class Interpreter:
                 if not isinstance(error, StepRejected | None):
                     raise error
         self._value = mix(*(fork._value for fork in forks))
+
+    async def _run_cancellable(self, cancellable, suffix):
+        listener = asyncio.create_task(self._saga.wait_for(CANCEL, Result))
+        work = asyncio.create_task(self._block(cancellable.body, suffix))
+        await asyncio.wait((listener, work), return_when=asyncio.FIRST_COMPLETED)
+        if work.cancel():
+            raise Rejected("the client has cancelled", reason="ORDER_CANCELLED")
+        listener.cancel()
+        work.result()
 
     async def _run_reject(self, _reject, _suffix):
         raise Rejected("as scripted", reason="GIVEN_UP")

@@ -14,6 +14,8 @@ SHORT_TIMEOUT_S = 12
 FAILING = ("broken", "lost")
 FAILING_ATTEMPTS = 2
 """A step with one of those flaws fails this often, which is its whole retry budget."""
+CANCEL_PREFIX = "cancel_"
+"""The client sends a cancellation when it sees a step with such a label."""
 
 
 def mix(*parts):
@@ -30,6 +32,8 @@ class Call:
             "lost", or so "slow" that the run suspends.
         edit: Once the step has run, a deployment changes the code until an operator reverts it. It may "rename" or
             "remove" the step, "change" its request, or "insert" another before it.
+        rival: The step wins against a long "sleep" or a wait for a "signal". A "reminder" is a short sleep, which
+            should end while a slow step runs.
     """
 
     label: str
@@ -37,6 +41,7 @@ class Call:
     is_rejected: bool = False
     flaw: str = ""
     edit: str = ""
+    rival: str = ""
 
     def name(self, suffix):
         """The name ends with the flaw, because the network cannot read requests."""
@@ -64,12 +69,19 @@ class Sleep:
 
 @dataclass(frozen=True)
 class Receive:
-    """Asks for `count` signals in a read-only step, and takes them. They queue during the sleep of `delay_s`."""
+    """Asks for `count` signals in a read-only step, and takes them. They queue during the sleep of `delay_s`.
+
+    With `has_ids`, the signals have equal payloads, and only their event ids tell them apart.
+    """
 
     label: str
     count: int = 1
     delay_s: float = 0
     races: bool = False
+    has_ids: bool = False
+
+    def name(self, suffix):
+        return self.label + suffix + "_ids" * self.has_ids
 
 
 @dataclass(frozen=True)
@@ -120,6 +132,16 @@ class Gather:
     branches: tuple[Block, ...]
     style: str = "collect"
     reports_order: bool = False
+
+
+@dataclass(frozen=True)
+class Cancellable:
+    """Runs its body beside a task that listens for a cancellation, and raises `Rejected` if that task ends first.
+
+    The body passes the point of no return, and has only calls after it. The listener must not end during those.
+    """
+
+    body: tuple
 
 
 @dataclass(frozen=True)
