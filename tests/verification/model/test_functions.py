@@ -17,6 +17,8 @@ SLICE = (
     FunctionScenario("card stop", 0),
     FunctionScenario("stop pivot", 0, live=True, relays=True),
     FunctionScenario("short retriable short", 0, live=True),
+    FunctionScenario("try", 1, handles=True),
+    FunctionScenario("try", 1, handles=True, final=True),
 )
 
 

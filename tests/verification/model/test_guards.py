@@ -465,6 +465,10 @@ def _as_the_owner(draft, step, add_call=steps.add_call, **_):
     add_call(draft, step, is_command=False)
 
 
+def _also_after_an_undo(_step, action):
+    return not guards.is_known_to_have_happened(action)
+
+
 PIVOTS = FunctionScenario("pivot pivot", 0)
 LISTENER = FunctionScenario("stop", 0, live=True)
 CANCELLABLE = FunctionScenario("stop pivot", 0, live=True)
@@ -500,6 +504,13 @@ FUNCTION_RULES = (
     (signals, "_has_missed", _never, LISTENER, "S3"),
     (signals, "_is_over", _never, LISTENER, "S3"),
     (steps, "add_call", _as_the_owner, FunctionScenario("call", 0, relays=True), "S12"),
+    (guards, "ends_in_outage", _never, FunctionScenario("try", 1), "L1"),
+    (guards, "may_outlive_compensation", _never, FunctionScenario("try_unguarded", 1), "S3"),
+    (guards, "is_undone", _always, FunctionScenario("try", 0, handles=True), "S3"),
+    (guards, "client_handles_rejection", _never, FunctionScenario("try", 0), "S12"),
+    (guards, "nothing_has_followed", _always, FunctionScenario("try sleep", 1, handles=True, final=True), "S2"),
+    (guards, "nothing_has_followed", _never, FunctionScenario("try", 0, handles=True, final=True), "L1"),
+    (guards, "has_never_run", _also_after_an_undo, FunctionScenario("try", 2, handles=True, final=True), "S2"),
 )
 
 

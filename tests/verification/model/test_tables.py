@@ -18,6 +18,8 @@ from amends_coordinator.core.transitions import (
 )
 from tests.verification.model.answers import ANSWERS
 from tests.verification.model.explore.explorer import explore
+from tests.verification.model.explore.functions.scenarios import FunctionScenario
+from tests.verification.model.explore.functions.search import explore_function
 from tests.verification.model.explore.parents import ParentScenario, explore_parent
 from tests.verification.model.explore.shapes import Scenario
 
@@ -39,7 +41,7 @@ SCENARIOS = (
     Scenario(shape="R~", guarantee=Guarantee.KEY, already_done=True),
     Scenario(shape="P-R", operator=True, terminate=True, crashes=False, timeouts=False, outages=False),
 )
-"""Scenarios that together take every transition, except those of a call to a child."""
+"""Scenarios that together take every transition, except those of a call to a child and of a saga function."""
 
 
 @pytest.mark.slow
@@ -69,6 +71,7 @@ def test_every_row_of_the_tables_is_used(monkeypatch: pytest.MonkeyPatch) -> Non
     for scenario in SCENARIOS:
         assert not explore(scenario).broken
     assert not explore_parent(ParentScenario(shape="O@")).broken
+    assert not explore_function(FunctionScenario("try", 0, handles=True, final=True)).broken
     assert sagas == set(SAGA_TRANSITIONS)
     assert intents == set(INTENT_TRANSITIONS)
     assert reasons | WRITTEN_BY_THE_LEDGER == set(DeadLetterReason) - {DeadLetterReason.LATE_REPORT}  # client-driven

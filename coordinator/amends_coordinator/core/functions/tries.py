@@ -59,7 +59,7 @@ def park_uncaught(draft: Draft, name: StepName) -> bool:
     if not (guards.nothing_has_followed(plan, state, action) and guards.has_never_run(plan.by_name[name], action)):
         return False
 
-    change_state(draft, outcome_count=state.outcome_count - 1)
+    change_state(draft, outcome_count=state.outcome_count - 1, has_reacted=True)
     draft.move(action, IntentMove.PARK, outcome_number=0, resolution=None, resolved_by="")
     error = clean_text(f"{UNCAUGHT}. Its last error: {action.last_error or 'none'}")
     error_reason = action.attempts[-1].reason if action.attempts else ""

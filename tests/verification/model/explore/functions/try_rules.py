@@ -1,0 +1,61 @@
+"""The checks of tried steps, and of compensations while the saga runs. Like those of `rules`, they call no guard."""
+
+from __future__ import annotations
+
+from amends_coordinator.core.model.client import Compensate, RunError
+from amends_coordinator.core.model.events import AttemptEnded
+from amends_coordinator.core.model.saga import TRY_FORMAT
+from amends_coordinator.core.model.states import ACTION
+from tests.verification.model.answers import NOT_SENT
+from tests.verification.model.explore.functions.state import UNDO, ending_of, has_happened, history
+
+
+def uncaught(before, event):
+    """Return the step that must lose its outcome in this event, or ""."""
+    ending = ending_of(event)
+    return ending.step if isinstance(ending, RunError) and ending.step == before.facts.last_failure else ""
+
+
+def _outcomes(before, event, after):
+    saga = after.saga
+    for name in after.facts.effects:
+        action = saga.intent(name, ACTION)
+        undo = saga.intent(name, UNDO)
+        if (action.outcome_number and not has_happened(action)) or (undo and undo.outcome_number):
+            yield f"S3: the function is told that {name} has left no effect, although it may have"
+
+    if (name := uncaught(before, event)) and saga.intent(name, ACTION).state != "PARKED":
+        yield f"L1: no operator can continue the function after {name}"
+
+    # One attempt that is not sent outlasts the budget of these steps.
+    if isinstance(event, AttemptEnded) and event.answer is NOT_SENT and saga.plan.by_name[event.step].is_tried:
+        action = saga.intent(event.step, ACTION)
+        if action.state == "PENDING" and not action.unsettled:
+            yield f"L1: an outage keeps the function waiting for {event.step}"
+
+
+def _compensations(before, event, after):
+    saga = after.saga
+    if saga.failure:
+        return
+
+    compensated = [row.step for row in saga.intents if row.direction is UNDO]
+    is_new_format = compensated or any(saga.plan.by_name[action.step].is_tried for action in history(saga))
+    if (saga.format == TRY_FORMAT) != bool(is_new_format):
+        yield f"S12: the saga has format {saga.format}"
+
+    for name in compensated:
+        action = saga.intent(name, ACTION)
+        step = saga.plan.by_name[name]
+        if action.state in ("PENDING", "PARKED"):
+            yield f"S5: the action of {name} may run again after its compensation"
+        if before.saga.intent(name, UNDO):
+            continue
+        if has_happened(action):
+            if getattr(event, "request", None) != Compensate(before.live_run, name):
+                yield f"S6: {name} is compensated although the function has not asked for that"
+        elif saga.plan.added[name].role != "TRY_UNPROVEN" and not (step.is_tried and step.guarantee == "BARRIER"):
+            yield f"S3: a delayed attempt of {name} could follow its compensation and a fallback"
+
+
+CHECKS = (_outcomes, _compensations)
