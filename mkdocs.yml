@@ -66,6 +66,7 @@ nav:
       - guides/defining-sagas.md
       - guides/saga-functions.md
       - guides/function-waits.md
+      - guides/function-failures.md
       - guides/retries.md
       - guides/running-sagas.md
       - guides/control-flow.md

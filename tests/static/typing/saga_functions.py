@@ -1,8 +1,9 @@
 """Saga functions. Both checkers must reject each marked line, and accept all others."""
 
 from dataclasses import dataclass
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import assert_type
+from uuid import UUID
 
 from amends import RunningSaga, Saga, SagaClient, SagaFunction, Service, SyncRunningSaga
 
@@ -41,6 +42,9 @@ async def renew(saga: RunningSaga, bill: Bill) -> Receipt:
     assert_type(await saga.call("pay", charge(bill), compensation=lambda paid: refund(Receipt(paid.id))), Receipt)
     assert_type(await saga.pivot("again", renew(bill)), Receipt)
     assert_type(await saga.retriable("next", renew.detached(bill)), None)
+    assert_type(await saga.try_call("pay", charge(bill), compensation=lambda paid: refund(Receipt(paid.id))), Receipt)
+    assert_type((saga.now(), saga.uuid()), tuple[datetime, UUID])
+    await saga.compensate("pay")
 
     card = await saga.wait_for("card", Card, timeout=DAY, on_timeout="continue")
     _ = card.token  # M1 it may be None
@@ -58,6 +62,9 @@ async def renew(saga: RunningSaga, bill: Bill) -> Receipt:
 def remind(saga: SyncRunningSaga, bill: Bill) -> None:
     assert_type(saga.pivot("pay", charge(bill)), Receipt)
     assert_type(saga.wait_for("card", Card, timeout=DAY, on_timeout="continue"), Card | None)
+    assert_type(saga.try_call("pay", charge(bill), compensation=False), Receipt)
+    assert_type((saga.now(), saga.uuid()), tuple[datetime, UUID])
+    saga.compensate("pay")
     saga.call("pay", charge)  # M10 a step without its request
 
 

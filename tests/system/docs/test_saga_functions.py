@@ -6,6 +6,7 @@ from tests.support.docs.pages import DOCS, README, blocks
 
 GUIDE = DOCS / "guides" / "saga-functions.md"
 WAITS_GUIDE = DOCS / "guides" / "function-waits.md"
+FAILURES_GUIDE = DOCS / "guides" / "function-failures.md"
 
 RUN_BOTH_FORMS = """
 from amends import embedded_sync
@@ -69,9 +70,9 @@ def test_guide_and_its_tests(terminal, selection):
     assert " passed" in terminal.run(f"python -m pytest test_checkout.py -k '{selection}'")
 
 
-def test_each_pattern_of_waits_passes_its_test(terminal):
-    terminal.copy(GUIDE, WAITS_GUIDE)
-    assert "4 passed" in terminal.run("python -m pytest --ignore test_checkout.py")
+def test_each_pattern_of_waits_and_failures_passes_its_test(terminal):
+    terminal.copy(GUIDE, WAITS_GUIDE, FAILURES_GUIDE)
+    assert "5 passed" in terminal.run("python -m pytest --ignore test_checkout.py")
 
 
 def test_check_finds_a_renamed_step_and_accepts_a_successor(terminal):
@@ -82,7 +83,7 @@ def test_check_finds_a_renamed_step_and_accepts_a_successor(terminal):
     terminal.run("python leave.py")
     original = (terminal.folder / "checkout.py").read_text("utf-8")
 
-    terminal.write("checkout.py", original.replace("reserve_{n}", "hold_{n}"))
+    terminal.write("checkout.py", original.replace('"reserve"', '"hold"'))
     assert "HISTORY_MISMATCH" in terminal.run(check, status=1)
 
     terminal.write("checkout.py", original + SUCCESSOR)
@@ -93,7 +94,7 @@ def test_check_finds_a_renamed_step_and_accepts_a_successor(terminal):
 def test_a_saga_that_ran_a_breaking_edit_continues_in_the_successor(terminal):
     terminal.copy(GUIDE)
     original = (terminal.folder / "checkout.py").read_text("utf-8")
-    edited = original.replace("reserve_{n}", "hold_{n}")
+    edited = original.replace('"reserve"', '"hold"')
     terminal.write("checkout.py", edited)
     terminal.write("leave.py", LEAVE_WAITING)
     terminal.run("python leave.py")
@@ -109,6 +110,6 @@ def test_a_saga_that_ran_a_breaking_edit_continues_in_the_successor(terminal):
 @pytest.mark.timeout(300)
 def test_examples_type_check(terminal):
     terminal.write("mypy.ini", "[mypy]\n")  # Otherwise mypy finds this project's configuration in a parent folder.
-    terminal.copy(GUIDE, WAITS_GUIDE, DOCS / "index.md", DOCS / "guides" / "schedules.md")
+    terminal.copy(GUIDE, WAITS_GUIDE, FAILURES_GUIDE, DOCS / "index.md", DOCS / "guides" / "schedules.md")
     files = "place_order.py two_ways.py reports.py subscription.py packing.py approvals.py rentals.py invoices.py"
-    assert terminal.run(f"mypy --strict {files}").startswith("Success")
+    assert terminal.run(f"mypy --strict {files} car_rental.py").startswith("Success")

@@ -20,6 +20,7 @@ STAND_INS = {
 NEEDS = {
     "retries.md": [GUIDES / "defining-sagas.md"],
     "schedules.md": [GUIDES / "saga-functions.md"],
+    "function-failures.md": [GUIDES / "saga-functions.md"],
     "function-waits.md": [GUIDES / "saga-functions.md"],
 }
 
