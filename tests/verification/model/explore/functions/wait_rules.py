@@ -87,7 +87,7 @@ def _stale_list(before, event, after):
 
 def _outcomes(before, event, after):
     count = before.saga.function.outcome_count
-    if after.saga.function.outcome_count == count:
+    if after.saga.function.outcome_count <= count:
         return
     listing = _with_list(before, event)
     ended = [row for row in after.saga.intents if row.outcome_number > count and not row.method]
