@@ -1,4 +1,4 @@
-"""`make bench-waits`: measures what saga functions cost while they sleep, and how their replays grow."""
+"""`make bench-waits`: measures what saga functions cost while they sleep, and how long their loops of waits take."""
 
 from __future__ import annotations
 

@@ -25,7 +25,7 @@ class Loop:
 async def long_function(saga: RunningSaga, loop: Loop) -> None:
     for number in range(loop.count - 1):
         await saga.call(f"s{number}", work(Work()))
-    await saga.sleep("replay", timedelta(milliseconds=1))
+    await saga.sleep("replay", timedelta(seconds=5))  # A run would stay for a shorter sleep.
     raise Rejected("as requested")
 
 

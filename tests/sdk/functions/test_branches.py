@@ -93,10 +93,10 @@ async def test_semaphore_delays_neither_steps_nor_their_replay(shop):
                 await step
 
         await asyncio.gather(*(limited(saga.call(name, shop.do(name, 1))) for name in "abcdef"))
-        await saga.sleep("replay", 0 * MINUTE)
+        await saga.sleep("replay", MINUTE / 12)
 
     assert isinstance(await shop.run(flow), Committed)
-    assert now_s() < 4
+    assert now_s() < 13  # A delay would add 10 s to these 8 s.
 
 
 @on_virtual_time
