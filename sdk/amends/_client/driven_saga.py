@@ -7,7 +7,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterable
 from datetime import timedelta
 from functools import partial
-from typing import Any, Self, Unpack, cast, overload
+from typing import Any, Literal, Self, Unpack, cast, overload
 
 import grpc
 
@@ -94,7 +94,7 @@ class DrivenSaga(SagaReferences, ABC):
         method: MethodLike[Req, Res],
         request: Req,
         *,
-        compensation: Compensation[Res] | None = None,
+        compensation: Compensation[Res] | Literal[False] | None = None,
         lookup: MethodOrCall[Any, Res] | None = None,
         undo: Compensation[Res] | None = None,
         **options: Unpack[CallOptions],
@@ -105,7 +105,7 @@ class DrivenSaga(SagaReferences, ABC):
         name: str,
         method: Call[Any, Res],
         *,
-        compensation: Compensation[Res] | None = None,
+        compensation: Compensation[Res] | Literal[False] | None = None,
         lookup: MethodOrCall[Any, Res] | None = None,
         undo: Compensation[Res] | None = None,
         **options: Unpack[CallOptions],
@@ -116,7 +116,7 @@ class DrivenSaga(SagaReferences, ABC):
         method: MethodOrCall[Any, Res],
         request: object = None,
         *,
-        compensation: Compensation[Res] | None = None,
+        compensation: Compensation[Res] | Literal[False] | None = None,
         lookup: MethodOrCall[Any, Res] | None = None,
         undo: Compensation[Res] | None = None,
         **options: Unpack[CallOptions],
@@ -136,13 +136,13 @@ class DrivenSaga(SagaReferences, ABC):
             name: Matches `[a-z][a-z0-9_]{0,63}` and is unique in this saga.
             method: A call, as in `book(BookHotel(city="Oslo"))` or `Reserve(sku="x")`.
             request: The request, if `method` is a bare `method()` or function step. Prefer a call.
-            compensation: As for `Saga.step`.
+            compensation: As for `Saga.step`. `False` declares an effect that may stay, such as a reminder.
             lookup: As for `Saga.step`.
             undo: An alias. Prefer `compensation`.
-            **options: Those of `Saga.step`. `read_only=True` marks a step with nothing to undo.
+            **options: Those of `Saga.step`. `read_only=True` marks a step without an effect.
 
         Raises:
-            StepRejected: The step had no effect. The saga can continue.
+            StepRejected: The step had no effect, unless it has `compensation=False`. The saga can continue.
             SagaNotRunningError: The saga is rolling back, for example because this step's outcome stayed unknown.
             StepNameInUseError: The name was used with another request.
             TooManyStepsError: The saga is at its limit of steps or of payload bytes. It stays open.
@@ -150,11 +150,12 @@ class DrivenSaga(SagaReferences, ABC):
         session = self._running()
         given_compensation: Any = either(compensation=compensation, undo=undo)
         execute = self._requests.execute(name, method, request, given_compensation, lookup, options)
+        has_nothing_to_undo = given_compensation is False or bool(options.get("read_only"))
 
         with (
             saga_wait([method.method.full_name]),
             session.transport.notices.waiting_for(self.saga_id),
-            self._known_steps.requesting(name, read_only=bool(options.get("read_only")), may_outlive=True),
+            self._known_steps.requesting(name, read_only=has_nothing_to_undo, may_outlive=True),
         ):
             while True:
                 response, sent_s = await session.send_timed(

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Generator, Iterable
 from contextlib import contextmanager
-from typing import Any, Generic, TypeVar, Unpack, overload
+from typing import Any, Generic, Literal, TypeVar, Unpack, overload
 
 from amends._client.arguments import either
 from amends._client.attached_saga import AttachedSaga
@@ -55,7 +55,7 @@ class SyncDrivenSaga(SagaReferences, Generic[Driven]):
         method: MethodLike[Req, Res],
         request: Req,
         *,
-        compensation: Compensation[Res] | None = None,
+        compensation: Compensation[Res] | Literal[False] | None = None,
         lookup: MethodOrCall[Any, Res] | None = None,
         undo: Compensation[Res] | None = None,
         **options: Unpack[CallOptions],
@@ -66,7 +66,7 @@ class SyncDrivenSaga(SagaReferences, Generic[Driven]):
         name: str,
         method: Call[Any, Res],
         *,
-        compensation: Compensation[Res] | None = None,
+        compensation: Compensation[Res] | Literal[False] | None = None,
         lookup: MethodOrCall[Any, Res] | None = None,
         undo: Compensation[Res] | None = None,
         **options: Unpack[CallOptions],
@@ -77,7 +77,7 @@ class SyncDrivenSaga(SagaReferences, Generic[Driven]):
         method: MethodOrCall[Any, Res],
         request: object = None,
         *,
-        compensation: Compensation[Res] | None = None,
+        compensation: Compensation[Res] | Literal[False] | None = None,
         lookup: MethodOrCall[Any, Res] | None = None,
         undo: Compensation[Res] | None = None,
         **options: Unpack[CallOptions],
@@ -97,13 +97,13 @@ class SyncDrivenSaga(SagaReferences, Generic[Driven]):
             name: Matches `[a-z][a-z0-9_]{0,63}` and is unique in this saga.
             method: A call, as in `book(BookHotel(city="Oslo"))` or `Reserve(sku="x")`.
             request: The request, if `method` is a bare `method()` or function step. Prefer a call.
-            compensation: As for `Saga.step`.
+            compensation: As for `Saga.step`. `False` declares an effect that may stay, such as a reminder.
             lookup: As for `Saga.step`.
             undo: An alias. Prefer `compensation`.
-            **options: Those of `Saga.step`. `read_only=True` marks a step with nothing to undo.
+            **options: Those of `Saga.step`. `read_only=True` marks a step without an effect.
 
         Raises:
-            StepRejected: The step had no effect. The saga can continue.
+            StepRejected: The step had no effect, unless it has `compensation=False`. The saga can continue.
             SagaNotRunningError: The saga is rolling back, for example because this step's outcome stayed unknown.
             StepNameInUseError: The name was used with another request.
             TooManyStepsError: The saga is at its limit of steps or of payload bytes. It stays open.

@@ -110,6 +110,7 @@ def _kind(step: Step) -> str:
         return "function"
     match form_of(step):
         case Form.CALL | Form.UNDO_ONLY:
-            return "for_each" if step.HasField("for_each") else word(step, "kind")
+            kind = word(step, "kind").replace("READ_ONLY", "NOTHING_TO_UNDO")
+            return "for_each" if step.HasField("for_each") else kind
         case Form.POLL | Form.SIGNAL | Form.SLEEP as form:
             return form

@@ -80,7 +80,7 @@ def check_order(new: NewStep, steps: Sequence[AnyStep], after: Iterable[AnyStep]
         case StepKind.READ_ONLY:
             if points_of_no_return and ancestors.isdisjoint(point.name for point in points_of_no_return):
                 raise DefinitionError(
-                    f"the read-only step {new.name!r} can be rejected, so it can't run in parallel with"
+                    f"step {new.name!r} can be rejected, so it can't run in parallel with"
                     f" {points_of_no_return[0].name!r}, the point of no return: add it earlier, or make it wait with"
                     " after=..."
                 )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 from dataclasses import dataclass, field, fields, replace
 from enum import Enum
-from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, cast
 
 from amends._definition.children import check_child
 from amends._definition.conditions import Condition
@@ -52,7 +52,7 @@ class StepKind(Enum):
     COMPENSATABLE = saga_definition_pb2.STEP_KIND_COMPENSATABLE
     """Can be undone; comes before the pivot."""
     READ_ONLY = saga_definition_pb2.STEP_KIND_READ_ONLY
-    """Changes nothing."""
+    """Has nothing to undo: it only reads, or has `compensation=False`."""
     PIVOT = saga_definition_pb2.STEP_KIND_PIVOT
     """The point of no return."""
     RETRIABLE = saga_definition_pb2.STEP_KIND_RETRIABLE
@@ -125,7 +125,7 @@ class StepOptions:
 class SideCalls:
     """The arguments that give a step its compensation and its lookup. See `Saga.step`."""
 
-    compensation: Compensation[Any] | None = None
+    compensation: Compensation[Any] | Literal[False] | None = None
     compensation_timeout: timedelta | None = None
     compensation_retry: Retry | None = None
     by_key: bool = False
@@ -141,10 +141,22 @@ class SideCalls:
                     f"{where} is never undone, so it takes no by_key, compensation_timeout or compensation_retry"
                 )
             step.compensation_options = options
-        if self.compensation is not None:
+        if self.compensation is False:
+            self._refuse_outcome_options(step)
+        elif self.compensation is not None:
             step.compensated_by(call_of(self.compensation, lambda: step.response, f"the compensation of {where}"))
         if self.lookup is not None:
             step.looked_up_by(as_call(self.lookup, f"the lookup of {where}"))
+
+    def _refuse_outcome_options(self, step: Step[Any, Any]) -> None:
+        options = step.options
+        given = (self.lookup, options.on_unknown, options.settle_delay, options.at_most_once)
+        if step.kind is StepKind.READ_ONLY and any(given):
+            raise DefinitionError(
+                f"step {step.name!r} has compensation=False, so an unknown outcome counts as a rejection: it takes no"
+                " lookup, on_unknown, settle_delay or at_most_once. To try it once, pass"
+                " retry=Retry(maximum_attempts=1)"
+            )
 
 
 def call_of(given: Any, argument: Callable[[], object], where: str) -> Call[Any, Any]:
@@ -352,7 +364,7 @@ class Step(Generic[Req, Res]):
             DefinitionError: The step cannot have a lookup or already has one, or the response types differ.
         """
         if self.kind is StepKind.READ_ONLY:
-            raise DefinitionError(f"step {self.name!r} is read-only: there is nothing to look up")
+            raise DefinitionError(f"step {self.name!r} is read-only or has compensation=False, so it takes no lookup")
         if self.begins_once_compensated:
             raise DefinitionError(f"step {self.name!r} is an on_compensated step and cannot have a lookup")
         if self.lookup is not None:
@@ -378,14 +390,14 @@ class Step(Generic[Req, Res]):
 
     def _refuse_unless_compensatable(self) -> None:
         why = {
-            StepKind.READ_ONLY: "is read-only: it changes nothing, so there is nothing to undo",
+            StepKind.READ_ONLY: "is read-only or has compensation=False, so there is nothing to undo",
             StepKind.PIVOT: "is the pivot: once it succeeded the saga only goes forward, so it is never undone",
             StepKind.RETRIABLE: "is retriable: it follows the point of no return, so it is never undone",
         }.get(self.kind)
         if self.begins_once_compensated:
             raise DefinitionError(f"step {self.name!r} is an on_compensated step and cannot have a compensation")
         if why is not None:
-            raise DefinitionError(f"step {self.name!r} {why}; leave the compensation out, or make it a step()")
+            raise DefinitionError(f"step {self.name!r} {why}; leave the compensation out, or make it a plain step()")
 
     def _side_call(self, call: Call[Any, Any], options: CallOptions, where: str, readable: Readable) -> StepCall:
         check_call(call, where)

@@ -53,6 +53,13 @@ def checked_step(
             response = action.call.method.descriptor.output_type
             options.form.action.rejected_if.CopyFrom(response_condition(rejected_if, response, f"{where}: rejected_if"))
 
+    if options.best_effort and new.kind is StepKind.COMPENSATABLE:
+        raise DefinitionError(
+            f"{where}: best_effort needs a step with nothing to undo. Pass compensation=False if its effect may stay,"
+            " or handle its failure with try_call() in a saga function. A retriable step takes best_effort too, but"
+            " passes the point of no return"
+        )
+
     check_name(new, steps)
     dependencies = followed_by(new, steps, after)
     if not new.begins_once_compensated:
@@ -142,14 +149,12 @@ def check_concurrency(where: str, concurrency: object, *, has_child: bool) -> No
         raise DefinitionError(f"{where}: concurrency must be from 1 to {limit:,}, got {concurrency!r}")
 
 
-def check_fan_out(where: str, items: Source, kind: str, *, best_effort: bool) -> Shape:
+def check_fan_out(where: str, items: Source, kind: str) -> Shape:
     """Validate the arguments of `for_each`, and return the shape of one item."""
     if items.shape.item is None:
         raise DefinitionError(f"{where}: {items} is of type {items.shape}, but items must be a list")
     if kind not in ("compensatable", "read_only", "retriable"):
         raise DefinitionError(f'{where}: kind must be "compensatable", "read_only" or "retriable", got {kind!r}')
-    if best_effort and kind == "compensatable":
-        raise DefinitionError(f'{where}: best_effort needs kind="read_only" or kind="retriable"')
     return items.shape.item
 
 

@@ -258,7 +258,7 @@ class StepContext:
 
     @property
     def kind(self) -> StepKind:
-        """The step's kind."""
+        """The step's kind. A step with `compensation=False` has the kind `READ_ONLY`, although it has an effect."""
         return self._kind
 
     @property

@@ -144,7 +144,7 @@ def test_rejectable_steps_precede_the_point_of_no_return() -> None:
     refused(r"'mail' is the point .*: add book, quote to", lambda: trip.retriable("mail", Mail(), after=()))
     mail = trip.retriable("mail", Mail())
     refused(
-        r"read-only step 'late' can be rejected, .* in parallel with 'mail'",
+        r"step 'late' can be rejected, .* in parallel with 'mail'",
         lambda: trip.read_only("late", Quote(), after=[book]),
     )
     late = trip.read_only("late", Quote(), after=[mail])
@@ -157,7 +157,7 @@ def test_rejectable_steps_precede_the_point_of_no_return() -> None:
         r"retriable step 'mail' has to wait for the pivot 'issue'", lambda: other.retriable("mail", Mail(), after=())
     )
     refused(
-        r"read-only step 'late' can be rejected, .* in parallel with 'issue'",
+        r"step 'late' can be rejected, .* in parallel with 'issue'",
         lambda: other.read_only("late", Quote(), after=()),
     )
     assert other.retriable("mail", Mail(), after=[other.read_only("check", Quote(), after=[issue])]).after != (issue,)
@@ -260,7 +260,7 @@ def test_only_compensatable_steps_have_a_compensation() -> None:
     issue = trip.pivot("issue", Issue(booking_id="b"))
     mail = trip.retriable("mail", Mail(email="x"))
     cancel = CancelBooking(booking_id="b")
-    refused(r"step 'quote' is read-only: it changes nothing", lambda: quote.compensated_by(cancel))
+    refused(r"step 'quote' is read-only .* nothing to undo", lambda: quote.compensated_by(cancel))
     refused(r"step 'issue' is the pivot: once it succeeded", lambda: issue.compensated_by(cancel))
     refused(r"step 'mail' is retriable: it follows", lambda: mail.compensated_by(cancel))
     assert book.compensated_by(cancel) is book
@@ -273,7 +273,7 @@ def test_lookup_returns_the_actions_response_type() -> None:
     book = trip.step("book", Book(destination="Oslo"))
     look_up = cast("Any", book.looked_up_by)  # the checkers would refuse the next line
     refused(r"/Quote must return typed.v1.BookResponse like step 'book'", lambda: look_up(Quote()))
-    refused(r"step 'quote' is read-only: there is nothing to look up", lambda: quote.looked_up_by(Quote()))
+    refused(r"step 'quote' is read-only .* takes no lookup", lambda: quote.looked_up_by(Quote()))
     refused(r"step 'book' is looked up by its own action", lambda: book.looked_up_by(Book()))
     assert book.looked_up_by(FindBooking(action_key=trip.action_key)) is book
     refused(r"is already looked up by .*/FindBooking", lambda: book.looked_up_by(FindBooking()))

@@ -104,8 +104,12 @@ class Builder:
         chosen = self._flow(step) | self._side_arguments(step)
         if not step.child or (step.form == "step" and not step.undo_child):
             chosen |= options.action_options(step) | self._route(step)
+        form = step.form
+        if form == "read_only" and step.waives_compensation:
+            form = "step"
+            chosen["compensation"] = False
         if step.items is None:
-            added = getattr(self.built, step.form)(step.name, self._action(step), **chosen)
+            added = getattr(self.built, form)(step.name, self._action(step), **chosen)
         else:
             source = self._steps[step.items_from].response.lines if step.items_from else None
             added = self.built.for_each(
@@ -113,7 +117,7 @@ class Builder:
                 getattr(self.built.input.lists, _list_name(self._saga, step)) if source is None else source,
                 lambda item: self._action(step, item),
                 concurrency=None if step.child and step.concurrency == 8 else step.concurrency,
-                kind="compensatable" if step.form == "step" else step.form,
+                kind="compensatable" if form == "step" else form,
                 **chosen,
             )
         self._add_side_calls(step, added)

@@ -457,6 +457,7 @@ class Dice(random.Random):
             and self.chance(0.9 if codes == "already_done" else 0.1),
             window_s=window_s,
             declares_guarantee=self.chance(0.2),
+            waives_compensation=form == "read_only" and step.timeout_s is not None,  # A draw would change every seed.
             at_most_once=form in ("step", "pivot") and self.chance(0.15),
             on_unknown=self.maybe(0.25 * (form == "step"), ("PARK", "PARK", "COMPENSATE")),
             settle_delay_s=self.maybe(0.35 * (form == "step" and bool(lookup)), delays_s, None),

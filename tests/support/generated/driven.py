@@ -154,7 +154,7 @@ class Program:
     async def _call(self, saga, step):
         script, chosen = options.script_of(self._saga, step), options.action_options(step)
         if step.form == "read_only":
-            chosen["read_only"] = True
+            chosen |= {"compensation": False} if step.waives_compensation else {"read_only": True}
         else:
             chosen |= options.compensation_options(step)
             chosen["compensation"] = {

@@ -120,6 +120,7 @@ class Step:
     settle_delay_s: float | None = None
     on_unknown: str = ""
     at_most_once: bool = False
+    waives_compensation: bool = False  # a read-only step is written with compensation=False
     declares_guarantee: bool = False
     checks_response: bool = False
     behavior: str = ""

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
 
 _CHILD_FIELDS = ("saga", "request", "detached")
 _KINDS_WITHOUT_EFFECTS = (pb.STEP_KIND_READ_ONLY, pb.STEP_KIND_WAIT)
+_UNDO_ADVICE = "give it a compensation, or make it a pivot or retriable, which passes the point of no return"
 _HANDLER_FIELDS = ("name", "kind", "action", "participant", "guarantee")
 
 
@@ -99,11 +100,13 @@ def _check_step_options(step: pb.Step, path: str, violations: ViolationList) -> 
 
         writes = [inner.name for inner in step.action.saga.steps if inner.kind not in _KINDS_WITHOUT_EFFECTS]
         if writes and step.kind == pb.STEP_KIND_READ_ONLY:
-            problem = f"this step is read-only, so no rollback would undo step {quote(writes[0])} of its child saga"
-            violations.add(f"{path}.kind", f"{problem}; give it a compensation, or make it a pivot or retriable")
+            problem = (
+                f"this step has no compensation, so no rollback would undo step {quote(writes[0])} of its child saga"
+            )
+            violations.add(f"{path}.kind", f"{problem}; {_UNDO_ADVICE}")
         if step.action.saga.function and step.kind == pb.STEP_KIND_READ_ONLY:
-            problem = "a saga function may have effects, so this step cannot be read-only"
-            violations.add(f"{path}.kind", f"{problem}; give it a compensation, or make it a pivot or retriable")
+            problem = "a saga function may have effects, so this step cannot be read-only or have compensation=False"
+            violations.add(f"{path}.kind", f"{problem}; {_UNDO_ADVICE}")
         if step.compensation.by_key:
             violations.add(f"{path}.compensation.by_key", "no participant sees the key of a child; bind the request")
 

@@ -142,7 +142,7 @@ def _steps(explanation: Explanation) -> Iterator[Text]:
         yield from (_labelled("signal", signal) for signal in explanation.signals)
 
     for step in explanation.steps:
-        yield from _step(step, step.kind.lower().replace("_", "-"))
+        yield from _step(step, step.kind.lower().replace("read_only", "nothing to undo"))
     for step in explanation.on_compensated:
         yield from _step(step, "once the saga is compensated")
     if explanation.on_dead_letter is not None:
