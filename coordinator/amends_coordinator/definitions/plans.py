@@ -16,6 +16,7 @@ from amends._shared.child_sagas import (
     has_function,
     needs_format_7,
     needs_format_8,
+    needs_format_9,
 )
 from amends._shared.step_forms import Form, form_of, time_source
 from amends.v1 import annotations_pb2, code_changes_pb2
@@ -84,6 +85,7 @@ def plan_of(definition: pb.SagaDefinition, schema: Schema | None = None) -> Plan
         lock_timeout_us=definition.lock_timeout.ToMicroseconds(),
         needs_lock_format=needs_format_7(definition),
         needs_function_format=needs_format_8(definition),
+        needs_try_format=needs_format_9(definition),
         is_function=definition.function,
     )
 

@@ -64,6 +64,11 @@ def needs_format_8(definition: SagaDefinition) -> bool:
     )
 
 
+def needs_format_9(definition: SagaDefinition) -> bool:
+    """Whether a definition or a descendant has an option that a coordinator before 0.7.0 cannot run."""
+    return any(member.function and member.on_compensated for member in (definition, *descendants(definition)))
+
+
 def generations(definition: SagaDefinition) -> int:
     """Return how deeply a definition nests. One without children has one generation."""
     return 1 + max((generations(call.saga) for _, call in child_calls(definition)), default=0)

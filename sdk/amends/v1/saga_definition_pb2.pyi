@@ -119,6 +119,12 @@ class _CompensationFailurePolicyEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrap
     """
     COMPENSATION_FAILURE_POLICY_HALT_FORMAT_8: _CompensationFailurePolicy.ValueType  # 8
     """`HALT` in such a definition. Registration sets this value for the same reason."""
+    COMPENSATION_FAILURE_POLICY_CONTINUE_FORMAT_9: _CompensationFailurePolicy.ValueType  # 9
+    """`CONTINUE` in a `function` with `on_compensated` steps, or in its ancestor. Registration sets this value, so that a
+    coordinator before 0.7.0 refuses the definition.
+    """
+    COMPENSATION_FAILURE_POLICY_HALT_FORMAT_9: _CompensationFailurePolicy.ValueType  # 10
+    """`HALT` in such a definition. Registration sets this value for the same reason."""
 
 class CompensationFailurePolicy(_CompensationFailurePolicy, metaclass=_CompensationFailurePolicyEnumTypeWrapper):
     """What happens to the compensations of earlier steps when a compensation is parked."""
@@ -146,6 +152,12 @@ COMPENSATION_FAILURE_POLICY_CONTINUE_FORMAT_8: CompensationFailurePolicy.ValueTy
 Registration sets this value, so that an older coordinator refuses the definition.
 """
 COMPENSATION_FAILURE_POLICY_HALT_FORMAT_8: CompensationFailurePolicy.ValueType  # 8
+"""`HALT` in such a definition. Registration sets this value for the same reason."""
+COMPENSATION_FAILURE_POLICY_CONTINUE_FORMAT_9: CompensationFailurePolicy.ValueType  # 9
+"""`CONTINUE` in a `function` with `on_compensated` steps, or in its ancestor. Registration sets this value, so that a
+coordinator before 0.7.0 refuses the definition.
+"""
+COMPENSATION_FAILURE_POLICY_HALT_FORMAT_9: CompensationFailurePolicy.ValueType  # 10
 """`HALT` in such a definition. Registration sets this value for the same reason."""
 Global___CompensationFailurePolicy: _TypeAlias = CompensationFailurePolicy  # noqa: Y015
 
@@ -265,8 +277,9 @@ class SagaDefinition(_message.Message):
     function: _builtins.bool
     """The saga is a function that a participant runs; see `SagaService.EndRun`. The first step, "amends_run", is a
     read-only call that launches a run, and its retry policy also covers failed runs. Each other step declares a signal,
-    with only a name of at most 48 characters and `Signal.message_type`. `timeout` is required. `output` and
-    `on_compensated` are not allowed, because the function supplies them. Default: false.
+    with only a name of at most 48 characters and `Signal.message_type`. `timeout` is required. `output` is not
+    allowed, because the function supplies it. Each `on_compensated` step is a plain call of a method. They run in their
+    order, before those that a run adds. Default: false.
     """
     @_builtins.property
     def steps(self) -> _containers.RepeatedCompositeFieldContainer[Global___Step]:

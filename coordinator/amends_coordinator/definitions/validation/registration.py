@@ -25,6 +25,7 @@ from amends._shared.child_sagas import (
     has_default_timeout,
     needs_format_7,
     needs_format_8,
+    needs_format_9,
 )
 from amends._shared.payloads.rules import is_repeated
 from amends._shared.step_forms import Form, form_of
@@ -399,7 +400,9 @@ class _Resolution:
         # An on_compensated step may read any step. Fields of steps that never ran stay empty.
         steps = frozenset(step.name for step in self._definition.steps)
         for index, step in enumerate(self._definition.on_compensated):
-            readable = steps | order.on_compensated.names_before(index)
+            readable = order.on_compensated.names_before(index)
+            if not self._definition.function:  # The steps of a function's definition only declare its signals.
+                readable |= steps
             scope = self._scope(readable, own=step.name, knows_failure=True)
             check_flow_sources(step, scope, f"on_compensated[{index}]", self._violations)
             self._resolve_action(step.action, scope, f"on_compensated[{index}].action.request")
@@ -513,7 +516,9 @@ class _Resolution:
 def _mark_policy(definition: pb.SagaDefinition) -> None:
     """Give a definition that an older node would run incompletely a policy that such a node cannot read."""
     policy = f"COMPENSATION_FAILURE_POLICY_{failure_policy_of(definition)}"
-    if needs_format_8(definition):
+    if needs_format_9(definition):
+        policy += "_FORMAT_9"
+    elif needs_format_8(definition):
         policy += "_FORMAT_8"
     elif needs_format_7(definition):
         policy += "_FORMAT_7"

@@ -31,13 +31,14 @@ class Trace(Fragment):
     """The steps that the ledger has of one saga. Each depends on those that had ended before it.
 
     Attributes:
-        asked: The steps that its runs have asked for, by name.
+        asked: The steps that it declares or its runs have asked for, by name.
     """
 
     def __init__(self, function: Saga[Any, Any]) -> None:
         super().__init__(Scope(function.name, runs_once=True))
         self.timeout = function.timeout
-        self.asked: dict[str, Step[Any, Any]] = {}
+        self.asked: dict[str, Step[Any, Any]] = {step.name: step for step in function.steps_once_compensated}
+        self._steps += function.steps_once_compensated
         self._function = function
         self._ended: list[Step[Any, Any]] = []
 

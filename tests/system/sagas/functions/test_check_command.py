@@ -60,6 +60,11 @@ def upgrade(saga: SyncRunningSaga, bill: Bill) -> None:
     saga.call("plan", reserve(bill))
     saga.pivot("renewal", renew(bill))
 
+@shop.step
+async def apologise(bill: Bill) -> None: ...
+
+renew.on_compensated("sorry", apologise(renew.input))
+
 parent = Saga("parent", input=Bill, output=Receipt)
 parent.wait_for("start", Bill)
 child = parent.pivot("child", renew(parent.input))
@@ -175,9 +180,20 @@ async def test_the_command_ends_although_functions_spin_and_block(check, ledger)
     assert [problem.startswith("not replayed") for problem in replays.values()] == [True] * 4
 
 
+async def test_a_declared_on_compensated_step_needs_its_method(check, ledger):
+    report = json.loads((await check({"apologise": "regret"}, "--against", ledger, "--json")).stdout)
+    steps = {(finding["definition_name"], finding["step"]) for finding in report["findings"]}
+    assert steps == {("renew", "sorry"), ("parent", "child/sorry")}
+
+
 async def test_a_removed_function_and_compensation_are_reported(check, ledger):
     """The pivot of one saga has no outcome, so that saga may still need the compensation."""
-    edits = {"renew(": "renew_v2(", "@reserve.compensate": "", PLAN: 'saga.sleep("nap", bill.card)'}
+    edits = {
+        "renew(": "renew_v2(",
+        "renew.": "renew_v2.",
+        "@reserve.compensate": "",
+        PLAN: 'saga.sleep("nap", bill.card)',
+    }
     report = json.loads((await check(edits, "--against", ledger, "--json")).stdout)
     assert {(finding["definition_name"], finding["step"], finding["saga_count"]) for finding in report["findings"]} == {
         ("parent", "child/amends_run", 1),

@@ -128,8 +128,10 @@ def _merge_signal(connection: Connection, dialect: SqlDialect, write: Write) -> 
         position = connection.execute(select(func.count()).where(table.c.saga_id == write.saga.id)).scalar_one()
         connection.execute(insert(table), new | {"position": position})
         for step in rows[encode.STEPS]:
-            step_count = connection.execute(select(func.count()).where(schema.saga_step.c.saga_id == write.saga.id))
-            position = step_count.scalar_one() + 1  # The launch is first, and has no row.
+            # A count would be too low, because the launch and the declared `on_compensated` steps have no rows.
+            columns = schema.saga_step.c
+            next_position = select(func.max(columns.position) + 1).where(columns.saga_id == write.saga.id)
+            position = connection.scalar(next_position) or step["position"]
             connection.execute(insert(schema.saga_step), step | {"position": position})
     else:
         state, lacks_response, ignored_count = stored
