@@ -40,7 +40,8 @@ async def test_they_survive_queued_signals_an_abort_and_a_rerun(on_each_database
     async def order(saga: RunningSaga, note: Note) -> None:
         await saga.call("check", check(note), read_only=True)
         for _ in range(2):
-            mails.append((await saga.wait_for("go", Note)).text.upper())
+            signal = await saga.wait_for("go", Note)
+            mails.append(signal.text.upper())
         raise Rejected("sold out")
 
     @service.saga(timeout=timedelta(hours=1))
