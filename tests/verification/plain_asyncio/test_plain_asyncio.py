@@ -128,6 +128,13 @@ def with_replays(request, random, probability):
     return interrupted
 
 
+@pytest.fixture(autouse=True)
+def short_poll_pause(monkeypatch):
+    """An outcome that comes between two long polls is late by the rest of that pause, which could decide a race."""
+    for module in ("calls", "waits"):
+        monkeypatch.setattr(f"amends.participant._runs.{module}.POLL_PAUSE_S", MARGIN_S / 20)
+
+
 @pytest.mark.parametrize("replay_probability", [0, 0.08])
 @pytest.mark.parametrize("seed", SEEDS)
 def test_function_matches_plain_asyncio(seed, replay_probability, monkeypatch):
