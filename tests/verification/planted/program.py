@@ -106,7 +106,7 @@ def _report(result: Result) -> str:
 
 
 def _varied(matrices: Sequence[FaultMatrix], *, sample: bool) -> list[tuple[FaultMatrix, FaultCase]]:
-    """Let the families of faults, such as "reply" and "killed", take turns. A bug stops at its first failure."""
+    """Run each path first, then let families of faults such as "reply" take turns. A bug stops at its first failure."""
     seen, ranked = Counter(), []
     for matrix in matrices:
         for case in matrix.sample() if sample else matrix.cases():
@@ -117,7 +117,8 @@ def _varied(matrices: Sequence[FaultMatrix], *, sample: bool) -> list[tuple[Faul
     turns, ordered = Counter(), []
     for _, family, matrix, case in sorted(ranked, key=itemgetter(0)):
         turns[family] += 1
-        ordered.append((turns[family], matrix, case))
+        turn = 0 if case.fault == "no-fault" else turns[family]
+        ordered.append((turn, matrix, case))
     return [(matrix, case) for _, matrix, case in sorted(ordered, key=itemgetter(0))]
 
 

@@ -27,6 +27,7 @@ class Sale:
         prepare: Changes the world first, for example to plan an outage of a dependency.
         lose_replies: How many replies of each call are lost.
         delay: No request of this call arrives in time. The first one arrives after the saga's end.
+        down: No request of this call can be sent.
         crash_after: The participant crashes after the first attempt of this call, before it replies.
         program_runs: How often the world's program runs, as when its client dies before it can answer the customer.
         trusts_lookup: If the saga parks after a lookup has found nothing, an operator rolls it back.
@@ -38,6 +39,7 @@ class Sale:
     prepare: Callable[[object], object] | None = None
     lose_replies: Mapping[str, int] = field(default_factory=dict)
     delay: str = ""
+    down: str = ""
     crash_after: str = ""
     program_runs: int = 1
     trusts_lookup: bool = False
@@ -118,6 +120,8 @@ class _Network(NoFault):
 
     async def call(self, site, send):
         call = f"{site.step}/{site.direction}"
+        if call == self._sale.down:
+            return Answer(outcome=Outcome.NOT_SENT, message="the participant is down")
         if self._sale.delay in (call, f"{site.step}/action" if site.direction == "lookup" else call):
             self.delayed.append(send)
             return LOST

@@ -25,15 +25,17 @@ SHARED_DATABASE = (
     f"idempotency keys, so each worker needs its own tables. See {RECIPES}#parallel-workers"
 )
 NOT_DETERMINISTIC = (
-    "The function did something else when it was replayed. Read clocks, random values and shared data in a step, and "
-    'use its response: `now = await saga.call("now", read_clock(request), read_only=True)`.'
+    "The function did something else when it was replayed. Use saga.now() for the time and saga.uuid() for an id. Read "
+    'other changing data in a step: `rate = await saga.call("rate", read_rate(request), read_only=True)`.'
 )
 EFFECT_OUTSIDE_STEP = (
     "The code between a function's steps runs again at each replay. If it sends or writes anything, move that into a "
-    "step."
+    "step. Pass compensation=False if there is nothing to undo, and publish progress with saga.set_status()."
 )
 LATE_REJECTION = (
-    'After the pivot, give a wait on_timeout="continue" or catch its StepRejected, and return instead of rejecting.'
+    "After the point of no return, catch StepFailed around try_call(), because an outage raises StepGivenUp, which is "
+    'no StepRejected. Use retriable() for a step that must succeed. Give a wait on_timeout="continue" or catch its '
+    "StepRejected. Instead of rejecting, undo steps with saga.compensate() and return."
 )
 
 _ADVICE = {

@@ -16,6 +16,7 @@ from amends._shared.step_forms import Form, form_of
 from amends.testing._matrix import catalogue, faults
 from amends.testing._matrix.family import HANDLER, below, path_of
 from amends.testing._matrix.faults import ACTION, COMPENSATION, LOOKUP
+from amends.testing._matrix.traces import Trace
 from amends.v1 import annotations_pb2
 
 if TYPE_CHECKING:
@@ -154,6 +155,16 @@ class Record:
         ran = (called & sends_request) | (begun - sends_request)
         return [step for step in self.all_steps if step.name in ran]
 
+    @property
+    def tried(self) -> set[str]:
+        """The steps that a saga function ran with `try_call`."""
+        return self.saga.tried if isinstance(self.saga, Trace) else set()
+
+    @property
+    def compensated(self) -> set[str]:
+        """The steps whose compensation a saga function asked for."""
+        return self.saga.compensated if isinstance(self.saga, Trace) else set()
+
     def rejected(self, step: AnyStep) -> list[int]:
         """Return the numbers of a step's rejected items. A step that is no fan-out counts as item 0."""
         numbers: list[int] = []
@@ -287,7 +298,7 @@ class Cases:
         if step.kind is StepKind.COMPENSATABLE:
             yield from self._late_actions(step)
             yield from self._compensations(step)
-        if self._has_lookup(step) and self._can_roll_back(step):
+        if self._has_lookup(step) and self._may_fail(step):
             yield from self._lookups(step)
 
     def _child_action(self, step: AnyStep) -> Iterator[FaultCase]:
@@ -431,7 +442,7 @@ class Cases:
             yield self._case(step, COMPENSATION, fault, EITHER, before=never_arrives, call="null-compensation")
 
     def _lookups(self, step: AnyStep) -> Iterator[FaultCase]:
-        never_answers = _never_answers(step)
+        never_answers = lost_replies(step)
         never_arrives = _never_arrives(step)
         for fault in (*catalogue.LOST, *catalogue.DUPLICATED, catalogue.DOWN, *catalogue.KILLED):
             yield self._case(step, LOOKUP, fault, EITHER, before=never_answers)
@@ -479,6 +490,10 @@ class Cases:
         if child := child_of(step):
             never_fails = Cases(child.saga).any_rollback() is None
         return self._can_roll_back(step) and not (step.options.best_effort or never_fails)
+
+    def _may_fail(self, step: AnyStep) -> bool:
+        """Whether the coordinator may give this step up. Otherwise it retries the step, and never looks it up."""
+        return self._can_roll_back(step)
 
     def _can_roll_back(self, step: AnyStep) -> bool:
         """Whether the saga can still roll back when this step is called."""
@@ -578,5 +593,6 @@ def _never_arrives(step: AnyStep) -> InjectorFactory:
     return lambda: (faults.RequestLate(_target(step), persistent=True),)
 
 
-def _never_answers(step: AnyStep) -> InjectorFactory:
+def lost_replies(step: AnyStep) -> InjectorFactory:
+    """Return the injector that leaves a step's outcome unknown, although its work is done."""
     return lambda: (faults.ReplyLost(_target(step), persistent=True),)

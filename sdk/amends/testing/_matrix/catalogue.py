@@ -159,6 +159,11 @@ ABORTED_THEN_REJECTED = FaultKind(
     "the saga is aborted during its pivot, which is then rejected",
     lambda step, _: (faults.AbortBefore(step), faults.Refused(step, sealed=True)),
 )
+ABORTED_THEN_LATE = FaultKind(
+    "abort-then-late-arrival",
+    "the saga is aborted during a tried step, whose request arrives after the rollback",
+    lambda step, _: (faults.AbortBefore(step), faults.RequestLate(step, persistent=True)),
+)
 
 AROUND_CHILD = tuple(fault for fault in (*KILLED, *ABORTED) if fault.name.endswith(("intent", "record", "abort-after")))
 """The faults of a call that is a saga. They need no request, and "the reply" is that the child has started."""

@@ -224,6 +224,13 @@ class NotSent(_CallInjector):
         return await send()
 
 
+class GivenUp(_CallInjector):
+    """The participant is down, and the step's budget is spent at once. A real outage might outlast the saga."""
+
+    async def inject(self, controls: Controls, site: CallSite, send: Send) -> Answer:
+        return Answer(outcome=Outcome.NOT_SENT, message="the participant stays down", forbids_retry=True)
+
+
 class Refused(_CallInjector):
     """The participant rejects the request without any effect."""
 

@@ -10,7 +10,7 @@ from amends._definition.saga import timeout_of
 from amends._definition.steps import StepKind, child_of
 from amends._shared.saga_functions import LAUNCH_STEP
 from amends.testing._matrix import catalogue
-from amends.testing._matrix.cases import BACK, EITHER, TRANSIENT_FAULTS, Cases, forced_rollback
+from amends.testing._matrix.cases import BACK, EITHER, FORWARD, TRANSIENT_FAULTS, Cases, forced_rollback, lost_replies
 from amends.testing._matrix.faults import ACTION
 from amends.testing._matrix.invariants import SUCCEEDED
 
@@ -30,6 +30,8 @@ class FunctionCases(Cases):
     def __init__(self, record: Record) -> None:
         super().__init__(record.saga, record)
         self._actions_by_step = record.actions
+        self._tried = record.tried
+        self._compensated = record.compensated
         if timeout_of(record.saga) > LONGEST_OUTAGE:
             self._rollback_faults = (catalogue.SOFT_ABORT,)
 
@@ -46,7 +48,7 @@ class FunctionCases(Cases):
             return False
         if (child := child_of(step)) and Cases(child.saga).any_rollback() is None:
             return False
-        return not step.has_action or self._can_roll_back(step)
+        return not step.has_action or self._may_fail(step)
 
     def any_rollback(self) -> InjectorFactory:
         """Roll back once the function has added all its `on_compensated` steps."""
@@ -54,16 +56,37 @@ class FunctionCases(Cases):
         return forced_rollback(steps[-1].name if steps else LAUNCH_STEP)
 
     def _rolled_back(self, step: AnyStep) -> InjectorFactory:
-        return forced_rollback(step.name)
+        """Lead to the step's compensation. Past the point of no return, only an unknown outcome can force it."""
+        if step.name in self._compensated:
+            return tuple
+        return forced_rollback(step.name) if self._can_roll_back(step) else lost_replies(step)
 
     def _of_step(self, step: AnyStep) -> Iterator[FaultCase]:
+        is_tried = step.name in self._tried
+        if is_tried and not self._can_roll_back(step):
+            yield from (replace(case, ends=FORWARD) for case in super()._of_step(step))
+            return
+
         # The function decides what follows a rejection, a timeout or an exhausted retry limit.
         for case in super()._of_step(step):
             is_survived = case.fault in TRANSIENT_FAULTS and self._outlasts_faults(step)
-            yield case if is_survived or not self._can_roll_back(step) else replace(case, ends=case.ends | EITHER)
+            if not is_survived and self._can_roll_back(step):
+                yield replace(case, ends=case.ends | EITHER)
+            elif step.name in self._compensated:
+                yield replace(case, ends=case.ends | {self._end})
+            else:
+                yield case
 
-        if step.kind is StepKind.PIVOT and not child_of(step):
+        if child_of(step):
+            return
+        if step.kind is StepKind.PIVOT:
             yield self._case(step, ACTION, catalogue.ABORTED_THEN_REJECTED, BACK | ({self._end} - EITHER))
+        elif is_tried and step.kind is StepKind.COMPENSATABLE:
+            # Without a barrier, `late-arrival` parks a tried step, so its request would never follow its compensation.
+            yield self._case(step, ACTION, catalogue.ABORTED_THEN_LATE, BACK | {self._end})
+
+    def _may_fail(self, step: AnyStep) -> bool:
+        return step.name in self._tried or self._can_roll_back(step)
 
     def _can_roll_back(self, step: AnyStep) -> bool:
         """A rejected pivot is no point of no return. A read-only step may run beside the first retriable one."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import combinations, product
 from typing import TYPE_CHECKING, Any
 
@@ -81,6 +81,12 @@ class History:
         calls = (call for call in self.calls if call.direction == direction)
         return [call for call in calls if step in (call.step, call.step.partition(".")[0])]
 
+    def may_be_undone_alone(self, step: str) -> bool:
+        """Whether a saga function has asked for the step's compensation, or has tried the step without success."""
+        if not isinstance(self.saga, Trace):
+            return False
+        return step in self.saga.compensated or (step in self.saga.tried and self.actions.get(step) != SUCCEEDED)
+
     def executions(self) -> Iterator[tuple[str, Step[Any, Any]]]:
         """Yield each step that was neither skipped nor resolved, with its name. A fan-out appears once per item."""
         for step in self.saga.steps:
@@ -93,7 +99,16 @@ class History:
 
 def violations(history: History) -> list[str]:
     """Describe each violation, prefixed with the invariant's number."""
-    return [f"{number}: {violation}" for number, check in _CHECKS for violation in check(history)]
+    # S5 orders the compensations of a rollback. A saga function chooses the order of the others.
+    calls = [
+        call for call in history.calls if call.direction != COMPENSATION or not history.may_be_undone_alone(call.step)
+    ]
+    rollback = replace(history, calls=calls)
+    return [
+        f"{number}: {violation}"
+        for number, check in _CHECKS
+        for violation in check(rollback if number == "S5" else history)
+    ]
 
 
 def _one_key(history: History) -> Iterator[str]:
@@ -124,22 +139,23 @@ def _committed_means_done(history: History) -> Iterator[str]:
             yield f"the saga is COMMITTED, but {name} never answered that it succeeded"
 
     for call in history.calls:
-        if call.direction == COMPENSATION:
+        if call.direction == COMPENSATION and not history.may_be_undone_alone(call.step):
             yield f"the saga is COMMITTED, but {call} was made"
             return
 
 
 def _compensated_means_undone(history: History) -> Iterator[str]:
-    if history.state != "COMPENSATED":
-        return
     for name, step in history.executions():
+        is_undone_alone = history.state == "COMMITTED" and history.may_be_undone_alone(name)
+        if history.state != "COMPENSATED" and not is_undone_alone:
+            continue
         if step.kind is StepKind.READ_ONLY:
             continue
         if step.options.form.action.HasField("rejected_if") and history.actions.get(name) == REJECTED:
             continue  # The rejection was observed as an OK response. The world's check finds any effect.
         undone = any(call.outcome in _SETTLES_AN_UNDO for call in history.of(name, COMPENSATION))
         if not undone and (not step.has_action or _may_have_happened(history, name)):
-            yield f"the saga is COMPENSATED, but {name} may have happened and was not undone"
+            yield f"the saga is {history.state}, but {name} may have happened and was not undone"
 
 
 def _skipped_means_no_call(history: History) -> Iterator[str]:

@@ -3,7 +3,7 @@
 A path is a scenario and the rejections that the matrix injects into it. The explorer runs each path once, without any
 other fault. A step that no earlier path has run gets its cases on this path. The explorer then rejects
 the later steps in turn, which finds the fallback of a fallback. A child that is a saga function gets an explorer of
-its own.
+its own. A step of `try_call` opens a second path, on which it is given up. That counts as a rejection here.
 
 Four rules bound the number of cases:
 
@@ -20,21 +20,21 @@ from collections import deque
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from amends._definition.steps import StepKind
+from amends._definition.steps import StepKind, child_of
 from amends._shared.saga_functions import LAUNCH_STEP
 from amends.errors import DefinitionError
 from amends.testing._matrix import catalogue
 from amends.testing._matrix.cases import EITHER, FORWARD, NO_FAULT, TRANSIENT_FAULTS, baseline_of, rejection_of
 from amends.testing._matrix.discovery import Recorder, calls_of, discovered_cases
 from amends.testing._matrix.family import below, path_in
-from amends.testing._matrix.faults import ACTION, COMPENSATION
+from amends.testing._matrix.faults import ACTION, COMPENSATION, GivenUp
 from amends.testing._matrix.function_cases import FunctionCases
 from amends.testing._matrix.traces import Trace
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 
-    from amends.testing._matrix.cases import AnyStep, Cases, FaultCase, Record
+    from amends.testing._matrix.cases import AnyStep, Cases, FaultCase, InjectorFactory, Record
 
 MAX_REJECTIONS = 4
 """The longest chain of rejections on one path. A program that tries again for ever has no last fallback."""
@@ -79,6 +79,7 @@ class Explorer:
         self._own_steps: set[str] | None = None
         self._steps: dict[str, AnyStep] = {}
         self._ran: set[str] = set()
+        self._compensated: set[str] = set()
         self._covered: set[Hashable] = set()
         self._methods: set[Hashable] = set()
         self._iterations: dict[Hashable, set[str]] = {}
@@ -161,19 +162,19 @@ class Explorer:
                 else:
                     if is_combination:
                         combinations += 1
-                    start, revealed = self._reject(path.start, step)
-                    if len(self._recorder.record(start).steps) > position + 1:
-                        paths.append((_Path(start, position + 1), revealed))
+                    for label, reject in _failures(step, record):
+                        start, revealed = self._reject(path.start, label, reject)
+                        if len(self._recorder.record(start).steps) > position + 1:
+                            paths.append((_Path(start, position + 1), revealed))
 
     def _skip(self, start: FaultCase, step: AnyStep, limit: str) -> None:
         parts = (start.saga, start.scenario, *start.rejections, _label(step))
         self.skipped_paths.setdefault(limit, "/".join(part for part in parts if part))
 
-    def _reject(self, start: FaultCase, step: AnyStep) -> tuple[FaultCase, list[AnyStep]]:
+    def _reject(self, start: FaultCase, label: str, reject: InjectorFactory) -> tuple[FaultCase, list[AnyStep]]:
         """Extend a path by a rejection and add its cases. Return the path's start and its new steps."""
         setup = start.setup
-        reject = rejection_of(step)
-        start = replace(start, rejections=(*start.rejections, _label(step)), setup=lambda: (*setup(), *reject()))
+        start = replace(start, rejections=(*start.rejections, label), setup=lambda: (*setup(), *reject()))
         record = self._recorder.record(start)
         if not record.is_usable:
             if not record.consistent:
@@ -182,7 +183,10 @@ class Explorer:
 
         start = replace(start, known_steps=record.known_steps)
         cases = self._cases_for(record)
-        new_steps = [path_step for path_step in cases.steps() if _identity(path_step) not in self._covered]
+        newly_undone = record.compensated - self._compensated
+        new_steps = [
+            step for step in cases.steps() if _identity(step) not in self._covered or step.name in newly_undone
+        ]
         baseline = [_on_path(cases.baseline(), start)] if new_steps or not record.consistent else []
         self._add([*baseline, *self._placed(cases.following(new_steps), start, record)], record, new_steps)
         return start, new_steps
@@ -201,7 +205,7 @@ class Explorer:
         """Count the iterations of a function's loops, and return the steps beyond `MAX_ITERATIONS`."""
         later: set[str] = set()
         for step in record.steps if isinstance(record.saga, Trace) else ():
-            key = (re.sub(r"\d+", "", step.name), _calls(step), bool(record.rejected(step)))
+            key = (re.sub(r"_?\d+", "", step.name), _calls(step), bool(record.rejected(step)))
             names = self._iterations.setdefault(key, set())
             if len(names) < MAX_ITERATIONS:
                 names.add(step.name)
@@ -219,6 +223,7 @@ class Explorer:
 
         self._steps |= {step.name: step for step in record.all_steps if step.name not in self._steps}
         self._ran.update(step.name for step in record.steps)
+        self._compensated |= record.compensated
         self._covered.update(map(_identity, steps))
         self._methods.update(_method(step, record) for step in steps)
         conditional = [step for step in record.saga.steps_once_compensated if step.options.when is not None]
@@ -253,6 +258,13 @@ class Explorer:
             start = replace(start, rejections=(*start.rejections, f"{start.step}-compensated"))
             following = self._cases_for(record).following(new_steps)
             self._add(self._placed(following, start, record), record, new_steps)
+
+
+def _failures(step: AnyStep, record: Record) -> Iterator[tuple[str, InjectorFactory]]:
+    """Yield the label and the injectors of each failure that opens a path at this step."""
+    yield _label(step), rejection_of(step)
+    if step.name in record.tried and not child_of(step):
+        yield f"{step.name}-given-up", lambda: (GivenUp(step.name, persistent=True),)
 
 
 def _label(step: AnyStep) -> str:

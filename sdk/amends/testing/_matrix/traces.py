@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Any
 from amends._client.step_requests import Fragment, StepRequests
 from amends._definition.references import Scope
 from amends._definition.steps import Step, StepKind, StepOptions
-from amends._shared.saga_functions import LAUNCH_STEP, signal_of
+from amends._shared.saga_functions import COMPENSATION_SUFFIX, LAUNCH_STEP, signal_of
 from amends.participant._runs.run import Run
-from amends.participant._runs.steps import AskedWait
+from amends.participant._runs.steps import AskedCompensation, AskedWait
 from amends.testing._matrix.faults import ACTION, INJECTED_REASON, ForcedRollback, Replays
 from amends.v1 import saga_definition_pb2
 from amends.v1.saga_pb2 import Failure
@@ -32,6 +32,8 @@ class Trace(Fragment):
 
     Attributes:
         asked: The steps that it declares or its runs have asked for, by name.
+        tried: The names of those that `try_call` runs.
+        compensated: The names of those whose compensation the function has asked for.
     """
 
     def __init__(self, function: Saga[Any, Any]) -> None:
@@ -39,6 +41,8 @@ class Trace(Fragment):
         self.timeout = function.timeout
         self.asked: dict[str, Step[Any, Any]] = {step.name: step for step in function.steps_once_compensated}
         self._steps += function.steps_once_compensated
+        self.tried: set[str] = set()
+        self.compensated: set[str] = set()
         self._function = function
         self._ended: list[Step[Any, Any]] = []
 
@@ -109,6 +113,10 @@ class TracedRun(Run):
                 begins_once_compensated=False,
             )
             self._trace.asked.setdefault(step.name, wait)
+        elif isinstance(step, AskedCompensation):
+            self._trace.compensated.add(step.name.removesuffix(COMPENSATION_SUFFIX))
+        elif step.is_tried:
+            self._trace.tried.add(step.name)
 
     async def drive(self, function: Callable[[], Awaitable[EndRunRequest]]) -> EndRunRequest:
         try:
