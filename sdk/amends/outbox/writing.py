@@ -69,7 +69,8 @@ class _Queue:
     def check_written(self) -> None:
         if self.unwritten():
             raise OutboxUseError(
-                "This commit would lose outbox events. Publish them and end each savepoint before session.commit()."
+                "This commit would lose outbox events. Publish them and end each savepoint before session.commit(), "
+                "and add before_commit listeners before the transaction begins."
             )
 
 
@@ -139,7 +140,8 @@ def _write_before_commit(session: Session) -> None:
         return
 
     queue = _queue_of(session)
-    if queue.rows:
+    *_, last_listener = session.dispatch.before_commit
+    if queue.rows and last_listener is _write_before_commit:  # A later listener must see the unflushed objects.
         session.flush()
     queue.is_due = True
     binds.commit_order(session).final_check = queue.check_written

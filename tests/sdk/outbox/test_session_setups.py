@@ -294,15 +294,18 @@ def test_listener_that_discards_the_whole_flush_loses_no_event(database, name, i
 
 
 @pytest.mark.usefixtures("orders")
-@pytest.mark.parametrize("publishes", [False, True])
+@pytest.mark.parametrize("publishes", ["never", "first", "last"])
 def test_before_commit_listener_sees_the_unflushed_objects(database, publishes):
     seen = []
     with database.sync_sessions.begin() as session:
         session.add(Order())
+        if publishes == "first":
+            publish_text(session, "a", "one")
         event.listen(session, "before_commit", lambda _: seen.extend(session.new))
-        if publishes:
+        if publishes == "last":
             publish_text(session, "a", "one")
     assert len(seen) == 1
+    assert database.written() == ([] if publishes == "never" else [("a", "one")])
 
 
 @pytest.mark.parametrize("database", ["postgresql-sync"], indirect=True)
