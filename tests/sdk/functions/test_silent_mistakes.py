@@ -155,6 +155,21 @@ async def test_correct_function_gets_no_warning(shop, item):
     assert not shop.rehearsal.warnings
 
 
+@pytest.mark.parametrize("forgets_payment", [False, True])
+@on_virtual_time
+async def test_call_that_a_compensation_lambda_returns_is_used(shop, forgets_payment):
+    @shop.saga()
+    async def flow(saga: RunningSaga, item: Item) -> None:
+        release = shop.do("free")
+        await saga.call("seat", shop.do("seat"), compensation=lambda _: release)
+        await saga.sleep("nap", MINUTE)  # The next run replays the step, and never calls the lambda.
+        if forgets_payment:
+            _receipt = shop.do("pay")
+
+    assert isinstance(await shop.run(flow), Committed)
+    assert bool(shop.rehearsal.warnings) == forgets_payment
+
+
 MISUSES = {
     "await": lambda call: call,
     "gather": asyncio.gather,
