@@ -18,6 +18,7 @@ from msgspec import structs
 
 from amends._shared import headers
 from amends._shared.batching import StreamEndedError
+from amends_coordinator.calls.channels import FRAMING_BYTES
 from amends_coordinator.core.model.answer import WIRING_CODES, AttemptResult, classify
 from amends_coordinator.core.model.barrier import NO_TERMS, BarrierTerms
 from amends_coordinator.core.model.states import Direction, Outcome, StepKind
@@ -52,6 +53,9 @@ DEADLINE_TOLERANCE = 0.9
 TRANSPORT_ERROR = re.compile(r"http2 header with status|unexpected HTTP status code|RST_STREAM|Stream removed")
 """Matches a status that gRPC derived from an HTTP status or a stream reset. Only the message tells it from a real
 `grpc-status`. The second phrase is grpc-go's, which a proxy written in Go relays."""
+
+OVERSIZED_RESPONSE = r"larger than max \((\d{1,10}) vs\. %d\b"
+"""Matches how gRPC, a call stream and embedded mode refuse a response above the given receive limit."""
 
 
 async def send(
@@ -89,6 +93,11 @@ async def send(
         expired = error.code() is grpc.StatusCode.DEADLINE_EXCEEDED and "Deadline Exceeded" in (error.details() or "")
         if expired and asyncio.get_running_loop().time() - started_s > timeout_s * DEADLINE_TOLERANCE:
             return timed_out(timeout_s)
+
+        # gRPC refuses a large response with the code of an overloaded participant, so only the message tells them
+        # apart. It names this channel's limit, unlike an error that a participant relays.
+        if refusal := re.search(OVERSIZED_RESPONSE % (limit_bytes + FRAMING_BYTES), error.details() or ""):
+            return _too_large(request, int(refusal[1]), limit_bytes)
 
         answer = _error_answer(error, secret)
         # A participant that cannot test `rejected_if` refuses the conditional direction with this code.
@@ -266,14 +275,14 @@ def _too_large(request: CallRequest, size_bytes: int, limit_bytes: int) -> Attem
     A call with an effect is retried, because a repeat may get a short acknowledgement. It keeps the code OK, which no
     step can declare a rejection.
     """
-    is_query = request.kind is StepKind.READ_ONLY and not request.barrier.poll_until
+    is_read_only = request.kind is StepKind.READ_ONLY
     return AttemptResult(
         outcome=Outcome.UNKNOWN,
-        status_code="RESOURCE_EXHAUSTED" if is_query else "OK",
+        status_code="RESOURCE_EXHAUSTED" if is_read_only else "OK",
         reason="RESPONSE_TOO_LARGE",
         message=f"the response has {size_bytes} bytes, the limit is {limit_bytes}; "
         "return less, such as a URL of the data, or raise AMENDS_PAYLOAD_LIMIT_BYTES",
-        forbids_retry=is_query,
+        forbids_retry=is_read_only and not request.barrier.poll_until,
     )
 
 

@@ -177,7 +177,7 @@ async def test_too_many_bytes_are_refused() -> None:
     assert "bytes; name the services" in await error_for(standard_reply, SERVICE, limit_bytes=len(CHARGES))
 
     async def huge(_: Any) -> Any:
-        return files(FileDescriptorProto(name="x" * 9_000_000).SerializeToString())
+        return files(FileDescriptorProto(name="x" * 200_000).SerializeToString())
 
     assert (await error_for(huge, SERVICE, limit_bytes=1_024)).startswith(
         "failed the reflection request (RESOURCE_EXHAUST"

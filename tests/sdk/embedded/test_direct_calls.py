@@ -159,7 +159,7 @@ def recording(init, methods):
 
 async def test_step_errors(url, path, answers):
     """S4: each way in which a handler can end gets its outcome, status code, reason and retry delay."""
-    jobs = [Job(), Job("reject"), Job("later"), Job("crash"), Job("grow", "5000"), Job("grow", "9000000")]
+    jobs = [Job(), Job("reject"), Job("later"), Job("crash"), Job("grow", "5000"), Job("grow", "100000")]
     async with amends.embedded(url, services=[desk], settings={"payload_limit_bytes": 4096}) as client:
         results = [await answer_to(client, answers, job) for job in jobs]
     assert [(each.outcome, each.status_code, each.reason, each.retry_delay_us) for each in results] == [
@@ -168,7 +168,7 @@ async def test_step_errors(url, path, answers):
         ("NOT_SENT", "UNAVAILABLE", "", 3_600_000_000),
         ("UNKNOWN", "UNKNOWN", "", None),
         ("UNKNOWN", "RESOURCE_EXHAUSTED", "RESPONSE_TOO_LARGE", None),
-        ("UNKNOWN", "RESOURCE_EXHAUSTED", "", None),
+        ("UNKNOWN", "RESOURCE_EXHAUSTED", "RESPONSE_TOO_LARGE", None),
     ]
     crashed = "the handler of direct.Desk/Work raised ValueError; see the participant's log"
     assert [each.message for each in results[1:4]] == ["sold out", "closed", crashed]

@@ -191,8 +191,11 @@ async def test_query_with_an_unusable_response_names_the_cause(tmp_path: Path) -
     large = Reply(body=DoResponse(effect_id="x" * 1_200_000).SerializeToString())
     good = Reply(body=GOOD)
     plan = {"large": [large], "garbage": [Reply(body=b"\xff")], "poll": [large, good], "write": [large, good]}
+    plan["huge"] = [Reply(body=bytes(12_000_000))]
+    relayed = Reply(code=grpc.StatusCode.RESOURCE_EXHAUSTED, text="message larger than max (5000000 vs. 4194304)")
+    plan["relayed"] = [relayed, good]
     sagas = {name: Saga(name, input=ScenarioInput) for name in plan}
-    for name in ("large", "garbage"):
+    for name in ("large", "huge", "relayed", "garbage"):
         sagas[name].read_only(name, Do(name=name), retry=COUNTED, participant="raw")
     sagas["poll"].poll("poll", Do(name="poll"), until=lambda response: is_one_of(response.name, "a"), participant="raw")
     sagas["write"] = one_step("write", counted=True)
@@ -203,6 +206,8 @@ async def test_query_with_an_unusable_response_names_the_cause(tmp_path: Path) -
 
     assert {name: (saga.failure.reason, saga.intents[0].attempt_count) for name, saga in found.items()} == {
         "large": ("RESPONSE_TOO_LARGE", 1),
+        "huge": ("RESPONSE_TOO_LARGE", 1),
+        "relayed": ("", 2),
         "garbage": ("UNREADABLE_RESPONSE", 4),
         "poll": ("", 2),
         "write": ("", 2),
