@@ -219,3 +219,42 @@ async def test_status_follows_the_function_but_not_its_suspensions(shop):
         await handle.signal("go", Event("1"))
         await shop.end(handle)
         assert (await handle.get()).status == "é" * 128
+
+
+def child_with_fallback(shop, error, *, is_final, **options):
+    first = failing_step(shop, error)
+
+    @shop.saga()
+    async def payment(saga: RunningSaga, item: Item) -> None:
+        await saga.call("pay", first, at_most_once=True)
+
+    @shop.saga()
+    async def flow(saga: RunningSaga, item: Item) -> None:
+        await (saga.pivot if is_final else saga.call)("begin", shop.do("begin"))
+        try:
+            await saga.try_call("pay", payment(item), compensation=None if is_final else shop.do("refund"), **options)
+        except StepFailed:
+            await saga.try_call("pay", shop.do("fallback"))
+            await saga.sleep("replay", MINUTE)
+
+    return flow
+
+
+@either_side
+@on_virtual_time
+async def test_child_with_an_unproven_rollback_gets_no_fallback(shop, is_final):
+    async with shop.started(child_with_fallback(shop, KeyError(), is_final=is_final)) as handle:
+        await asyncio.sleep(30)
+        assert shop.log == ["begin", "undo failed"]
+        (letter,) = (await handle.get()).dead_letters
+    assert "child saga s~pay has rolled back" in letter.last_error
+
+
+@either_side
+@pytest.mark.parametrize(
+    ("error", "options"), [(Rejected("no"), {}), (KeyError(), {"on_unknown": OnUnknown.COMPENSATE})]
+)
+@on_virtual_time
+async def test_child_gets_a_fallback_if_its_rollback_is_proven_or_trusted(shop, is_final, error, options):
+    assert isinstance(await shop.run(child_with_fallback(shop, error, is_final=is_final, **options)), Committed)
+    assert shop.log[-1] == "fallback"

@@ -99,6 +99,18 @@ async def shipped(saga: RunningSaga, job: Job) -> Job:
 
 
 @function
+async def charged(saga: RunningSaga, job: Job) -> Job:
+    return await saga.call("charge", work(Job("charge")), at_most_once=True)
+
+
+@function
+async def delegated(saga: RunningSaga, job: Job) -> Job:
+    with suppress(StepGivenUp):
+        return await saga.try_call("pay", charged(job), compensation=work(Job("refund")))
+    return Job("given up")
+
+
+@function
 async def booked(saga: RunningSaga, job: Job) -> None:
     await saga.call("ticket", work(Job(str(saga.uuid()))))
     await saga.try_call("book", work(job), retry=BRIEFLY)
@@ -196,6 +208,27 @@ async def test_a_skipped_mail_and_an_uncaught_rejection_can_be_repaired(node, op
     assert await handle.result(BOUND) == Job(step)
     assert effects == (["pay", step] if repair == "retry" else ["pay"])
     assert not (await handle.get()).attention_required
+
+
+@pytest.mark.parametrize("repair", ["retry", "resolve", "abort"])
+async def test_a_tried_child_with_an_unproven_rollback_can_be_repaired(node, operator, repair):
+    errors["charge"] = KeyError()
+    handle = await node.client.start(delegated, Job(), saga_id="s")
+    letter = await operator.open_letter("pay")
+    errors.clear()
+
+    if repair == "retry":
+        await operator.retry(letter)
+        assert await handle.result(BOUND) == Job("charge")
+    elif repair == "resolve":
+        await operator.resolve(letter, "DID_NOT_HAPPEN")
+        assert await handle.result(BOUND) == Job("given up")
+    else:
+        await operator.abort()
+        await operator.wait_for_state("COMPENSATION_FAILED")
+        await operator.resolve(letter, "DID_NOT_HAPPEN")
+        await operator.wait_for_state("COMPENSATED")
+    assert effects == (["undo charge", "charge"] if repair == "retry" else ["undo charge"])
 
 
 async def test_a_tried_step_without_a_compensation_is_no_pivot(node, operator, cli, browser):
