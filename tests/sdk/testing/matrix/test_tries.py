@@ -105,10 +105,24 @@ async def late(saga: RunningSaga, bill: Bill) -> None:
         await saga.try_call("notify", notice(bill))
 
 
+seating = Saga("seating", input=Bill)
+seating.step("seat", reserve(seating.input))
+
+
+@flows.saga(timeout=DAY)
+async def nested(saga: RunningSaga, bill: Bill) -> None:
+    await saga.pivot("pay", charge(bill))
+    try:
+        await saga.try_call("seat", seating(bill))
+    except StepFailed:
+        await saga.retriable("standing", reserve(bill))
+
+
 SIGNALS = {"licence": Card(1), "trip": [Card(1), Card(0)]}
 MATRICES = {
     "rental": FaultMatrix(rental, input=Bill(), world=lambda: nullcontext(RentalWorld(flows)), signals=SIGNALS),
     "early": matrix_of(early, flows),
+    "nested": matrix_of(nested, flows),
     "late": matrix_of(late, flows),
 }
 
@@ -128,6 +142,7 @@ MATRICES = {
         ("late/pay/lookup/reply-lost", "COMMITTED"),
         ("late/pay-rejected/seat/compensation/reply-lost", "COMMITTED"),
         ("late/notify~mail/action/sealed-rejection", "COMMITTED"),
+        ("nested/seat~seat/action/late-arrival", "COMMITTED, unproven, after an operator's retry"),
     ],
 )
 def test_correct_function_passes(case, end):
