@@ -32,6 +32,10 @@ class Coordinator(Protocol):
     status: str | None
     """The function's status, which travels with the run's requests."""
 
+    def has_free_slot(self) -> bool:
+        """Return whether the worker could start another run of this function."""
+        ...
+
     async def is_same(self, recorded: HistoryStep, asked: Prepared[ExecuteStepRequest], /) -> bool:
         """Return whether a call repeats a recorded one, although its method or its bytes differ."""
         ...
