@@ -42,13 +42,10 @@ def store(draft: Draft, signal: Signal) -> bool:
         return False
 
     # During a run, every signal is queued, because the ledger merges that write and finds a repeat by its step's name.
-    # A signal is also queued behind a wait that was over before it arrived.
     arrival_time = signal.arrival_time or draft.at.now
-    if is_suspended(draft) and waits.next_ending(draft, arrival_time) is None:
-        for name in waits.racing(draft):
-            if signal_of(name) == signal.step:
-                waits.end(draft, name, signal.payload, signal.event_id)
-                return True
+    if is_suspended(draft) and (receiver := waits.receiver_of(draft, signal.step, arrival_time)):
+        waits.end(draft, receiver, signal.payload, signal.event_id)
+        return True
 
     require_room(draft, len(waits.queued_signals(draft)))
     signal_count = sum(intent.signal is not None for intent in earlier)
@@ -66,7 +63,7 @@ def is_undecided(saga: Saga, signal: Signal) -> bool:
     stored = _find(draft, signal, intents)
     if stored is None or not _has_missed(draft, stored, intents) or launch_of(draft).state is IntentState.PARKED:
         return False
-    return draft.has_pending or not is_suspended(draft) or waits.next_ending(draft, draft.at.now) is not None
+    return draft.has_pending or not is_suspended(draft) or waits.next_ending(draft) is not None
 
 
 def untaken_signals(saga: Saga) -> list[StepName]:

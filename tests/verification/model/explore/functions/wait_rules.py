@@ -32,10 +32,11 @@ def unseen_outcomes(state, seen_count):
 def next_endings(state):
     """Return the waits that nothing but time keeps from ending, with the time at which each is over."""
     times = {name: _over_time(state.saga, name) for name in _racing(state)}
-    early = _early(state) if state.facts.seen_count is None else ()
+    early = _early(state) & state.facts.awaited
+    delayed = early if state.facts.seen_count is None else early.difference(times)
 
-    # During a run, later waits stay behind an early wait that is over.
-    blocked_from = min((time for name, time in times.items() if name in early), default=inf)
+    # During a run or a call, later waits stay behind an early wait that is over.
+    blocked_from = min((_over_time(state.saga, name) for name in delayed), default=inf)
     return {name: time for name, time in times.items() if time < blocked_from}
 
 
@@ -137,8 +138,7 @@ def _end_time(saga, wait):
 
 def _order(before, wait, after):
     """The wait that was over first ends first. Signals keep their order even if their times are equal."""
-    # A call that this decision begins takes the early waits out of the race.
-    rivals = _racing(before) & _racing(before._replace(saga=after.saga)) & set(after.saga.function.waits)
+    rivals = before.facts.awaited & set(after.saga.function.waits)
     arrival_times = {identity: time for _, identity, time in after.facts.signals}
     own_time = arrival_times.get(identity_of(wait), _end_time(after.saga, wait))
     for rival in () if after.facts.is_restored else rivals:
