@@ -15,6 +15,7 @@ from amends import (
     SignalNotExpectedError,
     SyncRunningSaga,
 )
+from amends_coordinator.engine.commands import CommandRunner
 from tests.sdk.functions.shop import MINUTE, SECOND, Event, Item, at, first_of, now_s, on_virtual_time
 
 pytestmark = pytest.mark.virtual_time
@@ -272,3 +273,28 @@ async def test_failed_rollback_names_the_untaken_signals(shop):
 
     assert isinstance(end, CompensationFailed)
     assert end.untaken_signals == ("stop",)
+
+
+@on_virtual_time
+async def test_burst_of_signals_needs_few_writes_for_each(shop, monkeypatch):
+    @shop.saga()
+    async def flow(saga: RunningSaga, item: Item) -> Item:
+        await saga.sleep("rest", MINUTE)
+        return Item("".join(sorted([(await saga.wait_for("go", Event)).id for _ in ids])))
+
+    async def slow_append(*arguments):
+        nonlocal write_count
+        write_count += 1
+        await asyncio.sleep(0.01)
+        return await append(*arguments)
+
+    ids = "0123456789"
+    write_count = 0
+    append = CommandRunner._append
+    monkeypatch.setattr(CommandRunner, "_append", slow_append)
+
+    async with shop.started(flow) as handle:
+        await at(1)
+        await asyncio.gather(*(handle.signal("go", Event(digit)) for digit in ids))
+        assert write_count <= 2 * len(ids)
+        assert (await shop.end(handle)).output == Item(ids)
