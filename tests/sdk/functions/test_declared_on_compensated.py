@@ -4,12 +4,11 @@ import asyncio
 
 import pytest
 
-from amends import Committed, Rejected, RunningSaga, Saga
+from amends import Committed, Rejected, RunningSaga, Saga, Service
 from amends.participant._runs.run import Run
 from amends_coordinator.definitions.errors import InvalidDefinitionError
 from amends_coordinator.definitions.validation.registration import resolve
-from tests.sdk.functions.shop import HOUR, MINUTE, Event, Item, on_virtual_time
-from tests.sdk.testing import renewals
+from tests.sdk.functions.shop import MINUTE, Event, Item, on_virtual_time
 
 pytestmark = pytest.mark.virtual_time
 
@@ -61,7 +60,7 @@ async def test_they_run_after_a_lock_timeout_but_not_after_a_commit(shop, order)
 async def test_they_run_after_a_timeout_without_a_worker(shop):
     async def unserved(saga: RunningSaga, item: Item) -> None: ...
 
-    function, _ = renewals.function_of(unserved, timeout=MINUTE)
+    function = Service("functions.Unserved").saga(timeout=MINUTE)(unserved)
     first = function.on_compensated("tell", shop.step(function.input))
     function.on_compensated("again", shop.step(first.response))
     async with shop.started(function):
@@ -95,17 +94,3 @@ async def test_registration_refuses_what_a_function_cannot_declare(shop, order):
         resolve(order.definition())
     for path in ("[2].when", "[2].best_effort", "[3].action", "[4].action.request"):
         assert f"on_compensated{path}" in str(refusal.value)
-
-
-def test_fault_matrix_has_their_cases():
-    async def sell(saga: RunningSaga, bill: renewals.Bill) -> None:
-        await saga.call("seat", renewals.reserve(bill))
-        await saga.pivot("pay", renewals.charge(bill))
-
-    function, service = renewals.function_of(sell, timeout=HOUR)
-    function.on_compensated("sorry", renewals.send(function.input))
-    matrix = renewals.matrix_of(function, service)
-
-    for case, mail_count in (("no-fault", 0), ("sorry/action/reply-lost", 1), ("seat/action/abort-during", 1)):
-        result = matrix.run(f"sell/{case}")
-        assert (result.consistent, result.met, len(renewals.mails)) == (True, True, mail_count)

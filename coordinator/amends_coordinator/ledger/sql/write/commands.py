@@ -131,8 +131,8 @@ def _merge_signal(connection: Connection, dialect: SqlDialect, write: Write) -> 
             # A count would be too low, because the launch and the declared `on_compensated` steps have no rows.
             columns = schema.saga_step.c
             next_position = select(func.max(columns.position) + 1).where(columns.saga_id == write.saga.id)
-            position = connection.scalar(next_position) or step["position"]
-            connection.execute(insert(schema.saga_step), step | {"position": position})
+            step_position = connection.scalar(next_position) or step["position"]
+            connection.execute(insert(schema.saga_step), step | {"position": step_position})
     else:
         state, lacks_response, ignored_count = stored
         if write.is_ignored_signal:
