@@ -61,7 +61,7 @@ async def run(options, data, package):
     print("transfers:", _pairs(waits))
     kinds = Counter("driven" if each.saga.runs else "declared" for each in load.evidences)
     print("kinds:", _pairs({**kinds, "function": len(load.functions)}))
-    print("functions:", _pairs(count_functions(load.functions)))
+    print("functions:", _pairs(count_functions(load.functions, load.application.database.rows())))
     print("clients:", _pairs(Counter("sync" if each.saga.blocking else "async" for each in load.evidences)))
     print("outcomes:", _pairs(count_outcomes(load.evidences)))
     return {"sagas": load.started_count, **injected}, findings

@@ -13,6 +13,7 @@ from amends.participant._dispatch.local_calls import UnaryContext
 from amends.v1.registry_service_pb2_grpc import RegistryServiceStub
 from scripted.v1 import scripted_pb2_grpc
 from tests.support.generated.actors import until_answered
+from tests.support.generated.functions.syntax import loses_reply
 from tests.support.generated.options import RESETS_HEADER
 from tests.support.generated.participants import Database
 from tests.support.generated.scenario import STATIC
@@ -24,7 +25,7 @@ MAX_DELAY_S = 0.2
 
 
 class Network(grpc.aio.ServerInterceptor):
-    """Delays calls, and replaces the responses that the saga's metadata names with an error.
+    """Delays calls, and replaces the responses that the saga's metadata or a step's flaw selects with an error.
 
     It appends one byte to the file `streamed` for each call that arrives on a call stream.
     """
@@ -37,7 +38,9 @@ class Network(grpc.aio.ServerInterceptor):
         if handler is None or handler.unary_unary is None:
             return handler
         headers = dict(iter(handler_call_details.invocation_metadata))
-        attempt = "/".join(headers.get(f"amends-{name}", "").split(".")[0] for name in ("step", "direction", "attempt"))
+        step, direction, attempt = (headers.get(f"amends-{name}", "") for name in ("step", "direction", "attempt"))
+        is_named = f"{step.partition('.')[0]}/{direction}/{attempt}" in headers.get(RESETS_HEADER, "").split()
+        is_reset = is_named or loses_reply(step, direction, int(attempt or 0))
 
         async def delayed(request, context):
             if isinstance(context, UnaryContext):
@@ -45,7 +48,7 @@ class Network(grpc.aio.ServerInterceptor):
             await asyncio.sleep(random.uniform(0, MAX_DELAY_S))
             response = await handler.unary_unary(request, context)
             await asyncio.sleep(random.uniform(0, MAX_DELAY_S))
-            if attempt in headers.get(RESETS_HEADER, "").split():
+            if is_reset:
                 await context.abort(grpc.StatusCode.UNAVAILABLE, "the connection was reset")
             return response
 

@@ -22,7 +22,7 @@ from tests.support.generated.actors import AUDIT, Host
 from tests.support.generated.functions.actors import LAUNCH, Family, count_functions
 from tests.support.generated.functions.oracle import judge_functions, outcome_of
 from tests.support.generated.functions.service import OVERTAKEN, Application
-from tests.support.generated.functions.syntax import FAILING_ATTEMPTS
+from tests.support.generated.functions.syntax import has_flaw, loses_reply
 from tests.support.generated.oracle import Violation
 from tests.support.generated.participants import Database
 from tests.verification.generated.deployments import Deployment
@@ -33,6 +33,9 @@ BOUND_S = 6_000
 SLOW_S = 7
 """A run suspends for a step that takes this long."""
 QUIET_S = 15
+DOWN_S = 5
+LOOKUP_REFUSALS = 10
+"""The coordinator gives a lookup up after this many wiring faults, which takes minutes. Other faults take an hour."""
 EVERY_POINT = 0
 
 
@@ -73,10 +76,11 @@ class FunctionNetwork(Network):
         self.points = set()
         self.kill_count = 0
         self._progress = set()
+        self._outage_ends_s = {}
 
     async def call(self, site, send):
         place = (site.saga_id, site.step, site.direction)
-        if site.step.endswith("_slow"):
+        if has_flaw(site.step, "slow"):
             await asyncio.sleep(SLOW_S)
 
         async def send_between_points():
@@ -119,8 +123,13 @@ class FunctionNetwork(Network):
     def _fault_of(self, site):
         if site.step == LAUNCH and "repeat_launch" in self._count("launch"):
             return "duplicate"
-        is_lost = site.step.endswith("_lost") and site.direction == "action" and site.attempt <= FAILING_ATTEMPTS
-        return "reset" if is_lost else ""
+        if has_flaw(site.step, "hidden") and site.direction == "lookup" and site.attempt <= LOOKUP_REFUSALS:
+            return "unimplemented"
+        if has_flaw(site.step, "down"):
+            now_s = asyncio.get_running_loop().time()
+            end_s = self._outage_ends_s.setdefault((site.saga_id, site.step), now_s + DOWN_S)
+            return "refuse" if now_s < end_s else ""
+        return "reset" if loses_reply(site.step, site.direction, site.attempt) else ""
 
 
 @cache
@@ -167,10 +176,10 @@ class FunctionSimulation:
         self._violations += judge_functions(self._families, rows, has_faults=has_faults)
         self._violations += self._late_waits()
 
-        results = {(row.saga_id, row.step, row.kind, row.detail) for row in rows}
+        results = {(row.saga_id, row.step, row.kind, row.detail) for row in rows if row.kind != "stamp"}
         results |= {(record.saga.saga_id, outcome_of(record.saga)) for record in self._records()}
         text = "\n".join((self._rehearsal.timeline(), *map(str, rows))) if trace else ""
-        return FunctionReport(self._violations, self._counts(), results, text)
+        return FunctionReport(self._violations, self._counts(rows), results, text)
 
     def _records(self):
         return [record for family in self._families for record in family.records.values()]
@@ -186,8 +195,8 @@ class FunctionSimulation:
                     step = intent.step.removesuffix(OVERTAKEN)
                     yield Violation("wait-late", record.saga.saga_id, f"{step} ended before its reminder")
 
-    def _counts(self):
-        counts = count_functions(self._families)
+    def _counts(self, rows):
+        counts = count_functions(self._families, rows)
         counts.update(incident.kind for incident in self._scenario.incidents if incident.kind in ("hold", "restore"))
         counts.update(points=len(self._network.points), kills=self._network.kill_count)
         return counts

@@ -1,12 +1,21 @@
 """Generated saga functions survive kills, and their oracle finds planted bugs."""
 
 from dataclasses import replace
+from datetime import UTC, datetime
+from types import SimpleNamespace
+from unittest.mock import patch
+from uuid import UUID
 
 import pytest
 
+from amends import RunningSaga, current_step
 from amends.participant._runs.run import Run
 from amends.participant._runs.steps import AskedWait
-from amends_coordinator.core import guards
+from amends_coordinator.core import given_up, guards
+from amends_coordinator.core.functions import tries
+from amends_coordinator.core.settle import action_of
+from amends_coordinator.core.transitions import IntentMove
+from tests.support.generated.functions import service
 from tests.support.generated.functions.draw import draw_function_scenario
 from tests.support.generated.functions.syntax import (
     Block,
@@ -19,6 +28,7 @@ from tests.support.generated.functions.syntax import (
     Receive,
     Reject,
     Request,
+    Series,
     Sleep,
     Try,
 )
@@ -33,6 +43,11 @@ pytestmark = pytest.mark.slow
 SEAT = Call("seat", "call")
 PAYMENT = Try((Call("pay", "pivot", is_rejected=True, flaw="slow"),), (Call("pay_again", "pivot"),))
 CANCELLED_TOO_LATE = Cancellable((Call("cancel_pay", "pivot", flaw="slow"), Call("ship", "call")))
+PICKUP = Call("pickup", "pivot")
+DEPOSITS = Series((Call("deposit", "try"),) * 2, compensations=2)
+FALLBACK = Try((Call("slow_label", "try", flaw="hidden"),), (Call("other_label", "try"),))
+DECLINED = Call("extend", "try_final", is_rejected=True)
+STAMPS = (Call("first", "stamp"), Call("second", "stamp"))
 KILLS = ("kill_worker", "kill_node")
 
 
@@ -69,8 +84,8 @@ def test_one_kill_at_any_point_changes_nothing(kind):
 def ignore_unasked_steps(run):
     """Discard the outcomes of the recorded steps that a run has not asked for, as if they were cancelled sleeps."""
     for name in run._unasked:
-        run._asked[name] = AskedWait(name, wait=None)
-        run._asked[name].outcome.cancel()
+        run.asked[name] = AskedWait(name, wait=None)
+        run.asked[name].outcome.cancel()
     run._unasked.clear()
 
 
@@ -104,12 +119,57 @@ def test_drawn_edit_repeats_an_effect_without_the_history_check(monkeypatch, cap
         ("has_listed_waits", False, scenario_of(Call("pack", "call", flaw="slow", rival="reminder")), "wait-late"),
         ("pivot_stops_waits", False, scenario_of(CANCELLED_TOO_LATE), "failed-run"),
         ("waits_yielding_to_calls", (), scenario_of(CANCELLED_TOO_LATE), "failed-run"),
+        ("is_undone", True, scenario_of(DEPOSITS), "told-too-early"),
+        ("nothing_has_followed", False, scenario_of(PICKUP, DECLINED), "failed-run"),
     ],
 )
 def test_oracle_finds_a_broken_guard(monkeypatch, guard, answer, scenario, rule):
     assert broken_rules(scenario) == set()
     monkeypatch.setattr(guards, guard, lambda *_: answer)
     assert rule in broken_rules(scenario)
+
+
+@pytest.mark.parametrize(
+    ("owner", "name", "answer", "body", "rule"),
+    [
+        (given_up, "judge_step", False, (Try((Call("label", "try", flaw="down"),)),), "wrong-exception"),
+        (RunningSaga, "now", datetime(1999, 1, 1, tzinfo=UTC), STAMPS, "wrong-stamp"),
+        (RunningSaga, "uuid", UUID(int=1), STAMPS, "wrong-stamp"),
+        (RunningSaga, "set_status", None, STAMPS, "wrong-stamp"),
+    ],
+)
+def test_oracle_finds_a_wrong_answer(owner, name, answer, body, rule):
+    assert broken_rules(scenario_of(*body)) == set()
+    with patch.object(owner, name, lambda *_: answer):
+        assert broken_rules(scenario_of(*body)) == {rule}
+
+
+def test_oracle_finds_a_fallback_that_begins_during_the_compensation(monkeypatch):
+    """S3. The first step's name makes its calls slow, so the function runs before the compensation arrives."""
+    scenario = scenario_of(PICKUP, FALLBACK)
+    assert broken_rules(scenario) == set()
+    compensate_alone = tries.compensate_alone
+
+    def compensate_and_reject(draft, step):
+        compensate_alone(draft, step)
+        draft.move(action_of(draft, step), IntentMove.REJECT)
+
+    monkeypatch.setattr(tries, "compensate_alone", compensate_and_reject)
+    assert broken_rules(scenario) == {"told-too-early"}
+
+
+def test_oracle_finds_a_repeated_compensation(monkeypatch):
+    """S4. The compensation runs again with another key, so the participant cannot tell that it is a repeat."""
+    scenario = scenario_of(Series((Call("deposit", "try_keyed"),), compensations=1))
+    assert broken_rules(scenario) == set()
+
+    def step_with_a_key_per_attempt():
+        step = current_step()
+        return SimpleNamespace(saga_id=step.saga_id, attempt=step.attempt, key=f"{step.key}-{step.attempt}")
+
+    monkeypatch.setattr(functions, "loses_reply", lambda _step, *call: call == ("compensation", 1))
+    monkeypatch.setattr(service, "current_step", step_with_a_key_per_attempt)
+    assert broken_rules(scenario) == {"duplicated"}
 
 
 def test_oracle_finds_a_charge_after_a_cancellation(monkeypatch):

@@ -13,17 +13,24 @@ from amends.errors import AbortPendingError, PastPointOfNoReturnError, SagaNotFo
 from amends.v1 import operator_service_pb2 as pb
 from amends.v1 import saga_pb2
 from amends.v1.saga_pb2 import DeadLetter
+from amends_coordinator.core.functions.tries import UNCAUGHT
 from tests.support.generated.actors import AUDIT, ENDED
 from tests.support.generated.evidence import BY_HAND
 from tests.support.generated.functions.service import CANCEL, SIGNAL, Job, Result
-from tests.support.generated.functions.syntax import CANCEL_PREFIX, mix
+from tests.support.generated.functions.syntax import CANCEL_PREFIX, NOTICE, OPERATOR_OUTPUT, mix
 from tests.support.generated.shrink import encode
 
 LAUNCH = "amends_run"
-RESOLVABLE = ("Reserve", "Release", "Settle", "Charge")
+RESOLVABLE = ("Reserve", "Release", "Settle", "Charge", "Authorize")
 """The methods whose outcome the operator can read from the rows."""
+TOLD_COUNTS = {
+    ("StepRejected", False): "caught_rejection",
+    ("StepGivenUp", False): "caught_given_up",
+    ("StepGivenUp", True): "caught_after_undo",
+    ("compensated", True): "compensate",
+}
+"""The name of each count, by what a function was told of a step and whether an effect was undone."""
 FIRST_VALUE = 1
-OPERATOR_OUTPUT = -1
 SIGNAL_BOUND_S = 30
 """Shorter than the downtime of a restore that loses writes, so that no signal overtakes the step that asks for it."""
 
@@ -35,7 +42,9 @@ class Record:
     Attributes:
         saga: Its last state before any purge.
         events: The commands that were sent, and their replies.
-        skipped: The steps that the operator resolved as not having happened.
+        skipped: The steps that the operator resolved as not having happened, or as undone by hand.
+        supplied: The failed steps for which the operator made up a response.
+        uncaught: The id of each step's first dead letter for an uncaught failure.
         steps_at_abort: Its steps when an abort was first known to wait for a pivot.
         steps_at_cancel: Its steps just after a cancellation was acknowledged.
         run_errors: The reasons for which its runs have failed.
@@ -44,6 +53,8 @@ class Record:
     saga: saga_pb2.Saga = field(default_factory=saga_pb2.Saga)
     events: set[str] = field(default_factory=set)
     skipped: set[str] = field(default_factory=set)
+    supplied: set[str] = field(default_factory=set)
+    uncaught: dict[str, str] = field(default_factory=dict)
     steps_at_abort: set[str] | None = None
     steps_at_cancel: set[str] | None = None
     run_errors: set[str] = field(default_factory=set)
@@ -137,7 +148,7 @@ class Family:
             return
         record = self._remember(saga)
 
-        for command in [each for each in self._unsent if not each.trigger or getattr(saga, each.trigger)]:
+        for command in [each for each in self._unsent if _meets(saga, each.trigger)]:
             self._unsent.remove(command)
             commands.create_task(self._send(command, self.case.name if command.hits_root else saga_id))
         if "cancel" not in record.events and any(intent.step.startswith(CANCEL_PREFIX) for intent in saga.intents):
@@ -219,10 +230,14 @@ class Family:
     async def _settle(self, letter, record):
         first_seen_s = self._first_seen_s.setdefault(letter.dead_letter_id, self._host.now())
         resolves = self.case.operator in ("resolve", "by_hand")
+        # A rollback repeats no action, and this one has no lookup.
+        resolves |= record.saga.HasField("failure") and letter.method.endswith("/Authorize")
         if letter.reason in (DeadLetter.REASON_ABORT_TOO_LATE, DeadLetter.REASON_TIMED_OUT):
             await self._resolve(letter, saga_pb2.RESOLUTION_HAPPENED)
         elif letter.step == LAUNCH:
             await self._settle_launch(letter, record)
+        elif UNCAUGHT in letter.last_error:
+            await self._settle_uncaught(letter, record)
         elif not (resolves and record.saga.function and letter.method.endswith(RESOLVABLE)):
             await self._retry(letter)
         elif self._host.now() >= first_seen_s + self._host.quiet_s:
@@ -242,8 +257,23 @@ class Family:
                 account.add("fix")
         await self._retry(letter)
 
+    async def _settle_uncaught(self, letter, record):
+        """Retry the step once. Supply its response if that did not help, or if this operator works by hand."""
+        record.events.add("uncaught")
+        record.skipped.discard(letter.step)
+        first_id = record.uncaught.setdefault(letter.step, letter.dead_letter_id)
+        if first_id == letter.dead_letter_id and self.case.operator != "by_hand":
+            await self._retry(letter)
+        else:
+            record.supplied.add(letter.step)
+            await self._resolve(letter, saga_pb2.RESOLUTION_HAPPENED, Result(OPERATOR_OUTPUT))
+
     async def _resolve_step(self, letter, record):
         is_undo = letter.direction == saga_pb2.DIRECTION_COMPENSATION
+        if self.case.operator == "by_hand" and letter.method.endswith("/Authorize"):
+            record.skipped.add(letter.step)
+            is_undo = True
+
         with self._application.database.account(letter.saga_id, letter.step) as account:
             done = account.rows("do")
             if is_undo and done and not account.rows("undo"):
@@ -271,7 +301,14 @@ class Family:
         await self._host.command("ResolveDeadLetter", request)
 
 
-def count_functions(families):
+def _meets(saga, trigger):
+    if trigger == "undoing":
+        directions = {intent.direction for intent in saga.intents}
+        return saga.state == saga_pb2.Saga.STATE_RUNNING and saga_pb2.DIRECTION_COMPENSATION in directions
+    return not trigger or getattr(saga, trigger)
+
+
+def count_functions(families, rows):
     """Return how many saga functions, children included, met each feature and each command."""
     counts = Counter(sagas=0, committed=0)
     for record in (record for family in families for record in family.records.values() if record.saga.function):
@@ -286,5 +323,13 @@ def count_functions(families):
         counts["abort_in_pivot"] += record.steps_at_abort is not None
         counts["cancelled"] += saga.failure.reason == "ORDER_CANCELLED"
         counts["reminders"] += any(intent.step.endswith("_reminder") for intent in saga.intents)
+        counts["statuses"] += bool(saga.status)
+        counts["declared_notices"] += any(intent.step == NOTICE for intent in saga.intents)
         counts.update(sorted(record.events))
+
+    undone = {(row.saga_id, row.step) for row in rows if row.kind == "undo"}
+    told = {(row.saga_id, row.detail, (row.saga_id, row.step) in undone) for row in rows if row.kind == "told"}
+    counts.update(
+        TOLD_COUNTS[news, is_undone] for _, news, is_undone in sorted(told) if (news, is_undone) in TOLD_COUNTS
+    )
     return counts

@@ -13,6 +13,7 @@ RETENTION_S = 150
 DEFINITIONS = ("signalled", "signalled", "signalled", "plain", "plain", "locked", "blocking")
 THEME_DEFINITIONS = {"locks": ("locked",), "reruns": ("plain", "plain", "locked"), "cancellations": ("signalled",)}
 COMMANDS = ("abort", "abort", "abandoned_abort", "terminate", "terminate", "run_now", "start")
+EDITS = ("rename", "rename", "remove", "change", "insert")
 TRIGGERS = ("", "", "pivot_open", "suspended", "parent_saga_id", "attention_required", "point_of_no_return_passed")
 
 
@@ -43,6 +44,7 @@ class FunctionDice(Dice):
         is_repeatable: Every saga commits, and sends the same requests again after a restore that loses writes.
         theme: "pivots" are slow and meet aborts. "locks" and "reruns" select the definitions that allow them.
             "terminate" adds that command, and "cancellations" makes most points of no return `Cancellable`.
+            "tries" makes many steps tried or compensated.
     """
 
     is_repeatable = False
@@ -58,6 +60,8 @@ class FunctionDice(Dice):
             commands[:1] = [Request(self.choice(("abort", "abandoned_abort")), 0, "pivot_open", self.chance(0.6))]
         if self.theme == "cancellations":
             del commands[:1]
+        if self.theme == "tries" and self.chance(0.5):
+            commands[:1] = [Request(self.choice(("abort", "terminate")), 0, "undoing", self.chance(0.5))]
         if self.theme == "terminate":
             commands.append(Request("terminate", 0, self.choice(TRIGGERS), self.chance(0.5)))
         rerun = self.maybe(1 if self.theme == "reruns" else 0.2, ("by_id", "by_id", "by_filter"))
@@ -83,7 +87,11 @@ class FunctionDice(Dice):
             body += (syntax.Reject(),)
         elif self.chance(0.6) or self.theme in ("pivots", "cancellations"):
             final = scope._replace(depth=scope.depth + 1, may_reject=False, is_final=True)
-            body += (self._point_of_no_return(scope), *self._block(final))
+            rest = (self._point_of_no_return(scope), *self._block(final))
+            if self.chance(0.15):  # The function releases a deposit at its end.
+                deposit = Call(next(self._labels), "call", flaw=self.maybe(0.2 * self.trouble, ("stuck",)))
+                rest = (syntax.Series((deposit,), rest, compensations=1),)
+            body += rest
         parents = ("step", "pivot") + ("declined",) * scope.may_reject
         return Program(body, definition, self.maybe(0.2, parents))
 
@@ -135,6 +143,8 @@ class FunctionDice(Dice):
         return tuple(self._statement(scope) for _ in range(count))
 
     def _statement(self, scope):
+        if scope.depth < 3 and self.chance((0.45 if self.theme == "tries" else 0.08) + 0.15 * scope.is_final):
+            return self._series(scope) if self.chance(0.4) else self._fallback(scope)
         if self.chance(0.55 - 0.22 * scope.depth):
             return self._compound(scope)
         if self.chance(0.35):
@@ -142,12 +152,54 @@ class FunctionDice(Dice):
         if not scope.is_caught and self.chance(0.05 * self.trouble):
             return syntax.Bug()
         is_rejected = scope.may_reject and self.chance(0.35 if scope.is_caught else 0.05)
-        call = self._call(self.choice(("call", "call", "call", "read")), is_rejected=is_rejected)
+        forms = ("call",) * 5 + ("read", "mail") + ("stamp", "stamp") * (not self.is_repeatable)
+        call = self._call(self.choice(forms), is_rejected=is_rejected)
+        if call.form == "mail" and call.flaw == "lost" and not scope.may_reject:
+            call = replace(call, flaw="")
         if not scope.is_async or call.edit:
             return call
 
         rival = self.maybe(0.2, ("sleep", "reminder") + ("signal",) * scope.has_signals)
         return replace(call, rival=rival, flaw="slow" if rival == "reminder" else call.flaw)
+
+    def _fallback(self, scope):
+        """Return a tried step, which another may replace. Past the pivot, an uncaught failure needs an operator."""
+        forms = ("try", *syntax.TRIES) if scope.is_final else ("try", "try_read", *syntax.UNDOABLE_TRIES)
+        statement = self._fallible_step(scope, self.choice(forms))
+        if isinstance(statement, Call) and statement.form != "try_read":
+            statement = replace(statement, edit=self.maybe(0.1 * self.trouble, EDITS))
+
+        may_escape = self.trouble if scope.is_final else scope.may_reject
+        if not (may_escape and self.chance(0.6 if scope.is_final else 0.2)):
+            statement = Try((statement,))
+        if self.chance(0.5):
+            statement = Try((self._fallible_step(scope, self.choice(forms)),), (statement,))
+        return statement
+
+    def _series(self, scope):
+        form = self.choice(("try", *syntax.UNDOABLE_TRIES) + ("call", "call") * (not scope.is_final))
+        first = self._fallible_step(scope, form)
+        steps = (first,)
+        if isinstance(first, Call) and first.flaw != "hidden":  # Each hidden step takes minutes.
+            steps += tuple(replace(first, is_rejected=self.chance(0.2)) for _ in range(self.choice((0, 1, 1, 2))))
+
+        if scope.is_async and self.chance(0.15):
+            timer = Sleep(next(self._labels), self.choice((0, 0.3)))
+            return syntax.Series((first,), (timer,), compensations=1, overlaps=True, cancels=True)
+        if scope.is_async and self.chance(0.2):
+            return syntax.Series(steps, compensations=1, overlaps=True)
+        body = (self._statement(scope._replace(depth=scope.depth + 2)),) * self.chance(0.3)
+        return syntax.Series(steps, body, self.choice((0, 1, 1, 1, 2)))
+
+    def _fallible_step(self, scope, form):
+        label = next(self._labels)
+        if form in ("call", "try", "try_final") and scope.depth < 2 and self.chance(0.15):
+            return Child(label, form, self.program(scope._replace(depth=1, may_reject=True)))
+
+        flaws = ("stuck",) if form == "call" else (*syntax.FAILING, "hidden", "hidden", "stuck")
+        flaws += ("lost",) * 5 * (form == "try_guessed")  # In real time, no other unknown step is compensated alone.
+        flaw = self.maybe(0.6 * bool(self.trouble), flaws) or self.maybe(0.15, ("slow",))
+        return Call(label, form, self.chance(0.1 if flaw else 0.4), flaw)
 
     def _compound(self, scope):
         inner = scope._replace(depth=scope.depth + 1)
@@ -177,9 +229,9 @@ class FunctionDice(Dice):
         is_slow = self.chance(0.8 if form == "pivot" and self.theme == "pivots" else 0.08)
         flaw = self.choice(("slow", "slow", "lost" if self.trouble and form == "pivot" else "slow")) * is_slow
         edit = ""
-        if form != "read":
-            flaw = flaw or self.maybe(0.12 * self.trouble, syntax.FAILING + ("stuck",) * (form == "call"))
-            edit = self.maybe(0.08 * self.trouble, ("rename", "rename", "remove", "change", "insert"))
+        if form not in syntax.READS:
+            flaw = flaw or self.maybe(0.12 * self.trouble, ("broken", "lost") + ("stuck",) * (form == "call"))
+            edit = self.maybe(0.1 * self.trouble, EDITS)
         return Call(next(self._labels), form, is_rejected, flaw, edit)
 
     def _wait(self, scope):
@@ -223,7 +275,9 @@ def draw_function_scenario(seed):
         return Scenario(seed, (Case("f0", dice.program()),), (restore,))
 
     dice.trouble = dice.choice((0, 1, 1, 2))
-    dice.theme = dice.maybe(0.7, ("pivots", "pivots", "terminate", "locks", "reruns", "cancellations"))
+    dice.theme = dice.maybe(
+        0.8, ("pivots", "pivots", "terminate", "locks", "reruns", "cancellations", "tries", "tries")
+    )
     purges = dice.chance(0.12)
     dice.durations_s += (2 * RETENTION_S,) * purges
     cases = tuple(dice.case(f"f{number}") for number in range(2 if dice.theme == "locks" else 1))
@@ -245,7 +299,7 @@ def draw_real_time_case(seed, name):
     dice = FunctionDice(f"real time {seed}")
     dice.durations_s = (0.3, 1)
     dice.trouble = dice.choice((0, 0, 1))
-    dice.theme = dice.maybe(0.4, ("pivots", "locks", "reruns", "cancellations"))
-    if dice.theme == "cancellations":
+    dice.theme = dice.maybe(0.6, ("pivots", "locks", "reruns", "cancellations", "tries", "tries"))
+    if dice.theme in ("cancellations", "tries"):
         dice.trouble = 1
     return dice.case(name)

@@ -2,8 +2,11 @@
 
 * `duplicated`: an effect or its compensation happened twice.
 * `wrong-effect`: an effect or a child is not in the program, has another value, or comes before a wait has ended.
-* `effect-lost`: the saga went on without an effect, or committed and undid one.
+* `effect-lost`: the saga went on without an effect, or committed and undid one that the function wanted.
 * `effect-left`: the saga rolled back and kept an effect, or undid one that never happened.
+* `told-too-early`: a function caught a step's failure, or `compensate` returned, and the effect remained or came later.
+* `wrong-exception`: `try_call` reported a fault as a rejection, or a rejection as a fault.
+* `wrong-stamp`: `now()` is outside its bounds, two steps got the same `uuid()`, or the last status is wrong.
 * `wrong-order`: a compensation or an `on_compensated` step ran too early.
 * `wrong-outcome`: the output is wrong, or a rollback has no cause. A crash, a bug or an edit is never one.
 * `failed-run`: a run failed although its code was correct and its processes were alive.
@@ -20,29 +23,39 @@ from collections import Counter, defaultdict
 from amends._client.handle import unpack
 from amends.v1.saga_pb2 import DIRECTION_ACTION, Intent, Saga
 from tests.support.generated.evidence import BY_HAND
-from tests.support.generated.functions.actors import FIRST_VALUE, OPERATOR_OUTPUT
+from tests.support.generated.functions.actors import FIRST_VALUE
 from tests.support.generated.functions.reference import Reference
 from tests.support.generated.functions.service import Result
-from tests.support.generated.functions.syntax import SHORT_TIMEOUT_S, Child
+from tests.support.generated.functions.syntax import NOTICE, OPERATOR_OUTPUT, SHORT_TIMEOUT_S, TRIES, Child, has_flaw
 from tests.support.generated.oracle import Violation
 
 RUN_ERRORS = {"FUNCTION_RAISED", "FUNCTION_SILENT", "HISTORY_MISMATCH", "STEP_CANCELLED"}
 ABORTS = {"abort", "abandoned_abort"}
+CLOCK_ERROR_S = 0.25
+"""A node estimates the time of its database."""
 
 
 def judge_functions(families, rows, *, has_faults):
     """Return the violations. `rows` are in the order of their commits."""
     rows_by_saga = defaultdict(list)
     for row in rows:
-        if row.kind in ("do", "undo"):
-            rows_by_saga[row.saga_id].append(row)
+        rows_by_saga[row.saga_id].append(row)
 
-    counts = Counter((row.saga_id, row.step, row.kind) for own in rows_by_saga.values() for row in own)
+    effects = [row for row in rows if row.kind in ("do", "undo")]
+    counts = Counter((row.saga_id, row.step, row.kind) for row in effects)
     repeated = [key for key, count in counts.items() if count > 1]
     violations = [Violation("duplicated", saga_id, f"{step} has two {kind} rows") for saga_id, step, kind in repeated]
     for family in families:
         violations += _judge_family(family, rows_by_saga, has_faults)
-    return violations + list(_lock_overlaps(families, rows))
+    return [*violations, *_lock_overlaps(families, effects), *_repeated_uuids(rows)]
+
+
+def _repeated_uuids(rows):
+    owners = {}
+    for row in (row for row in rows if row.kind == "stamp"):
+        owner = owners.setdefault(row.ticket, (row.saga_id, row.step))
+        if owner != (row.saga_id, row.step):
+            yield Violation("wrong-stamp", row.saga_id, f"{row.step} has the UUID of {owner}")
 
 
 def outcome_of(saga):
@@ -68,7 +81,7 @@ def _judge_family(family, rows_by_saga, has_faults):
     while queue:
         record, program, value = queue.pop()
         saga_id = record.saga.saga_id
-        oracle = _SagaOracle(family, record, program, value, rows_by_saga.get(saga_id, ()))
+        oracle = _SagaOracle(family, record, program, value, rows_by_saga)
         yield from (Violation(rule, saga_id, text) for rule, text in oracle.check(has_faults=has_faults))
         queue += oracle.expected_children()
         unjudged.remove(saga_id)
@@ -120,11 +133,12 @@ def _lock_overlaps(families, rows):
 class _SagaOracle:
     """Judges one saga. A child counts as an effect once it has committed or, if it is detached, started."""
 
-    def __init__(self, family, record, program, value, rows):
+    def __init__(self, family, record, program, value, rows_by_saga):
         self._family = family
         self._record = record
         self._saga = record.saga
-        self._rows = rows
+        self._rows_by_saga = rows_by_saga
+        self._rows = rows_by_saga.get(self._saga.saga_id, [])
         self._is_committed = self._saga.state == Saga.STATE_COMMITTED
 
         # An operator's retry can start a second child for one step. The later one counts.
@@ -132,14 +146,15 @@ class _SagaOracle:
         outcomes = {child.saga.parent_step: outcome_of(child.saga) for child in self._children}
         actions = [intent for intent in self._saga.intents if intent.direction == DIRECTION_ACTION]
         rejected = {action.step for action in actions if action.state == Intent.STATE_REJECTED}
-        self._reference = Reference(program, value, outcomes, record.skipped, rejected)
+        self._reference = Reference(program, value, outcomes, record, rejected)
         self._steps = self._reference.steps
 
-        self._undone = {row.step for row in rows if row.kind == "undo"}
-        self._done = {row.step for row in rows if row.kind == "do"}
+        self._undone = self._with_row("undo")
+        self._done = self._with_row("do")
         self._done |= {step for step, outcome in outcomes.items() if isinstance(outcome, int)}
         self._done |= self._with_form("detached") & outcomes.keys()
         self._notices = self._with_form("on_compensated")
+        self._mails = self._with_form("mail")
 
     def expected_children(self):
         for child in self._children:
@@ -150,7 +165,13 @@ class _SagaOracle:
     def check(self, *, has_faults):
         yield from self._check_effects()
         yield from self._check_commit() if self._is_committed else self._check_rollback()
+        yield from self._check_order()
         yield from self._check_cancellation()
+        yield from self._check_stamps()
+        for position, row in enumerate(self._rows):
+            if row.kind == "told":
+                yield from self._check_no_effect_left(row, position)
+                yield from self._check_exception(row)
 
         excused = self._reference.run_errors | ({"FUNCTION_SILENT"} if has_faults else set())
         if {"cancel", "terminate"} <= self._record.events:
@@ -160,6 +181,40 @@ class _SagaOracle:
 
     def _with_form(self, *forms):
         return {name for name, expected in self._steps.items() if expected.statement.form in forms}
+
+    def _with_row(self, kind, end=None):
+        return {row.step for row in self._rows[:end] if row.kind == kind}
+
+    def _check_no_effect_left(self, told, position):
+        """S3. A step with `compensation=False` is the exception."""
+        if told.step in self._done - self._mails - self._with_row("undo", position):
+            yield "told-too-early", f"the function saw {told.step} as {told.detail}, but it was not undone"
+
+        for child in (child.saga for child in self._children if child.saga.parent_step == told.step):
+            rows = self._rows_by_saga.get(child.saga_id, ())
+            if any(row.kind == "undo" and row.time_s > told.time_s for row in rows):
+                yield "told-too-early", f"the function saw {told.step} as {told.detail} during that child's rollback"
+
+    def _check_exception(self, told):
+        call = self._reference.calls.get(told.step)
+        if call is None or call.form not in TRIES or told.detail == "compensated":
+            return
+        may_be_given_up = told.step in self._reference.failing | self._record.skipped
+        if not {"StepRejected": call.is_rejected, "StepGivenUp": may_be_given_up}.get(told.detail):
+            yield "wrong-exception", f"{told.step} raised {told.detail}"
+
+    def _check_stamps(self):
+        """The SDK's check of the history shows that each run gets the same values."""
+        for row in (row for row in self._rows if row.kind == "stamp"):
+            earliest_s = self._family.started_s + self._reference.stamps.get(row.step, 0)
+            if not earliest_s - CLOCK_ERROR_S <= row.detail <= row.time_s + CLOCK_ERROR_S:
+                yield "wrong-stamp", f"now() was {row.detail} at {row.step}, outside {earliest_s} to {row.time_s}"
+
+        # Edited code may take another branch, and publish that branch's status with its failure.
+        is_edited = "HISTORY_MISMATCH" in self._reference.run_errors and "" in self._reference.statuses
+        has_returned = self._is_committed and "resolve_launch" not in self._record.events
+        if has_returned and not is_edited and self._saga.status not in self._reference.statuses:
+            yield "wrong-stamp", f"its status is {self._saga.status!r}, not one of {sorted(self._reference.statuses)}"
 
     def _check_effects(self):
         for row in (row for row in self._rows if row.kind == "do"):
@@ -177,6 +232,8 @@ class _SagaOracle:
             required |= self._reference.required
         if self._is_committed:
             required -= self._notices
+        else:
+            required |= self._notices & {NOTICE}
         if lost := required - self._done:
             yield "effect-lost", f"it went on without {sorted(lost)}"
 
@@ -188,8 +245,11 @@ class _SagaOracle:
                 "wrong-outcome",
                 f"it returned {output} instead of {self._reference.output or self._reference.reasons}",
             )
-        if rolled_back := self._undone | (self._done & self._notices):
+        unwanted = self._with_row("unwanted") | self._reference.failed
+        if rolled_back := (self._undone - (unwanted & self._done)) | (self._done & self._notices):
             yield "effect-lost", f"it committed, but ran the rollback of {sorted(rolled_back)}"
+        if left := (self._reference.failed & self._done) - self._mails - self._undone:
+            yield "effect-left", f"it committed with the effects of the failed steps {sorted(left)}"
 
         if "abort_accepted" in events:
             yield "abort-ignored", "it committed after an accepted abort"
@@ -208,13 +268,18 @@ class _SagaOracle:
             yield "wrong-outcome", f"it rolled back with {self._saga.failure.reason}: {self._saga.failure.message}"
         if "abort_refused" in self._record.events and self._saga.function:
             yield "abort-ignored", "it rolled back after an abort was too late"
-        if unbalanced := (self._done - self._notices) ^ self._undone:
+        if unbalanced := (self._done - self._notices - self._mails) ^ self._undone:
             yield "effect-left", f"{sorted(unbalanced)} were not both done and undone"
 
+    def _check_order(self):
+        unwanted = self._with_row("unwanted")
         rollback = [row for row in self._rows if row.kind == "undo" or row.step in self._notices]
         for first, second in itertools.combinations(rollback, 2):
             is_overridden = "force" in self._record.events or BY_HAND in (first.ticket, second.ticket)
-            is_overridden |= second.step.endswith("_stuck")  # S5: the default policy passes a parked compensation.
+            is_overridden |= has_flaw(second.step, "stuck")  # S5: the default policy passes a parked compensation.
+            # `compensate` keeps the order only among the steps of one name.
+            series = self._reference.series.get(first.step, ())
+            is_overridden |= first.step in unwanted and second.step not in series
             is_earlier = second.step in self._steps and first.step in self._steps[second.step].after
             if second.kind == "undo" and (first.kind == "do" or (is_earlier and not is_overridden)):
                 yield "wrong-order", f"the rollback reached {first.step} before {second.step}"

@@ -1,5 +1,6 @@
 """Evaluates a program in plain Python: once, in order, and without the SDK."""
 
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
@@ -27,10 +28,15 @@ class _Path:
     value: int
     done: frozenset[str] = frozenset()
     slept_s: float = 0
+    statuses: frozenset[str] = frozenset({""})
 
 
 class _RejectedError(Exception):
     """Its arguments are the possible reasons. It has none if the saga never started a child that comes next."""
+
+
+class _DeclinedError(_RejectedError):
+    """A tried step's rejection, which nothing has followed. Past the point of no return, it must fail no run."""
 
 
 class Reference:
@@ -40,7 +46,7 @@ class Reference:
         program: The program, or with `Program.parent` the declared saga that calls it.
         value: The first value.
         children: The output or the failure's reason of each child, by step. The oracle judges children separately.
-        skipped: The steps that an operator has declared not to have happened.
+        record: What the operator has done.
         rejected: The steps that the ledger shows as rejected. This counts only for those that use up their retries.
 
     Attributes:
@@ -49,16 +55,26 @@ class Reference:
         output: What it returns, or None.
         reasons: Why it may reject. Parallel branches can give several.
         failing: The steps that use up their retries.
+        failed: The steps that fail, and may first take effect.
+        calls: Every `Call` by name, with or without an effect.
+        series: For each step of a `Series`, all its steps.
+        stamps: How long the function has waited before each "stamp" step.
+        statuses: Its last status. Parallel branches can give several.
         cancellable: The steps that run beside a listener for a cancellation.
         run_errors: Why a run may fail.
     """
 
-    def __init__(self, program, value, children, skipped, rejected):
+    def __init__(self, program, value, children, record, rejected):
         self._rejected = rejected
         self._children = children
-        self._skipped = skipped
+        self._skipped = record.skipped
+        self._supplied = record.supplied
         self.steps = {}
         self.failing = set()
+        self.failed = set()
+        self.calls = {}
+        self.series = {}
+        self.stamps = {}
         self.cancellable = set()
         self.run_errors = set()
         self.output = None
@@ -66,13 +82,15 @@ class Reference:
 
         path = _Path(value)
         try:
-            self._block(_declared_body(program) if program.parent else program.body, path, "")
+            self._block(_body_of(program), path, "")
             self.output = path.value
         except _RejectedError as rejection:
             self.reasons = rejection.args
+            is_final = any(self.steps[name].statement.form in ("pivot", "retriable") for name in path.done)
+            if (is_final or "RESOLVED_DID_NOT_HAPPEN" in self.reasons) and not isinstance(rejection, _DeclinedError):
+                self.run_errors.add("FUNCTION_RAISED")  # It cannot roll back past its point of no return.
         self.required = path.done
-        if "RESOLVED_DID_NOT_HAPPEN" in self.reasons:  # It cannot roll back past its point of no return.
-            self.run_errors.add("FUNCTION_RAISED")
+        self.statuses = path.statuses
 
     def _block(self, body, path, suffix):
         for statement in body:
@@ -82,28 +100,70 @@ class Reference:
         self._block(block.body, path, suffix)
 
     def _evaluate_call(self, call, path, suffix):
-        name = call.name(suffix)
+        self._call(call, path, call.name(suffix))
+
+    def _call(self, call, path, name):
+        self.calls[name] = call
         if call.flaw in syntax.FAILING:
             self.failing.add(name)
         if call.edit:
             self.run_errors.add("HISTORY_MISMATCH")
+        if call.form == "stamp":
+            self.stamps[name] = path.slept_s
+            path.statuses = frozenset({name})
 
+        if name in self._supplied:
+            path.value = syntax.OPERATOR_OUTPUT
+            return
         if name in self._skipped and call.form == "on_compensated":
             return
-        if name in self._skipped:
-            raise _RejectedError("RESOLVED_DID_NOT_HAPPEN")
-        if call.is_rejected or (name in self.failing and name in self._rejected):
-            raise _RejectedError("SCRIPTED")
 
-        if call.form != "read":
-            self.steps[name] = Expected(call, path.value, path.done, path.slept_s)
+        expected = Expected(call, path.value, path.done, path.slept_s)
+        if failure := self._failure_of(call, name):
+            if call.form in (*syntax.UNDOABLE_TRIES, "mail") and not call.is_rejected:
+                self.steps[name] = expected
+                self.failed.add(name)
+            raise failure
+
+        if call.form not in syntax.READS:
+            self.steps[name] = expected
             path.done |= {name}
         if call.form != "on_compensated":
             path.value = mix(name, path.value)
 
+    def _failure_of(self, call, name):
+        if name in self._skipped:
+            return _RejectedError("RESOLVED_DID_NOT_HAPPEN", "RESOLVED_UNDONE_BY_HAND")
+        if call.is_rejected and call.form in syntax.TRIES and name not in self.failing:
+            return _DeclinedError("SCRIPTED")
+        if call.is_rejected or (name in self.failing and name in self._rejected):
+            return _RejectedError("SCRIPTED")
+        return None
+
+    def _evaluate_series(self, series, path, suffix):
+        done = set()
+        steps = series.by_name(suffix)
+        for name, step in steps.items():
+            self.series[name] = steps
+            branch = replace(path) if series.overlaps else path
+            with suppress(_RejectedError):
+                if isinstance(step, Child):
+                    self._evaluate_child(step, branch, suffix)
+                else:
+                    self._call(step, branch, name)
+            if isinstance(step, Child) and name not in self._children:
+                raise _RejectedError
+            done |= branch.done
+
+        path.done |= done
+        self._block(series.body, path, suffix)
+
     def _evaluate_child(self, child, path, suffix):
-        name = child.label + suffix
+        name = child.name(suffix)
         self.steps[name] = Expected(child, path.value, path.done, path.slept_s)
+        if name in self._supplied:
+            path.value = syntax.OPERATOR_OUTPUT
+            return
         if name not in self._children:
             raise _RejectedError
         if child.form != "detached":
@@ -140,7 +200,10 @@ class Reference:
             if not rejection.args:
                 raise
             path.value = mix(path.value, "caught")
-            self._block(attempt.handler, path, suffix)
+            try:
+                self._block(attempt.handler, path, suffix)
+            except _DeclinedError as decline:
+                raise (_RejectedError(*decline.args) if attempt.cleanup else decline) from None
         finally:
             self._block(attempt.cleanup, path, suffix)
 
@@ -158,6 +221,7 @@ class Reference:
         if not all(rejections):
             raise _RejectedError
         path.value = mix(*(fork.value for fork in forks))
+        path.statuses = frozenset(status for fork in forks for status in fork.statuses)
         for fork in forks:
             path.done |= fork.done
             path.slept_s = max(path.slept_s, fork.slept_s)
@@ -174,7 +238,10 @@ class Reference:
         self.run_errors.add("FUNCTION_RAISED")
 
 
-def _declared_body(program):
+def _body_of(program):
+    if not program.parent:
+        return (Call(syntax.NOTICE, "on_compensated"),) * (program.definition in syntax.NOTIFYING) + program.body
+
     inner, last = ("pivot", "retriable") if program.parent == "pivot" else ("call", "pivot")
     return (
         Call("first", "call"),

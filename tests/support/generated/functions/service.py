@@ -12,16 +12,30 @@ from sqlalchemy.orm import Session
 from amends import (
     CompensationFailurePolicy,
     Guarantee,
+    OnUnknown,
     Rejected,
     Retry,
     RunningSaga,
     Saga,
     Service,
     SyncRunningSaga,
+    TryLater,
     current_step,
 )
-from amends.errors import StepRejected
-from tests.support.generated.functions.syntax import FAILING, FAILING_ATTEMPTS, SHORT_TIMEOUT_S, mix
+from amends.errors import StepFailed
+from tests.support.generated.evidence import BY_HAND
+from tests.support.generated.functions.syntax import (
+    FAILING,
+    FAILING_ATTEMPTS,
+    NOTICE,
+    NOTIFYING,
+    READS,
+    SHORT_TIMEOUT_S,
+    TRIES,
+    UNDOABLE_TRIES,
+    Child,
+    mix,
+)
 from tests.support.generated.shrink import decode, encode
 
 SIGNAL = "event"
@@ -33,6 +47,8 @@ LONG = timedelta(days=1)
 CALL_TIMEOUT = timedelta(seconds=10)
 PATIENT = Retry(total_timeout=timedelta(hours=1), maximum_delay=timedelta(seconds=3))
 IMPATIENT = Retry(maximum_attempts=FAILING_ATTEMPTS)
+BRIEF = Retry(total_timeout=timedelta(seconds=2))
+RETRIES = dict.fromkeys(FAILING, IMPATIENT) | {"down": BRIEF}
 LAUNCHES = replace(PATIENT, maximum_attempts=3)
 
 
@@ -54,6 +70,8 @@ class Task:
     is_rejected: bool = False
     flaw: str = ""
     order: str = ""
+    uuid: str = ""
+    now_s: float = 0
 
 
 @dataclass
@@ -86,6 +104,8 @@ class Application:
         }
         locked = self._functions["locked"]
         locked.lock("function-account", locked.input.account)
+        for function in (self._functions[name] for name in NOTIFYING):
+            function.on_compensated(NOTICE, self.settle(Task(NOTICE, function.input.value)), retry=PATIENT)
 
         @self.worker.saga(timeout=LONG, retry=LAUNCHES, signals=signals, name="blocking", concurrency=1)
         def run_blocking(saga: SyncRunningSaga, job: Job) -> Result:
@@ -126,10 +146,8 @@ class Application:
     def _guarded_service(self):
         service = Service("functions.Guarded", barrier=self.database.sessions, timeout=CALL_TIMEOUT)
 
-        def write(kind, task, session, flaw):
-            is_second_child = re.search(r"~\w+-\d", current_step().saga_id)  # An operator's retry must help.
-            if task.flaw == flaw and current_step().attempt <= FAILING_ATTEMPTS and not is_second_child:
-                raise RuntimeError("as scripted")
+        def write(kind, task, session):
+            _fail_as_scripted(task, kind)
             result = _answer(task)
             with self.database.account(current_step().saga_id, task.name, session.connection()) as account:
                 account.add(kind, detail=task.value)
@@ -137,15 +155,15 @@ class Application:
 
         @service.transaction
         def reserve(task: Task, session: Session) -> Result:
-            return write("do", task, session, "broken")
+            return write("do", task, session)
 
         @reserve.compensate
         def release(task: Task, _response: Result | None, session: Session) -> None:
-            write("undo", task, session, "stuck")
+            write("undo", task, session)
 
         @service.transaction
         def settle(task: Task, session: Session) -> Result:
-            return write("do", task, session, "broken")
+            return write("do", task, session)
 
         self.reserve = reserve
         self.settle = settle
@@ -158,6 +176,10 @@ class Application:
 
         @service.step
         async def read(task: Task) -> Result:
+            _fail_as_scripted(task, "do")
+            if task.uuid:
+                with self.database.account(current_step().saga_id, task.name) as account:
+                    account.add("stamp", task.uuid, task.now_s)
             return _answer(task)
 
         @service.step
@@ -178,7 +200,41 @@ class Application:
         self.charge = charge
         self.read = read
         self.undo_child = undo_child(Task("child"))  # One request for all, so that a node validates few new steps.
+        self.authorize = self._undoable_keyed_step(service)
         return service
+
+    def _undoable_keyed_step(self, service):
+        @service.step
+        async def authorize(task: Task) -> Result:
+            _fail_as_scripted(task, "do")
+            result = _answer(task)
+            with self.database.account(current_step().saga_id, task.name) as account:
+                is_repeat = current_step().key in [row.ticket for row in account.rows("do")]
+                if not (is_repeat or account.rows("void")):
+                    account.add("do", current_step().key, task.value)
+            return result
+
+        @authorize.compensate
+        async def void(task: Task, _response: Result | None) -> None:
+            """Its row "void" stops a late action, which `OnUnknown.COMPENSATE` leaves to the participant."""
+            _fail_as_scripted(task, "undo")
+            with self.database.account(current_step().saga_id, task.name) as account:
+                account.add("void")
+                is_repeat = {current_step().key, BY_HAND} & {row.ticket for row in account.rows("undo")}
+                if account.rows("do") and not is_repeat:
+                    account.add("undo", current_step().key)
+
+        return authorize
+
+
+def _fail_as_scripted(task, kind):
+    is_second_child = re.search(r"~\w+-\d", current_step().saga_id)  # An operator's retry must help.
+    if is_second_child or current_step().attempt > FAILING_ATTEMPTS:
+        return
+    if (kind, task.flaw) in (("do", "broken"), ("undo", "stuck")):
+        raise RuntimeError("as scripted")
+    if (kind, task.flaw) == ("do", "busy"):
+        raise TryLater("as scripted")
 
 
 def _answer(task):
@@ -187,12 +243,29 @@ def _answer(task):
     return Result(mix(task.name, task.value))
 
 
+def _options_of(call):
+    options = {"retry": RETRIES.get(call.flaw, PATIENT)}
+    if call.form in READS:
+        options["read_only"] = True
+    elif call.form == "mail":
+        options["compensation"] = False
+    elif call.form == "try_guessed":
+        options["on_unknown"] = OnUnknown.COMPENSATE
+
+    if call.flaw == "stuck" and call.form in ("call", *UNDOABLE_TRIES):
+        options["compensation_retry"] = IMPATIENT
+    return options
+
+
 class _Awaitable:
     """Lets the interpreter await the methods of a `SyncRunningSaga`, which block instead of yielding."""
 
     def __init__(self, saga):
         self._saga = saga
         self.saga_id = saga.saga_id
+        self.now = saga.now
+        self.uuid = saga.uuid
+        self.set_status = saga.set_status
 
     def __getattr__(self, name):
         async def method(*arguments, **options):
@@ -239,8 +312,8 @@ class Interpreter:
         if is_overtaken and call.flaw == "slow":
             await self._read(Task(name + OVERTAKEN))
 
-    async def _call(self, call, name):
-        task = Task(name, self._value, call.is_rejected, call.flaw, self._order)
+    async def _call(self, call, name, effect=""):
+        task = Task(effect or name, self._value, call.is_rejected, call.flaw, self._order)
         if call.edit and self._has_row(name, "do") and not self._has_row("", "fix"):
             match call.edit:
                 case "remove":
@@ -252,17 +325,28 @@ class Interpreter:
                 case "insert":
                     await self._saga.call(f"new_{name}", self._application.reserve(Task(f"new_{name}")))
 
-        retry = IMPATIENT if call.flaw in FAILING else PATIENT
-        if call.form == "call":
-            options = {"compensation_retry": IMPATIENT} if call.flaw == "stuck" else {}
-            result = await self._saga.call(name, self._application.reserve(task), retry=retry, **options)
-        elif call.form == "read":
-            result = await self._read(task)
-        else:
-            step = self._application.charge if call.flaw == "lost" else self._application.settle
-            result = await getattr(self._saga, call.form)(name, step(task), retry=retry)
+        if call.form == "stamp":
+            self._saga.set_status(name)
+            task.uuid = str(self._saga.uuid())
+            task.now_s = self._saga.now().timestamp() - self._application.database.epoch_s
+
+        result = await self._method_for(call)(name, self._step_for(call)(task), **_options_of(call))
         if call.form != "on_compensated":
             self._value = result.value
+
+    def _method_for(self, step):
+        if step.form in ("pivot", "retriable", "on_compensated"):
+            return getattr(self._saga, step.form)
+        return self._saga.try_call if step.form in TRIES else self._saga.call
+
+    def _step_for(self, call):
+        if call.form in READS:
+            return self._application.read
+        if call.form in ("call", "try"):
+            return self._application.reserve
+        if call.form in UNDOABLE_TRIES:
+            return self._application.authorize
+        return self._application.charge if call.flaw == "lost" else self._application.settle
 
     def _read(self, task):
         return self._saga.call(task.name, self._application.read(task), read_only=True, retry=PATIENT)
@@ -272,16 +356,60 @@ class Interpreter:
         with self._application.database.account(self._saga.saga_id, step) as account:
             return bool(account.rows(kind))
 
+    def _note(self, step, kind, detail=""):
+        """Write down what the function knows, so that the oracle can compare it with the effects at that moment."""
+        with self._application.database.account(self._saga.saga_id, step) as account:
+            if detail not in [row.detail for row in account.rows(kind)]:
+                account.add(kind, detail=detail)
+
+    def _catch(self, failure):
+        self._note(failure.step, "told", type(failure).__name__)
+
+    async def _run_series(self, series, suffix):
+        steps = series.by_name(suffix)
+        if series.overlaps:
+            branches = [copy(self)._repeat(step, effect, series, suffix) for effect, step in steps.items()]
+            async with asyncio.TaskGroup() as group:
+                tasks = [group.create_task(branch) for branch in branches]
+                group.create_task(self._end_series(series, suffix, tasks if series.cancels else ()))
+            return
+
+        for effect, step in steps.items():
+            await self._repeat(step, effect, series, suffix)
+        await self._end_series(series, suffix)
+
+    async def _repeat(self, step, effect, series, suffix):
+        try:
+            if isinstance(step, Child):
+                await self._run_child(step, suffix)
+            else:
+                await self._call(step, series.steps[0].name(suffix), effect)
+        except StepFailed as failure:
+            self._catch(failure)
+
+    async def _end_series(self, series, suffix, losers=()):
+        await self._block(series.body, suffix)
+        for task in losers:
+            task.cancel()
+
+        names = list(series.by_name(suffix))
+        for _ in range(series.compensations if names else 0):
+            for name in names:
+                self._note(name, "unwanted")
+            await self._saga.compensate(names[0])
+            for name in names:
+                self._note(name, "told", "compensated")
+
     async def _run_child(self, child, suffix):
-        name = child.label + suffix
+        name = child.name(suffix)
         saga = self._application.saga_of(child.program)
         job = Job(encode(child.program), self._value, self._job.account)
         if child.form == "detached":
             await self._saga.retriable(name, saga.detached(job))
             return
 
-        options = {"compensation": self._application.undo_child} if child.form == "call" else {}
-        step = getattr(self._saga, child.form)(name, saga(job), **options)
+        options = {"compensation": self._application.undo_child} if child.form in ("call", "try") else {}
+        step = self._method_for(child)(name, saga(job), **options)
         result = await self._race(step, name, "sleep" * child.races)
         self._value = result.value
 
@@ -328,7 +456,8 @@ class Interpreter:
     async def _run_try(self, attempt, suffix):
         try:
             await self._block(attempt.body, suffix)
-        except StepRejected:
+        except StepFailed as failure:
+            self._catch(failure)
             self._value = mix(self._value, "caught")
             await self._block(attempt.handler, suffix)
         finally:
@@ -348,7 +477,9 @@ class Interpreter:
                     group.create_task(work)
         else:
             for error in await asyncio.gather(*branches, return_exceptions=gather.style == "collect"):
-                if not isinstance(error, StepRejected | None):
+                if isinstance(error, StepFailed):
+                    self._catch(error)
+                elif error is not None:
                     raise error
         self._value = mix(*(fork._value for fork in forks))
 

@@ -2,7 +2,7 @@
 
 A program has one variable, its *value*. Each request carries the value, and each response or signal replaces it. A
 wrong outcome therefore changes every later request. A program stays valid if it loses a statement, or if a field takes
-its default, which is all that the shrinker does.
+its default, which is all that the shrinker does. Only a "try_final" step needs the point of no return before it.
 """
 
 from __future__ import annotations
@@ -11,7 +11,14 @@ from dataclasses import dataclass
 from zlib import crc32
 
 SHORT_TIMEOUT_S = 12
-FAILING = ("broken", "lost")
+OPERATOR_OUTPUT = -1
+UNDOABLE_TRIES = ("try", "try_keyed", "try_guessed")
+TRIES = (*UNDOABLE_TRIES, "try_final", "try_read")
+READS = ("read", "try_read", "stamp")
+NOTICE = "notice"
+NOTIFYING = ("locked", "short")
+"""These definitions declare an `on_compensated` step with that name."""
+FAILING = ("broken", "lost", "busy", "down", "hidden")
 FAILING_ATTEMPTS = 2
 """A step with one of those flaws fails this often, which is its whole retry budget."""
 CANCEL_PREFIX = "cancel_"
@@ -22,14 +29,28 @@ def mix(*parts):
     return crc32(repr(parts).encode()) % 1_000_000
 
 
+def has_flaw(step, flaw):
+    return flaw in step.split("_")
+
+
+def loses_reply(step, direction, attempt):
+    """Whether the network replaces the reply to a call with an error."""
+    is_flawed = has_flaw(step, "lost") or has_flaw(step, "hidden")
+    return is_flawed and direction == "action" and attempt <= FAILING_ATTEMPTS
+
+
 @dataclass(frozen=True)
 class Call:
     """A step that calls a method.
 
     Attributes:
-        form: "call", "read", "pivot", "retriable" or "on_compensated".
-        flaw: The handler raises ("broken"), or the compensation does ("stuck"). On virtual time, the replies may be
-            "lost", or so "slow" that the run suspends.
+        form: "call", "read", "pivot", "retriable" or "on_compensated". "mail" has `compensation=False`. "stamp" is a
+            read that sets the status, and sends `now()` and `uuid()`. The other forms use `try_call`. "try" has a
+            barrier, and "try_keyed" has none. "try_guessed" adds `OnUnknown.COMPENSATE` to that. "try_final" has no
+            compensation, and "try_read" is read-only.
+        flaw: The handler raises an error ("broken") or `TryLater` ("busy"), or the compensation raises ("stuck"). The
+            action's replies may be "lost". On virtual time, its lookup may then fail too ("hidden"), and the
+            participant may be "down" for this step, or so "slow" that the run suspends.
         edit: Once the step has run, a deployment changes the code until an operator reverts it. It may "rename" or
             "remove" the step, "change" its request, or "insert" another before it.
         rival: The step wins against a long "sleep" or a wait for a "signal". A "reminder" is a short sleep, which
@@ -56,6 +77,32 @@ class Child:
     form: str
     program: Program
     races: bool = False
+
+    def name(self, suffix):
+        return self.label + suffix
+
+
+@dataclass(frozen=True)
+class Series:
+    """Runs steps that share one name, and catches their failures. It then runs `body`, and compensates that name.
+
+    Attributes:
+        compensations: How often it calls `compensate`.
+        overlaps: The steps run in parallel, and the function goes on while they run.
+        cancels: It also cancels them after `body`.
+    """
+
+    steps: tuple[Call | Child, ...]
+    body: tuple = ()
+    compensations: int = 0
+    overlaps: bool = False
+    cancels: bool = False
+
+    def by_name(self, suffix):
+        """Return the steps by the names that the SDK must give them."""
+        names = [step.name(suffix) for step in self.steps[:1]]
+        names += [f"{names[0]}_{number}" for number in range(2, len(self.steps) + 1)]
+        return dict(zip(names, self.steps, strict=True))
 
 
 @dataclass(frozen=True)
@@ -108,7 +155,7 @@ class If:
 
 @dataclass(frozen=True)
 class Try:
-    """Runs `handler` after a `StepRejected`, and `cleanup` in a `finally` block."""
+    """Runs `handler` after a `StepFailed`, and `cleanup` in a `finally` block."""
 
     body: tuple
     handler: tuple = ()
@@ -177,6 +224,7 @@ class Request:
     Attributes:
         kind: "abort", "abandoned_abort", "terminate", "run_now" or "start".
         trigger: The delay begins once a saga of the family has this field of `amends.v1.Saga`, or else at the start.
+            "undoing" means that a running saga has begun a compensation.
         hits_root: Whether it goes to the first saga of the family, or to the one that met the trigger.
     """
 
