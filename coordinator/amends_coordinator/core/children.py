@@ -144,10 +144,10 @@ def _reject(draft: Draft, call: Intent, answer: AttemptResult) -> Failure | None
     step = draft.plan.by_name[call.step]
     if call.direction is ACTION and step.best_effort:
         draft.move(call, IntentMove.FAIL)
-    elif call.direction is ACTION and _forbids_fallback(draft.saga, step, answer.child):
+    elif call.direction is ACTION and guards.child_forbids_fallback(draft.saga, step, answer.child):
         error = (
-            f"child saga {call.child_id} has rolled back, but is unproven, so an effect may remain. Check its steps"
-            " first. Then resolve this as DID_NOT_HAPPEN to tell the function, or retry it to start a new child"
+            f"child saga {call.child_id} has rolled back, but is unproven, so an effect may remain. Check its steps,"
+            " and undo what remains. Then resolve this as DID_NOT_HAPPEN to tell the function"
         )
         draft.park(draft.put(call, last_error=error), DeadLetterReason.OUTCOME_UNKNOWN)
     elif call.direction is ACTION and guards.may_be_rejected(draft.plan, step):
@@ -156,11 +156,6 @@ def _reject(draft: Draft, call: Intent, answer: AttemptResult) -> Failure | None
     else:
         draft.park(call, DeadLetterReason.REFUSED)
     return None
-
-
-def _forbids_fallback(saga: Saga, step: StepPlan, child: ChildFacts | None) -> bool:
-    """Whether a delayed call of a tried child could take effect after its function has used a fallback (S3)."""
-    return step.needs_proof and saga.state is SagaState.RUNNING and child is not None and child.unproven
 
 
 def _start_again(draft: Draft, call: Intent, answer: AttemptResult) -> None:

@@ -67,7 +67,7 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     ERROR_REASON_DEAD_LETTER_CLOSED: _ErrorReason.ValueType  # 15
     """FAILED_PRECONDITION: The dead letter is already closed. Read the saga's current state."""
     ERROR_REASON_NOTHING_TO_REPEAT: _ErrorReason.ValueType  # 16
-    """FAILED_PRECONDITION: The action cannot be retried, because it is `at_most_once` or the saga is rolling back.
+    """FAILED_PRECONDITION: The action is `at_most_once` or an unproven tried child, or the saga is rolling back.
     Resolve the dead letter instead.
     """
     ERROR_REASON_RETRY_OUT_OF_ORDER: _ErrorReason.ValueType  # 17
@@ -204,7 +204,7 @@ ERROR_REASON_DEAD_LETTER_NOT_FOUND: ErrorReason.ValueType  # 14
 ERROR_REASON_DEAD_LETTER_CLOSED: ErrorReason.ValueType  # 15
 """FAILED_PRECONDITION: The dead letter is already closed. Read the saga's current state."""
 ERROR_REASON_NOTHING_TO_REPEAT: ErrorReason.ValueType  # 16
-"""FAILED_PRECONDITION: The action cannot be retried, because it is `at_most_once` or the saga is rolling back.
+"""FAILED_PRECONDITION: The action is `at_most_once` or an unproven tried child, or the saga is rolling back.
 Resolve the dead letter instead.
 """
 ERROR_REASON_RETRY_OUT_OF_ORDER: ErrorReason.ValueType  # 17

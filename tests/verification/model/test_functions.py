@@ -19,6 +19,7 @@ SLICE = (
     FunctionScenario("short retriable short", 0, live=True),
     FunctionScenario("try", 1, handles=True),
     FunctionScenario("try", 1, handles=True, final=True),
+    FunctionScenario("try_child", 0, handles=True, unproven=True),
 )
 
 

@@ -506,6 +506,8 @@ FUNCTION_RULES = (
     (steps, "add_call", _as_the_owner, FunctionScenario("call", 0, relays=True), "S12"),
     (guards, "ends_in_outage", _never, FunctionScenario("try", 1), "L1"),
     (guards, "may_outlive_compensation", _never, FunctionScenario("try_unguarded", 1), "S3"),
+    (guards, "child_forbids_fallback", _never, FunctionScenario("try_child", 0, unproven=True), "S3"),
+    (guards, "child_forbids_retry", _never, FunctionScenario("try_child", 0, unproven=True), "S4"),
     (guards, "is_undone", _always, FunctionScenario("try", 0, handles=True), "S3"),
     (guards, "client_handles_rejection", _never, FunctionScenario("try", 0), "S12"),
     (guards, "nothing_has_followed", _always, FunctionScenario("try sleep", 1, handles=True, final=True), "S2"),

@@ -111,6 +111,12 @@ async def delegated(saga: RunningSaga, job: Job) -> Job:
 
 
 @function
+async def delegated_after_pivot(saga: RunningSaga, job: Job) -> Job:
+    await saga.pivot("begin", work(Job("begin")))
+    return await saga.try_call("pay", charged(job))
+
+
+@function
 async def booked(saga: RunningSaga, job: Job) -> None:
     await saga.call("ticket", work(Job(str(saga.uuid()))))
     await saga.try_call("book", work(job), retry=BRIEFLY)
@@ -210,17 +216,17 @@ async def test_a_skipped_mail_and_an_uncaught_rejection_can_be_repaired(node, op
     assert not (await handle.get()).attention_required
 
 
-@pytest.mark.parametrize("repair", ["retry", "resolve", "abort"])
+@pytest.mark.parametrize("repair", ["resolve", "abort"])
 async def test_a_tried_child_with_an_unproven_rollback_can_be_repaired(node, operator, repair):
     errors["charge"] = KeyError()
     handle = await node.client.start(delegated, Job(), saga_id="s")
     letter = await operator.open_letter("pay")
     errors.clear()
 
-    if repair == "retry":
-        await operator.retry(letter)
-        assert await handle.result(BOUND) == Job("charge")
-    elif repair == "resolve":
+    _, reason = await operator.retry_error(letter)
+    assert reason == "NOTHING_TO_REPEAT"
+
+    if repair == "resolve":
         await operator.resolve(letter, "DID_NOT_HAPPEN")
         assert await handle.result(BOUND) == Job("given up")
     else:
@@ -228,7 +234,18 @@ async def test_a_tried_child_with_an_unproven_rollback_can_be_repaired(node, ope
         await operator.wait_for_state("COMPENSATION_FAILED")
         await operator.resolve(letter, "DID_NOT_HAPPEN")
         await operator.wait_for_state("COMPENSATED")
-    assert effects == (["undo charge", "charge"] if repair == "retry" else ["undo charge"])
+    assert effects == ["undo charge"]
+
+
+async def test_an_unproven_child_can_be_retried_once_it_is_resolved_and_uncaught(node, operator):
+    errors["charge"] = KeyError()
+    handle = await node.client.start(delegated_after_pivot, Job(), saga_id="s")
+    letter = await operator.open_letter("pay")
+    errors.clear()
+
+    await operator.resolve(letter, "DID_NOT_HAPPEN")
+    await operator.retry(await operator.open_letter("pay"))
+    assert await handle.result(BOUND) == Job("charge")
 
 
 async def test_a_tried_step_without_a_compensation_is_no_pivot(node, operator, cli, browser):
