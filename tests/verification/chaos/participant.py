@@ -40,7 +40,7 @@ class Network(grpc.aio.ServerInterceptor):
         headers = dict(iter(handler_call_details.invocation_metadata))
         step, direction, attempt = (headers.get(f"amends-{name}", "") for name in ("step", "direction", "attempt"))
         is_named = f"{step.partition('.')[0]}/{direction}/{attempt}" in headers.get(RESETS_HEADER, "").split()
-        is_reset = is_named or loses_reply(step, direction, int(attempt or 0))
+        is_reset = is_named or loses_reply(headers.get("amends-saga-id", ""), step, direction, int(attempt or 0))
 
         async def delayed(request, context):
             if isinstance(context, UnaryContext):

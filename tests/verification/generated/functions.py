@@ -129,7 +129,7 @@ class FunctionNetwork(Network):
             now_s = asyncio.get_running_loop().time()
             end_s = self._outage_ends_s.setdefault((site.saga_id, site.step), now_s + DOWN_S)
             return "refuse" if now_s < end_s else ""
-        return "reset" if loses_reply(site.step, site.direction, site.attempt) else ""
+        return "reset" if loses_reply(site.saga_id, site.step, site.direction, site.attempt) else ""
 
 
 @cache

@@ -158,6 +158,12 @@ def test_oracle_finds_a_fallback_that_begins_during_the_compensation(monkeypatch
     assert broken_rules(scenario) == {"told-too-early"}
 
 
+def test_oracle_lets_a_rollback_pass_a_parked_action():
+    """S5. The deposit is compensated last, once the operator has found that it happened."""
+    abort = Request("abort", trigger="attention_required")
+    assert broken_rules(scenario_of(SEAT, Call("deposit", "try_keyed", flaw="lost"), commands=(abort,))) == set()
+
+
 def test_oracle_finds_a_repeated_compensation(monkeypatch):
     """S4. The compensation runs again with another key, so the participant cannot tell that it is a repeat."""
     scenario = scenario_of(Series((Call("deposit", "try_keyed"),), compensations=1))
@@ -167,7 +173,7 @@ def test_oracle_finds_a_repeated_compensation(monkeypatch):
         step = current_step()
         return SimpleNamespace(saga_id=step.saga_id, attempt=step.attempt, key=f"{step.key}-{step.attempt}")
 
-    monkeypatch.setattr(functions, "loses_reply", lambda _step, *call: call == ("compensation", 1))
+    monkeypatch.setattr(functions, "loses_reply", lambda _saga_id, _step, *call: call == ("compensation", 1))
     monkeypatch.setattr(service, "current_step", step_with_a_key_per_attempt)
     assert broken_rules(scenario) == {"duplicated"}
 

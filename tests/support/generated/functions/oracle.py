@@ -277,12 +277,21 @@ class _SagaOracle:
         for first, second in itertools.combinations(rollback, 2):
             is_overridden = "force" in self._record.events or BY_HAND in (first.ticket, second.ticket)
             is_overridden |= has_flaw(second.step, "stuck")  # S5: the default policy passes a parked compensation.
+            is_overridden |= self._may_pass_parked_action(second.step)
             # `compensate` keeps the order only among the steps of one name.
             series = self._reference.series.get(first.step, ())
             is_overridden |= first.step in unwanted and second.step not in series
             is_earlier = second.step in self._steps and first.step in self._steps[second.step].after
             if second.kind == "undo" and (first.kind == "do" or (is_earlier and not is_overridden)):
                 yield "wrong-order", f"the rollback reached {first.step} before {second.step}"
+
+    def _may_pass_parked_action(self, step):
+        """S5. The default policy does not wait for an action that is parked during the rollback."""
+        if self._is_committed or self._saga.definition_name == "locked":
+            return False
+        failed_us = self._saga.failure.failure_time.ToMicroseconds()
+        letters = [each for each in self._saga.dead_letters if (each.step, each.direction) == (step, DIRECTION_ACTION)]
+        return any(letter.close_time.ToMicroseconds() > failed_us for letter in letters)
 
     def _has_cause(self):
         failure = self._saga.failure

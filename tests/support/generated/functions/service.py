@@ -1,7 +1,6 @@
 """The saga functions that interpret programs, their steps, and the declared sagas that call them."""
 
 import asyncio
-import re
 from copy import copy
 from dataclasses import dataclass, replace
 from datetime import timedelta
@@ -34,6 +33,7 @@ from tests.support.generated.functions.syntax import (
     TRIES,
     UNDOABLE_TRIES,
     Child,
+    is_spared,
     mix,
 )
 from tests.support.generated.shrink import decode, encode
@@ -228,8 +228,7 @@ class Application:
 
 
 def _fail_as_scripted(task, kind):
-    is_second_child = re.search(r"~\w+-\d", current_step().saga_id)  # An operator's retry must help.
-    if is_second_child or current_step().attempt > FAILING_ATTEMPTS:
+    if is_spared(current_step().saga_id, current_step().attempt):
         return
     if (kind, task.flaw) in (("do", "broken"), ("undo", "stuck")):
         raise RuntimeError("as scripted")

@@ -7,6 +7,7 @@ its default, which is all that the shrinker does. Only a "try_final" step needs 
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
 from zlib import crc32
 
@@ -33,10 +34,15 @@ def has_flaw(step, flaw):
     return flaw in step.split("_")
 
 
-def loses_reply(step, direction, attempt):
+def is_spared(saga_id, attempt):
+    """Whether a call escapes its flaw. An operator's retry must help, also if it starts a second child."""
+    return attempt > FAILING_ATTEMPTS or bool(re.search(r"~\w+-\d", saga_id))
+
+
+def loses_reply(saga_id, step, direction, attempt):
     """Whether the network replaces the reply to a call with an error."""
     is_flawed = has_flaw(step, "lost") or has_flaw(step, "hidden")
-    return is_flawed and direction == "action" and attempt <= FAILING_ATTEMPTS
+    return is_flawed and direction == "action" and not is_spared(saga_id, attempt)
 
 
 @dataclass(frozen=True)
