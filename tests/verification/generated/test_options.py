@@ -17,6 +17,9 @@ from amends.v1 import operator_service_pb2
 from tests.support.generated import actors, declared, participants, services
 from tests.support.generated.draw import draw_scenario
 from tests.support.generated.functions.service import Application
+from tests.support.generated.functions.syntax import Case, Program, Receive
+from tests.support.generated.scenario import Scenario
+from tests.verification.generated.functions import simulate_functions
 from tests.verification.generated.simulation import simulate
 
 OWNERS = (
@@ -210,6 +213,9 @@ def test_generator_uses_every_public_option(used):
     for guard in services.FUNCTION_GUARDS:
         participants.service_of(participants.Database("left", now=None), guard, declares=True)
     Application(participants.Database("left", now=None))
+    with_event_ids = Case("f0", Program((Receive("card", count=2, has_ids=True),)))
+    assert simulate_functions(Scenario(0, (with_event_ids,))).violations == []
+
     for scenario in map(draw_scenario, range(3_000)):
         if required <= used:
             break

@@ -81,6 +81,7 @@ class Family:
 
         self._host = host
         self._application = application
+        self._handle = None
         self._unsent = list(case.commands)
         self._signalled = set()
         self._first_seen_s = {}
@@ -107,7 +108,8 @@ class Family:
 
     async def _start(self):
         job = Job(encode(self.case.program), FIRST_VALUE, self.account)
-        await self._host.client.start(self._application.saga_of(self.case.program), job, saga_id=self.case.name)
+        saga = self._application.saga_of(self.case.program)
+        self._handle = await self._host.client.start(saga, job, saga_id=self.case.name)
 
     async def _start_after_purge(self):
         while not (await self._host.client.get(self.case.name)).purged:  # noqa: ASYNC110 - on virtual time
@@ -186,7 +188,10 @@ class Family:
                 for number in (*range(int(count)), 0):
                     payload = Result(mix(name, 0 if has_ids else number))
                     event_id = f"{name}-{number}" if has_ids else ""
-                    await self._host.client.signal(saga.saga_id, SIGNAL, payload, event_id=event_id)
+                    if number and saga.saga_id == self.case.name:
+                        await self._handle.signal(SIGNAL, payload, event_id=event_id)
+                    else:
+                        await self._host.client.signal(saga.saga_id, SIGNAL, payload, event_id=event_id)
                 self._signalled.add((saga.saga_id, name))
 
     async def _cancel(self, record):
