@@ -68,7 +68,7 @@ def is_undecided(saga: Saga, signal: Signal) -> bool:
 
 def untaken_signals(saga: Saga) -> list[StepName]:
     """Return the name of each signal that a function has stored and not taken, oldest first."""
-    if not isinstance(saga.plan, FunctionPlan):
+    if not isinstance(saga.plan, FunctionPlan) or len(saga.plan.declared.steps) == 1:  # only its launch
         return []
     names = {step.name for step in saga.plan.added.values() if step.role is StepRole.QUEUED_SIGNAL}
     queued = (intent for intent in saga.intents if intent.step in names)
