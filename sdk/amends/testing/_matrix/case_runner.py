@@ -349,7 +349,8 @@ class CaseRunner:
         """Whether the handler rejects an action whose outcome is unknown. Unless it seals that, no retry settles it."""
         calls = self.script.calls_of(letter.saga_id)
         calls = [call for call in calls if (call.step, call.direction) == (letter.step, ACTION)]
-        replies = [reply for call in calls for reply in call.replies]
+        # A tried child that has rolled back without proof has no reply, and cannot be retried either.
+        replies = [reply for call in calls for reply in ([call.outcome] if call.is_child else call.replies)]
         is_unknown = letter.reason == saga_pb2.DeadLetter.REASON_OUTCOME_UNKNOWN
         return is_unknown and bool(replies) and replies[-1] in REJECTIONS and SUCCEEDED not in replies
 
