@@ -195,3 +195,29 @@ async def test_rate_of_a_static_participant_is_ignored(caller, directory, desk):
     directory.add("static", desk.address, connection=StaticConnection(target=desk.address))
     _, delay_s = await turned_away(caller, desk, "0.001")
     assert delay_s < 1
+
+
+async def address_at(caller, address_index):
+    slot = await connected_slot(caller, structs.replace(CALL, address_index=address_index))
+    slot.release()
+    return slot.route.instance.address
+
+
+async def test_call_with_an_address_index_waits_for_a_connection_and_for_room_there(caller, directory, desk):
+    async with listening(open_desk()) as other:
+        first, second = sorted([desk.address, other.address])
+        directory.add("1", second, capacity=1)
+        directory.add("2", first)
+        assert [await address_at(caller, index) for index in (0, 1, 1, 2)] == [first, second, second, first]
+
+        call = structs.replace(CALL, address_index=1)
+        slot = caller.reserve(call)
+        assert caller.reserve(call).waits_for == "room in the capacity of desk"
+        slot.release()
+
+
+async def test_call_with_an_address_index_skips_a_dead_instance(caller, directory, desk):
+    with dead_address(accepts=False) as dead:
+        directory.add("1", dead)
+        directory.add("2", desk.address)
+        assert [await address_at(caller, index) for index in (0, 1)] == [desk.address, desk.address]

@@ -103,7 +103,8 @@ class Directory:
 
 
 def queue_key_of(request):
-    return QueueKey(request.participant, request.method, request.direction is Direction.ACTION, request.code_versions)
+    is_action = request.direction is Direction.ACTION
+    return QueueKey(request.participant, request.method, is_action, request.code_versions, request.address_index)
 
 
 class Caller:
