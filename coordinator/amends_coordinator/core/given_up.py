@@ -24,6 +24,9 @@ if TYPE_CHECKING:
 
 OUTCOME_UNKNOWN = "OUTCOME_UNKNOWN"
 
+FUNCTION_GAVE_UP_CODE = "UNAVAILABLE"
+"""In a failure without a step, this code means that a saga function has raised `Rejected` from a `StepGivenUp`."""
+
 UNANSWERED_REASONS = frozenset({
     "TIMED_OUT", "IDLE_TIMEOUT", "POLL_TIMED_OUT", LOCK_TIMED_OUT, OUTCOME_UNKNOWN, "UNKNOWN", "NOT_SENT",
     "UNAVAILABLE", "BINDING_FAILED", "RESOLVED_DID_NOT_HAPPEN", "RESOLVED_UNDONE_BY_HAND",
@@ -52,6 +55,8 @@ def judge(saga: Saga) -> bool | None:
     if failure.reason == LOCK_TIMED_OUT and not failure.status_code:
         return saga.plan.lock_timeout_us > 0 if failure.step is None else None
     if not failure.status_code or (failure.reason == OUTCOME_UNKNOWN and failure.status_code not in REJECTED_CODES):
+        return True
+    if failure.step is None and failure.status_code == FUNCTION_GAVE_UP_CODE:
         return True
 
     action = failed_action(saga)

@@ -630,7 +630,9 @@ class Failure(_message.Message):
     message: _builtins.str
     """A human-readable message, at most 2 KiB, with control characters escaped. Empty once the saga is `purged`."""
     step_given_up: _builtins.bool
-    """Only in the `rejection` of a step: an outage, a failing call or an operator ended it, and no participant's decision."""
+    """Only in the `rejection` of a step or a run: an outage, a failing call or an operator ended a step, and no
+    participant's decision.
+    """
     @_builtins.property
     def failure_time(self) -> _timestamp_pb2.Timestamp:
         """When it was recorded."""

@@ -1077,6 +1077,7 @@ class ExecuteStepRequest(_message.Message):
     TRIED_FIELD_NUMBER: _builtins.int
     COMPENSATE_FIELD_NUMBER: _builtins.int
     STATUS_FIELD_NUMBER: _builtins.int
+    PATCH_FIELD_NUMBER: _builtins.int
     saga_id: _builtins.str
     """The saga's id. Required."""
     driver: _builtins.int
@@ -1128,6 +1129,12 @@ class ExecuteStepRequest(_message.Message):
     def wait_timeout(self) -> _duration_pb2.Duration:
         """The maximum time to wait for the outcome. Default and limit: 60 s."""
 
+    @_builtins.property
+    def patch(self) -> Global___Patch:
+        """Stores the marker of an edit to a saga function, and needs no step, method or request. The response is empty. A
+        marker never changes. Fails with `NODE_TOO_OLD`, or with `TOO_MANY_STEPS` if the saga has 100 others.
+        """
+
     def __init__(
         self,
         *,
@@ -1145,10 +1152,11 @@ class ExecuteStepRequest(_message.Message):
         tried: _builtins.bool = ...,
         compensate: _builtins.bool = ...,
         status: _builtins.str | None = ...,
+        patch: Global___Patch | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_outcome_count", b"_outcome_count", "_status", b"_status", "descriptors", b"descriptors", "options", b"options", "outcome_count", b"outcome_count", "request", b"request", "status", b"status", "wait_timeout", b"wait_timeout"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_outcome_count", b"_outcome_count", "_status", b"_status", "descriptors", b"descriptors", "options", b"options", "outcome_count", b"outcome_count", "patch", b"patch", "request", b"request", "status", b"status", "wait_timeout", b"wait_timeout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_outcome_count", b"_outcome_count", "_status", b"_status", "compensate", b"compensate", "descriptors", b"descriptors", "driver", b"driver", "function", b"function", "method", b"method", "on_compensated", b"on_compensated", "options", b"options", "outcome_count", b"outcome_count", "request", b"request", "saga_id", b"saga_id", "status", b"status", "step", b"step", "tried", b"tried", "wait_timeout", b"wait_timeout"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_outcome_count", b"_outcome_count", "_status", b"_status", "compensate", b"compensate", "descriptors", b"descriptors", "driver", b"driver", "function", b"function", "method", b"method", "on_compensated", b"on_compensated", "options", b"options", "outcome_count", b"outcome_count", "patch", b"patch", "request", b"request", "saga_id", b"saga_id", "status", b"status", "step", b"step", "tried", b"tried", "wait_timeout", b"wait_timeout"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__outcome_count: _TypeAlias = _typing.Literal["outcome_count"]  # noqa: Y015
     _WhichOneofArgType__outcome_count: _TypeAlias = _typing.Literal["_outcome_count", b"_outcome_count"]  # noqa: Y015
@@ -1160,6 +1168,32 @@ class ExecuteStepRequest(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__status) -> _WhichOneofReturnType__status | None: ...
 
 Global___ExecuteStepRequest: _TypeAlias = ExecuteStepRequest  # noqa: Y015
+
+@_typing.final
+class Patch(_message.Message):
+    """The marker of an edit that applies to a saga function."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    RETIRED_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """The edit's name, with the syntax of a step's name. Required."""
+    retired: _builtins.bool
+    """Whether code that does not know the edit may ignore this marker."""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        retired: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "retired", b"retired"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Patch: _TypeAlias = Patch  # noqa: Y015
 
 @_typing.final
 class ExecuteStepResponse(_message.Message):
@@ -1576,12 +1610,13 @@ class GetSagaHistoryResponse(_message.Message):
     MASKED_FIELD_NUMBER: _builtins.int
     CREATE_TIME_FIELD_NUMBER: _builtins.int
     LAUNCH_TIME_FIELD_NUMBER: _builtins.int
+    RETIRED_PATCHES_FIELD_NUMBER: _builtins.int
     masked: _builtins.bool
     """Whether redaction has cleared a field of any of these payloads."""
     @_builtins.property
     def steps(self) -> _containers.RepeatedCompositeFieldContainer[Global___HistoryStep]:
         """The steps, in the order in which they were recorded. The compensations that the function has asked for follow,
-        each named "{step}/compensation".
+        each named "{step}/compensation". So do its patches, as "{name}/patch", so that code which lacks one stops.
         """
 
     @_builtins.property
@@ -1596,6 +1631,10 @@ class GetSagaHistoryResponse(_message.Message):
     def launch_time(self) -> _timestamp_pb2.Timestamp:
         """When the function was first launched. A run gets it as `amends-step-time`."""
 
+    @_builtins.property
+    def retired_patches(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The names of the retired patches, which `steps` leaves out."""
+
     def __init__(
         self,
         *,
@@ -1604,10 +1643,11 @@ class GetSagaHistoryResponse(_message.Message):
         masked: _builtins.bool = ...,
         create_time: _timestamp_pb2.Timestamp | None = ...,
         launch_time: _timestamp_pb2.Timestamp | None = ...,
+        retired_patches: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "input", b"input", "launch_time", b"launch_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "input", b"input", "launch_time", b"launch_time", "masked", b"masked", "steps", b"steps"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "input", b"input", "launch_time", b"launch_time", "masked", b"masked", "retired_patches", b"retired_patches", "steps", b"steps"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1711,7 +1751,7 @@ class EndRunRequest(_message.Message):
     @_builtins.property
     def rejection(self) -> _saga_pb2.Failure:
         """The function rolls the saga back, with this `reason`, `message`, `metadata` and optionally the rejected `step`.
-        Past the point of no return, this fails the run instead.
+        With `step_given_up` and no step, the saga counts as given up. Past the point of no return, the run fails instead.
         """
 
     @_builtins.property

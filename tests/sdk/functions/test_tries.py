@@ -258,3 +258,30 @@ async def test_child_with_an_unproven_rollback_gets_no_fallback(shop, is_final):
 async def test_child_gets_a_fallback_if_its_rollback_is_proven_or_trusted(shop, is_final, error, options):
     assert isinstance(await shop.run(child_with_fallback(shop, error, is_final=is_final, **options)), Committed)
     assert shop.log[-1] == "fallback"
+
+
+@pytest.mark.parametrize("is_child", [False, True])
+@pytest.mark.parametrize(
+    ("error", "has_cause", "is_given_up"),
+    [(TryLater("down"), True, True), (TryLater("down"), False, False), (Rejected("no"), True, False)],
+)
+@on_virtual_time
+async def test_rejection_from_an_outage_counts_as_given_up(shop, is_child, error, has_cause, is_given_up):
+    payment = failing_step(shop, error)
+
+    @shop.saga(timeout=10 * MINUTE)
+    async def flow(saga: RunningSaga, item: Item) -> None:
+        try:
+            await saga.try_call("pay", payment)
+        except StepFailed as failed:
+            raise Rejected("not paid", reason="UNPAID") from (failed if has_cause else None)
+
+    @shop.saga()
+    async def parent(saga: RunningSaga, item: Item) -> None:
+        await saga.pivot("child", flow(item))
+
+    async with shop.started(parent if is_child else flow) as handle:
+        assert (await shop.end(handle)).reason == "UNPAID"
+        assert (await handle.get()).given_up == is_given_up
+        listed = [saga.saga_id async for saga in shop.rehearsal.client.list(given_up=True)]
+    assert ("s" in listed) == is_given_up

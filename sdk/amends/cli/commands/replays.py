@@ -145,6 +145,8 @@ class _Replayer:
             return _TOO_SLOW
         if failure is None:
             return ""
+        if not failure.reason:
+            return failure.message
 
         message = failure.message
         if failure.reason == FUNCTION_SILENT:

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from datetime import datetime
 from typing import Protocol
 
 from amends._client.step_requests import Prepared
-from amends.v1.saga_service_pb2 import ExecuteStepRequest, HistoryStep, Suspension
+from amends.v1.saga_service_pb2 import ExecuteStepRequest, HistoryStep, Patch, Suspension
 
 STEP_WAIT_S = 5.0
 """The length of a long poll. A step without an outcome by then is slow, and a run does not stay in memory for it."""
@@ -29,6 +30,8 @@ class Coordinator(Protocol):
     """When the function was first launched."""
     create_time_us: int
     """When the saga was created. A node of release 0.6.0 leaves it 0."""
+    retired_patches: Sequence[str]
+    """The part of the history that the function need not ask for."""
     status: str | None
     """The function's status, which travels with the run's requests."""
 
@@ -43,6 +46,9 @@ class Coordinator(Protocol):
     async def execute(self, asked: Prepared[ExecuteStepRequest], wait_s: float, /) -> HistoryStep | None:
         """Record a step unless it is known. Return its outcome, or None if it has none yet. Safe to repeat."""
         ...
+
+    async def add_patch(self, patch: Patch, /) -> None:
+        """Store a marker. Safe to repeat."""
 
     async def listen(self, suspension: Suspension, wait_s: float, /) -> HistoryStep | None:
         """Return the next outcome if it is that of a wait. With a `wait_s` of 0, first begin the listed waits."""

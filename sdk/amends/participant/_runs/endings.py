@@ -11,6 +11,7 @@ from amends.errors import (
     CoordinatorError,
     DefinitionError,
     StepFailed,
+    StepGivenUp,
     UnreadableAnswerError,
     WrongMessageError,
 )
@@ -20,6 +21,8 @@ from amends.v1.saga_pb2 import Failure
 
 _WITHOUT_PAYLOADS = (CoordinatorError, DefinitionError, UnreadableAnswerError, WrongMessageError)
 """Their messages name steps, fields and types."""
+
+_MAX_CAUSES = 10  # A chain can have a cycle.
 
 UNUSED_CALL = "Calling %s only describes a call: to run it, pass it to saga.call(name, ...) or saga.pivot(name, ...)"
 
@@ -83,4 +86,17 @@ def rejection_in(error: BaseException) -> Failure | None:
     if isinstance(first, StepFailed):
         failure.step = first.step
         failure.status_code = first.status_code
+    else:
+        failure.step_given_up = _comes_from_outage(first)
     return failure
+
+
+def _comes_from_outage(error: BaseException) -> bool:
+    """Whether a chain of `raise ... from` leads to a step that was given up."""
+    for _ in range(_MAX_CAUSES):
+        if error.__cause__ is None:
+            break
+        error = error.__cause__
+        if all(isinstance(leaf, StepGivenUp) for leaf in leaves_of(error)):
+            return True
+    return False

@@ -282,3 +282,24 @@ async def test_only_a_function_needs_a_compensation_past_its_point_of_no_return(
 
     (finding,) = json.loads(result.stdout)["findings"]
     assert (finding["definition_name"], finding["step"]) == ("renew", "final.Shop/CompensateReserve")
+
+
+PAY = 'await saga.pivot("pay", charge(bill))'
+
+
+@pytest.mark.parametrize(
+    ("edits", "problem", "saga_ids"),
+    [
+        ({PAY: PAY.replace("pivot", "call")}, "point of no return away from step 'pay'", ["paying"]),
+        ({SEAT: SEAT.replace("call", "pivot")}, "point of no return to step 'seat'", ["upgrade~renewal", "waiting"]),
+        ({PAY: f'saga.retire_patch("pause")\n    {PAY}'}, "retires the patch 'pause'", ["paying"]),
+        ({PAY: f'if saga.patched("pause"): await saga.sleep("pause", timedelta(1))\n    {PAY}'}, "", []),
+    ],
+    ids=["later_pivot", "earlier_pivot", "early_retirement", "patch"],
+)
+async def test_check_lists_the_sagas_that_would_fail_after_their_history(check, ledger, edits, problem, saga_ids):
+    result = await check(edits, "--against", ledger, "--json")
+
+    problems = {saga_id: text for saga_id, text in json.loads(result.stdout)["replays"].items() if text}
+    assert sorted(problems) == saga_ids
+    assert all(problem in text for text in problems.values())
