@@ -12,4 +12,7 @@ service was renamed, the case continues as a restart.
 During the change, sagas wait for a signal, or hang in an action, the pivot or a compensation. `amends check --against`
 runs before the incoming release starts. That release then repeats every start, sends the missing signals and reads the
 outputs.
+
+A rolling deployment of a saga function also moves sagas from their wait to their pivot after the check. The old release
+first does that alone, and then beside the new one.
 """

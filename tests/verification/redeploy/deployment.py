@@ -10,7 +10,7 @@ from tests.support.fork_server import fork
 from tests.support.ledger.files import ledger_file
 from tests.support.scenarios.processes import Process, coordinator
 from tests.verification.redeploy import journal
-from tests.verification.redeploy.edits import EDITS, Edit
+from tests.verification.redeploy.edits import EDITS, FUNCTIONS, Edit
 from tests.verification.redeploy.oracle import Report
 
 WORKER = "tests.verification.redeploy.worker"
@@ -20,6 +20,8 @@ STAGES = ("reserve", "waiting", "defaults.reserve", "declined.waiting", "charge"
 """The last word is where a saga stays during the deployment: in that handler, or waiting for its signal."""
 OVERLAP = ("end", "declined.end")
 """These sagas run from start to end while both releases serve."""
+MOVED = ("first.moved.charge", "second.moved.charge", "third.moved.charge")
+"""These sagas wait for their signal during the check, and reach their stage during the rollout."""
 SETTINGS = {"AMENDS_SWEEP_INTERVAL_S": "0.5", "AMENDS_STOP_GRACE_S": "0.05", "AMENDS_CONNECT_GATE_S": "0.3"}
 
 
@@ -47,8 +49,11 @@ class Deployment:
         return await self._start("new", ())
 
     async def rolling(self):
-        old = await self._start("old", STAGES)
+        moved = MOVED if self._case.edit in FUNCTIONS else ()
+        moved_ids = [f"old.{stage}" for stage in moved]
+        old = await self._start("old", (*STAGES, *moved))
         await self._check("new")
+        await self.command(old, "move", moved_ids[:1])
         try:
             new = await self._start("new", (*OVERLAP, "defaults.waiting", "charge"))
         except AssertionError as error:
@@ -57,6 +62,8 @@ class Deployment:
                 raise
             await self._stop(old)
             return await self._start("new", ())
+        await self.command(old, "move", moved_ids[1:2])
+        await self.command(new, "move", moved_ids[2:])
         await self.command(old, "begin", [f"old.{stage}" for stage in OVERLAP])
         await self._stop(old)
         return new

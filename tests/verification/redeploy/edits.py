@@ -245,7 +245,15 @@ APP = (SOURCE / "app.py").read_text()
 DECLARATION = APP[APP.index("sale = Saga(") : APP.index("CALLS = ")]
 AS_FUNCTION = {DECLARATION: FUNCTION, "Retry, Saga": "Retry, RunningSaga"}
 
+APPROVED = 'approval = await saga.wait_for("approval", models.Approval)'
+IF_PATCHED = 'if saga.patched("cool_off"):\n        '
+RETIRED = 'saga.retire_patch("cool_off")\n    '
+PATCH = member(APPROVED, IF_PATCHED + 'await saga.sleep("cool_off", timedelta(seconds=0.01))')
+
 FUNCTION_EDITS = {
+    "add_patch": Edit(PATCH, "saga.patched('cool_off')"),
+    "retire_patch": Edit({IF_PATCHED: RETIRED}, base=PATCH),
+    "restore_retired_patch": Edit({RETIRED: IF_PATCHED}, base=PATCH | {IF_PATCHED: RETIRED}),
     "rename_step": Edit({'"hold", handlers': '"keep", handlers'}, "history_mismatch", breaks=True),
     "insert_step": Edit(
         {"held = await": 'await saga.sleep("pause", timedelta(seconds=0.01))\n    held = await'},
@@ -259,6 +267,6 @@ FUNCTION_EDITS = {
     "rename_classes": CLASSES["rename_classes"],
     "add_input_field": FIELDS["add_input_field"],
 }
-FUNCTIONS = {f"function_{name}": replace(edit, base=AS_FUNCTION) for name, edit in FUNCTION_EDITS.items()}
+FUNCTIONS = {f"function_{name}": replace(edit, base=AS_FUNCTION | edit.base) for name, edit in FUNCTION_EDITS.items()}
 
 EDITS = FIELDS | CLASSES | MODULES | STEPS | SIGNALS | FUNCTIONS

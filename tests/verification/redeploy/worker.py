@@ -54,12 +54,20 @@ class Commands:
 
     async def begin(self):
         """Start the saga and bring it to its stage."""
+        if ".moved" in self._id:
+            self._stage = "waiting"
         calls = {name: list(journal.defaults_of(cls)) for name, cls in self._app.CALLS.items()}
         journal.record(self._id, "order", self._order, calls=calls, granted=self._granted)
         with recording_errors(self._id):
             await self._client.start(self._app.sale, self._order, saga_id=self._id)
             if self._stage != "waiting":
                 await self._approve()
+            await self._settle(self._is_at_stage)
+
+    async def move(self):
+        """Bring a waiting saga to its stage."""
+        with recording_errors(self._id):
+            await self._approve()
             await self._settle(self._is_at_stage)
 
     async def finish(self):
@@ -84,7 +92,7 @@ class Commands:
 
     def _is_at_stage(self, saga):
         if self._stage == "waiting":
-            return any(each.state == Intent.STATE_WAITING for each in saga.intents)
+            return any(each.state == Intent.STATE_WAITING and each.step != "amends_run" for each in saga.intents)
         return any(each["event"] == self._stage for each in journal.read(os.environ[journal.FOLDER])[self._id])
 
     async def _settle(self, is_enough):

@@ -264,6 +264,7 @@ class _Awaitable:
         self.saga_id = saga.saga_id
         self.now = saga.now
         self.uuid = saga.uuid
+        self.patched = saga.patched
         self.set_status = saga.set_status
 
     def __getattr__(self, name):
@@ -326,6 +327,8 @@ class Interpreter:
 
         if call.form == "stamp":
             self._saga.set_status(name)
+            if not self._saga.patched(name):  # Every run has this line, so each must get True.
+                task.value += 1
             task.uuid = str(self._saga.uuid())
             task.now_s = self._saga.now().timestamp() - self._application.database.epoch_s
 

@@ -24,6 +24,9 @@ def _outcomes(before, event, after):
         if (action.outcome_number and not has_happened(action)) or (undo and undo.outcome_number):
             yield f"S3: the function is told that {name} has left no effect, although it may have"
 
+    if not set(before.saga.function.patches) <= set(saga.function.patches):
+        yield "S2: a marker has changed"
+
     if (name := uncaught(before, event)) and saga.intent(name, ACTION).state != "PARKED":
         yield f"L1: no operator can continue the function after {name}"
 
@@ -41,7 +44,7 @@ def _compensations(before, event, after):
 
     compensated = [row.step for row in saga.intents if row.direction is UNDO]
     is_new_format = compensated or any(saga.plan.by_name[action.step].is_tried for action in history(saga))
-    if (saga.format == TRY_FORMAT) != bool(is_new_format):
+    if (saga.format == TRY_FORMAT) != bool(is_new_format or saga.function.patches):
         yield f"S12: the saga has format {saga.format}"
 
     for name in compensated:
