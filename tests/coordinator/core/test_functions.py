@@ -111,6 +111,18 @@ def test_only_a_new_step_resets_the_count_of_failed_runs():
         assert function.wake() == delay_s
 
 
+def test_suspension_that_has_missed_an_outcome_resets_the_count_of_failed_runs():
+    """The next launch leaves the worker that could replay the saga, and needs its whole budget to come back."""
+    function = Function(function_of(budget=retry(refusals=5)))
+    function.add(added_call(read("a")))
+    function.end(BUG)
+    function.wake()
+    function.answer("a", "OK")
+    function.end(client.Suspension(0, ()))
+
+    assert (function.launch.attempt, function.launch.refusals) == (3, 0)
+
+
 def test_earlier_runs_do_not_lengthen_the_backoff_of_a_launch():
     function = Function(function_of())
     for _ in range(30):
