@@ -141,10 +141,11 @@ class Sweeper:
             await self._notice_commands()
             await self._recover()
             await self._supervisor.probation.flush(self._context.ledger)
-            await move_sagas()
+            with self._context.load.timed():
+                await move_sagas()
             self.last_pass_time = self._context.clock.now()
             self.last_pass_failed = False
-            self._context.uptime.record(self.last_pass_time)
+            self._context.uptime.record(self.last_pass_time, is_busy=self._context.load.check())
         except LedgerUnavailableError as error:
             self.last_pass_failed = True
             self._context.uptime.record_failure()

@@ -45,9 +45,10 @@ class UptimeTracker:
         """Return since when a node is known to be gone, or None if it was still a member at the last check."""
         return None if node in self._members else self._left_times.get(node, self._joined_time)
 
-    def record(self, now: Instant) -> None:
-        """Record a successful sweep."""
-        self.current = Uptime(self.since(now), now)
+    def record(self, now: Instant, *, is_busy: bool = False) -> None:
+        """Record a successful sweep, and whether the node has been busy since the previous one."""
+        busy_time = now if is_busy else min(self.current.busy_time, now)  # the clock may have been set back
+        self.current = Uptime(self.since(now), now, busy_time)
         self._failed = False
 
     def since(self, now: Instant) -> Instant:
