@@ -16,7 +16,7 @@ import psutil
 
 from tests.support.processes import CHECKOUT, spawn_async
 from tests.support.scenarios.processes import Process
-from tests.verification.soak import backlog, contention, memory
+from tests.verification.soak import backlog, contention, functions, memory
 from tests.verification.soak.application import API_RATE
 from tests.verification.soak.audit import audit
 
@@ -92,15 +92,17 @@ async def main(*, short: bool) -> int:
     else:
         figures = await soak("embedded") + await soak("separate")
     print("soak:", *(f"{name}={figures[name]}" for name in ("sagas", *FAILURES)))
-    return int(any(figures[name] for name in (*FAILURES, "wrong")))
+    functions_status = await functions.main(DATA / "functions", short=short)
+    return functions_status or int(any(figures[name] for name in (*FAILURES, "wrong")))
 
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(prog="make soak", description=__doc__)
-    parser.add_argument("--short", action="store_true", help="run a small form, for up to a minute")
+    parser.add_argument("--short", action="store_true", help="run a small form, for about a minute")
     parser.add_argument("--backlog", action="store_true", help="queue sagas behind a rate, and kill the coordinator")
     parser.add_argument("--memory", action="store_true", help="run 300,000 mixed sagas, and look for a memory leak")
     parser.add_argument("--contention", action="store_true", help="run transfers that deadlock on PostgreSQL")
+    parser.add_argument("--functions", action="store_true", help="run only the bursts of saga functions")
     options = parser.parse_args()
     for variable in [name for name in os.environ if name.startswith(("AMENDS_", "OTEL_"))]:
         del os.environ[variable]
@@ -108,6 +110,8 @@ if __name__ == "__main__":
         run = memory.main(DATA / "memory", short=options.short)
     elif options.backlog:
         run = backlog.main(DATA / "backlog", short=options.short)
+    elif options.functions:
+        run = functions.main(DATA / "functions", short=options.short)
     elif options.contention:
         run = contention.main(DATA / "contention", short=options.short)
     else:

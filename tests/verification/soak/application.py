@@ -10,12 +10,12 @@ import sys
 import time
 from contextlib import closing
 from dataclasses import dataclass
-from datetime import timedelta
+from datetime import datetime, timedelta
 from http import HTTPStatus
 from http.client import HTTPConnection
 from pathlib import Path
 
-from amends import ParticipantServer, Rejected, Saga, Service, TryLater
+from amends import ParticipantServer, Rejected, RunningSaga, Saga, Service, TryLater
 
 API_RATE = 5
 CARDS = {"good": True, "declined": False}
@@ -96,9 +96,27 @@ def send_mail(order: Order) -> None:
 MAIL = Saga("mail", input=Order, timeout=timedelta(days=1))
 MAIL.pivot("send", send_mail(MAIL.input), at_most_once=True)
 
+bookings = Service("soak.Bookings")
+
+
+@dataclass
+class Booking:
+    order: Order
+    wake_time: datetime | None
+
+
+@bookings.saga(timeout=timedelta(hours=1))
+async def book(saga: RunningSaga, booking: Booking) -> None:
+    await saga.call("hold", hold_async(booking.order))
+    if booking.wake_time is not None:
+        await saga.sleep("doors", until=booking.wake_time)
+    await saga.pivot("pay", pay(booking.order))
+
+
 if __name__ == "__main__":
     logging.basicConfig()
     server = ParticipantServer("theatre", coordinator=sys.argv[1])
     server.add(theatre)
     server.add(post)
+    server.add(bookings)
     asyncio.run(server.serve())
