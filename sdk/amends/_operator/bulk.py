@@ -22,6 +22,7 @@ from amends._connection.channel import Backoff
 from amends._shared.formats import micros
 from amends.v1.operator_service_pb2 import (
     DeadLetterGroup,
+    ListAuditEntriesRequest,
     ListDeadLettersRequest,
     ResolveDeadLetterRequest,
     RetryDeadLetterRequest,
@@ -143,11 +144,17 @@ class PacedRun(ABC):
             self._next_s = max(self._next_s, loop.time() - CATCH_UP_S) + self._interval_s
 
     async def _call(
-        self, rpc: grpc.aio.UnaryUnaryMultiCallable[Request, Response], request: Request, timeout_s: float | None = None
+        self,
+        rpc: grpc.aio.UnaryUnaryMultiCallable[Request, Response],
+        request: Request,
+        timeout_s: float | None = None,
+        *,
+        outages: list[Exception] | None = None,
     ) -> Response:
         """Retry through an outage. A coordinator that has never responded gets less time: the address may be wrong.
 
         Each other node gets an attempt whatever the limit, because one attempt at a frozen node can outlast it.
+        `outages` collects the errors of the attempts that were repeated.
         """
         loop = asyncio.get_running_loop()
         backoff = Backoff()
@@ -159,6 +166,8 @@ class PacedRun(ABC):
             except errors.CoordinatorUnavailableError as error:
                 if loop.time() >= end_s and spare_count <= 0:
                     raise
+                if outages is not None:
+                    outages.append(error)
                 spare_count -= 1
                 await asyncio.sleep(backoff.next_s(error.retry_delay))
 
@@ -245,17 +254,27 @@ class BulkRun(PacedRun):
         # Each response would otherwise list all of the saga's dead letters.
         request.omit_saga = True
 
+        outages: list[Exception] = []
         await self._pace()
         try:
             if isinstance(request, RetryDeadLetterRequest):
-                await self._call(self._operator.RetryDeadLetter, request)
+                await self._call(self._operator.RetryDeadLetter, request, outages=outages)
             else:
-                await self._call(self._operator.ResolveDeadLetter, request, RESOLVE_TIMEOUT_S)
+                await self._call(self._operator.ResolveDeadLetter, request, RESOLVE_TIMEOUT_S, outages=outages)
         except errors.CoordinatorError as error:
             if is_fatal(error):
                 raise
+            # A busy coordinator applies a command after its deadline, and the repeat finds the dead letter closed.
+            if outages and error.reason == "DEAD_LETTER_CLOSED" and await self._is_audited(request):
+                return None
             return error
         return None
+
+    async def _is_audited(self, command: Command) -> bool:
+        saga_id, _, _ = command.dead_letter_id.partition("/")
+        log = await self._call(self._operator.ListAuditEntries, ListAuditEntriesRequest(saga_id=saga_id))
+        applied = {(entry.dead_letter_id, entry.reason) for entry in log.audit_entries}
+        return (command.dead_letter_id, command.reason) in applied
 
 
 def reason_left_out(filters: ListDeadLettersRequest, *, is_retry: bool) -> int | None:
