@@ -94,6 +94,9 @@ groups:
       - record: amends:lock_wait_oldest_age_seconds:max
         expr: max by (job, lock) (amends_lock_wait_oldest_age_seconds)
 
+      - record: amends:run_consecutive_failures:max
+        expr: max by (job, definition, reason) (amends_run_consecutive_failures)
+
       - record: amends:due_lag_seconds:max
         expr: max by (job) (amends_due_lag_seconds)
 
@@ -143,6 +146,18 @@ groups:
           summary: "a saga has been stalled for {{ $value | humanizeDuration }}"
           description: A participant is missing, unreachable, hung or keeps asking for a retry.
           runbook: docs/guides/alerts.md#amendssagastalled
+
+      # With the default `retry=`, the sixth run fails after at most 31 s of backoff, and the tenth parks the saga at
+      # least 106 s later. The window is short, because a restarted node reports no 0 for a function that works again.
+      - alert: AmendsFunctionFailing
+        expr: last_over_time(amends:run_consecutive_failures:max[2m]) >= 6
+        for: 30s
+        labels:
+          severity: page
+        annotations:
+          summary: "the function {{ $labels.definition }} keeps failing: {{ $labels.reason }}"
+          description: Its sagas stand still until its code is fixed. `amends saga list` names the step or exception.
+          runbook: docs/guides/alerts.md#amendsfunctionfailing
 
       # Keep this below your `lock_timeout`. A waiter that times out raises AmendsSagasGivenUp instead.
       - alert: AmendsLockWaitOld

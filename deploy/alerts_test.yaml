@@ -512,3 +512,24 @@ tests:
               summary: nodes keep crashing or restarting
               description: Each crash interrupts the node's calls, and its sagas wait until a node adopts them.
               runbook: docs/guides/alerts.md#amendscrashloop
+
+  - name: a bad edit pages before its sagas park, but a rolling deployment and a killed worker do not
+    interval: 15s
+    input_series:
+      - series: amends_run_consecutive_failures{job="shop", instance="n-1", definition="rent", reason="history_mismatch"}
+        values: 0 0 0 5 6 7 8 8 9 9 10 10 0x8
+      - series: amends_run_consecutive_failures{job="shop", instance="n-1", definition="book", reason="history_mismatch"}
+        values: 1 3 4 5 6 3 2 4 5 3 0x10
+      - series: amends_run_consecutive_failures{job="shop", instance="n-1", definition="book", reason="function_silent"}
+        values: 2x10 0x10
+    alert_rule_test:
+      - alertname: AmendsFunctionFailing
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: page, job: shop, definition: rent, reason: history_mismatch}
+            exp_annotations:
+              summary: "the function rent keeps failing: history_mismatch"
+              description: Its sagas stand still until its code is fixed. `amends saga list` names the step or exception.
+              runbook: docs/guides/alerts.md#amendsfunctionfailing
+      - alertname: AmendsFunctionFailing
+        eval_time: 3m

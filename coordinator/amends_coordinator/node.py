@@ -279,6 +279,7 @@ class Coordinator:
             with suppress(LedgerError):  # the sweeper reports outages
                 if self._engine.membership.is_oldest:
                     measures = await self._engine.waits.measure()
+                    exports.gauges.functions_measured(await self._ledger.failing_functions())
                     exports.gauges.measured(measures, await self._ledger.list_holds())
                 else:
                     exports.gauges.measured(None)

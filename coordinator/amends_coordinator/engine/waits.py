@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.saga import Intent, Saga
     from amends_coordinator.engine.execution.context import ExecutionContext
     from amends_coordinator.ports.ledger import Measures, StoredSaga
+    from amends_coordinator.ports.ledger.function_failures import FailingSaga
     from amends_coordinator.ports.ledger.holds import Hold
     from amends_coordinator.ports.ledger.queues import QueueSize, QueueSummary, Retries
     from amends_coordinator.ports.ledger.waiting import WaitReason
@@ -40,6 +41,7 @@ class QueueReport(NamedTuple):
         moved_time: The last reply, or when calls began to wait if that is later. None if no node reports the queue.
         has_replies: Whether the participant has replied at all.
         rate: Replies per second.
+        example: One of the sagas, if the report counts those of a function that fail for one reason.
     """
 
     name: QueueName
@@ -49,6 +51,7 @@ class QueueReport(NamedTuple):
     moved_time: Instant | None = None
     has_replies: bool = False
     rate: float = 0.0
+    example: FailingSaga | None = None
 
 
 class Waits:
@@ -148,7 +151,7 @@ class Waits:
         return f"{cause}{self._trouble(name)}", last_error
 
     async def reports(self) -> list[QueueReport]:
-        """Describe every queue with the calls that it retries, and the sagas of each hold."""
+        """Describe every queue with the calls that it retries, and the sagas of each hold and failing function."""
         context = self._context
         await self.refresh()
         sizes = defaultdict[QueueName, list["QueueSize"]](list)
@@ -163,11 +166,17 @@ class Waits:
                 held.append(QueueReport(name, size.saga_count, size.oldest_time, waits_for=_release_of(hold)))
         by_name = {name: self._report(name, sizes[name]) for name in {*sizes, *self._queues}}
 
-        for stored_name, retries in (await context.ledger.retries(context.clock.now())).items():
+        all_retries = await context.ledger.retries(context.clock.now())
+        failing = _function_reports(await context.ledger.failing_functions())
+        for stored_name, retries in all_retries.items():
             name = QueueName(stored_name.participant or service_of(stored_name.method), stored_name.method)
-            by_name[name] = self._with_retries(by_name.get(name) or self._report(name, ()), retries)
+            # The launch after a failed run is a retry too, but its worker has answered.
+            call_count = retries.call_count - sum(report.length for report in failing if report.name == stored_name)
+            if call_count > 0:
+                queue = by_name.get(name) or self._report(name, ())
+                by_name[name] = self._with_retries(queue, retries._replace(call_count=call_count))
 
-        reports = (report for report in (*by_name.values(), *held) if report.length)
+        reports = (report for report in (*by_name.values(), *held, *failing) if report.length)
         return sorted(reports, key=attrgetter("name", "waits_for"))
 
     def _with_retries(self, report: QueueReport, retries: Retries) -> QueueReport:
@@ -218,6 +227,22 @@ class Waits:
 
     def _hold_with(self, ledger_queue: WaitReason) -> Hold | None:
         return next((hold for hold in self._holds if hold.key.queue == ledger_queue), None)
+
+
+def _function_reports(sagas: Iterable[FailingSaga]) -> list[QueueReport]:
+    """Group sagas by function and reason. A parked one waits in no queue, and has a dead letter instead."""
+    groups = defaultdict[object, list["FailingSaga"]](list)
+    for saga in sagas:
+        if not saga.is_parked:
+            groups[saga.definition_name, saga.queue, saga.failure.reason].append(saga)
+
+    reports: list[QueueReport] = []
+    for group in groups.values():
+        example = max(group, key=lambda saga: (bool(saga.failure.message), saga.failure.run_count))
+        oldest_time = min(saga.failure.time for saga in group)
+        waits_for = f"working code for the function {example.definition_name}; {example.failure}"
+        reports.append(QueueReport(example.queue, len(group), oldest_time, waits_for, example=example))
+    return reports
 
 
 def _release_of(hold: Hold) -> str:

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.saga import Attempt, DeadLetter, Intent, Saga
     from amends_coordinator.ports.clock import Clock
     from amends_coordinator.ports.ledger import Measures
+    from amends_coordinator.ports.ledger.function_failures import FailingSaga
     from amends_coordinator.ports.ledger.holds import Hold
     from amends_coordinator.telemetry.aggregation import LocalAggregates, Record
 
@@ -241,6 +242,8 @@ def _observe(meter: Meter, gauges: Gauges) -> None:
     gauge(names.METRIC_HOLD_OLDEST_AGE, "s", "Age of the oldest hold, or 0.", names.LABEL_SCOPE, gauges.oldest_holds)
     waited = "Age of the oldest saga that waits for its locks, or 0."
     gauge(names.METRIC_LOCK_WAIT_OLDEST_AGE, "s", waited, names.LABEL_LOCK, gauges.oldest_lock_waits)
+    failed = "Most runs that one saga of a function has failed in a row, or 0."
+    meter.create_observable_gauge(names.METRIC_RUN_CONSECUTIVE_FAILURES, [gauges.failed_runs], "{run}", failed)
     used = "Share of the validity period that the node's TLS certificate has spent, or 0."
     gauge(names.METRIC_CERTIFICATE_USED, "{lifetime}", used, "", lambda: {"": gauges.certificate_lifetime_used})
 
@@ -272,6 +275,8 @@ class Gauges:
         self.certificate_lifetime_used = 0.0
         self._measures: Measures | None = None
         self._holds: Sequence[Hold] = ()
+        self._function_labels = Label()
+        self._failed_run_counts: Mapping[tuple[str, str], int] = {}
         self._lock_names = Label()
         self._lock_wait_times: Mapping[str, Instant | None] = {}
         self._last_pass: Callable[[], Instant | None] = lambda: None
@@ -303,6 +308,23 @@ class Gauges:
             label = self._lock_names.of(name)
             oldest[label] = min(time, oldest.get(label) or time)
         return oldest
+
+    def functions_measured(self, sagas: Iterable[FailingSaga]) -> None:
+        """A function that works again keeps its labels, as in `_by_lock_label`."""
+        bounded = self._function_labels.of
+        counts = dict.fromkeys(self._failed_run_counts, 0)
+        for saga in sagas:
+            labels = (bounded(saga.definition_name), bounded(saga.failure.reason.lower()))
+            counts[labels] = max(saga.failure.run_count, counts.get(labels, 0))
+        self._failed_run_counts = counts
+
+    def failed_runs(self, _: CallbackOptions) -> Iterable[Observation]:
+        if self._measures is None:
+            return []
+        return [
+            Observation(count, {names.LABEL_DEFINITION: definition, names.LABEL_REASON: reason})
+            for (definition, reason), count in self._failed_run_counts.items()
+        ]
 
     def running(self) -> Mapping[str, float]:
         measures = self._measures

@@ -168,6 +168,7 @@ METRIC_ENDED = "amends.saga.ended"
 METRIC_UNPROVEN = "amends.saga.unproven"
 METRIC_GIVEN_UP = "amends.saga.given_up"
 METRIC_RUN_FAILED = "amends.run.failed"
+METRIC_RUN_CONSECUTIVE_FAILURES = "amends.run.consecutive_failures"
 METRIC_SIGNAL_UNTAKEN = "amends.signal.untaken"
 METRIC_STALLED_OLDEST_AGE = "amends.saga.stalled.oldest_age"
 METRIC_HOLD_OLDEST_AGE = "amends.hold.oldest_age"
@@ -212,6 +213,7 @@ LABELS: Mapping[str, tuple[str, ...]] = {
     METRIC_UNPROVEN: (LABEL_DEFINITION,),
     METRIC_GIVEN_UP: (LABEL_DEFINITION, LABEL_REASON),
     METRIC_RUN_FAILED: (LABEL_DEFINITION, LABEL_REASON),
+    METRIC_RUN_CONSECUTIVE_FAILURES: (LABEL_DEFINITION, LABEL_REASON),
     METRIC_SIGNAL_UNTAKEN: (LABEL_DEFINITION,),
     METRIC_HOLD_OLDEST_AGE: (LABEL_SCOPE,),
     METRIC_LOCK_WAIT_OLDEST_AGE: (LABEL_LOCK,),

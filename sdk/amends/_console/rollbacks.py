@@ -37,12 +37,16 @@ class Tally(NamedTuple):
 
 
 class Rollbacks(NamedTuple):
-    """`groups` has the counts of compensated sagas, given-up causes first. `unproven_counts` has those among them."""
+    """`groups` has the counts of compensated sagas, given-up causes first. `unproven_counts` has those among them.
+
+    `rerunnable` has the groups in which a rerun may start a saga.
+    """
 
     given_up: Tally
     unproven: Tally
     groups: list[tuple[Group, int]]
     unproven_counts: Counter[Group]
+    rerunnable: set[Group]
     is_partial: bool
 
 
@@ -67,8 +71,13 @@ async def recent_rollbacks(api: Connection, since: Timestamp) -> Rollbacks:
         unproven=Tally(len(unproven.sagas), bool(unproven.next_page_token)),
         groups=sorted(counts.most_common(), key=lambda entry: not entry[0].given_up),
         unproven_counts=Counter(_group_of(saga) for saga in by_id.values() if saga.unproven),
+        rerunnable={_group_of(saga) for saga in by_id.values() if may_rerun_by_filter(saga)},
         is_partial=bool(compensated.next_page_token),
     )
+
+
+def may_rerun_by_filter(saga: Saga) -> bool:
+    return not (saga.rerun_impossible or saga.abort_requested)
 
 
 def _group_of(saga: Saga) -> Group:

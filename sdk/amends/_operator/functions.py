@@ -14,6 +14,8 @@ def function_notes(saga: Saga) -> Iterator[tuple[str, str]]:
     """Yield a title and a text for each fact about a function that no single call shows."""
     if saga.status:
         yield "status", saga.status
+    if saga.function_error:
+        yield "failing", saga.function_error
     if saga.function and saga.state == Saga.STATE_RUNNING:
         yield from _running_notes(saga)
     elif saga.untaken_signals:

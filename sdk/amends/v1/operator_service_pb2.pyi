@@ -1177,6 +1177,9 @@ class QueueStatistics(_message.Message):
     PROGRESS_TIME_FIELD_NUMBER: _builtins.int
     REPLY_RATE_FIELD_NUMBER: _builtins.int
     WAITS_FOR_FIELD_NUMBER: _builtins.int
+    DEFINITION_NAME_FIELD_NUMBER: _builtins.int
+    EXAMPLE_SAGA_ID_FIELD_NUMBER: _builtins.int
+    FUNCTION_ERROR_FIELD_NUMBER: _builtins.int
     participant: _builtins.str
     """The participant's name, or the service's if no participant serves it. Empty for a hold on more than a participant."""
     method: _builtins.str
@@ -1187,6 +1190,14 @@ class QueueStatistics(_message.Message):
     """The answers per second, over the last 30 s."""
     waits_for: _builtins.str
     """What the next call waits for. The text is for people, and may change."""
+    definition_name: _builtins.str
+    """Set if the entry counts the sagas of one function that fail for one reason: the name of their definition. Parked
+    sagas do not count.
+    """
+    example_saga_id: _builtins.str
+    """One of those sagas."""
+    function_error: _builtins.str
+    """That saga's `Saga.function_error`."""
     @_builtins.property
     def oldest_wait_time(self) -> _timestamp_pb2.Timestamp:
         """When the longest wait began."""
@@ -1207,10 +1218,13 @@ class QueueStatistics(_message.Message):
         progress_time: _timestamp_pb2.Timestamp | None = ...,
         reply_rate: _builtins.float = ...,
         waits_for: _builtins.str = ...,
+        definition_name: _builtins.str = ...,
+        example_saga_id: _builtins.str = ...,
+        function_error: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["oldest_wait_time", b"oldest_wait_time", "progress_time", b"progress_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["length", b"length", "method", b"method", "oldest_wait_time", b"oldest_wait_time", "participant", b"participant", "progress_time", b"progress_time", "reply_rate", b"reply_rate", "waits_for", b"waits_for"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["definition_name", b"definition_name", "example_saga_id", b"example_saga_id", "function_error", b"function_error", "length", b"length", "method", b"method", "oldest_wait_time", b"oldest_wait_time", "participant", b"participant", "progress_time", b"progress_time", "reply_rate", b"reply_rate", "waits_for", b"waits_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

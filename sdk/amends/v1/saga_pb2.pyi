@@ -269,6 +269,8 @@ class Saga(_message.Message):
     ABORT_PENDING_FIELD_NUMBER: _builtins.int
     UNTAKEN_SIGNALS_FIELD_NUMBER: _builtins.int
     STATUS_FIELD_NUMBER: _builtins.int
+    FUNCTION_ERROR_FIELD_NUMBER: _builtins.int
+    RERUN_IMPOSSIBLE_FIELD_NUMBER: _builtins.int
     saga_id: _builtins.str
     """The id chosen by the client, or a generated UUIDv7."""
     definition_name: _builtins.str
@@ -361,6 +363,14 @@ class Saga(_message.Message):
     status: _builtins.str
     """The text that a saga function has last published, also after its end. Like a label, it is neither encrypted nor
     redacted. Empty once the saga is `purged`.
+    """
+    function_error: _builtins.str
+    """Set while the runs of a saga function fail, or no worker serves its version: the reason, the number of failed runs
+    and, between runs, the cause. One silent run does not count. The text is for people, and may change.
+    """
+    rerun_impossible: _builtins.bool
+    """Whether a saga has failed, and `RerunSaga` will always refuse it because of its kind, its definition or retention.
+    If false, a rerun may still be refused. Set only by `ListSagas`.
     """
     @_builtins.property
     def input(self) -> _any_pb2.Any:
@@ -508,10 +518,12 @@ class Saga(_message.Message):
         abort_pending: _builtins.bool = ...,
         untaken_signals: _abc.Iterable[_builtins.str] | None = ...,
         status: _builtins.str = ...,
+        function_error: _builtins.str = ...,
+        rerun_impossible: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "deadline_time", b"deadline_time", "due_time", b"due_time", "end_time", b"end_time", "failure", b"failure", "idle_timeout", b"idle_timeout", "input", b"input", "lock_time", b"lock_time", "output", b"output", "pause_time", b"pause_time", "progress_time", b"progress_time", "sleep_end_time", b"sleep_end_time", "update_time", b"update_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort_pending", b"abort_pending", "abort_requested", b"abort_requested", "ancestor_definition_names", b"ancestor_definition_names", "attention_required", b"attention_required", "blocking_saga_id", b"blocking_saga_id", "client_driven", b"client_driven", "compensations_owed", b"compensations_owed", "create_time", b"create_time", "dead_letters", b"dead_letters", "deadline_time", b"deadline_time", "definition_name", b"definition_name", "definition_version", b"definition_version", "due_time", b"due_time", "end_time", b"end_time", "failed_steps", b"failed_steps", "failure", b"failure", "function", b"function", "given_up", b"given_up", "idle_timeout", b"idle_timeout", "input", b"input", "intents", b"intents", "labels", b"labels", "lock_time", b"lock_time", "locks", b"locks", "metadata", b"metadata", "node", b"node", "omitted_dead_letter_count", b"omitted_dead_letter_count", "omitted_intent_count", b"omitted_intent_count", "original_saga_id", b"original_saga_id", "output", b"output", "parent_saga_id", b"parent_saga_id", "parent_step", b"parent_step", "pause_time", b"pause_time", "pivot_open", b"pivot_open", "point_of_no_return_passed", b"point_of_no_return_passed", "progress_time", b"progress_time", "purged", b"purged", "rerun_saga_id", b"rerun_saga_id", "saga_id", b"saga_id", "sleep_end_time", b"sleep_end_time", "state", b"state", "status", b"status", "step_count", b"step_count", "succeeded_step_count", b"succeeded_step_count", "suspended", b"suspended", "trace_id", b"trace_id", "traceparent", b"traceparent", "unproven", b"unproven", "untaken_signals", b"untaken_signals", "update_time", b"update_time", "waits_for", b"waits_for", "write_count", b"write_count"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort_pending", b"abort_pending", "abort_requested", b"abort_requested", "ancestor_definition_names", b"ancestor_definition_names", "attention_required", b"attention_required", "blocking_saga_id", b"blocking_saga_id", "client_driven", b"client_driven", "compensations_owed", b"compensations_owed", "create_time", b"create_time", "dead_letters", b"dead_letters", "deadline_time", b"deadline_time", "definition_name", b"definition_name", "definition_version", b"definition_version", "due_time", b"due_time", "end_time", b"end_time", "failed_steps", b"failed_steps", "failure", b"failure", "function", b"function", "function_error", b"function_error", "given_up", b"given_up", "idle_timeout", b"idle_timeout", "input", b"input", "intents", b"intents", "labels", b"labels", "lock_time", b"lock_time", "locks", b"locks", "metadata", b"metadata", "node", b"node", "omitted_dead_letter_count", b"omitted_dead_letter_count", "omitted_intent_count", b"omitted_intent_count", "original_saga_id", b"original_saga_id", "output", b"output", "parent_saga_id", b"parent_saga_id", "parent_step", b"parent_step", "pause_time", b"pause_time", "pivot_open", b"pivot_open", "point_of_no_return_passed", b"point_of_no_return_passed", "progress_time", b"progress_time", "purged", b"purged", "rerun_impossible", b"rerun_impossible", "rerun_saga_id", b"rerun_saga_id", "saga_id", b"saga_id", "sleep_end_time", b"sleep_end_time", "state", b"state", "status", b"status", "step_count", b"step_count", "succeeded_step_count", b"succeeded_step_count", "suspended", b"suspended", "trace_id", b"trace_id", "traceparent", b"traceparent", "unproven", b"unproven", "untaken_signals", b"untaken_signals", "update_time", b"update_time", "waits_for", b"waits_for", "write_count", b"write_count"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

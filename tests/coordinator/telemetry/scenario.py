@@ -15,6 +15,7 @@ from amends.v1 import operator_service_pb2, operator_service_pb2_grpc, saga_serv
 from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.support.processes import free_port
 from tests.support.scenarios.coordinator import in_process_coordinator
+from tests.support.scenarios.operator_client import OperatorClient
 from tests.support.scenarios.raw import RawSteps, Reply, raw_steps
 from tests.support.scenarios.sagas import steps
 
@@ -65,6 +66,7 @@ async def alert_scenario(data: Path) -> AsyncGenerator[AlertScenario]:
     }
     async with in_process_coordinator(data, **settings) as coordinator, raw_steps() as participant:
         await fail_one_run(coordinator)
+        await break_a_function(coordinator)
         await coordinator.announce("steps", participant.address)
         await run(coordinator, "order-1042")
         participant.plan["b/action"] = [NO]
@@ -97,6 +99,23 @@ async def fail_one_run(coordinator: InProcessCoordinator) -> None:
     server.add(service)
     async with server:
         await coordinator.client.run(flaky, ScenarioInput())
+
+
+async def break_a_function(coordinator: InProcessCoordinator) -> None:
+    """Leave the saga "broken" in a long backoff after a failed run."""
+    service = Service("alerts.Broken", barrier=False)
+    backoff = timedelta(minutes=30)
+
+    @service.saga(timeout=timedelta(days=1), retry=Retry(initial_delay=backoff, maximum_delay=backoff))
+    async def buggy(saga: RunningSaga, request: ScenarioInput) -> None:
+        raise KeyError
+
+    server = ParticipantServer("broken", coordinator=coordinator.address, stop_grace_s=0)
+    server.add(service)
+    async with server:
+        await server.announced()
+        await coordinator.client.start(buggy, ScenarioInput(), saga_id="broken")
+        await OperatorClient(coordinator, "broken").once(lambda saga: bool(saga.function_error))
 
 
 def locking(lock_timeout: timedelta | None = None) -> Saga[ScenarioInput, None]:

@@ -26,7 +26,7 @@ from amends_coordinator.ports.ledger import LedgerUnavailableError
 from amends_coordinator.settings import Settings
 from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.coordinator.telemetry.runbooks import Terminal, runbooks
-from tests.coordinator.telemetry.scenario import NO, NOTHING_THERE, SILENT, SOON, locking
+from tests.coordinator.telemetry.scenario import NO, NOTHING_THERE, SILENT, SOON, break_a_function, locking
 from tests.support.ledger.files import ledger_file
 from tests.support.ports import CLOSED_ADDRESS
 from tests.support.processes import free_port
@@ -143,6 +143,13 @@ async def stalled_saga(follow, site, **_):
     )
     queue = r"^steps .*/Do .* a retry; the last attempt got INTERNAL"
     await follow(site.terminal, "^stalled .* no progress since", BROKEN.text, queue, values={"ID": "stalled"})
+
+
+@situation("AmendsFunctionFailing")
+async def failing_function(follow, site, **_):
+    await break_a_function(site.node)
+    cause = "FUNCTION_RAISED: the function raised KeyError"
+    await follow(site.terminal, f"function buggy; {cause}", f"^broken .*{cause}", cause, values={"ID": "broken"})
 
 
 @situation("AmendsLockWaitOld")

@@ -21,6 +21,7 @@ from msgspec.structs import replace
 from amends._shared import headers
 from amends._shared.payloads.rules import field_rule
 from amends_coordinator.core.model.answer import AttemptResult
+from amends_coordinator.core.model.client import LAUNCH
 from amends_coordinator.core.model.states import ACTION, Direction, Outcome
 from amends_coordinator.core.text import clean_text
 from amends_coordinator.definitions.versions.differences import (
@@ -43,6 +44,13 @@ if TYPE_CHECKING:
 
 CACHED_COMPARISONS = 10_000
 LEDGER_RETRY_DELAY_S = 0.5
+
+_UNSERVED_FUNCTION = (
+    "no worker serves version {plan.version} of {plan.name}, whose function is {request.method}."
+    " Deploy that function or, if it was only renamed, declare its old name in aliases=."
+    " After a revert, starts by name still use that version: run `amends definition apply MODULE:FUNCTION` with the"
+    " function that runs now. To give this saga up, run `amends saga abort {request.saga_id} --reason reverted`"
+)
 
 _COMPENSATION = Direction.COMPENSATION
 _code_version = attrgetter("code_version")
@@ -129,6 +137,9 @@ class VersionRouter:
         subject = "an instance at the same address" if versions else "the running code"
         text = f"waiting for an instance of {request.participant} that can serve this call: {subject} "
         message = clean_text(text + mismatches[version])
+        lacks_method = mismatches[version] == MISSING_METHOD.format(method=request.method)
+        if request.step == LAUNCH and lacks_method and not versions:
+            message = _UNSERVED_FUNCTION.format(plan=definition.plan, request=request)
         return request, AttemptResult(outcome=Outcome.NOT_SENT, message=message, reason=CODE_MISMATCH + version)
 
     def _drop_stale_results(self) -> None:

@@ -11,9 +11,10 @@ from google.protobuf.message import DecodeError
 from amends._shared.child_sagas import DEAD_LETTER_PREFIX, descendants
 from amends.v1 import saga_service_pb2 as pb
 from amends.v1.saga_definition_pb2 import SagaDefinition
+from amends_coordinator.core import reruns
 from amends_coordinator.core.given_up import judge
 from amends_coordinator.core.model.client import CLIENT_PREFIX
-from amends_coordinator.core.model.ids import Instant
+from amends_coordinator.core.model.ids import Instant, SagaId
 from amends_coordinator.core.model.locks import Lock, LockId
 from amends_coordinator.grpc_api.given_up import is_given_up
 from amends_coordinator.grpc_api.mapping import STATES_BY_NUMBER, definition_message, explain_wait, write_summary
@@ -152,6 +153,12 @@ async def saga_page(
                 break
         ends_early = ends_early or doubtful_count >= MAX_DOUBTFUL
 
+    # A list loads no intents, so the launches need their own query.
+    running = {SagaId(saga.saga_id): saga for saga in page.sagas if saga.function and saga.state == saga.STATE_RUNNING}
+    if running:
+        for failing in await ledger.failing_functions(list(running)):
+            running[failing.saga_id].function_error = str(failing.failure)
+
     page.next_page_token = page_token((*next_position, query.fingerprint) if next_position else None)
     return page
 
@@ -168,15 +175,27 @@ async def _add_summary(
     """Return the size that was added. A large output fills the page, so it is not serialized only to be measured."""
     try:
         definition = await definitions.of(stored)
+        is_rerun_impossible = await _is_rerun_impossible(stored, definitions)
     except UnreadableDefinitionError as error:
         _log.error("saga left out of a list", saga_id=stored.saga.id, error=str(error))
         return 0
     message = page.sagas.add()
     write_summary(message, stored, definition, steps_done=steps_done)
     message.given_up = given_up
+    message.rerun_impossible = is_rerun_impossible
     explain_wait(message, stored, waits)
     show_as_bytes(message, definition)
     return PAGE_LIMIT_BYTES if len(stored.saga.output or b"") > PAGE_LIMIT_BYTES else message.ByteSize()
+
+
+async def _is_rerun_impossible(stored: StoredSaga, definitions: KnownDefinitions) -> bool:
+    saga = stored.saga
+    if saga.failure is None:
+        return False
+    if saga.is_opened or stored.purged is not None or reruns.is_awaited(saga):
+        return True
+    definition = await definitions.get(saga.plan.name, saga.plan.version)
+    return saga.plan.name.startswith(DEAD_LETTER_PREFIX) or bool(reruns.family_problem(definitions.plans(definition)))
 
 
 def _time_range(checks: Checks, request: pb.ListSagasRequest, earliest: _Earliest, latest: _Latest) -> Span:

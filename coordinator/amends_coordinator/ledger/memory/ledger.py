@@ -47,6 +47,7 @@ from amends_coordinator.ports.ledger.defaults import ANONYMOUS, DefaultVersion, 
 from amends_coordinator.ports.ledger.deployments import KEPT_DEPLOYMENTS, Deployment
 from amends_coordinator.ports.ledger.expiry import Child, ExpiredPage, expired_page
 from amends_coordinator.ports.ledger.filters import NO_STEP
+from amends_coordinator.ports.ledger.function_failures import FailingSaga, as_failing
 from amends_coordinator.ports.ledger.queues import QueueName, QueueSize, Retries
 from amends_coordinator.ports.ledger.waiting import CRASH_LOOP, WaitKind, WaitReason
 from amends_coordinator.sizes import saga_bytes
@@ -421,6 +422,11 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
             name: Retries(len(calls), min(call.created_time for call in calls), max(call.last_code for call in calls))
             for name, calls in queues.items()
         }
+
+    async def failing_functions(self, saga_ids: Sequence[SagaId] | None = None) -> Sequence[FailingSaga]:
+        await self._reading()
+        found = (as_failing(record.stored.saga) for record in self.store.records.values())
+        return [failing for failing in found if failing and (saga_ids is None or failing.saga_id in saga_ids)]
 
     async def put_definition(
         self, definition: StoredDefinition, *, make_default: bool = False, registrant: Registrant = ANONYMOUS

@@ -90,6 +90,7 @@ if TYPE_CHECKING:
     from amends_coordinator.ports.ledger.deployments import Deployment
     from amends_coordinator.ports.ledger.expiry import ExpiredPage
     from amends_coordinator.ports.ledger.filters import SagaFilter
+    from amends_coordinator.ports.ledger.function_failures import FailingSaga
     from amends_coordinator.ports.ledger.holds import Hold, HoldKey
     from amends_coordinator.ports.ledger.outcomes import Outcomes
     from amends_coordinator.ports.ledger.queues import QueueName, QueueSize, QueueSummary, Retries
@@ -524,6 +525,9 @@ class SqlLedger:
 
     async def retries(self, now: Instant) -> Mapping[QueueName, Retries]:
         return await self._opened().pool.run(lambda connection: queues.retries(connection, now))
+
+    async def failing_functions(self, saga_ids: Sequence[SagaId] | None = None) -> Sequence[FailingSaga]:
+        return await self._opened().pool.run(lambda connection: queues.failing_functions(connection, saga_ids))
 
     async def put_definition(
         self, definition: StoredDefinition, *, make_default: bool = False, registrant: Registrant = ANONYMOUS

@@ -56,6 +56,7 @@ if TYPE_CHECKING:
 
     from amends_coordinator.core.model.plan import Plan
     from amends_coordinator.ports.ledger.expiry import ExpiredPage
+    from amends_coordinator.ports.ledger.function_failures import FailingSaga
     from amends_coordinator.ports.ledger.outcomes import Outcomes
     from amends_coordinator.ports.ledger.queues import QueueName, QueueSize, Retries
     from amends_coordinator.ports.ledger.waiting import WaitReason
@@ -301,6 +302,13 @@ class Ledger(DeploymentStore, ClusterStore, HoldStore, OperatorStore, Protocol):
         """Count the failed calls of each queue that will be retried, except those that wait for a slot or a hold.
 
         A call without a participant has "" in its queue's name. An adapter may stop at `RETRY_SCAN_LIMIT` sagas.
+        """
+        ...
+
+    async def failing_functions(self, saga_ids: Sequence[SagaId] | None = None) -> Sequence[FailingSaga]:
+        """Return the sagas whose functions fail, among these or among all. Unreadable ones are left out.
+
+        Without ids, an adapter may stop at `RETRY_SCAN_LIMIT` sagas that are due next, and as many with dead letters.
         """
         ...
 

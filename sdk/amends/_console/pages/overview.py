@@ -66,6 +66,7 @@ async def overview(visit: Visit) -> Response:
         rollbacks=rollbacks,
         offline=offline,
         holds=holds,
+        failing=[queue for queue in all_queues if queue.function_error],
         # `progress_time` is unset under a hold, or if no call waits for a slot.
         still_queues=[queue for queue in all_queues if 0 < queue.progress_time.seconds <= still_since_s],
     )

@@ -18,6 +18,7 @@ from amends._console.forms import describe_error
 from amends._console.graph import layout
 from amends._console.pages.holds import active_holds, covers
 from amends._console.pages.registry import offline_participants
+from amends._console.rollbacks import may_rerun_by_filter
 from amends._console.visit import Visit
 from amends._operator.connection import Connection
 from amends._operator.errors import CommandError
@@ -31,7 +32,7 @@ from amends._shared.formats import some_of, trace_id_of
 from amends._shared.inputs import clean
 from amends._shared.step_forms import Form, form_of
 from amends.errors import CoordinatorError, CoordinatorUnavailableError, InvalidRequestError
-from amends.v1.operator_service_pb2 import ListAuditEntriesRequest
+from amends.v1.operator_service_pb2 import ListAuditEntriesRequest, RerunSagaRequest
 from amends.v1.saga_definition_pb2 import SagaDefinition
 from amends.v1.saga_pb2 import Intent, Saga
 from amends.v1.saga_service_pb2 import GetSagaRequest, ListSagasRequest, ListSagasResponse
@@ -66,7 +67,10 @@ async def saga_list(visit: Visit) -> Response:
     times = [name for name in filter_names(Kind.TIME) if query.get(name, "").strip()]
     pinned = {name: getattr(request, SAGA_FILTERS[name].field).ToJsonString() for name in times}
     steps = await asyncio.gather(*(_current_step(visit, saga) for saga in page.sagas))
-    return render(page=page, steps=steps, pinned=pinned, error="")
+
+    # Another page may have sagas that can be rerun.
+    may_rerun = page.next_page_token or request.page_token or any(map(may_rerun_by_filter, page.sagas))
+    return render(page=page, steps=steps, may_rerun=may_rerun, pinned=pinned, error="")
 
 
 def list_request(visit: Visit) -> ListSagasRequest:
@@ -138,7 +142,20 @@ async def saga_detail(visit: Visit) -> Response:
         calls=calls,
         trace_id=trace_id_of(saga),
         revealed=revealed,
+        rerun_refusal=await _rerun_refusal(visit, saga),
     )
+
+
+async def _rerun_refusal(visit: Visit, saga: Saga) -> str:
+    """Return why the coordinator would refuse to rerun a compensated saga, or "". The form reports other errors."""
+    if visit.may_act and saga.state == Saga.STATE_COMPENSATED:
+        request = RerunSagaRequest(saga_id=saga.saga_id, validate_only=True, allow_unproven=True)
+        try:
+            await visit.api.call(visit.api.operator.RerunSaga, request)
+        except CoordinatorError as error:
+            if error.reason == "RERUN_REFUSED":
+                return error.message
+    return ""
 
 
 class CallPage(NamedTuple):

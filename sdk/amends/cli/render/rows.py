@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from rich.console import Console
 from rich.text import Text
 
-from amends._shared.formats import LONGEST_NAME, cut, cut_middle, instant
+from amends._shared.formats import LONGEST_NAME, LONGEST_WAIT, cut, cut_middle, instant
 from amends.cli.render.show import BACKWARD, BAD, BUSY, QUIET, age, columns, saga_state, state_text, wait_text
 from amends.v1.saga_pb2 import Saga
 
@@ -91,6 +91,7 @@ def progress(saga: Saga, output: Console) -> Text:
 def _note(saga: Saga, *, shows_progress_time: bool) -> Text:
     notes = [
         Text("attention required", BAD) if saga.attention_required else Text(),
+        Text(cut(saga.function_error, LONGEST_WAIT), BAD),
         Text("abort pending", BACKWARD) if saga.abort_pending else Text(),
         Text("unproven", BACKWARD) if saga.unproven else Text(),
         Text("purged", QUIET) if saga.purged else Text(),

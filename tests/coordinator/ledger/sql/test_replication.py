@@ -192,6 +192,7 @@ CALLS = {
     "count_by_state": lambda ledger: ledger.count_by_state(),
     "count_outcomes": lambda ledger: ledger.count_outcomes([after(0), after(9)]),
     "measure": lambda ledger: ledger.measure(after(1)),
+    "failing_functions": lambda ledger: ledger.failing_functions(),
     "queue_sizes": lambda ledger: ledger.queue_sizes(after(1)),
     "retries": lambda ledger: ledger.retries(after(1)),
     "get_definition": lambda ledger: ledger.get_definition(DEFINITION.name, None),

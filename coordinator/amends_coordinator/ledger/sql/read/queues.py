@@ -2,20 +2,27 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from sqlalchemy import Integer, and_, bindparam, false, func, literal_column, or_, select, text, true, union_all
 
+from amends_coordinator.core.model.client import LAUNCH
 from amends_coordinator.core.model.states import IntentState
 from amends_coordinator.ledger.sql import schema
-from amends_coordinator.ledger.sql.decode import is_valid_time
+from amends_coordinator.ledger.sql.decode import attempts_from_json, is_valid_time
+from amends_coordinator.ledger.sql.encryption import keyring_of
+from amends_coordinator.ports.ledger.deployments import CODE_MISMATCH
+from amends_coordinator.ports.ledger.function_failures import OPEN_STATES, FailingSaga, failure_of
 from amends_coordinator.ports.ledger.queues import RETRY_SCAN_LIMIT, QueueName, QueueSize, Retries
 from amends_coordinator.ports.ledger.waiting import FOR_SLOT, WaitReason, from_column
 
 if TYPE_CHECKING:
-    from sqlalchemy import ColumnCollection, ColumnElement, Connection
+    from collections.abc import Sequence
 
-    from amends_coordinator.core.model.ids import Instant
+    from sqlalchemy import ColumnCollection, ColumnElement, Connection, Select
+
+    from amends_coordinator.core.model.ids import Instant, SagaId
 
     Columns = ColumnCollection[str, Any]
 
@@ -36,11 +43,7 @@ def retries(connection: Connection, now: Instant) -> dict[QueueName, Retries]:
     """Implement `Ledger.retries`. A backoff is short, so its saga is due before those that sleep or await a signal."""
     saga = schema.saga.c
     is_in_no_queue = or_(saga.waits_for == "", saga.due_time > now)  # `sizes` counts the others
-    active = select(saga.id).where(text(schema.ACTIVE), saga.due_time.is_not(None), is_in_no_queue)
-    due_next = active.order_by(saga.due_time).limit(RETRY_SCAN_LIMIT)
-    # The index of due sagas begins with `goes_first`, so each value needs its own scan to avoid a sort.
-    by_priority = (due_next.where(saga.goes_first == goes_first).subquery() for goes_first in (true(), false()))
-    saga_ids = union_all(*map(select, by_priority))
+    saga_ids = union_all(*_due_next(is_in_no_queue))
 
     has_failed = (_CALL.state == IntentState.PENDING.value, _CALL.method != "", _CALL.last_error != "")
     # A queued call stores its queue position in `next_attempt_time`, which is never after `updated_time`.
@@ -52,6 +55,41 @@ def retries(connection: Connection, now: Instant) -> dict[QueueName, Retries]:
     return {
         QueueName(participant, method): Retries(count, time, code) for participant, method, count, time, code in rows
     }
+
+
+def _due_next(*conditions: ColumnElement[bool]) -> list[Select[Any]]:
+    """Select the ids of the sagas that are due next."""
+    saga = schema.saga.c
+    active = select(saga.id).where(text(schema.ACTIVE), saga.due_time.is_not(None), *conditions)
+    due_next = active.order_by(saga.due_time).limit(RETRY_SCAN_LIMIT)
+    # The index of due sagas begins with `goes_first`, so each value needs its own scan to avoid a sort.
+    return [select(due_next.where(saga.goes_first == goes_first).subquery()) for goes_first in (true(), false())]
+
+
+def failing_functions(connection: Connection, saga_ids: Sequence[SagaId] | None) -> list[FailingSaga]:
+    """Implement `Ledger.failing_functions`. No payload is fetched."""
+    saga = schema.saga.c
+    parked = select(saga.id).where(text("attention_required")).limit(RETRY_SCAN_LIMIT).subquery()
+    candidates = union_all(*_due_next(), select(parked)) if saga_ids is None else saga_ids
+
+    name = select(saga.definition_name).where(saga.id == _CALL.saga_id).label("name")
+    columns = _CALL["participant", "method", "state", "attempts", "refusals", "last_error"]
+    launches = select(name, *schema.intent.primary_key, *columns).where(
+        _CALL.saga_id.in_(candidates),
+        _CALL.step == LAUNCH,
+        _CALL.state.in_([state.value for state in OPEN_STATES]),
+        or_(_CALL.refusals > 0, _CALL.attempts.contains(CODE_MISMATCH)),
+    )
+
+    found: list[FailingSaga] = []
+    for row in connection.execute(launches).mappings():
+        with suppress(LookupError, TypeError, ValueError):  # A claim reports a corrupt row.
+            last_error = keyring_of(connection).decrypt_row(schema.intent, row)["last_error"]
+            if failure := failure_of(attempts_from_json(row["attempts"]), row["refusals"], last_error):
+                queue = QueueName(row["participant"], row["method"])
+                is_parked = row["state"] == IntentState.PARKED
+                found.append(FailingSaga(row["saga_id"], row["name"], queue, is_parked, failure))
+    return found
 
 
 def is_in_stuck_queue(row: Columns) -> ColumnElement[bool]:
