@@ -14,6 +14,7 @@ from opentelemetry.metrics import CallbackOptions, Observation
 from amends_coordinator.core.client_driven import IDLE_TIMEOUT
 from amends_coordinator.core.decide import TIMED_OUT
 from amends_coordinator.core.functions.signals import untaken_signals
+from amends_coordinator.core.given_up import FUNCTION_GAVE_UP_CODE
 from amends_coordinator.core.locks import LOCK_TIMED_OUT
 from amends_coordinator.core.model.states import DeadLetterReason, Direction, Outcome, SagaState
 from amends_coordinator.ports.ledger.holds import HoldScope
@@ -215,6 +216,8 @@ def _give_up_reason(saga: Saga) -> str:
     """Classify a rollback. It is empty if someone decided it, as by a rejection, an abort or a withheld signal."""
     if (failure := saga.failure) is None:
         return ""
+    if failure.step is None and failure.status_code == FUNCTION_GAVE_UP_CODE:
+        return CALL_FAILED
     if failure.step is None:
         is_refusal = failure.reason == LOCK_TIMED_OUT and not saga.plan.lock_timeout_us  # the definition asks for it
         return "" if is_refusal else TIMEOUT_REASONS.get(failure.reason, "")
