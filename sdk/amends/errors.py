@@ -273,7 +273,7 @@ class StepGivenUp(StepFailed):
     """A step of a saga function met an outage, kept failing, or was skipped by an operator. It has left no effect.
 
     Nobody has declined the request, so try another provider, or try again later. To roll back with a reason of your
-    own, write `raise Rejected(...) from error`. The saga then still counts as given up, so an operator can rerun it.
+    own, write `raise Rejected(...) from error`. The saga then still counts as given up.
     """
 
 

@@ -240,7 +240,7 @@ def _function_reports(sagas: Iterable[FailingSaga]) -> list[QueueReport]:
     for group in groups.values():
         example = max(group, key=lambda saga: (bool(saga.failure.message), saga.failure.run_count))
         oldest_time = min(saga.failure.time for saga in group)
-        waits_for = f"working code for the function {example.definition_name}; {example.failure}"
+        waits_for = f"the function {example.definition_name}: {example.failure}"
         reports.append(QueueReport(example.queue, len(group), oldest_time, waits_for, example=example))
     return reports
 

@@ -366,7 +366,7 @@ class Saga(_message.Message):
     """
     function_error: _builtins.str
     """Set while the runs of a saga function fail, or no worker serves its version: the reason, the number of failed runs
-    and, between runs, the cause. One silent run does not count. The text is for people, and may change.
+    and the cause. One silent run does not count. The text is for people, and may change.
     """
     rerun_impossible: _builtins.bool
     """Whether a saga has failed, and `RerunSaga` will always refuse it because of its kind, its definition or retention.

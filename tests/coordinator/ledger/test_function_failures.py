@@ -24,7 +24,7 @@ CANCELLED = attempt("STEP_CANCELLED")
         pytest.param([SILENT, SILENT], 2, "FUNCTION_SILENT in 2 runs: cause", id="silent again"),
         pytest.param([SILENT, SILENT, attempt("", Outcome.NOT_SENT)], 2, "FUNCTION_SILENT in 2 runs", id="crash loop"),
         pytest.param([CANCELLED, attempt("", None)], 1, "STEP_CANCELLED: cause", id="launch in flight"),
-        pytest.param([CANCELLED, attempt()], 1, "STEP_CANCELLED", id="live run"),
+        pytest.param([CANCELLED, attempt()], 1, "STEP_CANCELLED: cause", id="live run"),
         pytest.param([CANCELLED, attempt()], 0, None, id="cured"),
         pytest.param([CANCELLED, attempt(), attempt("", Outcome.WIRING_FAULT)], 1, None, id="refused launch"),
     ],

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from amends import Committed, RunningSaga, StepFailed, SyncRunningSaga
+from amends import Committed, Retry, RunningSaga, StepFailed, SyncRunningSaga
 from tests.sdk.functions.shop import MINUTE, Item, at, on_virtual_time
 
 pytestmark = pytest.mark.virtual_time
@@ -56,7 +56,7 @@ async def test_saga_keeps_its_branch_or_calls_nothing(shop, code, first, second)
     branch = "old" if first == "old" else "new"
     if second in CANNOT_REPLAY[first]:
         assert shop.log == [branch]
-        assert ("has passed saga.patched('edit')" in letters[0].last_error) == (first == "patched")
+        assert ("needs code that reaches saga.patched('edit')" in letters[0].last_error) == (first == "patched")
     else:
         assert (shop.log, list(letters)) == ([branch, "pay"], [])
 
@@ -90,6 +90,25 @@ async def test_patches_in_parallel_branches_replay(shop):
         return Item(str(await asyncio.gather(branch(saga, "slow", 20), branch(saga, "fast", 0))))
 
     assert (await shop.run(flow)).output == Item("[True, True]")
+
+
+@on_virtual_time
+async def test_error_names_its_step_during_the_next_run_and_ends_with_the_fix(shop, code):
+    @shop.saga(retry=Retry())
+    async def flow(saga: RunningSaga, item: Item) -> None:
+        await asyncio.gather(saga.sleep(code.release, MINUTE))
+        await saga.sleep("after", 10 * MINUTE)
+
+    async with shop.started(flow) as handle:
+        await at(30)
+        code.release = "renamed"
+        for second in range(75, 100, 3):
+            await at(second)
+            assert "step 'old'" in (await handle.get()).function_error
+
+        code.release = "old"
+        await at(200)
+        assert not any(intent.last_error for intent in (await handle.get()).intents)
 
 
 @on_virtual_time

@@ -49,7 +49,7 @@ _UNSERVED_FUNCTION = (
     "no worker serves version {plan.version} of {plan.name}, whose function is {request.method}."
     " Deploy that function or, if it was only renamed, declare its old name in aliases=."
     " After a revert, starts by name still use that version: run `amends definition apply MODULE:FUNCTION` with the"
-    " function that runs now. To give this saga up, run `amends saga abort {request.saga_id} --reason reverted`"
+    " function that runs now"
 )
 
 _COMPENSATION = Direction.COMPENSATION

@@ -26,7 +26,7 @@ class FunctionFailure(NamedTuple):
 
     Attributes:
         run_count: The runs that have failed in a row. It is 0 for `NOT_SERVED`.
-        message: It is "" once a later launch has replaced it.
+        message: It is "" once the error of a later launch has replaced it.
     """
 
     reason: str
@@ -64,7 +64,7 @@ def failure_of(attempts: Sequence[Attempt], refusals: int, last_error: str) -> F
         if attempt.outcome is Outcome.SUCCEEDED and attempt.reason:
             if attempt.reason == FUNCTION_SILENT and refusals == 1:  # A killed worker says nothing about its code.
                 break
-            message = last_error if attempt is ended[-1] else ""
+            message = last_error if ended[-1].outcome is Outcome.SUCCEEDED else ""
             return FunctionFailure(attempt.reason, refusals, message, attempt.start_time)
     return None
 

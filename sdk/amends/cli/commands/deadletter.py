@@ -192,8 +192,6 @@ async def _run_bulk(
             typer.echo(f"dry run: {run.progress.total} dead letters match; nothing was changed")
             return
         await apply_and_report(run, noun="dead letters", applied=verb, skipped="already closed")
-    if run.progress.skipped:
-        typer.echo("Another command or a saga's timeout can close a dead letter; see `amends saga list --given-up`.")
     if run.progress.refused:
         raise typer.Exit(1)
 

@@ -148,9 +148,9 @@ async def test_the_advice_after_a_reverted_successor_works(node, operator, cli, 
         for text in await displays(cli, browser):
             assert re.search("NOT_SERVED: .*RunTripV2", text)
 
-        apply, abort = re.findall("`amends (.*?)`", await cli("saga get s"))
+        (apply,) = re.findall("`amends (.*?)`", await cli("saga get s"))
         await cli(apply.replace("MODULE:FUNCTION", f"{__name__}:trip"))
-        await cli(abort)
+        await cli("saga abort s --reason reverted")
         await operator.wait_for_state("COMPENSATED")
         await cli(f"{start} again")
         await operator.wait_for_state("COMMITTED", "again")

@@ -1,10 +1,11 @@
 """Many launches raise no alarm, but a failed run and a missing worker do."""
 
 import asyncio
+from datetime import timedelta
 
 import pytest
 
-from amends import SagaClient
+from amends import ParticipantServer, Rejected, Retry, RunningSaga, SagaClient, Service, StepGivenUp, TryLater
 from amends.cli.render.events import EventPrinter
 from amends_coordinator.bootstrap import Settings, serve
 from tests.support.scenarios.billing import Bill, Card, awaits_card, renew, worker, world
@@ -111,3 +112,27 @@ async def test_the_feed_of_amends_dev_shows_runs_instead_of_retries(capsys):
     assert "s  run 3 failed  the function raised KeyError" in feed
     assert "RunRenew" not in feed
     assert "did-not-happen" not in feed
+
+
+async def test_a_rejection_from_an_outage_is_counted_as_given_up(tmp_path):
+    service = Service("operators.Outage", barrier=False)
+
+    @service.step
+    async def quote(card: Card) -> None:
+        raise TryLater("the provider is down")
+
+    @service.saga(timeout=timedelta(minutes=5))
+    async def buy(saga: RunningSaga, card: Card) -> None:
+        try:
+            await saga.try_call("quote", quote(card), read_only=True, retry=Retry(total_timeout=timedelta(seconds=1)))
+        except StepGivenUp as error:
+            raise Rejected("no price", reason="NO_QUOTE") from error
+
+    async with receiver() as sink, exporting(sink, tmp_path) as node:
+        server = ParticipantServer("outage", coordinator=node.address)
+        server.add(service)
+        async with server:
+            await server.announced()
+            assert (await node.client.run(buy, Card("good"))).reason == "NO_QUOTE"
+
+    assert sink.value("amends.saga.given_up", definition="buy", reason="call_failed") == 1
