@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import random
 import re
 import socket
@@ -141,6 +142,14 @@ def test_turns_run_in_order_after_external_work() -> None:
     assert told == ["a begins", "a ends", "b begins", "b ends"]
 
 
+@pytest.fixture
+def collected_afterwards():
+    """A stuck cleanup leaves a coroutine that joins a thread. If a starting thread collects it, CPython deadlocks."""
+    yield
+    gc.collect()
+
+
+@pytest.mark.usefixtures("collected_afterwards")
 def test_stuck_task_is_reported_with_its_location() -> None:
 
     async def never_ends() -> None:
@@ -158,6 +167,7 @@ def test_stuck_task_is_reported_with_its_location() -> None:
     assert place, stuck.value
 
 
+@pytest.mark.usefixtures("collected_afterwards")
 def test_stuck_cleanup_does_not_hide_the_first_error() -> None:
     go = threading.Event()
 
@@ -171,6 +181,7 @@ def test_stuck_cleanup_does_not_hide_the_first_error() -> None:
         go.set()
 
 
+@pytest.mark.usefixtures("collected_afterwards")
 def test_busy_loop_is_reported() -> None:
 
     async def main() -> None:

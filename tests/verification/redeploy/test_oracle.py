@@ -71,4 +71,4 @@ def test_each_edit_gives_another_program(tmp_path):
     for name, edit in {"none": Edit({}), **EDITS}.items():
         edit.write(tmp_path / name)
         programs.add(frozenset(ast.dump(ast.parse(path.read_text())) for path in (tmp_path / name).rglob("*.py")))
-    assert len(programs) == len(EDITS) + 1
+    assert len(programs) == len(EDITS)  # Restoring a retired patch gives the same program as adding it.
