@@ -42,6 +42,7 @@ class FunctionDice(Dice):
     Attributes:
         trouble: At 0, a program has one possible set of effects, and needs no operator.
         is_repeatable: Every saga commits, and sends the same requests again after a restore that loses writes.
+            That rules out `compensate`, because a barrier rejects the repeat of a compensated step.
         theme: "pivots" are slow and meet aborts. "locks" and "reruns" select the definitions that allow them.
             "terminate" adds that command, and "cancellations" makes most points of no return `Cancellable`.
             "tries" makes many steps tried or compensated.
@@ -90,7 +91,7 @@ class FunctionDice(Dice):
             rest = (self._point_of_no_return(scope), *self._block(final))
             if self.chance(0.15):  # The function releases a deposit at its end.
                 deposit = Call(next(self._labels), "call", flaw=self.maybe(0.2 * self.trouble, ("stuck",)))
-                rest = (syntax.Series((deposit,), rest, compensations=1),)
+                rest = (syntax.Series((deposit,), rest, compensations=int(not self.is_repeatable)),)
             body += rest
         parents = ("step", "pivot") + ("declined",) * scope.may_reject
         return Program(body, definition, self.maybe(0.2, parents))
@@ -183,6 +184,8 @@ class FunctionDice(Dice):
         if isinstance(first, Call) and first.flaw != "hidden":  # Each hidden step takes minutes.
             steps += tuple(replace(first, is_rejected=self.chance(0.2)) for _ in range(self.choice((0, 1, 1, 2))))
 
+        if self.is_repeatable:
+            return syntax.Series(steps)
         if scope.is_async and self.chance(0.15):
             timer = Sleep(next(self._labels), self.choice((0, 0.3)))
             return syntax.Series((first,), (timer,), compensations=1, overlaps=True, cancels=True)
