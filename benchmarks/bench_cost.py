@@ -19,13 +19,18 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from benchmarks.counter import ProcessCounter, check_names
-from benchmarks.function_worker import function
+from benchmarks.function_worker import dataclass_function, function
 from benchmarks.load import client_driven, declared
 from benchmarks.measuring import Figures, OneOrder, publish
 from benchmarks.scratch import scratch
 from benchmarks.testbed import running
 
-ORDERS = {"declared": declared, "client_driven": client_driven, "function": function}
+ORDERS = {
+    "declared": declared,
+    "client_driven": client_driven,
+    "function": function,
+    "dataclass_function": dataclass_function,
+}
 CASES = (*ORDERS, "embedded")
 RECORD = Path(__file__).with_name("recorded_cost.json")
 PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
@@ -101,9 +106,11 @@ async def count_case(case: str, *, in_flight: int, rounds: int, postgres: bool, 
                     "client",
                     {"coordinator": [node.process.pid], "participant": node.other_pids["participants"]},
                 )
-                if case == "function":
+                if case.endswith("function"):
                     await testbed.add_worker(node)
                     pids["worker"] = node.other_pids["worker"]
+                if case == "dataclass_function":
+                    del pids["participant"]  # The worker serves its steps.
                 order = ORDERS[case](node.clients[0])
             counted = [await count_round(order, in_flight, counter, own, pids, Path(folder)) for _ in range(rounds + 1)]
     return min(counted[1:], key=Round.bytecodes)

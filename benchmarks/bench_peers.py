@@ -16,7 +16,7 @@ import socket
 import subprocess
 import sys
 
-from benchmarks.function_worker import function
+from benchmarks.function_worker import dataclass_function, function
 from benchmarks.load import client_driven
 from benchmarks.measuring import Figures, Load, Measured, Rounds, closed_loop, progress, publish
 from benchmarks.testbed import Testbed, has_postgres, running
@@ -112,6 +112,7 @@ async def measure(*, in_flight: int, seconds: float, rounds: int) -> Figures:
             await testbed.add_worker(node)
             loads[f"{database}_function"] = node.load(function)
         if has_postgres():
+            loads["postgres_dataclass_function"] = node.load(dataclass_function)
             loads["postgres_embedded"] = closed_loop(await testbed.embedded(testbed.database()))
         for name, start in (("restate", restate), ("dbos", dbos)):
             try:

@@ -4,23 +4,69 @@ from __future__ import annotations
 
 import asyncio
 import sys
+from dataclasses import dataclass
 from datetime import timedelta
 
 from amends import Committed, ParticipantServer, RunningSaga, SagaClient, Service
-from benchmarks.load import CALL_TIMEOUT, Do
+from benchmarks.load import CALL_TIMEOUT, Do, Undo
 from benchmarks.measuring import OneOrder
 from benchmarks.participant import NAMES, Behaviour
 from scenario.v1.scenario_pb2 import ScenarioInput, ScenarioOutput
 
-orders = Service("bench.Orders")
+orders = Service("bench.Orders", barrier=False)
 
 
 @orders.saga(timeout=timedelta(hours=12))
 async def order(saga: RunningSaga, request: ScenarioInput) -> ScenarioOutput:
     for name in NAMES:
         call = Do(name=request.note, amount=request.amount)
-        response = await saga.call(name, call, participant=name, timeout=CALL_TIMEOUT)
+        undo = Undo(name=request.note)
+        response = await saga.call(name, call, compensation=undo, participant=name, timeout=CALL_TIMEOUT)
     return ScenarioOutput(effect_id=response.effect_id)
+
+
+@dataclass
+class Item:
+    name: str
+    amount: int
+
+
+@dataclass
+class Effect:
+    effect_id: str
+    name: str
+
+
+@orders.step
+async def take(item: Item) -> Effect:
+    return Effect("effect", item.name)
+
+
+@orders.step
+async def give_back(effect: Effect) -> None:
+    """Undo nothing."""
+
+
+@orders.saga(timeout=timedelta(hours=12))
+async def dataclass_order(saga: RunningSaga, item: Item) -> Effect:
+    for name in NAMES:
+        effect = await saga.call(
+            name,
+            take(item),
+            compensation=lambda taken: give_back(Effect(taken.effect_id, item.name)),
+            timeout=CALL_TIMEOUT,
+        )
+    return effect
+
+
+def dataclass_function(client: SagaClient) -> OneOrder:
+    """Like `function`, with steps on dataclasses that the worker serves itself."""
+
+    async def one() -> None:
+        outcome = await client.run(dataclass_order, Item("order", 1))
+        assert isinstance(outcome, Committed), f"unexpected outcome: {outcome}"
+
+    return one
 
 
 def function(client: SagaClient) -> OneOrder:

@@ -22,6 +22,7 @@ SYSTEMS = {
     "postgres_client_driven": "amends, PostgreSQL, client-driven, call streams",
     "sqlite_function": "amends, SQLite, saga function, call streams",
     "postgres_function": "amends, PostgreSQL, saga function, call streams",
+    "postgres_dataclass_function": "amends, PostgreSQL, saga function on dataclasses, steps in its worker",
     "postgres_embedded": "amends, PostgreSQL, embedded, unary calls",
     "restate": "Restate {restate_version}, unary calls",
     "dbos": "DBOS {dbos_version}, PostgreSQL, unary calls",
@@ -83,6 +84,9 @@ COST = """`make bench-cost` ({machine}) counts the work of one saga on SQLite, w
 | Saga function | {function_coordinator_bytecodes} | {function_participant_bytecodes} \
 | {function_client_bytecodes}, and {function_worker_bytecodes} in the worker | {function_statements} \
 | {function_messages} |
+| Saga function on dataclasses | {dataclass_function_coordinator_bytecodes} | In the worker \
+| {dataclass_function_client_bytecodes}, and {dataclass_function_worker_bytecodes} in the worker \
+| {dataclass_function_statements} | {dataclass_function_messages} |
 | Embedded, all in one process | {embedded_application_bytecodes} | | | {embedded_statements} | {embedded_messages} |
 """
 
