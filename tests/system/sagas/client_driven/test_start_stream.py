@@ -19,7 +19,7 @@ from amends import (
     method,
 )
 from amends._client import starts
-from amends._client.step_requests import StepRequests
+from amends._client.step_requests import RollbackReferences, StepRequests
 from amends.internal.v1alpha1.start_service_pb2 import End
 from amends.testing import Rehearsal, run
 from amends.v1 import saga_service_pb2 as pb
@@ -31,6 +31,7 @@ from tests.support.api.streamed import RawStream, Traffic, streaming
 from tests.support.client.orders import STEPS, Item, Store, place_order, take
 from tests.support.nginx import nginx
 from tests.support.scenarios.coordinator import in_process_coordinator
+from tests.support.scenarios.sagas import DoFindable, Find
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.virtual_time, pytest.mark.slow]
@@ -94,6 +95,8 @@ def test_reused_step_equals_a_step_that_is_built(monkeypatch):
                 (Do, DoRequest(), None, None, options | {"read_only": True}),
                 (Do, DoRequest(), Undo(name=name), None, {}),
                 (Do, DoRequest(), lambda done: Undo(name=done.name), None, {}),
+                (DoFindable(), None, Undo(name=""), Find(), {}),
+                (take, Item("a"), take(Item(name)), None, {}),
             )
         ]
 
@@ -101,6 +104,9 @@ def test_reused_step_equals_a_step_that_is_built(monkeypatch):
     for name, options in (("Bad", {}), ("mine", {"participant": "Bad"})):
         with pytest.raises(DefinitionError, match="'Bad'"):
             StepRequests("saga").execute(name, Do, DoRequest(), None, None, options)
+    foreign = Undo(name=RollbackReferences(StepRequests("other").scope).action_key)
+    with pytest.raises(DefinitionError, match="use its own references"):
+        StepRequests("saga").execute("step", Do, DoRequest(), foreign, None, {})
     monkeypatch.setattr(StepRequests, "reuses_steps", False)
     assert reused == requests()
 
