@@ -40,7 +40,7 @@ def flow(shop):
     return flow
 
 
-@pytest.mark.parametrize("method", [(RunService, "GetSagaHistory"), (Executor, "submit")], ids=["history", "executor"])
+@pytest.mark.parametrize("method", [(RunService, "_history"), (Executor, "submit")], ids=["history", "executor"])
 @on_virtual_time
 async def test_run_survives_a_request_that_waits_in_the_node(shop, flow, delay, method):
     async with shop.started(flow) as handle:
