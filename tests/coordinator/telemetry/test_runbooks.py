@@ -149,7 +149,7 @@ async def stalled_saga(follow, site, **_):
 async def failing_function(follow, site, **_):
     await break_a_function(site.node)
     cause = "FUNCTION_RAISED: the function raised KeyError"
-    await follow(site.terminal, f"function buggy; {cause}", f"^broken .*{cause}", cause, values={"ID": "broken"})
+    await follow(site.terminal, f"function buggy: {cause}", f"^broken .*{cause}", cause, values={"ID": "broken"})
 
 
 @situation("AmendsLockWaitOld")
