@@ -59,41 +59,31 @@ def eighth_release():
     return release_tree(EIGHTH_RELEASE)
 
 
-@pytest.fixture(
-    params=[
-        "release",
-        "second_release",
-        "third_release",
-        "fourth_release",
-        "fifth_release",
-        "sixth_release",
-        "seventh_release",
-        "eighth_release",
-    ]
-)
+# CI always samples the last one, so that must be a release whose code differs from this checkout's.
+RELEASE_FIXTURES = [
+    "release",
+    "second_release",
+    "third_release",
+    "fourth_release",
+    "fifth_release",
+    "sixth_release",
+    "eighth_release",
+    "seventh_release",
+]
+
+
+@pytest.fixture(params=RELEASE_FIXTURES)
 def each_release(request):
     return request.getfixturevalue(request.param)
 
 
-@pytest.fixture(
-    params=[
-        "second_release",
-        "third_release",
-        "fourth_release",
-        "fifth_release",
-        "sixth_release",
-        "seventh_release",
-        "eighth_release",
-    ]
-)
+@pytest.fixture(params=RELEASE_FIXTURES[1:])
 def later_release(request):
     """Each release that has steps written in Python, client-driven sagas and the ADK adapter."""
     return request.getfixturevalue(request.param)
 
 
-@pytest.fixture(
-    params=["third_release", "fourth_release", "fifth_release", "sixth_release", "seventh_release", "eighth_release"]
-)
+@pytest.fixture(params=RELEASE_FIXTURES[2:])
 def recent_release(request):
     """Each release that also has Pydantic payloads, embedded mode and the LangGraph adapter."""
     return request.getfixturevalue(request.param)
