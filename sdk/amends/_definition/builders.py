@@ -56,7 +56,8 @@ def builder_of(payload_class: type) -> Callable[[object], object]:
 
 def built_class(function: object) -> type | None:
     """Return the class that a function builds, or None if `builder_of` did not make the function."""
-    return getattr(function, "builds_payload", None)
+    # A mock has every attribute.
+    return getattr(function, "builds_payload", None) if type(function) is FunctionType else None
 
 
 def codec_named(message_name: str) -> Codec | None:
