@@ -193,6 +193,7 @@ class Coordinator:
             asyncio.create_task(self._declared.run(), name="add declared participants"),
             asyncio.create_task(self._registry.follow(self._settings.sweep_interval_s), name="follow registry"),
             asyncio.create_task(self._capacity.run(), name="share capacity"),
+            asyncio.create_task(self._participants.watch_for_frozen_instances(), name="watch for frozen instances"),
             asyncio.create_task(self._report_fenced_peers(), name="report fenced peers"),
             *self._start_export_tasks(),
         )
