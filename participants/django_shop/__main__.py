@@ -20,7 +20,9 @@ def main() -> None:
 
     signal.signal(signal.SIGTERM, lambda _number, _frame: sys.exit())
     with (
-        amends.embedded_sync(settings.LEDGER_URL, services=[shop, payments], relay=amends.django.Relay),
+        amends.embedded_sync(
+            settings.LEDGER_URL, services=[shop, payments], name="bookshop", relay=amends.django.Relay
+        ),
         make_server("127.0.0.1", 0, application) as server,
     ):
         sys.stdout.write(f"listening on http://127.0.0.1:{server.server_port}\n")

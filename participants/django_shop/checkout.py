@@ -1,4 +1,4 @@
-"""The checkout saga: two steps on the ORM, an HTTP payment and a sleep."""
+"""The checkout saga: steps on the ORM, an HTTP payment and a sleep."""
 
 from dataclasses import dataclass
 from datetime import timedelta
@@ -38,6 +38,10 @@ def reserve(cart: Cart) -> None:
 @reserve.compensate
 def release(cart: Cart, _: None) -> None:
     Book.objects.filter(title=cart.title).update(copies=F("copies") + 1)
+
+
+@shop.transaction
+def cancel_order(cart: Cart) -> None:
     Order.objects.filter(name=cart.order).update(status="cancelled")
 
 
@@ -60,6 +64,7 @@ def refund(cart: Cart, _: None) -> None:
 
 
 checkout = Saga("checkout", input=Cart)
+checkout.undo_only("order", cancel_order(checkout.input))
 checkout.step("reserve", reserve(checkout.input))
 checkout.step("charge", charge(checkout.input))
 checkout.sleep("cool_off", timedelta(seconds=3))

@@ -1,4 +1,4 @@
-"""`make stack-demo`: places four orders in the Django shop, kills it during the last, and audits both sides."""
+"""`make stack-demo`: places five orders in the Django shop, kills it during the last, and audits both sides."""
 
 import json
 import os
@@ -22,7 +22,13 @@ from shop.demo.processes import start_child, stop_children
 
 TIMEOUT_S = 60.0
 ENDED = {Saga.STATE_COMMITTED, Saga.STATE_COMPENSATED, Saga.STATE_COMPENSATION_FAILED}
-EXPECTED = {"success": "COMMITTED", "declined": "COMPENSATED", "lost-reply": "COMPENSATED", "sigkill": "COMMITTED"}
+EXPECTED = {
+    "success": "COMMITTED",
+    "declined": "COMPENSATED",
+    "lost-reply": "COMPENSATED",
+    "sigkill": "COMMITTED",
+    "sold-out": "COMPENSATED",
+}
 
 
 class Application(ExitStack):
@@ -45,9 +51,11 @@ class Application(ExitStack):
     def _urls(self) -> list[str]:
         return re.findall(r"^listening on (\S+)\n", self.process.output(), re.MULTILINE)
 
-    def place(self, order: str, story: str, *, card: str = "valid", country: str = "Norway") -> None:
+    def place(
+        self, order: str, story: str, *, title: str = "Middlemarch", card: str = "valid", country: str = "Norway"
+    ) -> None:
         """Post an order."""
-        cart = {"order": order, "title": "Middlemarch", "cents": CENTS, "card": card, "country": country}
+        cart = {"order": order, "title": title, "cents": CENTS, "card": card, "country": country}
         with closing(HTTPConnection(self.url().removeprefix("http://"), timeout=TIMEOUT_S)) as connection:
             connection.request("POST", "/orders", json.dumps(cart), {"Content-Type": "application/json"})
             if connection.getresponse().status != 202:
@@ -83,9 +91,10 @@ def run_orders(data: Path, api: PaymentApi) -> dict[str, str]:
     with Application(data, api) as shop:
         shop.place("success", "reserve, charge, sleep, confirm")
         shop.place("declined", "the payment API answers 402", card=DECLINED_CARD)
+        shop.place("sold-out", "the first step is rejected", title="Emma")
         story = "the API charges but drops its reply; later the address is refused"
         shop.place("lost-reply", story, card=LOST_REPLY_CARD, country="Atlantis")
-        shop.wait_for_end("success", "declined", "lost-reply")
+        shop.wait_for_end("success", "declined", "sold-out", "lost-reply")
         shop.place("sigkill", "the application gets SIGKILL during the sleep, and restarts")
         shop.wait_until(lambda: has_reached_sleep(shop.saga("sigkill")), "the sleep")
         shop.process.kill()

@@ -11,7 +11,7 @@ class Book(models.Model):
 
 
 class Order(models.Model):
-    """`status` goes from placed to reserved, and then to confirmed or cancelled."""
+    """`status` goes from placed to reserved, and then to confirmed. A rollback makes it cancelled."""
 
     name: models.TextField[str, str] = models.TextField(primary_key=True)
     status: models.TextField[str, str] = models.TextField(default="placed")
