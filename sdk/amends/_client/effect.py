@@ -57,7 +57,7 @@ class SagaEffect(Generic[U]):
 
     Attributes:
         key: The idempotency key, "{saga_id}/{step}/action". It stays the same when the saga is resumed.
-        key_uuid: The key as a UUID string.
+        key_uuid: A UUID string of the ledger's name and the key. Pass this one to the other system.
         recorded: In a resumed saga, the value that an earlier run passed to `done`. Skip the work unless it is None.
     """
 

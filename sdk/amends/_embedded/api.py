@@ -50,7 +50,7 @@ async def embedded(
 ) -> AsyncGenerator[SagaClient]:
     """Run a coordinator and your services on the current event loop, and yield a client for them.
 
-        async with amends.embedded("sqlite:///sagas.db", services=[hotels]) as client:
+        async with amends.embedded("sqlite:///sagas.db", services=[hotels], name="trips") as client:
             outcome = await client.run(trip, Trip("Rome"))
 
     Entering creates or upgrades the ledger and resumes its sagas. The ledger holds their definitions, so the process
@@ -76,10 +76,11 @@ async def embedded(
             may overlap for that long.
         services: Each `Service` and gRPC servicer that the sagas call. A saga with any other step is refused, unless
             that step calls a static participant. A start by name is accepted if another worker may have the service.
-        name: The name of their participant, as for `ParticipantServer`. Stop all workers before you change it. A new
-            ledger stores it as the scope of its idempotency keys, which then survive a change of `name` and a move to
-            a separate coordinator. A node with a different `ledger_name` cannot use that ledger. If the first start has
-            no `name`, or sets `ledger_name`, nothing is stored and each node's `ledger_name` applies.
+        name: The application's name. Pass it from the first start, so that no other application sends the same
+            idempotency keys. A new ledger stores it as the scope of those keys, which then survive a change of `name`
+            and a move to a separate coordinator. A node with a different `ledger_name` cannot use that ledger. If the
+            first start has no `name`, or sets `ledger_name`, nothing is stored and each node's `ledger_name` applies.
+            It also names the participant, as for `ParticipantServer`, so stop all workers before you change it.
         settings: Coordinator settings by their lower-case names, such as `{"ledger_schema": "sagas"}`. They override
             the `AMENDS_*` variables. Those for the ledger URL, host, ports, workers, TLS, authentication and log output
             are refused here, and their variables are ignored.
@@ -114,7 +115,7 @@ def embedded_sync(
 ) -> SyncSagaClient:
     """Run a coordinator and your services on a background thread, and return a blocking client for them.
 
-        sagas = amends.embedded_sync("postgresql://db/shop", services=[hotels])
+        sagas = amends.embedded_sync("postgresql://db/trips", services=[hotels], name="trips")
 
     It has the arguments and errors of `embedded`. Call it once in each process, after any fork. The coordinator stops
     when you close the client, leave its `with` block, or the program ends. So do not use gunicorn's `--preload`, and

@@ -288,12 +288,12 @@ class StepContext:
 
     @property
     def key(self) -> IdempotencyKey:
-        """The idempotency key. It is the same for every attempt, so do its work only once."""
+        """The idempotency key of every attempt. It lacks the ledger's name, so give other systems `key_uuid`."""
         return IdempotencyKey(_header(self._metadata, KEY))
 
     @property
     def key_uuid(self) -> str:
-        """A UUIDv5 of the ledger name and the key, for providers that require a UUID."""
+        """A UUIDv5 of the ledger name and the key, which other systems can deduplicate by."""
         return _header(self._metadata, KEY_UUID)
 
     @property

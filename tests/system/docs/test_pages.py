@@ -117,6 +117,12 @@ def test_agent_guide_names_the_pinned_version(guide, package):
     assert f"tested with {package} {version}." in read(f"guides/{guide}")
 
 
+def test_examples_send_keys_that_no_other_application_sends():
+    for path in [*PAGES, *CHECKOUT.glob("participants/**/*.py"), CHECKOUT / "sdk/amends/__init__.py"]:
+        starts = re.findall(r"embedded(?:_sync)?\(.*services=.*", path.read_text("utf-8"))
+        assert [start for start in starts if "name=" not in start] == [], path
+
+
 def test_readme_is_short():
     assert len(README.read_text("utf-8").split()) < 1000
 

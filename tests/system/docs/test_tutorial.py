@@ -10,11 +10,45 @@ import signal
 
 import pytest
 
-from tests.support.docs.pages import BLOCK, CHECKOUT, DOCS, TUTORIAL, apply_diff, matches
+from tests.support.docs.pages import BLOCK, CHECKOUT, DOCS, README, TUTORIAL, apply_diff, matches
 
 pytestmark = pytest.mark.slow
 
 WHOLE_MATRIX = "python -m amends.testing faults:SALE"
+UNAUTHORIZED_TUTORIAL = """
+import httpx
+
+import box_office, patient_sale
+from amends.testing import Rehearsal, run
+
+box_office.open_database("theatre.db")
+unauthorized = httpx.MockTransport(lambda _: httpx.Response(401))
+box_office.api = httpx.Client(base_url="https://pay.example", transport=unauthorized)
+
+async def main():
+    async with Rehearsal({"theatre": [box_office.theatre, box_office.payments]}) as rehearsal:
+        end = await rehearsal.run(patient_sale.patient_sale, box_office.Order("A7", 80))
+        assert end.failure.step == "pay", end
+        assert (await rehearsal.client.get(end.saga_id)).given_up
+        assert box_office.held() == []
+
+run(main)
+"""
+UNAUTHORIZED_README = """
+from unittest.mock import patch
+
+import example
+from amends import WiringFault
+from amends.testing import Rehearsal, run
+
+async def main():
+    async with Rehearsal({"theatre": [example.theatre]}) as rehearsal:
+        with patch.object(example.pay, "function", side_effect=WiringFault("wrong key")) as pay:
+            await rehearsal.run(example.buy, example.Order("B2", [example.Card("debit"), example.Card("credit")]))
+        assert {call.args[0].name for call in pay.call_args_list} == {"debit"}
+
+run(main)
+"""
 
 
 def run(terminal, command, shown):
@@ -54,6 +88,13 @@ def test_embedded_saga_survives_crashes_and_the_matrix_finds_the_planted_bug(ter
     report = terminal.start(WHOLE_MATRIX).finish(bound_s=400)
     cases, consistent = re.search(r"cases=(\d+) consistent=(\d+)", report).groups()
     assert int(cases) == int(consistent) > 20
+
+
+@pytest.mark.parametrize("program", [UNAUTHORIZED_TUTORIAL, UNAUTHORIZED_README], ids=["tutorial", "readme"])
+def test_wrong_credentials_are_not_a_declined_card(terminal, program):
+    terminal.copy(README, DOCS / "tutorial" / "database.md", DOCS / "tutorial" / "saga-function.md")
+    terminal.write("wrong_credentials.py", program)
+    terminal.run("python wrong_credentials.py")
 
 
 @pytest.mark.timeout(300)

@@ -42,8 +42,8 @@ class Effect:
     """The value of an `effect` block.
 
     Attributes:
-        key: The call's idempotency key, the same on every attempt. Pass it or `key_uuid` to the provider.
-        key_uuid: `key` as a UUID.
+        key: The call's idempotency key, the same on every attempt. It is unique only within one ledger.
+        key_uuid: A UUID of the ledger's name and `key`. Pass this one to the provider.
         action_key: The action's key, with which a compensation or lookup queries the provider. In an action, `key`.
         action_key_uuid: `action_key` as a UUID.
         started_before: Whether an earlier attempt entered this block.
