@@ -9,6 +9,8 @@ from typing import Protocol
 from amends._client.step_requests import Prepared
 from amends.v1.saga_service_pb2 import ExecuteStepRequest, HistoryStep, Patch, Suspension
 
+StepRequest = Prepared[ExecuteStepRequest]
+
 STEP_WAIT_S = 5.0
 """The length of a long poll. A step without an outcome by then is slow, and a run does not stay in memory for it."""
 NO_WAIT_S = 0.001
@@ -35,15 +37,15 @@ class Coordinator(Protocol):
     status: str | None
     """The function's status, which travels with the run's requests."""
 
-    def has_free_slot(self) -> bool:
-        """Return whether the worker could start another run of this function."""
+    def is_full(self) -> bool:
+        """Return whether the worker could start no other run of this function."""
         ...
 
-    async def is_same(self, recorded: HistoryStep, asked: Prepared[ExecuteStepRequest], /) -> bool:
+    async def is_same(self, recorded: HistoryStep, asked: StepRequest, /) -> bool:
         """Return whether a call repeats a recorded one, although its method or its bytes differ."""
         ...
 
-    async def execute(self, asked: Prepared[ExecuteStepRequest], wait_s: float, /) -> HistoryStep | None:
+    async def execute(self, asked: StepRequest, wait_s: float, /) -> HistoryStep | None:
         """Record a step unless it is known. Return its outcome, or None if it has none yet. Safe to repeat."""
         ...
 

@@ -1,0 +1,65 @@
+"""What the coordinator has recorded of a saga function, and how much of that one run has seen."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Sequence
+
+from amends.v1.saga_definition_pb2 import STEP_KIND_PIVOT, STEP_KIND_RETRIABLE, STEP_KIND_WAIT
+from amends.v1.saga_service_pb2 import HistoryStep
+
+
+class History:
+    """The recorded steps, and the outcomes that arrive during the run.
+
+    Attributes:
+        positions: The place of each step that an earlier run has recorded.
+        unasked: Those of these steps that the function has yet to ask for.
+        recorded_count: How many outcomes the saga had when the run began.
+        unseen: The outcomes that the function has yet to see, by their numbers.
+        seen_count: How many outcomes it has seen.
+        time: The seconds and nanoseconds of the latest of them, or None once a node of release 0.6.0 has sent none.
+        is_final: Whether the saga has passed its point of no return for good, even if a replay is not there yet.
+        has_seen_point_of_no_return: Unlike `is_final`, this is the same in each run at each line of the function.
+    """
+
+    def __init__(self, steps: Sequence[HistoryStep]) -> None:
+        self.positions = {step.name: position for position, step in enumerate(steps)}
+        self.unasked = OrderedDict((step.name, step) for step in steps)
+        self.unseen = {step.outcome_number: step for step in steps if step.outcome_number}
+        self.seen_count = 0
+        self.time: tuple[int, int] | None = (0, 0)
+        self.is_final = any(map(_is_point_of_no_return, steps))
+        self.has_seen_point_of_no_return = False
+        self.recorded_count = len(self.unseen)
+
+    def add(self, outcome: HistoryStep) -> None:
+        self.unseen[outcome.outcome_number] = outcome
+
+    def mark_final(self) -> None:
+        self.is_final = True
+
+    def mark_seen(self, outcome: HistoryStep) -> None:
+        del self.unseen[outcome.outcome_number]
+        self.seen_count += 1
+        time = outcome.outcome_time
+        self.time = max(self.time, (time.seconds, time.nanos)) if self.time and time.seconds else None
+        if _is_point_of_no_return(outcome):
+            self.is_final = True
+            self.has_seen_point_of_no_return = True
+
+    def follows_unasked_step(self, outcome: HistoryStep) -> bool:
+        """Whether an earlier run had asked for a step before this outcome, and this run has not."""
+        if not self.unasked:
+            return False
+        expected = next(iter(self.unasked.values()))
+        is_earlier = self.positions[expected.name] < (outcome.earlier_step_count or self.positions[outcome.name])
+        # Release 0.6.0 did not store that count for a wait.
+        may_have_raced = not outcome.earlier_step_count and expected.kind == outcome.kind == STEP_KIND_WAIT
+        return is_earlier or (may_have_raced and not expected.outcome_number)
+
+
+def _is_point_of_no_return(step: HistoryStep) -> bool:
+    if step.kind == STEP_KIND_PIVOT:
+        return bool(step.outcome_number) and not step.HasField("rejection")
+    return step.kind == STEP_KIND_RETRIABLE and not step.on_compensated
