@@ -37,7 +37,7 @@ from amends._client.step_requests import (
     bound_call,
 )
 from amends._client.transport import PROBE_WAIT_S
-from amends._definition.methods import Call, Compensation, MethodLike, MethodOrCall
+from amends._definition.methods import Call, Compensation, MethodLike, MethodOrCall, with_declared
 from amends._shared.formats import cut
 from amends._shared.saga_waits import saga_wait
 from amends.errors import (
@@ -149,6 +149,10 @@ class DrivenSaga(SagaReferences, ABC):
         """
         session = self._running()
         given_compensation: Any = either(compensation=compensation, undo=undo)
+        if getattr(getattr(method, "method", None), "has_nothing_to_undo", False):
+            declared = with_declared(method.method, {**options, "compensation": given_compensation})
+            given_compensation = declared.pop("compensation")
+            options = cast("CallOptions", declared)
         execute = self._requests.execute(name, method, request, given_compensation, lookup, options)
         has_nothing_to_undo = given_compensation is False or bool(options.get("read_only"))
 

@@ -28,9 +28,11 @@ log = logging.getLogger("amends.definition")
 
 
 class BaseService(ABC):
-    """What a saga needs of the `Service` in its `built_by`. That class's module imports the saga's."""
+    """What sagas and steps need of a `Service`, whose module imports theirs."""
 
     name: str
+    barrier: object
+    barrier_attribute: str | None
 
     @abstractmethod
     def builds(self, *classes: type) -> None: ...

@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import importlib
 import weakref
-from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, ParamSpec, Protocol, TypeAlias, TypeVar, cast
 
 from google.protobuf.message import Message
 
 from amends._definition.descriptors import step_options
+from amends._definition.options import Retry
+from amends._definition.parameters import NO_INPUT
 from amends._definition.payloads import message_class
 from amends._definition.templates import Template, make_template, template_of
-from amends._definition.unused_calls import note_used, unused_in_run
+from amends._definition.unused_calls import DropWarning, note_used, unused_in_run
 from amends.errors import DefinitionError
 from amends.v1 import saga_definition_pb2
 
@@ -50,6 +52,14 @@ class Call(Generic[Req, Res]):
 
     method: Method[..., Req, Res]
     template: Template
+    drop_warning: DropWarning | None = field(default=None, repr=False, compare=False)
+    saga_input: object = field(default=NO_INPUT, repr=False, compare=False)  # set if a client can start this call
+
+    def __bool__(self) -> bool:
+        if self.drop_warning:  # `if reserve(sku):` would take the call for a result.
+            note_used(self)
+            raise TypeError(self.drop_warning.text)
+        return True
 
     def __post_init__(self) -> None:
         if (unused := unused_in_run.get()) is not None:
@@ -71,6 +81,12 @@ class Method(Generic[P, Req, Res]):
     """A Python step may get its compensation after a saga has used it. Its descriptor then names it."""
     child: Child | None = None
     """Set if this stands for a saga. `full_name` is then "saga:" and its name."""
+    retry: Retry | None = None
+    """The default that a Python step's decorator declares."""
+    read_only: bool = False
+    """A Python step's decorator declares `read_only=True`."""
+    has_nothing_to_undo: bool = False
+    """A Python step's decorator declares `read_only=True` or `compensation=False`."""
 
     @property
     def method(self) -> Method[..., Req, Res]:
@@ -129,6 +145,17 @@ class MethodLike(Protocol[Req, Res]):
 MethodOrCall: TypeAlias = MethodLike[Req, Res] | Call[Req, Res]
 Compensation: TypeAlias = MethodOrCall[Any, Any] | Callable[[Res], Call[Any, Any]]
 """A method, a call, or a function from a reference to the action's response to a call."""
+
+
+def with_declared(method: Method[..., Any, Any], given: Mapping[str, Any]) -> dict[str, Any]:
+    """Add what a step's decorator declares about its undoing to the options of a call, unless those override it."""
+    options = dict(given)
+    if method.has_nothing_to_undo and options.get("compensation") is None:
+        if method.read_only:
+            options.setdefault("read_only", True)
+        else:
+            options["compensation"] = False
+    return options
 
 
 def method_of(given: object, where: str) -> Method[..., Any, Any]:

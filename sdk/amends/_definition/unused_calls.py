@@ -1,9 +1,16 @@
-"""Detects code that calls a step as if it were a plain function. That only describes a call, and runs nothing."""
+"""Detects code that calls a step as if it were a plain function. That only describes a call, and runs nothing.
+
+The opposite mistake is to call a compensation in a saga function, which would run it again in each replay.
+"""
 
 from __future__ import annotations
 
+import inspect
+import warnings
+from collections.abc import Callable
 from contextvars import ContextVar
-from typing import TypeAlias
+from functools import wraps
+from typing import Any, NoReturn, TypeAlias
 from weakref import ref
 
 WeakCalls: TypeAlias = list[tuple[ref[object], str]]
@@ -12,6 +19,9 @@ _unused: ContextVar[list[tuple[object, str]] | None] = ContextVar("amends_unused
 
 unused_in_run: ContextVar[WeakCalls | None] = ContextVar("amends_unused_in_run", default=None)
 """The calls that the current saga function has passed to no step yet, each with its method's name."""
+
+fail_run: ContextVar[Callable[[str], NoReturn] | None] = ContextVar("amends_fail_run", default=None)
+"""Fails the run of the current saga function with a message, in a way that the function cannot catch."""
 
 
 class UnusedCalls:
@@ -28,13 +38,49 @@ class UnusedCalls:
         _unused.reset(self._token)
 
 
+class DropWarning:
+    """Warns if its call is dropped unused, as Python does for a coroutine.
+
+    A function with an ordinary signature may have had other callers before it became a step, and they now run nothing.
+    """
+
+    def __init__(self, name: str) -> None:
+        self.text = (
+            f"{name}(...) only describes a call, and runs nothing: pass it to a saga or a client. To run a step's code,"
+            " call its `function`"
+        )
+        # A handler and a saga function report their unused calls themselves.
+        self.is_armed = _unused.get() is None and unused_in_run.get() is None
+
+    def __del__(self) -> None:
+        if self.is_armed:
+            warnings.warn(self.text, RuntimeWarning, stacklevel=2)
+
+
 def note_described(call: object, step: str) -> None:
     if (unused := _unused.get()) is not None:
         unused.append((call, step))
 
 
-def note_used(call: object) -> None:
+def note_used(call: Any) -> None:
+    if call.drop_warning:
+        call.drop_warning.is_armed = False
     if unused := _unused.get():
         unused[:] = [(described, step) for described, step in unused if described is not call]
     if in_run := unused_in_run.get():
         in_run[:] = [(reference, method) for reference, method in in_run if reference() is not call]
+
+
+def refused_in_run(compensation: Callable[..., Any]) -> Callable[..., Any]:
+    """Return a compensation that any code can call, except a saga function."""
+
+    def call_sync(*args: object, **kwargs: object) -> Any:
+        is_in_handler = _unused.get() is not None
+        if not is_in_handler and (fail := fail_run.get()):
+            fail(f"calling the compensation {compensation.__name__} would run it in each replay: use saga.compensate()")
+        return compensation(*args, **kwargs)
+
+    async def call_async(*args: object, **kwargs: object) -> object:
+        return await call_sync(*args, **kwargs)
+
+    return wraps(compensation)(call_async if inspect.iscoroutinefunction(compensation) else call_sync)

@@ -77,6 +77,8 @@ def checked_step(
 
     if action is not None:
         action.options.check(where)
+        if not options.form.HasField("poll"):  # Each poll is an attempt, so `maximum_attempts` would end the polling.
+            action = action.with_declared_retry()
         action.call.template.check_reusable(scope, where)
         reads = [*reads, *action.call.template.sources]
     options.check(where)

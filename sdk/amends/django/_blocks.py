@@ -10,7 +10,7 @@ from datetime import timedelta
 from functools import wraps
 from typing import Any, NoReturn, ParamSpec, TypeVar, cast, overload
 
-from amends._definition.functions import BarrierDatabase
+from amends._definition.services import BarrierDatabase
 from amends._storage.barrier.acquisition import GuardedCall
 from amends._storage.barrier.effect import Effect, GuardedEffect
 from amends._storage.barrier.errors import BarrierUseError

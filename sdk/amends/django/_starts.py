@@ -5,10 +5,13 @@ from __future__ import annotations
 import json
 import logging
 import warnings
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar, Unpack, overload
 
 from django.db import Error, connections
 
+from amends._client.start_requests import StartOptions
+from amends._definition.methods import Call
+from amends._definition.parameters import NO_INPUT
 from amends._storage.barrier.effect import GuardedEffect
 from amends._storage.barrier.guards import current_block
 from amends._storage.outbox.errors import OutboxUseError
@@ -31,9 +34,15 @@ In = TypeVar("In")
 log = logging.getLogger("amends.django")
 
 
+@overload
+def start_saga(saga: Call[Any, Any], *, using: str | None = None, **options: Unpack[StartOptions]) -> str: ...
+@overload
 def start_saga(
-    saga: Saga[In, Any] | str,
-    input: In,  # noqa: A002 - matches `Saga.input`
+    saga: Saga[In, Any] | str, input: In, *, using: str | None = None, **options: Unpack[StartOptions]
+) -> str: ...
+def start_saga(
+    saga: Call[Any, Any] | Saga[In, Any] | str,
+    input: In = NO_INPUT,  # noqa: A002 - matches `Saga.input`
     *,
     saga_id: str | UUID | None = None,
     labels: Mapping[str, str] | None = None,

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar, Unpack, overload
 
+from amends._client.start_requests import StartOptions
+from amends._definition.methods import Call
+from amends._definition.parameters import NO_INPUT
 from amends._storage.outbox.starts import start_row
 from amends.outbox.publishing import add_row
 
@@ -19,9 +22,21 @@ if TYPE_CHECKING:
 In = TypeVar("In")
 
 
+@overload
+def start_saga(
+    saga: Call[Any, Any], *, session: Session | AsyncSession | None = None, **options: Unpack[StartOptions]
+) -> str: ...
+@overload
 def start_saga(
     saga: Saga[In, Any] | str,
-    input: In,  # noqa: A002 - matches `Saga.input`
+    input: In,
+    *,
+    session: Session | AsyncSession | None = None,
+    **options: Unpack[StartOptions],
+) -> str: ...
+def start_saga(
+    saga: Call[Any, Any] | Saga[In, Any] | str,
+    input: In = NO_INPUT,  # noqa: A002 - matches `Saga.input`
     *,
     saga_id: str | UUID | None = None,
     labels: Mapping[str, str] | None = None,

@@ -145,7 +145,7 @@ async def valid(saga: RunningSaga, item: Item) -> None: ...
 
 @pytest.mark.parametrize("function", [no_input_type, no_return_type, no_saga, not_async])
 def test_wrong_signature_is_refused(shop, function):
-    with pytest.raises(DefinitionError, match="must be annotated as"):
+    with pytest.raises(DefinitionError, match=r"must be annotated (as|with its type)"):
         shop.saga()(function)
 
 

@@ -84,7 +84,8 @@ FaultMatrix(trip, input=PlanTrip(), world=Saga)  # M36 not a world
 async def start_and_wait(client: SagaClient) -> None:
     """Client mistakes."""
     await client.start(trip, FindBookingRequest())  # M18 another input
-    handle = await client.start(trip, PlanTrip(), saga_id=7)  # M19 an int for an id
+    await client.start(trip, PlanTrip(), saga_id=7)  # M19 an int for an id
+    handle = await client.start(trip, PlanTrip())
     match await handle.wait():
         case Committed(output=planned):
             await client.get(planned.booking_id)  # M20 no such field of the output

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, NamedTuple
 
-from amends._shared.payloads.rules import payload_form
+from amends._shared.payloads.rules import BOX, payload_form
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.definitions.bindings.builders import source_of
 from amends_coordinator.definitions.errors import choices, did_you_mean, quote
@@ -211,6 +211,8 @@ def resolve_by_name(
     violations: ViolationList,
 ) -> None:
     """Bind each unfilled field to the first source (kind, step, type) that has a field of the same name and type."""
+    # The field that carries a plain result is named `value`. It must not hide an action's parameter of that name.
+    sources = [(kind, step, message) for kind, step, message in sources if payload_form(message) != BOX]
     filled, left_empty = mentioned_fields(template, target)
     members: dict[str, list[tuple[str, SourceField]]] = {}
     for field in sorted(target.fields, key=lambda field: field.number):

@@ -28,6 +28,8 @@ CHANGES = PayloadField.VALIDATOR_CHANGES
 Values = dict[str, Any]
 NO_KEY = object()
 """The default of a `TypedDict`'s key that is not required."""
+CONSTANT = "amends_constant"
+"""The key of a field's metadata that holds a parameter's default. A dataclass takes a mutable one only as a factory."""
 
 log = logging.getLogger("amends.definition")
 
@@ -408,8 +410,8 @@ def _dataclass_fields(cls: type) -> list[Declared]:
         Declared(
             name=field.name,
             hint=hints[field.name],
-            default=field.default,
-            factory=None if field.default_factory is MISSING else field.default_factory,
+            default=field.metadata.get(CONSTANT, field.default),
+            factory=None if field.default_factory is MISSING or CONSTANT in field.metadata else field.default_factory,
             redacted=not field.repr,
         )
         for field in fields

@@ -7,7 +7,7 @@ from functools import partial
 
 from google.protobuf.message import DecodeError, Message
 
-from amends._definition.payloads import codec_of, message_class
+from amends._definition.payloads import message_class
 from amends._storage.barrier import acquisition
 from amends._storage.barrier.acquisition import GuardedCall
 from amends._storage.barrier.coverage import watch_other_connections
@@ -15,6 +15,7 @@ from amends._storage.barrier.errors import UNDEFINED_TABLE, BarrierUseError, Und
 from amends._storage.barrier.guards import GuardedWork, limit_lock_wait
 from amends._storage.barrier.rules import RowState, Rule
 from amends._storage.barrier.store import Store
+from amends.errors import DefinitionError
 from amends.participant import _wire as wire
 from amends.participant._guards import Answer, Verdict
 from amends.participant.context import Direction, StoredAction
@@ -107,9 +108,10 @@ class GuardedTransaction(GuardedWork):
 
 def guarded_lookup(name: str, response: type[object]) -> Callable[[GuardedCall], GuardedWork]:
     """Check the response class, and return the work to open. `name` is the public function."""
-    if not (hasattr(response, "FromString") or codec_of(response)):
-        raise BarrierUseError(f"{name} needs the action's response class, got {response!r}")
-    return partial(_GuardedLookup, response=message_class(response))
+    try:
+        return partial(_GuardedLookup, response=message_class(response))
+    except DefinitionError:
+        raise BarrierUseError(f"{name} needs the action's response class, got {response!r}") from None
 
 
 class _GuardedLookup(GuardedWork):

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from opentelemetry import context
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 from amends._client.arguments import invalid_argument
 from amends._client.client import SagaClient
-from amends._client.start_requests import StoredStart, start_request
+from amends._client.start_requests import StoredStart, saga_and_input, start_request
 from amends._definition.options import check_identifier
 from amends._definition.saga import Saga, has_locks
 from amends._shared.locks import lock_values
@@ -29,20 +29,19 @@ if TYPE_CHECKING:
     from amends._storage.outbox.event import Event, Publisher
     from amends.v1.saga_service_pb2 import StartSagaRequest
 
-In = TypeVar("In")
-
 TOPIC = "amends.start-saga"
 CONTENT_TYPE = "application/vnd.amends.start-saga.v1"
 
 
 def start_row(
-    saga: Saga[In, Any] | str,
-    saga_input: In,
+    given: object,
+    given_input: object,
     saga_id: str | UUID | None,
     labels: Mapping[str, str] | None,
     metadata: Mapping[str, str] | None,
 ) -> Row:
     """Validate a start and return its row, whose key is the saga's id."""
+    saga, saga_input = saga_and_input(given, given_input)
     if saga_id is None:
         saga_id = new_saga_id()
     request = start_request(saga, saga_input, saga_id, labels, metadata)

@@ -22,6 +22,7 @@ from amends._client.handle import unpack
 from amends._client.step_requests import CallOptions
 from amends._definition.descriptors import step_options
 from amends._definition.functions import FunctionStep
+from amends._definition.payloads import require_class
 from amends._shared.payloads.marks import attach, detach, table_in_any
 from amends.adk._payloads.arguments import Arguments
 from amends.adk._payloads.protobuf import leaves
@@ -115,6 +116,9 @@ class Action:
         self.description = f"Calls {self.method.full_name}."
         if isinstance(step, FunctionStep):
             function = cast("FunctionStep[Any, Any]", step).function  # type: ignore[redundant-cast]  # for pyright
+            if step.signature.parameters.is_derived:
+                raise DefinitionError(f"{maker} needs a step that takes one payload class, which {step.name} does not")
+            require_class(self.method.response, f"{maker}: the result of {step.name}")
             self.name = name or step.name
             self.description = inspect.getdoc(function) or self.description
         self.arguments = Arguments(self.method.request)

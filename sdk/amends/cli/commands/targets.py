@@ -22,9 +22,9 @@ from typing import Any, TypeGuard, cast
 
 from google.protobuf.descriptor_pb2 import FileDescriptorSet
 
-from amends._definition.functions import Service
 from amends._definition.proto_files import proto_sources
 from amends._definition.saga import Saga, missing_ok_steps
+from amends._definition.services import Service
 from amends._operator.errors import USAGE, CommandError
 from amends._shared.modules import is_existing_file, is_path, module_name, search_in, split_reference
 from amends.cli.commands.definition_files import read_definition

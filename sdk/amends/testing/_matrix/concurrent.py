@@ -29,7 +29,16 @@ from amends.testing._matrix.family import known_signals
 from amends.testing._matrix.faults import COMPENSATION
 from amends.testing._matrix.races import Search, explore, open_world, run_scheduled
 from amends.testing._matrix.report import Result, findings_of, merged, stop_text
-from amends.testing._matrix.world import ConcurrentWorld, MatrixSpec, Program, SharedWorld, Trait, WorldMaker, traits_of
+from amends.testing._matrix.world import (
+    ConcurrentWorld,
+    MatrixSpec,
+    Program,
+    SharedWorld,
+    Trait,
+    WorldMaker,
+    kept_input,
+    traits_of,
+)
 from amends.testing._runtime.fault import RunFactory
 from amends.testing._runtime.rehearsal import FunctionFailedError
 from amends.testing._runtime.scheduler import Scheduler, current_scheduler
@@ -78,7 +87,9 @@ def members_of(sagas: object, inputs: Sequence[object] | None) -> tuple[Member, 
         is_program = callable(member) and not issubclass(type(member), Saga)
         pair = cast("tuple[object, ...]", member) if issubclass(type(member), tuple) else ()
         is_saga_with_input = len(pair) == 2 and isinstance(pair[0], Saga)
-        if not (is_program or is_saga_with_input):
+        if is_saga_with_input:
+            kept_input(pair[1])
+        elif not is_program:
             raise DefinitionError(f"expected a (saga, input) pair or a client-driven program, got {member!r}")
     return cast("tuple[Member, ...]", tuple(members))
 

@@ -8,6 +8,7 @@ from dataclasses import replace
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Generic, TypeAlias, TypeGuard, TypeVar, cast, overload
 
+from amends._definition.methods import Call
 from amends._definition.saga import Saga
 from amends.errors import DefinitionError
 from amends.results import Committed, Compensated, CompensationFailed
@@ -36,7 +37,17 @@ from amends.testing._matrix.races import open_world, race_of, run_with_races
 from amends.testing._matrix.report import FaultMatrixFailure, Result, merged, stop_text
 from amends.testing._matrix.selection import LATE_DISCOVERY, LateCases, Selection
 from amends.testing._matrix.webhooks import uses_webhook
-from amends.testing._matrix.world import MatrixSpec, Program, Scenario, Trait, World, WorldMaker, signals_of, traits_of
+from amends.testing._matrix.world import (
+    MatrixSpec,
+    Program,
+    Scenario,
+    Trait,
+    World,
+    WorldMaker,
+    kept_input,
+    signals_of,
+    traits_of,
+)
 from amends.testing._runtime.journal import CoordinatorFailed, JournalEvent
 from amends.testing._runtime.rehearsal import FunctionFailedError, OperatorRequiredError, Rehearsal
 from amends.testing._runtime.virtual_time import StuckError, run
@@ -84,7 +95,7 @@ class FaultMatrix(Generic[In, Out]):
 
     Args:
         saga: The declared saga or saga function under test.
-        input: An input with which the saga commits when no fault is injected.
+        input: An input, or a call of the saga, with which the saga commits when no fault is injected.
         world: Called once per case. Returns an async context manager that yields the `World`.
         forbid: Traits that fail a case even though the saga ended correctly, such as `Trait.UNPROVEN`.
         signals: For each `wait_for` and `wait_for_first` step, by name, a signal with which the saga commits. A wait
@@ -103,7 +114,7 @@ class FaultMatrix(Generic[In, Out]):
         self,
         saga: Saga[In, Out],
         *,
-        input: In,  # noqa: A002 - the word that definitions use
+        input: In | Call[In, Out],  # noqa: A002 - the word that definitions use
         world: WorldMaker,
         forbid: Collection[Trait] = (),
         signals: Mapping[str, object] | None = None,
@@ -115,7 +126,7 @@ class FaultMatrix(Generic[In, Out]):
         self._key_conflicts = host_names(key_conflicts)
         self._saga_id = saga_id
         self.saga = saga
-        self.input = input
+        self.input = kept_input(input)
         self.world = world
         self.forbid = traits_of(forbid)
         self.signals = signals_of(signals)

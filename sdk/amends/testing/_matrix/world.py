@@ -9,6 +9,8 @@ from dataclasses import KW_ONLY, dataclass, field
 from enum import StrEnum
 from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeAlias, TypeVar
 
+from amends._definition.methods import Call
+from amends._definition.unused_calls import note_used
 from amends.errors import DefinitionError
 from amends.results import Committed, Compensated, CompensationFailed
 
@@ -94,7 +96,7 @@ class Scenario(Generic[In_co]):
     Attributes:
         name: Follows the saga's name in the names of its cases.
         expect: How the saga ends without a fault: `Committed`, `Compensated` or `CompensationFailed`.
-        input: The input of a declared saga.
+        input: The saga's input, or its call.
         world: Creates the world of each case.
         signals: The signal or `Webhook` of each wait of a declared saga. A wait that is left out gets none.
         metadata: The metadata of a declared saga.
@@ -107,7 +109,7 @@ class Scenario(Generic[In_co]):
     name: str
     _: KW_ONLY
     expect: type[End]
-    input: In_co | None = None
+    input: In_co | Call[Any, Any] | None = None
     world: WorldMaker | None = None
     signals: Mapping[str, object] | None = None
     metadata: Mapping[str, str] | None = None
@@ -122,6 +124,14 @@ class Scenario(Generic[In_co]):
                 f"got {self.expect!r}"
             )
         signals_of(self.signals)
+        kept_input(self.input)
+
+
+def kept_input(given: Any) -> Any:
+    """Count a saga's call as used, although a test run may select no case that starts it."""
+    if given.__class__ is Call:
+        note_used(given)
+    return given
 
 
 def signals_of(given: Mapping[str, object] | None) -> dict[str, object]:

@@ -296,8 +296,8 @@ async def awaited_alone(order: Order) -> None: ...
     [
         (None, with_session, "names no database"),
         (False, with_session, "names no database"),
-        (sessionmaker(), without_session, r"\(request: Request, session\) -> Response"),
-        (amends.django.Database(), with_session, r"\(request: Request\) -> Response"),
+        (sessionmaker(), without_session, "must take `session: Session` or `AsyncSession` first"),
+        (amends.django.Database(), with_session, "on SQLAlchemy takes a session"),
     ],
 )
 def test_declaration_must_fit_the_database(database, function, problem):
@@ -315,7 +315,7 @@ def test_plain_step_with_a_session_is_told_of_transaction():
 def test_compensation_must_take_the_session():
     def release(order: Order, response: None) -> None: ...
 
-    with pytest.raises(DefinitionError, match=r"\(request: Order, response: None, session\)"):
+    with pytest.raises(DefinitionError, match=r"the session first.*\(order: Order, response: None\)"):
         new_service(barrier=sessionmaker()).transaction(with_session).compensate(release)
 
 

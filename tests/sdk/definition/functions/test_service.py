@@ -135,8 +135,8 @@ def test_wrong_input_is_refused():
         outcome(trip, Booking(1))
 
 
-def takes_text(request: str) -> None: ...
-def may_return_none(request: Stay) -> Booking | None: ...
+def takes_object(request: object) -> None: ...
+def returns_object(request: Stay) -> object: ...
 def ignores_unknown(request: Stay, booking: Booking) -> None: ...
 
 
@@ -146,13 +146,13 @@ def ignores_unknown(request: Stay, booking: Booking) -> None: ...
         (lambda: Service("Hotels"), "package.Service"),
         (lambda: Service("a.Empty").descriptor, "has no steps"),
         (lambda: hotels.step(outcome), "outcome must be annotated"),
-        (lambda: hotels.step(takes_text), "request type of takes_text"),
-        (lambda: hotels.step(may_return_none), "return type of may_return_none"),
+        (lambda: hotels.step(takes_object), "takes_object.request has the unsupported type"),
+        (lambda: hotels.step(returns_object), "return type of returns_object"),
         (lambda: hotels.step(book_room), "expected a function"),
         (lambda: hotels.step(pay.function), "declare all its functions before"),
         (lambda: Service("a.B").step(pay.function).service.step(pay.function), "a.B/Pay is already declared"),
         (lambda: book_room.compensate(ignores_unknown), r"response: Booking \| None"),
-        (lambda: book_room.lookup(echo.function), "lookup echo must be"),
+        (lambda: book_room.lookup(echo.function), "lookup echo must return Booking"),
         (lambda: pay.lookup(pay.function), "must return a value"),
         (lambda: book_room(trip.input), "takes .*Stay, but saga.input"),
         (

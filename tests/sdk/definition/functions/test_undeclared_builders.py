@@ -365,7 +365,7 @@ def test_retry_repairs_a_started_saga_once_a_service_has_the_class(models):
             del derive._codecs[models.Refund]  # as in a process that imports neither the saga nor the class
             (letter,) = (await rehearsal.settled("s")).dead_letters
             assert "Call builds(Refund) on a function service of the saga" in letter.last_error
-            message_class(models.Refund)
+            derive.codec_of(models.Refund)
             await rehearsal.retry(letter.dead_letter_id)
             return await rehearsal.settled("s")
 

@@ -1,0 +1,469 @@
+"""A `Service`: the decorators that declare steps and saga functions, and the method names that they take."""
+
+from __future__ import annotations
+
+import inspect
+import re
+import sys
+from collections.abc import Callable, Collection, Mapping, Sequence
+from functools import partial
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Literal,
+    Unpack,
+    cast,
+)
+
+from amends._definition.builders import BaseService, builder_of, built_class
+from amends._definition.descriptors import descriptor_set
+from amends._definition.functions import (
+    FUNCTION_NAME,
+    FunctionStep,
+    MethodStep,
+    checked_aliases,
+    descriptors_of,
+    is_user_step,
+)
+from amends._definition.methods import declarations
+from amends._definition.options import (
+    CompensationFailurePolicy,
+    Guarantee,
+    Retry,
+    check_duration,
+    check_type,
+    declared_limits,
+)
+from amends._definition.proto_files import DerivedService, proto_sources, register_service
+from amends._definition.saga_functions import SagaFunction, requires_options
+from amends._definition.service_files import service_file
+from amends._definition.signatures import signature_of
+from amends._definition.step_declarations import StepDeclaration
+from amends._definition.step_signatures import is_method_step
+from amends._inference import database_writes
+from amends._shared import engine_events
+from amends.errors import DefinitionError
+from amends.v1 import annotations_pb2
+
+if TYPE_CHECKING:
+    from datetime import timedelta
+
+    from google.protobuf.descriptor import MethodDescriptor, ServiceDescriptor
+
+    from amends._definition.decorator_types import SagaDecorator, StepDecorator, TransactionDecorator
+
+
+_SERVICE_NAME = rf"{FUNCTION_NAME}(\.{FUNCTION_NAME})+"
+
+
+def _step_decorator(method: Callable[..., Any]) -> StepDecorator:
+    """Give a method the overloads of a protocol, which also serve the decorator that it returns for options."""
+    return cast("StepDecorator", method)
+
+
+def _transaction_decorator(method: Callable[..., Any]) -> TransactionDecorator:
+    return cast("TransactionDecorator", method)
+
+
+class BarrierDatabase:
+    """Base class of `amends.django.Database`, which names a barrier's database without a session factory."""
+
+    using: str | None
+
+
+class Service(BaseService):
+    """A gRPC service made of Python functions. It needs no proto file.
+
+        theatre = Service("theatre.BoxOffice", barrier=sessions)
+
+        @theatre.transaction
+        def hold(session: Session, seat: str, guest: str) -> int: ...
+
+        @hold.compensate
+        def release(session: Session, seat: str) -> None: ...
+
+    Use `transaction` for a step that changes your database, and `step` with `amends.http.send` for one that calls an
+    API. Pass the service to `embedded` or `ParticipantServer.add`. If its steps are methods, pass an instance of their
+    class instead. Declare all its functions before you serve it. A saga may use a step before the others are declared.
+
+    In a notebook or the REPL, you may run a cell again, or add a step after serving. A server or `Rehearsal` keeps the
+    functions that it was given, so create a new one afterwards. A function replaces the earlier one of its name. A
+    plain function's step keeps its compensation and lookup, unless its types changed. After you edit a class or create
+    the `Service` again, also run the cells of its steps, their compensations and its sagas.
+
+    Args:
+        name: The full name, "package.Service".
+        barrier: The database in which the steps open their barrier: a `sessionmaker`, an `async_sessionmaker` or an
+            `amends.django.Database`. A compensation then always gets the stored response, and `send` refuses a write
+            outside `effect`. It also makes the promise of `ignore_database_writes`. False declares that no step uses a
+            barrier. Default: the SDK guesses from the functions' code. If the compensations of `step` functions are
+            both sync and async, pass a `sessionmaker`; the async ones may still use an `async_sessionmaker`.
+        barrier_attribute: For steps that are methods, the instance's attribute that holds `barrier`, such as
+            "sessions" or "store.sessions". It is read once, when you serve the instance.
+        guarantee: How the functions of `step` deduplicate calls. Default: `Guarantee.KEY`. Those of `transaction`
+            always have `Guarantee.BARRIER`.
+        timeout: The default deadline of one attempt of each function. Default: 5 s.
+        idempotency_window: How long the functions remember a key. Default: forever.
+        concurrency: The most calls of its functions that run at once in one process. Further calls wait, which costs
+            them no timeout or budget. Compensations go first. A step must not wait for a saga that needs the same
+            limit, because the waiting steps could take every slot. The client refuses that wait, unless it knows the
+            saga only by name. Default: unlimited.
+        rate: The most calls of its functions that start per second in one process, evenly spaced. Default: unlimited.
+        aliases: Former full names. The service is also served under them, for the sagas that started before a rename.
+        ignore_database_writes: The service promises that its steps commit no write before a `send` that must be undone
+            if the request is refused. A rejected step is not compensated, so such a write would stay, although the saga
+            ends `Compensated`. A log entry or a cached token may stay. Nothing checks the promise, except a fault
+            matrix whose `check` looks at that state. Default: the SDK watches Django and SQLAlchemy for writes.
+    """
+
+    def __init__(  # noqa: PLR0913 - each option has a default and is given by name
+        self,
+        name: str,
+        *,
+        barrier: Callable[[], object] | BarrierDatabase | Literal[False] | None = None,
+        barrier_attribute: str | None = None,
+        guarantee: Guarantee | None = None,
+        timeout: timedelta | None = None,
+        idempotency_window: timedelta | None = None,
+        concurrency: int | None = None,
+        rate: float | None = None,
+        aliases: Collection[str] = (),
+        ignore_database_writes: bool = False,
+    ) -> None:
+        if not re.fullmatch(_SERVICE_NAME, str(name), re.ASCII):
+            raise DefinitionError(f'invalid service name {name!r}: write "package.Service", such as "travel.Hotels"')
+        check_type(f"{name}: guarantee", guarantee, Guarantee)
+        if type(ignore_database_writes) is not bool:
+            raise DefinitionError(f"{name}: ignore_database_writes must be a bool, got {ignore_database_writes!r}")
+        check_type(f"{name}: barrier_attribute", barrier_attribute, str)
+        if barrier is not None:
+            check_barrier(f"{name}: barrier", barrier)
+            if barrier_attribute is not None:
+                raise DefinitionError(f"{name}: pass either barrier or barrier_attribute, not both")
+
+        # Other threads may query by the time that a step runs, so SQLAlchemy gets its listeners now.
+        engine_events.attach()
+
+        self.name = name
+        self.guarantee = guarantee
+        self.ignore_database_writes = ignore_database_writes
+        self.barrier = barrier
+        self.barrier_attribute = barrier_attribute
+        self.is_served = False
+        self.aliases = checked_aliases(name, aliases, _SERVICE_NAME, example="travel.Hotels")
+        self.steps: tuple[FunctionStep[Any, Any], ...] = ()
+        self._limits = declared_limits(name, concurrency, rate)
+        self._step_names: dict[str, str] = {}  # by each of their gRPC methods
+        self._derived: dict[str, DerivedService] = {}  # by the service's name and by each alias
+        self._options = annotations_pb2.StepOptions()
+        if guarantee is not None:
+            self._options.guarantee = guarantee.value
+        for option, duration in (("timeout", timeout), ("idempotency_window", idempotency_window)):
+            check_duration(f"{name}: {option}", duration)
+            if duration is not None:
+                getattr(self._options, option).FromTimedelta(duration)
+
+    def __repr__(self) -> str:
+        return f"<service {self.name}>"
+
+    @_step_decorator
+    def step(
+        self,
+        function: Callable[..., Any] | None = None,
+        *,
+        concurrency: int | None = None,
+        rate: float | None = None,
+        aliases: Collection[str] = (),
+        **declared: Unpack[StepDeclaration],
+    ) -> Any:
+        """Declare a sync or async function as a step. `book_room` becomes the method `BookRoom`.
+
+            @apis.step(rejects=CardError, timeout=timedelta(seconds=15))
+            def charge(card: str, amount: Decimal) -> str: ...
+
+        Annotate its parameters and its result with payload classes, or with any type that their fields may have. It
+        may be a method, whose first parameter is `self`. It can be called twice with one key, so it must be safe to
+        repeat. For work in your own database, use `transaction`, which makes it so.
+
+        Calling the step only describes a call for a saga. If the function has other callers, leave it undecorated, and
+        write `charge = apis.step(payments.charge, rejects=CardError)`.
+
+        Keyword Args:
+            rejects: The exceptions that prove that the action did nothing, and that a retry will not help: a class,
+                several, or a mapping from classes to reasons. Each becomes a `Rejected`, and its text is stored with
+                the saga. The default reason for `CardError` and its subclasses is `CARD_ERROR`. The step's `function`
+                still raises the exception itself. In a compensation or lookup, it stays an ordinary error.
+            sealed: Those exceptions also prove that no earlier attempt with this key has taken effect, or ever will.
+            timeout: The deadline of one attempt of the action, its compensation or its lookup. Default: the service's.
+            retry: The action's retry policy, except in `Saga.poll`. A call may override this option, and likewise
+                `timeout`, `read_only` and `compensation`. Of these four, a JSON definition inherits only `timeout`.
+            read_only: The step has no effect, so it needs no compensation.
+            compensation: `False` declares an effect that may stay after a rollback, as in `Saga.step`.
+            concurrency: As for `Service`, whose own limit applies too. It also counts the compensation and the lookup.
+            rate: The same, for the calls that start per second.
+            aliases: Former names of the function, under which all three methods are served too.
+
+        Raises:
+            DefinitionError: An annotation is missing or unsupported, an option is invalid, or the name is taken.
+        """
+        if function is None:
+            return partial(self.step, concurrency=concurrency, rate=rate, aliases=aliases, **declared)
+        return self._add(function, concurrency, rate, aliases, declared, is_transaction=False)
+
+    @_transaction_decorator
+    def transaction(
+        self,
+        function: Callable[..., Any] | None = None,
+        *,
+        concurrency: int | None = None,
+        rate: float | None = None,
+        aliases: Collection[str] = (),
+        **declared: Unpack[StepDeclaration],
+    ) -> Any:
+        """Declare a step that changes the service's database once, however its calls are repeated or delayed.
+
+            @theatre.transaction
+            def hold(session: Session, seat: str, guest: str) -> int: ...
+
+        The function and its compensation each run in one transaction of the database in `barrier=`, and take its
+        session first. Write `def` for a `sessionmaker`, and `async def` for an `async_sessionmaker`. With
+        `amends.django.Database()`, write `def` and leave out the session. Parameters, methods and options are as for
+        `step`. A function with one payload class may also take `(request, session)`.
+
+        The transaction commits after the function returns, together with the call's key and response, so do not call
+        `commit()`. Any exception rolls it back. A repeated call gets the stored response, and the compensation runs
+        only if the action happened. The step has `Guarantee.BARRIER`, and a lookup that reads the stored response.
+        `amends.barrier.transaction` has the rules for savepoints, rejections, outages and standbys.
+
+        A deadlock, serialization failure or lock timeout counts as `TryLater`, unless the attempt has written through
+        another connection or `send`.
+
+        A step that opened `barrier.transaction` or `amends.django.atomic` itself can change to this decorator while
+        its sagas run. If it did not declare `Guarantee.BARRIER`, deploy when none of its calls is in flight. The retry
+        of an interrupted call marks the saga `unproven`, and a pivot that is then rejected needs an operator.
+
+        Raises:
+            DefinitionError: The service names no database, the parameters do not fit it, or the name is taken.
+        """
+        if self.barrier_attribute is None and (self.barrier is None or self.barrier is False):
+            raise DefinitionError(
+                f"{self.name} names no database for a transaction: pass barrier=sessions or "
+                "barrier=amends.django.Database() to its Service"
+            )
+        if function is None:
+            return partial(self.transaction, concurrency=concurrency, rate=rate, aliases=aliases, **declared)
+        return self._add(function, concurrency, rate, aliases, declared, is_transaction=True)
+
+    @requires_options
+    def saga(  # noqa: PLR0913 - each option is given by name
+        self,
+        *,
+        timeout: timedelta,
+        signals: Mapping[str, type] | None = None,
+        name: str | None = None,
+        retry: Retry | None = None,
+        concurrency: int | None = None,
+        lock_timeout: timedelta | None = None,
+        compensation_failure_policy: CompensationFailurePolicy | None = None,
+        built_by: Service | None = None,
+        participant: str = "",
+        aliases: Collection[str] = (),
+    ) -> SagaDecorator:
+        """Declare a saga that is an ordinary function, with loops and branches, and that survives a crash.
+
+            @shop.saga(timeout=timedelta(days=14), signals={"approved": Approval})
+            async def renew(saga: RunningSaga, bill: Bill) -> Receipt:
+                await saga.call("seat", reserve(bill.seat))
+                if bill.cents > 100_000:
+                    await saga.wait_for("approved", Approval)
+                return await saga.pivot("pay", charge(bill))
+
+        See `SagaFunction`, the result, for the rules. A plain `def` takes a `SyncRunningSaga`. Serve it with `embedded`
+        or `ParticipantServer`, which also register its definition. `renew` takes the method name `RunRenew`.
+
+        Args:
+            timeout: As for `Saga`. It includes the waits, and the time that a dead letter is open.
+            signals: The class of each signal that the function waits for, by a name of at most 48 characters.
+            name: The saga's name. Default: the function's. To change the steps while sagas run, keep the old function,
+                and declare a new one below it with the same `name`. A server registers the last one, which becomes the
+                default version if it is new. To go back to an earlier one, use `amends definition apply`.
+            retry: The delays between failed runs. `maximum_refusal_count` failures in a row open the dead letter.
+                Default: 10 failures, 1 s to 60 s apart.
+            concurrency: The most live runs in one process. A waiting saga has none. Further runs wait at the
+                coordinator. The service's own limits count only steps. Default: 1,000, or 100 for a plain `def`.
+            lock_timeout: As for `Saga`, like `compensation_failure_policy` and `built_by`.
+            participant: The participant that runs the function, if several serve this service.
+            aliases: Former names of the function, for the sagas that started before a rename.
+
+        Raises:
+            DefinitionError: An annotation is missing, an option is invalid, or the method name is taken.
+        """
+        if cast("object", timeout) is None:
+            raise DefinitionError("a saga function needs a timeout: pass a timedelta that allows for all its waits")
+        check_type("signals", signals, Mapping)
+        check_type("retry", retry, Retry)
+        # This only validates `concurrency`. The worker that runs the function enforces it.
+        declared_limits(self.name, concurrency, None)
+
+        def declare(function: Callable[..., Any]) -> SagaFunction[Any, Any]:
+            saga = SagaFunction[Any, Any](
+                function,
+                *signature_of(function),
+                name=function.__name__ if name is None else name,
+                service=self.name,
+                signals=signals or {},
+                concurrency=concurrency,
+                timeout=timeout,
+                lock_timeout=lock_timeout,
+                compensation_failure_policy=compensation_failure_policy,
+                built_by=built_by,
+            )
+            saga.declare_steps(self._add_launch(saga, aliases), retry, participant)
+            return saga
+
+        return cast("SagaDecorator", declare)
+
+    @property
+    def saga_functions(self) -> tuple[SagaFunction[Any, Any], ...]:
+        """The sagas that `saga` has declared, in order."""
+        return tuple(step.launched for step in self.steps if step.launched is not None)
+
+    def _add_launch(self, saga: SagaFunction[Any, Any], aliases: Collection[str]) -> FunctionStep[Any, Any]:
+        def launch(request: object) -> None:
+            """Gives the method its name and types. The dispatcher starts a run instead of calling this."""
+
+        name = saga.function.__name__
+        launch.__name__ = f"run_{name}"
+        launch.__annotations__ = {"request": saga.input_class, "return": None}
+        vars(launch)["launches"] = saga.function
+        former_names = [f"run_{alias}" for alias in checked_aliases(name, aliases, FUNCTION_NAME, example="renew")]
+
+        step = self._add(launch, None, None, former_names, {}, is_transaction=False)
+        step.launched = saga
+        step.limits = ()
+        return step
+
+    def _add(
+        self,
+        function: Callable[..., Any],
+        concurrency: int | None,
+        rate: float | None,
+        aliases: Collection[str],
+        declared: StepDeclaration,
+        *,
+        is_transaction: bool,
+    ) -> FunctionStep[Any, Any]:
+        step_class: Any = MethodStep if is_method_step(function) else FunctionStep
+        step: FunctionStep[Any, Any] = step_class(
+            self, function, self._reserve, aliases, is_transaction=is_transaction, **declared
+        )
+        step.limits = declared_limits(f"{self.name}/{step.rpc}", concurrency, rate) + self._limits
+
+        # `amends.http` sees database writes through listeners, which are unsafe to add once other threads query.
+        has_promise = self.ignore_database_writes or self.barrier or self.barrier_attribute
+        if not has_promise and is_user_step(function) and "amends.http" in sys.modules:
+            database_writes.watch_sqlalchemy()
+
+        for old in self.steps:  # A notebook has run the step's cell again. The other two functions may be elsewhere.
+            is_same_step = (
+                old.name == step.name
+                and type(old) is step_class
+                and step_class is FunctionStep
+                and old.is_transaction == is_transaction
+            )
+            if is_same_step and descriptors_of(old.request, old.response) == descriptors_of(
+                step.request, step.response
+            ):
+                step.compensation_function = None if step.has_nothing_to_undo else old.compensation_function
+                step.lookup_function = old.lookup_function
+                step.conventions = old.conventions
+
+        other_steps = [other for other in self.steps if other.name != step.name]
+        self.steps = (*other_steps, step)
+        return step
+
+    def builds(self, *classes: type) -> None:
+        """Build these input and signal classes in a process that does not import the saga."""
+        for payload_class in classes:
+            build = builder_of(payload_class)
+            same_named = (built_class(step.function) for step in self.steps if step.name == build.__name__)
+            earlier_class = next(same_named, None)
+            if earlier_class is payload_class:
+                continue
+            # Within one module, a notebook may have run its cell again.
+            if earlier_class and earlier_class.__module__ != payload_class.__module__:
+                raise DefinitionError(
+                    f"{self.name} cannot build two classes named {payload_class.__name__}: rename one, or give it to "
+                    "another service"
+                )
+            self.step(build)
+
+    @property
+    def descriptor(self) -> ServiceDescriptor:
+        """The derived protobuf service."""
+        return self._derive(self.name).described
+
+    @property
+    def descriptors(self) -> tuple[ServiceDescriptor, ...]:
+        """The derived service, followed by one for each alias."""
+        return tuple(self._derive(name).described for name in (self.name, *self.aliases))
+
+    def _derive(self, name: str) -> DerivedService:
+        if name in self._derived:
+            return self._derived[name]
+        if not self.steps:
+            raise DefinitionError(f"service {self.name} has no steps: decorate a function with its step()")
+
+        file = service_file(name, self.steps, self._options)
+        return self._derived.setdefault(name, register_service(file, f"service {self.name}"))
+
+    def proto_files(self) -> dict[str, str]:
+        """Return the `.proto` source of the service and its payload classes, by import path.
+
+        A step `reserve` has the methods `Reserve`, `CompensateReserve` and `LookupReserve`. A class `Order` in the
+        module `shop` is the message `shop.Order`. In a JSON definition, make the compensation `by_key`, and bind its
+        `action_request` and `action_response` to the step's whole request and response.
+        """
+        return proto_sources(descriptor_set(descriptor.file for descriptor in self.descriptors).file)
+
+    def _reserve(self, step: str, function: object, rpcs: list[str]) -> None:
+        """Take the gRPC methods of one of a step's functions."""
+        is_interactive = _is_interactive(function)
+        if self.is_served and not is_interactive:
+            raise DefinitionError(f"cannot add {rpcs[0]} to {self.name}: declare all its functions before you serve it")
+        for rpc in rpcs:
+            replaces = is_interactive and self._step_names.get(rpc) == step
+            if rpcs.count(rpc) > 1 or (rpc in self._step_names and not replaces):
+                raise DefinitionError(f"{self.name}/{rpc} is already declared")
+            if not (rpc.isascii() and rpc.isidentifier()):
+                raise DefinitionError(f"invalid method name {rpc!r}: give the function an ASCII name")
+        self._step_names |= dict.fromkeys(rpcs, step)
+        self._derived = {}
+        declarations.count += 1
+
+
+def served_methods(service: Service) -> Sequence[MethodDescriptor]:
+    """Return a service's methods with the messages of the default pool, which its handlers must use."""
+    # Only the dispatcher needs this, so it is no public method.
+    return service._derive(service.name).registered.methods  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
+
+
+def check_barrier(what: str, given: object) -> None:
+    """Reject what cannot name a barrier's database. A session factory is checked further when it is served."""
+    is_factory = callable(given) and not str(getattr(given, "__module__", "")).startswith("amends.")
+    if not (is_factory or given is False or isinstance(given, BarrierDatabase)):
+        raise DefinitionError(
+            f"{what} must be a sessionmaker, an async_sessionmaker, amends.django.Database() or False, got "
+            f"{type(given).__name__}"
+        )
+
+
+def _is_interactive(function: Any) -> bool:
+    """Return whether a REPL or a notebook has defined a function, and so may define it again."""
+    inner = inspect.unwrap(getattr(function, "launches", function))
+    has_file = not hasattr(inner, "__globals__") or "__file__" in inner.__globals__
+    if payload_class := built_class(inner):  # A builder is defined again with its class.
+        inner = payload_class
+        has_file = hasattr(sys.modules.get(payload_class.__module__), "__file__")
+    has_prompt = hasattr(sys, "ps1")
+    return (has_prompt or not has_file) and "<locals>" not in inner.__qualname__

@@ -1,0 +1,61 @@
+"""What a step declares about itself in its decorator."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Mapping
+from datetime import timedelta
+from typing import Any, Literal, TypedDict
+
+from amends._definition.options import Retry, check_duration, check_type
+from amends.errors import AmendsError, DefinitionError
+
+
+class StepDeclaration(TypedDict, total=False):
+    """The options of `Service.step` and `Service.transaction` that say how a saga should treat the step."""
+
+    rejects: type[Exception] | Collection[type[Exception]]  # A mapping is a collection of its keys.
+    sealed: bool
+    timeout: timedelta | None
+    retry: Retry | None
+    read_only: bool
+    compensation: Literal[False] | None
+
+
+def check_declaration(step: str, options: Mapping[str, Any]) -> None:
+    """Raise `DefinitionError` for an invalid option. `rejection_reasons` checks `rejects`."""
+    if unknown := options.keys() - StepDeclaration.__annotations__:
+        raise DefinitionError(f"step {step} takes no {min(unknown)}=")
+    check_duration(f"step {step}: timeout", options.get("timeout"))
+    for name, expected in (("retry", Retry), ("read_only", bool), ("sealed", bool)):
+        check_type(f"step {step}: {name}", options.get(name), expected)
+
+    if options.get("compensation") not in (None, False):
+        raise DefinitionError(f"step {step}: compensation= takes only False. Declare one with @{step}.compensate")
+    if options.get("sealed") and not options.get("rejects"):
+        raise DefinitionError(f"step {step}: sealed=True needs rejects=. A Rejected that you raise has its own sealed=")
+
+
+def rejection_reasons(step: str, rejects: Any) -> dict[type, str]:
+    """Read `rejects=`, and return the reason for each exception class."""
+    reasons: dict[type, str] = {}
+    for error_class in rejects if issubclass(rejects.__class__, Collection) else [rejects]:
+        if not (isinstance(error_class, type) and issubclass(error_class, Exception)):
+            raise DefinitionError(f"step {step}: rejects= takes subclasses of Exception, got {error_class!r}")
+        if issubclass(AmendsError, error_class):
+            raise DefinitionError(
+                f"step {step}: rejects={error_class.__name__} would also match a timeout, after which the work may be "
+                "done. Name the exceptions that prove that the step did nothing"
+            )
+
+        is_mapped = issubclass(rejects.__class__, Mapping)
+        reason = rejects[error_class] if is_mapped else _upper_snake_case(error_class.__name__)
+        if not (isinstance(reason, str) and reason):
+            raise DefinitionError(f'step {step}: a reason in rejects= must be a string such as "CARD_DECLINED"')
+        reasons[error_class] = reason
+    return reasons
+
+
+def _upper_snake_case(class_name: str) -> str:
+    """Return `CARD_ERROR` for `CardError`, and `SKU_NOT_FOUND` for `SKUNotFound`."""
+    return re.sub(r"(?<=[a-z0-9])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])", "_", class_name).strip("_").upper()

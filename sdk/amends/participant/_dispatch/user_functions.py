@@ -1,0 +1,76 @@
+"""Gives each function of a step the form that the dispatcher calls: `(request[, response][, session])`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
+from functools import partial, wraps
+from typing import Any
+
+from amends._definition.functions import FunctionStep
+from amends.participant._dispatch.declared_barriers import is_async
+from amends.participant.errors import Rejected, leaves_of
+
+
+def late_bound(step: FunctionStep[Any, Any], attribute: str) -> Callable[..., Any]:
+    """Look one of a step's functions up for each call, because a test may patch it while its service is served."""
+    owner, name = step.locations[attribute]
+    function = getattr(owner, name)
+    _, takes_session, by_name = step.conventions.get(attribute, step.signature.action)
+
+    def call_sync(*arguments: object) -> Any:
+        current = getattr(owner, name)
+        if by_name is None:
+            return current(*arguments)
+        if takes_session:
+            current = partial(current, arguments[-1])
+            arguments = arguments[:-1]
+        return step.signature.parameters.call(current, by_name, *arguments)
+
+    async def call_async(*arguments: object) -> object:
+        return await call_sync(*arguments)
+
+    return wraps(function)(call_async if is_async(function) else call_sync)
+
+
+def action_of(step: FunctionStep[Any, Any]) -> Callable[..., Any]:
+    """Return a step's action, which raises `Rejected` in place of the exceptions in its `rejects=`.
+
+    A transaction's session is flushed here. Otherwise `session.add(user)` would raise its `IntegrityError` only at the
+    commit, where `rejects=IntegrityError` could not see it.
+    """
+    function = late_bound(step, "function")
+    if not step.rejects:
+        return function
+
+    def call_sync(*arguments: Any) -> object:
+        with _rejecting(step):
+            result = function(*arguments)
+            if step.takes_session:
+                arguments[-1].flush()
+            return result
+
+    async def call_async(*arguments: Any) -> object:
+        with _rejecting(step):
+            result = await function(*arguments)
+            if step.takes_session:
+                await arguments[-1].flush()
+            return result
+
+    return wraps(function)(call_async if is_async(function) else call_sync)
+
+
+@contextmanager
+def _rejecting(step: FunctionStep[Any, Any]) -> Generator[None]:
+    try:
+        yield
+    except Exception as error:
+        # In a task group, a task that failed in any other way may have had an effect.
+        leaves = list(leaves_of(error))
+        if not all(isinstance(leaf, tuple(step.rejects)) for leaf in leaves):
+            raise
+
+        refusal = leaves[0]
+        nearest = next(base for base in type(refusal).__mro__ if base in step.rejects)
+        message = str(refusal) or type(refusal).__name__
+        raise Rejected(message, reason=step.rejects[nearest], sealed=bool(step.declared.get("sealed"))) from error

@@ -1,0 +1,173 @@
+"""What the decorators derive from an ordinary signature, and what they refuse on import."""
+
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Annotated
+
+import pytest
+from pydantic import Field, SecretStr
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sessionmaker
+
+from amends import AmendsError, DefinitionError, Retry, RunningSaga, Saga, Service
+from amends._definition.services import BarrierDatabase
+from amends.v1.annotations_pb2 import step as step_annotation
+from amends.v1.saga_definition_pb2 import STEP_KIND_COMPENSATABLE, STEP_KIND_READ_ONLY
+
+DAY = timedelta(days=1)
+API_KEY = SecretStr("hunter2")
+
+
+@dataclass
+class Stay:
+    city: str
+
+
+@dataclass
+class Booking:
+    number: int
+
+
+class Base(DeclarativeBase):
+    pass
+
+
+class Room(Base):
+    __tablename__ = "room"
+    id: Mapped[int] = mapped_column(primary_key=True)
+
+
+def service(barrier=False):
+    return Service("signatures.Hotels", barrier=barrier)
+
+
+def charge(card: str, cents: int = 0) -> str: ...
+def book(request: Stay) -> Booking: ...
+def hold(request: Stay, session: Session) -> Booking: ...
+def is_free(city: str) -> bool: ...
+def find(card: str) -> str | None: ...
+def answer(response: str) -> None: ...
+def unannotated(card, cents: int) -> None: ...
+def variadic(*cards: str) -> None: ...
+def wrong_default(note: str = None) -> None: ...  # noqa: RUF013 - the mistake under test
+def constrained(counts: list[Annotated[int, Field(gt=0)]]) -> None: ...
+def takes_row(room: Room) -> None: ...
+def returns_rows() -> list[Room]: ...
+def session_last(card: str, session: Session) -> None: ...
+def note_for_session(request: Stay, note: str) -> None: ...
+def misspelt(card: str, cent: int = 0) -> None: ...
+def retyped(cents: str) -> None: ...
+def ignores_unknown(request: Stay, response: Booking) -> None: ...
+def of_another_step(request: Booking, response: None) -> None: ...
+def swapped(booking: Booking | None, request: Stay) -> None: ...
+def release(request: Stay, booking: Booking | None, session: Session) -> None: ...
+def takes_three(request: Stay, booking: Booking, nights: int) -> None: ...
+def finds_by_booking(request: Booking) -> Booking | None: ...
+
+
+MISTAKES = {
+    "card of unannotated must be annotated": lambda: service().step(unannotated),
+    "take a list or a dict": lambda: service().step(variadic),
+    "invalid default of wrong_default.note": lambda: service().step(wrong_default),
+    "constraints of constrained.counts": lambda: service().step(constrained),
+    "takes_row.room .* primary key": lambda: service().step(takes_row),
+    "return type of returns_rows.* primary key": lambda: service().step(returns_rows),
+    "session_last must take `session": lambda: service(sessionmaker()).transaction(session_last),
+    "note_for_session must take `session": lambda: service(sessionmaker()).transaction(note_for_session),
+    r"any of \(card: str, cents: int, response: str \| None\)": lambda: service().step(charge).compensate(misspelt),
+    "cents of compensation retyped has the wrong type": lambda: service().step(charge).compensate(retyped),
+    "could be the result or a parameter": lambda: service().step(answer).compensate(answer),
+    "needs barrier=": lambda: service(None).step(charge).compensate(find),
+    "None means not found": lambda: service().step(find).lookup(find),
+    "missing a required argument: 'card'": lambda: service().step(charge)(cents=1),
+    "unexpected keyword argument 'cent'": lambda: service().step(charge)("visa", cent=1),
+    "charge.cents: expected int": lambda: service().step(charge)("visa", "5"),
+    "takes no readonly=": lambda: service().step(charge, readonly=True),
+    "pass a timedelta": lambda: service().step(charge, timeout=15),
+    "takes only False": lambda: service().step(charge, compensation=find),
+    "needs rejects=": lambda: service().step(charge, sealed=True),
+    "subclasses of Exception": lambda: service().step(charge, rejects=KeyError()),
+    "rejects=Exception would also match": lambda: service().step(charge, rejects=Exception),
+    "rejects=AmendsError would also match": lambda: service().step(charge, rejects=[KeyError, AmendsError]),
+    "must be a string": lambda: service().step(charge, rejects={KeyError: 404}),
+    "takes no compensation": lambda: service().step(charge, compensation=False).compensate(find),
+    "declares read_only=True": lambda: service().step(charge, read_only=True).compensate(find),
+    # Type checkers cannot see these mistakes in a step with one payload class.
+    "ignores_unknown has the wrong type": lambda: service().step(book).compensate(ignores_unknown),
+    "of_another_step has the wrong type": lambda: service().step(book).compensate(of_another_step),
+    "booking of compensation swapped is unknown": lambda: service().step(book).compensate(swapped),
+    "finds_by_booking has the wrong type": lambda: service().step(book).lookup(finds_by_booking),
+    "compensation release is unknown": lambda: service(BarrierDatabase()).transaction(book).compensate(release),
+    "takes_three must take `session": lambda: service(sessionmaker()).transaction(takes_three),
+    "on SQLAlchemy takes a session": lambda: service().step(hold),
+}
+
+
+@pytest.mark.parametrize("message", MISTAKES)
+def test_mistake_is_refused_on_import(message):
+    with pytest.raises(DefinitionError, match=message):
+        MISTAKES[message]()
+
+
+def test_exported_messages_are_named_after_the_service_and_hold_no_secret_default():
+    orders = Service("exported.Orders", barrier=False)
+    orders.step(charge)
+
+    @orders.saga(timeout=DAY)
+    async def check_out(saga: RunningSaga, sku: str, key: SecretStr = API_KEY) -> int: ...
+
+    source = "".join(orders.proto_files().values())
+    assert "message OrdersChargeRequest" in source
+    assert "amends.types.Str" in source
+    definition = check_out.definition()
+    assert (definition.input_type, definition.output_type) == ("exported.OrdersCheckOutInput", "amends.types.Int")
+    assert b"hunter2" not in definition.SerializeToString()
+
+
+def test_moving_the_session_to_the_front_keeps_the_service():
+    last = service(sessionmaker())
+    last.transaction(hold).compensate(release)
+
+    def session_first(session: Session, request: Stay) -> Booking: ...
+    def undo(session: Session) -> None: ...
+
+    session_first.__name__ = "hold"
+    first = service(sessionmaker())
+    first.transaction(session_first).compensate(undo)
+    assert first.proto_files() == last.proto_files()
+
+
+def test_former_caller_of_a_step_is_told_that_nothing_ran():
+    step = service().step(charge)
+    with pytest.warns(RuntimeWarning, match=r"charge\(\.\.\.\) only describes a call") as warned:
+        step("visa")
+    assert warned[0].filename == __file__
+    with pytest.raises(TypeError, match="runs nothing"):
+        bool(step("visa"))
+
+
+def test_call_with_one_payload_class_stays_silent_and_true():
+    assert service().step(book)(Stay("Oslo"))
+
+
+def test_declared_timeout_covers_the_compensation_and_the_lookup():
+    hotels = Service("signatures.Timeouts", barrier=False, timeout=timedelta(seconds=2))
+    step = hotels.step(charge, timeout=timedelta(seconds=15))
+    step.compensate(find)
+    step.lookup(find)
+    hotels.step(book)
+
+    methods = hotels.descriptor.methods
+    timeouts = {method.name: method.GetOptions().Extensions[step_annotation].timeout.seconds for method in methods}
+    assert timeouts == {"Book": 2, "Charge": 15, "CompensateCharge": 15, "LookupCharge": 15}
+
+
+@pytest.mark.parametrize("declared", [{"read_only": True}, {"compensation": False}])
+def test_declared_saga_takes_the_defaults_of_a_step_unless_it_overrides_them(declared):
+    step = service().step(is_free, retry=Retry(maximum_attempts=2), **declared)
+    trip = Saga("signatures", input=Stay)
+    trip.step("default", step("Oslo"))
+    trip.step("own", step("Oslo"), retry=Retry(maximum_attempts=3), compensation=step("Rome"))
+    trip.poll("poll", step("Oslo"), until=lambda free: free)
+
+    steps = [(step.kind, step.action.retry.maximum_attempts) for step in trip.definition().steps]
+    assert steps == [(STEP_KIND_READ_ONLY, 2), (STEP_KIND_COMPENSATABLE, 3), (STEP_KIND_READ_ONLY, 0)]
