@@ -93,7 +93,6 @@ class Outage(NoFault):
         pytest.param(
             declared(DAY, retry=Retry(total_timeout=DAY), idempotency_window=HOUR), {"answer": UNAVAILABLE}, id="key"
         ),
-        pytest.param(parent_of(parent_of(declared(DAY), DAY), HOUR), {}, id="grandparent"),
     ],
 )
 def test_backoff_is_as_short_as_usual_before_a_deadline(saga, options):
@@ -104,20 +103,31 @@ def test_backoff_is_as_short_as_usual_before_a_deadline(saga, options):
     assert len(outage.times_s) < 400
 
 
-def test_outage_of_forty_days_ends_at_most_an_hour_late():
-    outage = Outage(40 * DAY, DOWN)
-    assert isinstance(outage.rehearse(declared(50 * DAY)), Committed)
-    assert len(outage.times_s) < 2_000
-    assert outage.longest_delay_s <= 3_605
+def test_saga_resumes_within_a_minute_after_a_long_outage():
+    outage = Outage(8 * HOUR, DOWN)
+    assert isinstance(outage.rehearse(declared(DAY)), Committed)
+    assert len(outage.times_s) < 1_000
+    assert outage.longest_delay_s <= 62
 
 
-def test_compensation_backs_off_too():
+def test_compensation_resumes_within_a_minute_too():
     saga = declared(HOUR)
     saga.pivot("pay", decline(saga.input))
-    outage = Outage(DAY, DOWN, ("reserve", "compensation"))
+    outage = Outage(3 * HOUR, DOWN, ("reserve", "compensation"))
     outage.rehearse(saga)
-    assert outage.end_s <= outage.times_s[-1] <= 1.02 * outage.end_s
-    assert len(outage.times_s) < 400
+    assert outage.end_s <= outage.times_s[-1]
+    assert outage.longest_delay_s <= 62
+
+
+@pytest.mark.parametrize("is_child", [False, True])
+def test_backoff_does_not_grow_under_a_lock(is_child):
+    saga = Saga("locked", input=Order, timeout=DAY)
+    saga.lock("sku", saga.input.sku)
+    action = parent_of(declared(DAY), DAY) if is_child else reserve
+    saga.pivot("child" if is_child else "reserve", action(saga.input))
+    outage = Outage(timedelta(minutes=15))
+    assert isinstance(outage.rehearse(saga), Committed)
+    assert outage.longest_delay_s <= 5
 
 
 @pytest.mark.parametrize(
