@@ -64,9 +64,7 @@ class Accounts(AccountsServiceServicer):
         context: grpc.aio.ServicerContext[ReturnDebitRequest, Awaitable[ReturnDebitResponse]],
     ) -> ReturnDebitResponse:
         async with barrier.transaction(self._sessions) as session:
-            # The barrier stores the action's response, even if the reply was lost.
-            made = current_step().action_response
-            debit_id = made.debit_id if isinstance(made, DebitResponse) else request.debit_id
+            debit_id = request.debit_id
             found = await _find_debit(session, debit_id)
             if found is not None and found.state == COMPLETE:
                 raise Rejected(f"debit {debit_id} is already complete", reason="ALREADY_COMPLETE")

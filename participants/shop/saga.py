@@ -43,7 +43,7 @@ Send = method(NotificationsServiceServicer.Send, SendRequest, SendResponse)
 order = Saga("order", input=PlaceOrder, output=OrderPlaced, timeout=timedelta(minutes=5))
 wanted = order.input
 
-# The protos name the compensations. Those read the action's response from the barrier, so they survive a lost reply.
+# The protos name the compensations. Each gets the id that its action returned, even if that reply was lost.
 create_order = order.step(
     "create_order",
     CreateOrder(customer_id=wanted.customer_id, sku=wanted.sku, quantity=wanted.quantity, total=wanted.total),
@@ -55,6 +55,7 @@ authorize = order.step(
     "authorize",
     Authorize(customer_id=wanted.customer_id, amount=wanted.total, statement_text="SHOP"),
     compensation=Void(reason="order failed"),  # An annotation cannot hold this text.
+    by_key=True,  # Void also finds an authorisation whose id the payments service never stored.
 )
 
 ship = order.pivot(

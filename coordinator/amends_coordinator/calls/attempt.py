@@ -229,6 +229,8 @@ def _barrier_headers(terms: BarrierTerms) -> Iterator[tuple[str, str]]:
         yield headers.MAY_REPLAY, "1"
     if terms.is_forward:
         yield headers.FORWARD, "1"
+    if terms.lacks_response:
+        yield headers.LACKS_RESPONSE, "1"
 
 
 def _ok_answer(
@@ -242,6 +244,14 @@ def _ok_answer(
         return _unknown("OK", "the status was OK, but the response is missing")
     if len(response) > limit_bytes:
         return _too_large(request, len(response), limit_bytes)
+    if request.barrier.lacks_response and headers.ACTION_RESPONSE in _by_key(trailers):
+        return AttemptResult(
+            outcome=Outcome.REJECTED,
+            status_code="OK",
+            reason="RESPONSE_RECOVERED",
+            message="the barrier returned the action's lost response, so the request is built again",
+            action_response=response,
+        )
     if not request.parses(response):
         return _unknown("OK", "the response's bytes don't parse as the method's response type")
 

@@ -1,7 +1,11 @@
 """Keeps the coordinator and its participants' barriers in agreement about what an action did.
 
-A barrier knows only its rows, and the coordinator only the replies that arrived. They can differ in four ways:
+A barrier knows only its rows, and the coordinator only the replies that arrived. They can differ in five ways:
 
+* A row holds a response from which the compensation's request is built, but the reply was lost. The rollback first
+  looks the action up or replays it, because a handler may check its request before it opens the barrier. If that
+  settles nothing, the compensation is sent with empty fields and says so. A barrier that has the response then returns
+  it instead of running the undo, and the next attempt has the real request.
 * A row holds a response that matches `rejected_if`, but the reply was lost. The rollback first looks the action up or
   replays it. If that settles nothing, the compensation is conditional: a barrier tests the stored response, and one
   that is too old to do so refuses the call.
@@ -46,7 +50,7 @@ from amends_coordinator.core.model.states import ACTION, RUNNING, Direction, Gua
 
 if TYPE_CHECKING:
     from amends_coordinator.core.model.answer import AttemptResult
-    from amends_coordinator.core.model.plan import StepPlan
+    from amends_coordinator.core.model.plan import Plan, StepPlan
     from amends_coordinator.core.model.saga import Attempt, Intent
 
 NOT_RECORDED = "ACTION_NOT_RECORDED"
@@ -70,13 +74,25 @@ def barrier_terms(
         # `may_replay` lets the participant call the action's handler again to find its stored response.
         limits_repeats = step.at_most_once or step.action.idempotency_window_us or step.guarantee is Guarantee.NONE
         may_replay = not limits_repeats and step.action.rejection_in is None
-        return BarrierTerms(rejected_if=rejected_if, conditional=guards.may_have_declined(step), may_replay=may_replay)
+        # A response that arrived, but was too large or unreadable, would be just as useless from the barrier.
+        lacks_response = bool(guards.lost_fields(step, action)) and action.last_code != "OK"
+        return BarrierTerms(
+            rejected_if=rejected_if,
+            conditional=guards.may_have_declined(step),
+            may_replay=may_replay,
+            lacks_response=lacks_response,
+        )
     return BarrierTerms(
         rejected_if=rejected_if,
         if_unrecorded=IfUnrecorded.UNDO if guards.may_undo_unrecorded(step, intent) else IfUnrecorded.REFUSE,
         row_in_doubt=guards.row_is_in_doubt(step, action, barrier_added),
         row_instances=action.instances,
     )
+
+
+def is_rebuilt(plan: Plan, intent: Intent) -> bool:
+    """Whether a retry needs a new request, because its barrier may have returned the action's response."""
+    return not intent.request and bool(plan.by_name[intent.step].call(intent.direction).recovered_fields)
 
 
 def is_beyond_barrier(step: StepPlan, action: Intent, answer: AttemptResult) -> bool:

@@ -202,12 +202,13 @@ def _named(guarantee: annotations_pb2.Guarantee.ValueType) -> Guarantee:
 
 def _compensation_plan(step: pb.Step, guarantee: Guarantee, schema: Schema) -> CallPlan:
     bindings = step.compensation.request.bindings
-    reads_own_response = any(
-        binding.HasField("step_response") and binding.step_response.step == step.name for binding in bindings
-    )
-    # The action's barrier finds the work by the action's key, whatever the request holds.
-    by_key = step.compensation.by_key or guarantee is Guarantee.BARRIER
-    return _call_plan(step.compensation, step, schema, needs_response=reads_own_response, by_key=by_key)
+    from_response = tuple(binding.target for binding in bindings if binding.step_response.step == step.name)
+    by_key = step.compensation.by_key
+    plan = _call_plan(step.compensation, step, schema, needs_response=bool(from_response), by_key=by_key)
+    if by_key or guarantee is not Guarantee.BARRIER:
+        return plan
+    # The barrier finds the action's row by its key, but the handler may find the work by an id in its request.
+    return replace(plan, by_key=True, recovered_fields=from_response)
 
 
 def _declares_guarantee(call: pb.Call, step: pb.Step, schema: Schema) -> bool:

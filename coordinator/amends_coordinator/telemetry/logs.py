@@ -14,7 +14,8 @@ from typing import TYPE_CHECKING, TextIO, cast
 
 from amends._shared.repair import cause_name, repair_advice
 from amends_coordinator.core.functions.signals import untaken_signals
-from amends_coordinator.core.model.states import IntentState, SagaState
+from amends_coordinator.core.guards import lost_fields
+from amends_coordinator.core.model.states import Direction, IntentState, SagaState
 from amends_coordinator.logger import get_logger
 from amends_coordinator.telemetry import names
 from amends_coordinator.telemetry.runs import run_change
@@ -28,12 +29,17 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.decision import Decision
     from amends_coordinator.core.model.ids import Instant, StepName
     from amends_coordinator.core.model.saga import Attempt, DeadLetter, Intent, Saga
-    from amends_coordinator.core.model.states import Direction
     from amends_coordinator.ports.ledger import InstanceRow
 
 QUIET_S = 60.0  # between warnings about the same method
 METHODS_REMEMBERED = 1_000
 TEXT_LIMIT = 2_048
+
+_ANSWERED = frozenset({IntentState.SUCCEEDED, IntentState.NOTHING_TO_UNDO, IntentState.PARKED})
+_CHECK_UNDO = (
+    "if the action ran and the handler needs these fields, undo the work manually;"
+    " if the handler finds its work by the action's key, declare by_key=True on the step"
+)
 
 
 class LogTelemetry:
@@ -85,6 +91,8 @@ class LogTelemetry:
             self._log.warning(names.STEP_FAILED, **_saga_fields(saga), **step)
         elif intent.waits_for and self._is_first_in_a_minute(f"queued {intent.method}"):
             self._log.info(names.CALLS_QUEUED, **{names.METHOD: intent.method, names.WAITS_FOR: intent.waits_for})
+        elif intent.direction is Direction.COMPENSATION and intent.state in _ANSWERED and intent.attempt:
+            self._report_lost_fields(saga, intent)
 
         if self._debug:
             self._log.debug(
@@ -98,6 +106,12 @@ class LogTelemetry:
                     names.STATUS_CODE: intent.last_code,
                 },
             )
+
+    def _report_lost_fields(self, saga: Saga, compensation: Intent) -> None:
+        action = saga.intent(compensation.step, Direction.ACTION)
+        if action and (fields := lost_fields(saga.plan.by_name[action.step], action)):
+            call = {names.STEP: action.step, names.METHOD: compensation.method, names.FIELDS: ", ".join(fields)}
+            self._log.warning(names.RESPONSE_NOT_RECOVERED, **_saga_fields(saga), **call, **{names.REPAIR: _CHECK_UNDO})
 
     def attempt_ended(self, saga: Saga, intent: Intent, attempt: Attempt, ended_time: Instant) -> None:
         """Log nothing: `intent_moved` covers it."""

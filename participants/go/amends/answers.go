@@ -20,6 +20,7 @@ const (
 	sealedTrailer   = "amends-sealed"
 	checkedTrailer  = "amends-row-checked"
 	executedTrailer = "amends-executed"
+	responseTrailer = "amends-action-response"
 	abortTrailer    = "amends-abort-bin" // gRPC base64-encodes "-bin" values, so UTF-8 is allowed
 )
 
@@ -60,6 +61,11 @@ func codeOf(name string) codes.Code {
 type TryLater struct{ Message string }
 
 func (later *TryLater) Error() string { return later.Message }
+
+// recovered rolls a compensation back, and gives the coordinator the action's response that its request lacked.
+type recovered struct{ response []byte }
+
+func (*recovered) Error() string { return "the request lacks the action's response" }
 
 // unknown reports an unknown outcome, which the coordinator retries.
 type unknown struct{ message string }

@@ -14,6 +14,7 @@ import (
 	"github.com/jackc/pgx/v5/pgxpool"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/protobuf/proto"
 )
 
@@ -235,6 +236,9 @@ func (barrier *Barrier) compensation(
 			}
 			if !owed {
 				return finish(ctx, tx, call, nil)
+			}
+			if action != nil && step.lacksResponse {
+				return nil, &recovered{response: action.response}
 			}
 		}
 		response, err := work(tx, action)
@@ -472,6 +476,13 @@ func handle[Response proto.Message](
 		return none, err
 	}
 	decided, err := decide(step)
+	var stored *recovered
+	if errors.As(err, &stored) {
+		// The bytes have the action's response type. Protobuf writes unknown fields unchanged.
+		carrier := none.ProtoReflect().New()
+		carrier.SetUnknown(stored.response)
+		return carrier.Interface().(Response), grpc.SetTrailer(ctx, metadata.Pairs(responseTrailer, "1"))
+	}
 	if err != nil {
 		return none, toStatus(ctx, barrier.participant, err)
 	}

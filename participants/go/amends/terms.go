@@ -23,6 +23,7 @@ type terms struct {
 	pollUntil     *condition
 	rejectedCodes []string
 	replay        bool
+	lacksResponse bool   // the compensation's request was built without the action's response
 	ifUnrecorded  string // set if the action is known to have happened: undoUnrecorded, or "refuse"
 	actionHashes  string // the request hashes that the action's row may have
 	undoKeys      string // the keys of other sagas' calls that undo this step
@@ -44,6 +45,7 @@ func (read *reader) terms() terms {
 		pollUntil:     read.condition("amends-poll-until"),
 		rejectedCodes: strings.Split(cmp.Or(read.optional("amends-rejected-codes"), defaultRejectedCodes), ","),
 		replay:        read.optional("amends-replay") != "",
+		lacksResponse: read.optional("amends-lacks-response") != "",
 		ifUnrecorded:  read.optional("amends-if-unrecorded"),
 		actionHashes:  read.optional("amends-action-hashes"),
 		undoKeys:      read.optional("amends-undo-keys"),

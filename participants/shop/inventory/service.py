@@ -56,10 +56,7 @@ class Inventory(InventoryServiceServicer):
         context: grpc.aio.ServicerContext[ReleaseRequest, Awaitable[ReleaseResponse]],
     ) -> ReleaseResponse:
         async with barrier.transaction(self._sessions) as session:
-            # The barrier stores the action's response, even if the reply was lost.
-            made = current_step().action_response
-            reservation_id = made.reservation_id if isinstance(made, ReserveResponse) else request.reservation_id
-            held = reservation.c.reservation_id == reservation_id, reservation.c.state == HELD
+            held = reservation.c.reservation_id == request.reservation_id, reservation.c.state == HELD
             found = (await session.execute(select(reservation).where(*held).with_for_update())).one_or_none()
             if found is not None:
                 await session.execute(update(reservation).where(*held).values(state=RELEASED))

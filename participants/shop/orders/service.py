@@ -59,11 +59,7 @@ class Orders(OrdersServiceServicer):
         context: grpc.aio.ServicerContext[CancelOrderRequest, Awaitable[CancelOrderResponse]],
     ) -> CancelOrderResponse:
         async with barrier.transaction(self._sessions) as session:
-            # The barrier stores the action's response, even if the reply was lost.
-            made = current_step().action_response
-            order_id = made.order_id if isinstance(made, CreateOrderResponse) else request.order_id
             order = customer_order.c
-            await session.execute(
-                update(customer_order).where(order.order_id == order_id, order.state == PLACED).values(state=CANCELLED)
-            )
+            placed = order.order_id == request.order_id, order.state == PLACED
+            await session.execute(update(customer_order).where(*placed).values(state=CANCELLED))
             return CancelOrderResponse()

@@ -787,8 +787,8 @@ class Call(_message.Message):
     """Full name, "package.Service/Method". Required, except with `saga`."""
     by_key: _builtins.bool
     """Compensations only: the method identifies the action by the `amends-action-key` metadata alone, so it can be called
-    without the action's response. Implied when action, compensation and lookup belong to one service and all declare
-    `GUARANTEE_BARRIER`.
+    without the action's response. Not needed when action, compensation and lookup belong to one service and all
+    declare `GUARANTEE_BARRIER`: the coordinator then fetches a lost response from the barrier.
     """
     guarantee: _annotations_pb2.Guarantee.ValueType
     """How the method handles duplicate calls. Unset: `Step.guarantee`, then the annotation, then `GUARANTEE_KEY`. A step

@@ -225,13 +225,15 @@ class Handlers:
                 raise Rejected("a dependency failed after the work", code=grpc.StatusCode.NOT_FOUND)
             return self._reply(work.script, receipt)
 
-    def undo(self, undo, *, has_response, session=None):
+    def undo(self, undo, *, has_response, session=None, needs_ticket=False):
         call, script = self._arrive(undo.script, undo.action_key, undo.item), undo.script
         behavior = script.undo_behavior if call.attempt <= script.undo_attempts else ""
         with self._guarded(session) as (connection, effect):
             if behavior == "reject" and call.attempt % 2 == 0:  # either counts as a refusal
                 raise WiringFault("as scripted", code=grpc.StatusCode.PERMISSION_DENIED)
             _refuse(behavior)
+            if needs_ticket and not undo.ticket:
+                return  # like `DELETE ... WHERE id = ''`
             admitted = connection is not None and call.action_target == "same"
             trusted = has_response or admitted or (effect is not None and effect.action is barrier.EffectState.DONE)
             with self._account(connection) as account:
@@ -246,7 +248,7 @@ class Handlers:
     def release(self, undo):
         if not (undo.ticket or undo.action_key or self._guard in EXACT_GUARDS):  # a barrier has the stored response
             self._complain("the request identifies no work")
-        self.undo(undo, has_response=bool(undo.ticket))
+        self.undo(undo, has_response=bool(undo.ticket), needs_ticket=self._guard == "barrier" and not undo.action_key)
 
     def refund(self, request):
         self.release(Undo(request.script, request.ticket))

@@ -118,6 +118,22 @@ async def test_once_per_key(served: Served) -> None:
     assert served.points_db.points(ann) == INITIAL_POINTS - 10
 
 
+async def test_compensation_that_lacks_the_response_gets_it_and_runs_nothing(served):
+    """S4."""
+    ann = served.points_db.open_account("ann-lost")
+    done = await served.step("lost").spend(customer=ann)
+
+    give_back = served.channel.unary_unary("/points.v1.PointsService/GiveBack")
+    call = give_back(b"", metadata=Metadata(saga_id="lost", terms=(("amends-lacks-response", "1"),)).of("compensation"))
+    assert SpendResponse.FromString(await call) == done
+    assert (await call.trailing_metadata())["amends-action-response"] == "1"
+    assert served.points_db.points(ann) == INITIAL_POINTS - 10
+
+    await served.step("lost").give_back()
+    assert served.points_db.points(ann) == INITIAL_POINTS
+    assert await served.told("never-sent", "amends-lacks-response", "1").give_back() == GiveBackResponse()
+
+
 async def test_a_compensation_undoes_once(served: Served) -> None:
     """S4."""
     ann = served.points_db.open_account("ann-undone")

@@ -175,6 +175,10 @@ WITHOUT = (
     Without("may_repeat_action", _always, Scenario(shape="C", rounds=2, guarantee=NONE, at_most_once=True), "S2"),
     Without("key_expired", _never, replace(ALONE, window=True, aborts=False, timeouts=False), "S2"),
     Without("can_compensate", _always, Scenario(shape="C", needs_response=True), "S4"),
+    Without("lost_fields", _never, Scenario(shape="C", lookup=False, undoes_by_id=True), "S4"),
+    Without(
+        "may_have_missed_work", _never, Scenario(shape="C", lookup=False, at_most_once=True, undoes_by_id=True), "S4"
+    ),
     Without("settles_late", _always, replace(ALONE, settle=True), "S4"),
     Without("settled_time", _at_once, replace(ALONE, settle=True), "S4"),
     Without("abort_applies", _while_running, Scenario(shape="C-P"), "S6"),

@@ -27,6 +27,8 @@ class BarrierTerms(NamedTuple):
         row_instances: If not empty, the row is in doubt at any other set of instances, whose barrier may be newer.
         may_replay: The participant may repeat the action of this compensation to find its response.
         is_forward: The saga of this lookup is not rolling back, so work that was undone must not count as found.
+        lacks_response: This compensation's request was built without the action's response, so a barrier that has
+            that response must return it instead of running the compensation.
     """
 
     rejected_if: str = ""
@@ -39,6 +41,7 @@ class BarrierTerms(NamedTuple):
     row_instances: tuple[str, ...] = ()
     may_replay: bool = False
     is_forward: bool = False
+    lacks_response: bool = False
 
     def doubts_row_at(self, instances: tuple[str, ...]) -> bool:
         """Whether the row is in doubt for a call that one of these instances receives."""

@@ -210,6 +210,8 @@ def _acquire_compensation(store: Store, call: GuardedCall) -> RuleMatch:
     elif rule is Rule.NOTHING and happened:
         stored_state = RowState.NULL if action is None else action.state  # The insert has inserted a tombstone.
         return _acquire_unrecorded(store, call, stored_state)
+    elif action is not None and action.response is not None and terms.lacks_response(step):
+        rule = Rule.RECOVER
 
     # The handler's block will not run, so nothing else would finish the compensation's row.
     if rule is Rule.NOTHING:
@@ -349,6 +351,9 @@ def verdict_of(matched: RuleMatch, call: GuardedCall) -> Verdict | None:
         case Rule.REPEAT:
             assert matched.row is not None
             return Answer(response=matched.row.response or b"", abort_reason=matched.row.abort_reason)
+        case Rule.RECOVER:
+            assert matched.row is not None
+            return Answer(response=matched.row.response or b"", is_of_action=True)
         case Rule.NOTHING:
             return Answer(response=b"")
         case Rule.REFUSE:

@@ -51,6 +51,8 @@ class Rule(StrEnum):
     """Run the block of an effect, which can query its provider. Otherwise return ABORTED."""
     REPEAT = "repeat"
     """Return OK with the stored response."""
+    RECOVER = "recover"
+    """Roll back, and return OK with the action's stored response, which the compensation's request lacks."""
     REFUSE = "refuse"
     """Return the stored rejection, sealed."""
     REFUSE_LATE = "refuse_late"

@@ -21,6 +21,11 @@ def is_replay(step: StepContext) -> bool:
     return step.header(headers.REPLAY) is not None
 
 
+def lacks_response(step: StepContext) -> bool:
+    """Return whether a compensation's request has empty fields in place of its action's response."""
+    return step.header(headers.LACKS_RESPONSE) is not None
+
+
 def is_forward(step: StepContext) -> bool:
     """Return whether a lookup's saga is not rolling back, so that it would build on the action's work."""
     return step.header(headers.FORWARD) is not None

@@ -34,7 +34,7 @@ import grpc
 
 from amends._inference.database_writes import EarlierAttempts
 from amends._shared import engine_events
-from amends._shared.headers import REPLAY
+from amends._shared.headers import LACKS_RESPONSE, REPLAY
 from amends._shared.saga_functions import LAUNCH_STEP
 from amends._shared.saga_waits import around_saga_wait
 from amends.participant import _arguments as arguments
@@ -142,7 +142,7 @@ class StepCalls:
                 await call.executor.wait(other, step)
 
             try:
-                if step.attempt == 1:
+                if step.attempt == 1 and LACKS_RESPONSE not in call.metadata:
                     return await run(call, step)
                 return await self._run_retry(run, call, step)
             finally:
@@ -163,8 +163,9 @@ class StepCalls:
             self._in_flight.end()
 
     def _skipped_its_guard(self, call: Call, step: StepContext) -> bool:
-        """A handler that has never opened a guard may implement the barrier itself, but then it ignores replays."""
-        return step.state.guard is None and (call.method.name in self._guarded_methods or REPLAY in call.metadata)
+        """A handler that has never opened a guard may implement the barrier itself, but then it ignores step terms."""
+        asks_barrier = REPLAY in call.metadata or LACKS_RESPONSE in call.metadata
+        return step.state.guard is None and (call.method.name in self._guarded_methods or asks_barrier)
 
     def _step(self, call: Call) -> StepContext | None:
         """Parse the step and check that the call may run."""

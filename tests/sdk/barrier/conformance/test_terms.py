@@ -67,3 +67,26 @@ async def test_row_in_doubt_is_used_if_it_exists(participant):
     done = await participant.do(Step(saga_id="s-1"))
     await participant.undo(Step(saga_id="s-1", target="other", headers=(("amends-if-unrecorded", "refuse"),)))
     assert participant.database.effects() == ["s-1", f"undone {done.effect_id}"]
+
+
+LACKS_RESPONSE = ("amends-lacks-response", "1")
+
+
+async def test_compensation_that_lacks_the_response_gets_it_and_runs_nothing(participant):
+    done = await participant.do(Step(saga_id="s-1"))
+    for _ in range(2):
+        answer = await participant.undo(Step(saga_id="s-1", headers=(LACKS_RESPONSE,)))
+        assert (answer.response, answer.trailers["amends-action-response"]) == (done.response, "1")
+    assert participant.database.rows() == {"s-1/do/action": "done"}
+
+    await participant.undo(Step(saga_id="s-1"))
+    assert participant.database.effects() == ["s-1", f"undone {done.effect_id}"]
+
+
+async def test_compensation_gets_no_response_if_there_is_nothing_to_undo(participant):
+    participant.handlers.do = decline
+    await participant.do(Step(saga_id="declined"))
+    for saga_id in ("declined", "never-sent"):
+        answer = await participant.undo(Step(saga_id=saga_id, headers=(LACKS_RESPONSE, DECLINED)))
+        assert (answer.code, answer.trailers) == (OK, {})
+    assert (await participant.do(Step(saga_id="never-sent"))).sealed

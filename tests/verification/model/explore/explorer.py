@@ -121,7 +121,8 @@ class Explorer:
         graph, number = self.graph, state[0]
         facts = graph.facts[number]
         scenario = graph.scenario
-        if scenario.declines or scenario.redeploys or scenario.rolls or scenario.replays or scenario.old_rows:
+        reads_response = scenario.declines or scenario.undoes_by_id
+        if reads_response or scenario.redeploys or scenario.rolls or scenario.replays or scenario.old_rows:
             state = self._with_terms(state)
         for change in self._changes:
             yield from change(state)
@@ -148,7 +149,9 @@ class Explorer:
             if direction is (Direction.LOOKUP if participant.has_old_rows else Direction.COMPENSATION):
                 barrier_added = participant.announces_barrier(state[step + 1])
                 terms = self.graph.terms(state[0], (step, direction), barrier_added=barrier_added)
-                truths[step + 1] = participant.told(state[step + 1], terms)
+                truths[step + 1] = participant.told(
+                    state[step + 1], terms, has_id=self.graph.has_response(state[0], step)
+                )
         return tuple(truths)
 
     def _deployments(self, state: State) -> Iterator[tuple[str, State]]:

@@ -170,6 +170,10 @@ class Graph:
         action = self._in_flight(saga, (step, Direction.ACTION))
         return barrier.barrier_terms(self.steps[step], call, action, barrier_added=barrier_added, state=saga.state)
 
+    def has_response(self, number: int, step: int) -> bool:
+        """Whether the ledger has the response of a step's action."""
+        return self._in_flight(self.sagas[number], (step, Direction.ACTION)).response is not None
+
     def without_barrier(self, number: int, steps: tuple[int, ...]) -> int:
         """Return the saga as the engine writes it while an instance of these steps lacks the declared barrier."""
         if (number, steps) not in self._marked:

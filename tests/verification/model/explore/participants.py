@@ -46,6 +46,7 @@ UNFINISHED = AttemptResult(outcome=Outcome.SUCCEEDED, status_code="OK", response
 DECLINED = AttemptResult(outcome=Outcome.SUCCEEDED, status_code="OK", response=b"declined")
 TOO_OLD = AttemptResult(outcome=Outcome.UNKNOWN, status_code="ABORTED", message="too old to know")
 REUSED = AttemptResult(outcome=Outcome.UNKNOWN, status_code="ABORTED", reason=KEY_REUSED)
+RECOVERED = AttemptResult(outcome=Outcome.REJECTED, reason="RESPONSE_RECOVERED", action_response=OK.response)
 MAX_COUNT = 2
 """Counters saturate here, because twice is as wrong as three times."""
 
@@ -72,7 +73,8 @@ class Truth(NamedTuple):
 
     `standing` counts uncompensated effects. `actions`, `undos` and `asks` count the copies still in the network.
     `terms` are those of the latest compensation, or of a lookup that meets old rows. `old_instance` is live and lacks
-    the barrier that its methods declare. `replayed` says that a compensation has run the action.
+    the barrier that its methods declare. `replayed` says that a compensation has run the action, and `lacks_id`
+    that its request does not name the work.
     """
 
     memory: Memory = Memory.NOTHING
@@ -86,6 +88,7 @@ class Truth(NamedTuple):
     barrier_added: bool = False
     old_instance: bool = False
     replayed: bool = False
+    lacks_id: bool = False
 
 
 class Participant:
@@ -124,9 +127,9 @@ class Participant:
             self._arrivals[number] = found
         return found
 
-    def told(self, number: int, terms: BarrierTerms) -> int:
+    def told(self, number: int, terms: BarrierTerms, *, has_id: bool) -> int:
         """Return the state in which a call and its copies carry `terms`."""
-        truth = self.truths[number]
+        truth = self.truths[number]._replace(lacks_id=self.scenario.undoes_by_id and not has_id)
         return self._number(truth._replace(terms=terms._replace(row_in_doubt=terms.doubts_row_at(_instances(truth)))))
 
     def announces_barrier(self, number: int) -> bool:
@@ -348,8 +351,12 @@ class Participant:
         else:
             runs = memory is Memory.DONE or terms.if_unrecorded is IfUnrecorded.UNDO
             refuses = terms.if_unrecorded is not None
+        if truth.lacks_id and self.step.at_most_once:
+            yield NOT_FOUND, truth  # The handler looks for its work before it opens the barrier.
         if memory is Memory.UNDONE:
             yield OK, truth
+        elif runs and truth.lacks_id:
+            yield (RECOVERED, truth) if terms.lacks_response else (OK, truth._replace(memory=Memory.UNDONE))
         elif runs:
             yield OK, _undone(truth)
             yield REFUSED, truth

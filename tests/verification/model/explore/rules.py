@@ -132,7 +132,9 @@ def one_key(move: Move) -> Iterator[str]:
         if later is None or later.attempt < move.attempts_kept(intent):
             yield f"{intent.key} lost its row, or its attempt number decreased"
         elif later.request != intent.request and intent.state is not IntentState.QUEUED:
-            yield f"{intent.key} changed its request"
+            is_recovered = any(attempt.reason == "RESPONSE_RECOVERED" for attempt in later.attempts[-2:])
+            if not is_recovered:
+                yield f"{intent.key} changed its request"
     for call in move.calls:
         before = move.before.intent(call.step, DIRECTION_OF[type(call)])
         if call.attempt != (1 if before is None else move.attempts_kept(before) + 1):

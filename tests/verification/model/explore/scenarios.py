@@ -231,6 +231,16 @@ def _barriers() -> list[Scenario]:
             replace(added, unannounced=True, crashes=False),
             replace(base, redeploys=True, operator=True),
         ]
+    for lookup in (False, True):
+        by_id = replace(PLAIN, shape="C", lookup=lookup, undoes_by_id=True, timeouts=False)
+        found += [
+            replace(by_id, outages=True),
+            replace(by_id, operator=True, terminate=True, bindings=True, crashes=False),
+            replace(by_id, at_most_once=True, copies=True, soft_aborts=True),
+            replace(by_id, declines=True, crashes=False),
+            replace(by_id, restores=True, crashes=False),
+            replace(by_id, shape="C2", crashes=False),
+        ]
     for shape, lookup in product(("C", "P"), (False, True)):
         rolls = replace(PLAIN, shape=shape, lookup=lookup, rolls=True, timeouts=False)
         rounds = 1 if lookup and shape == "C" else 2

@@ -76,6 +76,7 @@ class Scenario:
             one ("&"), and the compensation may be a child saga ("%"). Only `parents.py` explores those three.
         refusals, rounds: How many rejections, and how many unknown outcomes, exhaust a retry budget.
         needs_response: The compensation's request is built from the action's response.
+        undoes_by_id: Likewise behind a barrier. The handler undoes nothing if that response is missing.
         settle, window, already_done, at_most_once, park: Step options, applied to every step.
         follow_up: The saga has an `on_compensated` step.
         aborts, timeouts, crashes: These events may happen.
@@ -115,6 +116,7 @@ class Scenario:
     refusals: int = 1
     rounds: int = 1
     needs_response: bool = False
+    undoes_by_id: bool = False
     settle: bool = False
     window: bool = False
     already_done: bool = False
@@ -282,7 +284,9 @@ def step_of(name: StepName, kind: StepKind, after: tuple[StepName, ...], scenari
             method="shop.Shop/Undo",
             timeout_us=TICK_US,
             retry=retry,
-            needs_response=scenario.needs_response,
+            needs_response=scenario.needs_response or scenario.undoes_by_id,
+            by_key=scenario.undoes_by_id,
+            recovered_fields=("id",) if scenario.undoes_by_id else (),
             idempotency_window_us=window_us,
             barrier_annotated=scenario.rolls,
         )
@@ -305,7 +309,7 @@ def step_of(name: StepName, kind: StepKind, after: tuple[StepName, ...], scenari
         on_unknown=OnUnknown.PARK if scenario.park else OnUnknown.COMPENSATE,
         settle_delay_us=SETTLE_US if scenario.settle else None,
         at_most_once=scenario.at_most_once,
-        response_read=scenario.needs_response and may_be_undone,
+        response_read=(scenario.needs_response or scenario.undoes_by_id) and may_be_undone,
     )
 
 

@@ -72,7 +72,8 @@ def _compensated(graph: Graph, facts: Facts, truths: Sequence[Truth]) -> Iterato
         elif truth.undo_runs > truth.effects and not facts.unproven:
             yield f"S4: compensated, but {step.name} was undone more often than it happened"
     proven = scenario.guarantee is Guarantee.BARRIER and not (scenario.settle or scenario.rolls or facts.forced)
-    if facts.unproven and proven:
+    may_skip_barrier = scenario.undoes_by_id and scenario.at_most_once
+    if facts.unproven and proven and not may_skip_barrier:
         yield "S4: marked unproven although a barrier proves everything"
 
 
