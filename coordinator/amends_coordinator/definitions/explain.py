@@ -374,7 +374,7 @@ def _decided(step: StepPlan) -> str:
     if is_saga:
         how = "runs even if nothing happened"
     elif undo.recovered_fields:
-        how = f"gets {', '.join(undo.recovered_fields)} from the response that the barrier stored"
+        how = f"gets {', '.join(undo.recovered_fields)} from the barrier"
     elif undo.by_key:
         how = "finds it by the action's key"
     else:

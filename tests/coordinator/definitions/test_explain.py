@@ -51,13 +51,13 @@ STANDS = "; an action that arrives after its compensation still takes effect"
         (CLOSE, [REPEATED, f"{UNDONE}: Close does not need the response"]),
         (BOOK, [REPEATED, f"{ASKED}, NOT_FOUND proves nothing unless it is sealed", PARKED]),
         (f"{BOOK} settle_delay {{ seconds: 8 }}", [REPEATED, f"{ASKED}, {LATE}", PARKED]),
-        (f"{HOLD} at_most_once: true", [ONCE, SEALED, f"{UNDONE}: Free finds it by the action's key"]),
+        (f"{HOLD} at_most_once: true", [ONCE, SEALED, f"{UNDONE}: Free gets hold_id from the barrier"]),
         (
             f"{HOLD} settle_delay {{ seconds: 8 }} at_most_once: true",
             [
                 ONCE,
                 f"{SEALED}, {LATE.replace('10 s', '13 s')}",
-                f"{UNDONE}: Free finds it by the action's key",
+                f"{UNDONE}: Free gets hold_id from the barrier",
             ],
         ),
         (

@@ -84,7 +84,7 @@ trip: fine, version {version}, 1 warning  (trips.py:trip)
     served by    the one that serves definitions_test.v1.LodgingService
     if unknown   retried with the same key for 30 s, at most 1 h after the first call
                  then FindHold is called for 1 h: OK means it happened, a sealed NOT_FOUND means it never will
-                 else undone as if it had happened, and the saga rolls back: Free finds it by the action's key
+                 else undone as if it had happened, and the saga rolls back: Free gets hold_id from the barrier
   pay, pivot, after hold
     action       definitions_test.v1.LodgingService/Pay
                    booking_id = hold.response.hold_id

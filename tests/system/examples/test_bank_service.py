@@ -85,7 +85,7 @@ async def test_debit_return_and_completion_are_idempotent(tmp_path: Path) -> Non
         debit_id = (await accounts.Debit(request, metadata=second)).debit_id
         await accounts.CompleteDebit(CompleteDebitRequest(debit_id=debit_id), metadata=as_step("complete"))
         late = accounts.ReturnDebit(
-            ReturnDebitRequest(), metadata=as_step("debit", saga_id="saga-2", direction="compensation")
+            ReturnDebitRequest(debit_id=debit_id), metadata=as_step("debit", saga_id="saga-2", direction="compensation")
         )
         assert (await refusal(late))[0] is Code.FAILED_PRECONDITION
         again = accounts.CompleteDebit(CompleteDebitRequest(debit_id=debit_id), metadata=as_step("other"))

@@ -117,14 +117,16 @@ async def test_rejection_has_no_effect_and_is_replayed(tmp_path: Path) -> None:
     assert call_history(read_calls(tmp_path, "inventory")) == [("Reserve", "FAILED_PRECONDITION", False)] * 2
 
 
-async def test_release_finds_reservation_by_action_key_once(tmp_path: Path) -> None:
+async def test_release_frees_the_reservation_once(tmp_path: Path) -> None:
     """S4."""
     async with serving("inventory", tmp_path) as channel:
         inventory = InventoryServiceStub(channel)
-        await inventory.Reserve(RESERVE, metadata=as_step("reserve"), timeout=CALL_TIMEOUT_S)
+        made = await inventory.Reserve(RESERVE, metadata=as_step("reserve"), timeout=CALL_TIMEOUT_S)
         for attempt in (1, 2):
             release = as_step("reserve", direction="compensation", attempt=attempt)
-            await inventory.Release(ReleaseRequest(), metadata=release, timeout=CALL_TIMEOUT_S)
+            await inventory.Release(
+                ReleaseRequest(reservation_id=made.reservation_id), metadata=release, timeout=CALL_TIMEOUT_S
+            )
     assert rows(tmp_path, "inventory", "SELECT state FROM reservation") == [("released",)]
     assert call_history(read_calls(tmp_path, "inventory"))[1:] == [("Release", "OK", True), ("Release", "OK", False)]
 
@@ -159,12 +161,14 @@ async def test_stock_is_reserved_refused_and_released(tmp_path: Path) -> None:
     async with serving("inventory", tmp_path) as channel:
         inventory = InventoryServiceStub(channel)
         seven, release = ReserveRequest(sku="kettle", quantity=7), as_step("reserve", direction="compensation")
-        await inventory.Reserve(seven, metadata=as_step("reserve"), timeout=CALL_TIMEOUT_S)
+        made = await inventory.Reserve(seven, metadata=as_step("reserve"), timeout=CALL_TIMEOUT_S)
         with pytest.raises(grpc.aio.AioRpcError) as refused:
             await inventory.Reserve(seven, metadata=as_step("reserve", saga_id="saga-2"), timeout=CALL_TIMEOUT_S)
         assert rows(tmp_path, "inventory", free) == [(3,)]
         for _ in range(2):
-            await inventory.Release(ReleaseRequest(), metadata=release, timeout=CALL_TIMEOUT_S)
+            await inventory.Release(
+                ReleaseRequest(reservation_id=made.reservation_id), metadata=release, timeout=CALL_TIMEOUT_S
+            )
     assert refused.value.code() is grpc.StatusCode.FAILED_PRECONDITION
     assert rows(tmp_path, "inventory", free) == [(10,)]
 

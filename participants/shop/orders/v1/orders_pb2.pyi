@@ -83,7 +83,7 @@ class CancelOrderRequest(_message.Message):
 
     ORDER_ID_FIELD_NUMBER: _builtins.int
     order_id: _builtins.str
-    """The order's ID. If empty, the order that the step's action created."""
+    """The order's ID."""
     def __init__(
         self,
         *,
