@@ -5,9 +5,9 @@ on virtual time, and their only drawn call fault is a reset after the handler. A
 `SyncSagaClient`, without cancellations or kills. The clients have default settings, except that a driver retries for a
 minute even if its saga's idle timeout is shorter. One of the three participants is static.
 
-Every 20th saga is a fixed parent with a fan-out of three children, a child as their compensation, and a dead letter
+One saga in 20 is a fixed parent with a fan-out of three children, a child as their compensation, and a dead letter
 handler. These parents take turns: one commits, one aborts its running children, and one undoes committed children and
-calls its handler.
+calls its handler. One saga in 30 loses the reply with the id that its protobuf compensation needs.
 
 Every tenth saga also starts five transfers with locks: see `transfers.py`. Their audit reads the participant's own
 records for overlap and order, and requires the ledger's lock tables to end empty.

@@ -29,8 +29,8 @@ CLIENTS = 6
 SAGAS_PER_SHAPE = 12
 """A node validates and stores new steps one at a time. If every saga had its own, that queue would time clients out."""
 SHAPES_IN_USE = 8
-FAMILY_EVERY = 20
-"""One saga in this many is a parent."""
+FAMILY_EVERY = 12
+"""One saga in this many is from `FAMILIES`."""
 TRANSFERS_EVERY = 10
 """A round of transfers starts with one generated saga in this many."""
 FUNCTION_EVERY = 6

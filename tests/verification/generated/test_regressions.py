@@ -57,6 +57,11 @@ RULES = {
         "abort-ignored",
         Saga("s", (Step("a", child=SLOW_CHILD, undo_child=SLOW_CHILD),), commands=(Command("abort", at_s=1),)),
     ),
+    "lost_fields": (
+        guards,
+        "effect-left",
+        Saga("s", (Step("a", protobuf=True, undo="filled", at_most_once=True, faults=RESET),)),
+    ),
     "child_passes_doubt": (guards, "doubt-lost", Saga("s", (Step("a", "pivot", child=UNGUARDED_CHILD),))),
     "owes_notice": (
         children,

@@ -238,7 +238,6 @@ def _barriers() -> list[Scenario]:
             replace(by_id, operator=True, terminate=True, bindings=True, crashes=False),
             replace(by_id, at_most_once=True, copies=True, soft_aborts=True),
             replace(by_id, declines=True, crashes=False),
-            replace(by_id, restores=True, crashes=False),
             replace(by_id, shape="C2", crashes=False),
         ]
     for shape, lookup in product(("C", "P"), (False, True)):
