@@ -56,6 +56,10 @@ TRANSPORT_ERROR = re.compile(r"http2 header with status|unexpected HTTP status c
 
 OVERSIZED_RESPONSE = r"larger than max \((\d{1,10}) vs\. %d\b"
 """Matches how gRPC, a call stream and embedded mode refuse a response above the given receive limit."""
+OVERSIZED_WHEN_DECOMPRESSED = "Decompressed message larger than max"
+"""gRPC stops decompressing at the receive limit, so this message has no sizes."""
+OVER_SEND_LIMIT = re.compile(r"(SERVER: Sent|Sent|(grpc: )?trying to send) message larger than max \([\d vs.]{1,30}\)")
+"""Matches how a server on gRPC's C core or on grpc-go drops a response above its own send limit."""
 
 
 async def send(
@@ -94,10 +98,8 @@ async def send(
         if expired and asyncio.get_running_loop().time() - started_s > timeout_s * DEADLINE_TOLERANCE:
             return timed_out(timeout_s)
 
-        # gRPC refuses a large response with the code of an overloaded participant, so only the message tells them
-        # apart. It names this channel's limit, unlike an error that a participant relays.
-        if refusal := re.search(OVERSIZED_RESPONSE % (limit_bytes + FRAMING_BYTES), error.details() or ""):
-            return _too_large(request, int(refusal[1]), limit_bytes)
+        if problem := _size_problem(error.details() or "", limit_bytes):
+            return _too_large(request, problem)
 
         answer = _error_answer(error, secret)
         # A participant that cannot test `rejected_if` refuses the conditional direction with this code.
@@ -243,7 +245,7 @@ def _ok_answer(
     if response is None:  # a broken server sent OK without a complete message
         return _unknown("OK", "the status was OK, but the response is missing")
     if len(response) > limit_bytes:
-        return _too_large(request, len(response), limit_bytes)
+        return _too_large(request, _over_limit(f"{len(response)} bytes", limit_bytes))
     if request.barrier.lacks_response and headers.ACTION_RESPONSE in _by_key(trailers):
         return AttemptResult(
             outcome=Outcome.REJECTED,
@@ -279,7 +281,29 @@ def _ok_answer(
     )
 
 
-def _too_large(request: CallRequest, size_bytes: int, limit_bytes: int) -> AttemptResult:
+def _size_problem(details: str, limit_bytes: int) -> str:
+    """Describe a response that gRPC has dropped for its size, or return "".
+
+    gRPC reports that with the code of an overloaded participant, although the handler has succeeded. Only the message
+    tells the two apart. One that names another receive limit is about a request, or a participant has relayed it.
+    """
+    if refusal := re.search(OVERSIZED_RESPONSE % (limit_bytes + FRAMING_BYTES), details):
+        return _over_limit(f"{refusal[1]} bytes", limit_bytes)
+    if details == OVERSIZED_WHEN_DECOMPRESSED:
+        return _over_limit("too many bytes after decompression", limit_bytes)
+    if OVER_SEND_LIMIT.fullmatch(details):
+        return f"{details}; return less, or raise the gRPC send limit of the participant"
+    return ""
+
+
+def _over_limit(size: str, limit_bytes: int) -> str:
+    return (
+        f"the response has {size}, the limit is {limit_bytes}; "
+        "return less, such as a URL of the data, or raise AMENDS_PAYLOAD_LIMIT_BYTES"
+    )
+
+
+def _too_large(request: CallRequest, problem: str) -> AttemptResult:
     """Fail a query at once, because it would only repeat its response. A poll expects its response to change.
 
     A call with an effect is retried, because a repeat may get a short acknowledgement. It keeps the code OK, which no
@@ -290,8 +314,7 @@ def _too_large(request: CallRequest, size_bytes: int, limit_bytes: int) -> Attem
         outcome=Outcome.UNKNOWN,
         status_code="RESOURCE_EXHAUSTED" if is_read_only else "OK",
         reason="RESPONSE_TOO_LARGE",
-        message=f"the response has {size_bytes} bytes, the limit is {limit_bytes}; "
-        "return less, such as a URL of the data, or raise AMENDS_PAYLOAD_LIMIT_BYTES",
+        message=problem,
         forbids_retry=is_read_only and not request.barrier.poll_until,
     )
 

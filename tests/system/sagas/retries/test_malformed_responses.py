@@ -18,7 +18,7 @@ from amends import Committed, Compensated, Retry, Saga, is_one_of
 from scenario.v1.scenario_pb2 import DoResponse, ScenarioInput
 from tests.support.scenarios.coordinator import in_process_coordinator
 from tests.support.scenarios.frames import RawResponse, message, raw_response_server, respond_with_http1, tcp_server
-from tests.support.scenarios.raw import Reply, raw_steps
+from tests.support.scenarios.raw import RawSteps, Reply, raw_steps, served
 from tests.support.scenarios.sagas import Do, Undo
 from tests.support.scenarios.shared import Borrow, on_module_loop
 from tests.support.waiting import GROWING_TIMEOUTS_S
@@ -215,3 +215,29 @@ async def test_query_with_an_unusable_response_names_the_cause(tmp_path: Path) -
     }
     assert "AMENDS_PAYLOAD_LIMIT_BYTES" in found["large"].failure.message
     assert found["large"].given_up
+
+
+@pytest.mark.parametrize(
+    ("options", "remedy"),
+    [
+        ([("grpc.default_compression_algorithm", grpc.Compression.Gzip.value)], "AMENDS_PAYLOAD_LIMIT_BYTES"),
+        ([("grpc.max_send_message_length", 1_000)], "send limit"),
+    ],
+    ids=["gzip", "send-limit"],
+)
+async def test_response_that_grpc_drops_is_not_taken_for_overload(tmp_path, options, remedy):
+    from_go = Reply(
+        code=grpc.StatusCode.RESOURCE_EXHAUSTED, text="grpc: trying to send message larger than max (9 vs. 8)"
+    )
+    steps = RawSteps(plan={"huge/action": [Reply(body=bytes(12_000_000))], "go/action": [from_go]})
+    sagas = {name: Saga(name, input=ScenarioInput) for name in ("huge", "go")}
+    for name, saga in sagas.items():
+        saga.read_only(name, Do(name=name), retry=COUNTED, participant="raw")
+
+    async with served(steps, options=options), in_process_coordinator(tmp_path) as coordinator:
+        await coordinator.announce("raw", steps.address)
+        found = await ends(coordinator, sagas)
+
+    for saga in found.values():
+        assert (saga.failure.reason, saga.intents[0].attempt_count) == ("RESPONSE_TOO_LARGE", 1)
+    assert remedy in found["huge"].failure.message
