@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any
 import uvloop
 
 from amends._shared.threads import to_thread
+from amends_coordinator.definitions.compiled import DEFAULT_LEDGER_NAME
 from amends_coordinator.embedding import EmbeddedSettings, Embedding, ledger_identity
 from amends_coordinator.engine.registry.announcements import Announcement
 from amends_coordinator.grpc_api.server import ApiServer, CannotListenError, target
@@ -169,6 +170,7 @@ async def _serve_incarnations(
         failure: LedgerError | None = None
         try:
             port = await coordinator.start()
+            _warn_if_unnamed(settings, name_if_new)
             if ready is not None and not has_started:
                 ready(target(settings.host, port))
             has_started = True
@@ -197,6 +199,16 @@ async def _serve_incarnations(
             _log.warning(names.LEDGER_UNAVAILABLE, **{names.ERROR: str(failure)})
             with suppress(TimeoutError):
                 await asyncio.wait_for(stopping.wait(), RETRY_DELAY_S)
+
+
+def _warn_if_unnamed(settings: Settings, name: str) -> None:
+    """A used ledger takes no name, because a running saga would repeat its calls with new keys."""
+    if settings.ledger_name == DEFAULT_LEDGER_NAME and name not in {"", DEFAULT_LEDGER_NAME}:
+        repair = (
+            f"when every saga has ended, stop all workers and set AMENDS_LEDGER_NAME={name}; "
+            f"to keep the present keys, set it to {DEFAULT_LEDGER_NAME}"
+        )
+        _log.warning(names.LEDGER_UNNAMED, **{names.REPAIR: repair})
 
 
 def _new_ledger(settings: Settings, exports: Exports | None, embedding: Embedding | None, name_if_new: str) -> Ledger:

@@ -375,6 +375,23 @@ async def test_renamed_application_undoes_earlier_steps(url):
     assert calls == ["reserve old", "release old"]
 
 
+async def test_name_that_is_added_later_warns_until_the_setting_decides(url, caplog):
+    await buy(url)
+    await buy(url, "order-2", name="shop")
+    assert "AMENDS_LEDGER_NAME=shop" in caplog.text
+
+    await buy(url, "order-3", name="shop", ledger_name="default")
+    await buy(url, "order-4", name="shop", ledger_name="shop")
+    assert caplog.text.count("name= is not part") == 1
+    assert calls == ["default", "default", "default", "shop"]
+
+
+async def test_stored_name_gives_no_warning(url, caplog):
+    await buy(url, name="shop")
+    await buy(url, "order-2", name="store")
+    assert "name= is not part" not in caplog.text
+
+
 async def test_setting_takes_precedence_and_a_used_ledger_takes_no_name(url, monkeypatch):
     monkeypatch.setenv("AMENDS_LEDGER_NAME", "staging")
     await buy(url, name="shop")
