@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial, wraps
 
-from amends import Rejected, Retry, Service
+from amends import Rejected, Retry, Service, TryLater
 from amends.testing import Rehearsal, run
 
 SECOND = timedelta(seconds=1)
@@ -50,6 +50,22 @@ class Shop:
 
     def do(self, name, takes_s=0, *, is_refused=False):
         return self.step(Item(name, takes_s, is_refused))
+
+    def down_until(self, second, name, attempt_s=0):
+        """Return the call of a second provider, which cannot work before that time."""
+
+        @self.service.step
+        async def do_later(item: Item) -> None:
+            await asyncio.sleep(attempt_s)
+            if now_s() < second:
+                raise TryLater("down")
+            self.log.append(name)
+
+        @do_later.compensate
+        async def undo_later(item: Item, _response: None) -> None:
+            self.log.append(f"undo {name}")
+
+        return do_later(Item(name))
 
     @asynccontextmanager
     async def started(self, function, item=None):

@@ -12,7 +12,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from datetime import timedelta
 
-from amends import Guarantee, ParticipantServer, Rejected, RunningSaga, Service, current_step
+from amends import Guarantee, ParticipantServer, Rejected, RunningSaga, Service, TryLater, current_step
 from tests.support.processes import CHECKOUT
 from tests.support.scenarios.processes import Process, coordinator
 from tests.support.waiting import eventually, pause
@@ -51,6 +51,30 @@ async def work(note: Note) -> None:
 @work.compensate
 async def undo(note: Note, _: None) -> None:
     await record(f"undo {note.text}")
+
+
+@steps.step
+async def pay_after_outage(note: Note) -> None:
+    if "second" not in calls[current_step().saga_id]:
+        await record("down")
+        raise TryLater("down")
+    await record(note.text)
+
+
+@function
+async def fallback(saga: RunningSaga, _: Note) -> Note:
+    await saga.pivot("charge", work(Note("charge")))
+    first = asyncio.create_task(saga.call("first", pay_after_outage(Note("first"))))
+    await saga.wait_for("cancel", Note)
+    first.cancel()
+    await saga.sleep("pause", timedelta(seconds=2))  # An attempt in flight still meets the outage.
+    await saga.call("second", work(Note("second")))
+    return await saga.wait_for("close", Note)
+
+
+@function
+async def stoppable(saga: RunningSaga, _: Note) -> None:
+    await asyncio.gather(saga.wait_for("cancel", Note, past_pivot=True), saga.pivot("charge", work(Note("charge"))))
 
 
 @function

@@ -1,4 +1,4 @@
-"""Saga functions with races, beside and after release 0.6.0, in which no wait begins during a step."""
+"""Saga functions with races, beside and after earlier releases. In 0.6.0, no wait begins during a step."""
 
 import asyncio
 
@@ -9,6 +9,7 @@ from tests.support.release import migrate, python_path
 from tests.support.scenarios import races
 from tests.support.scenarios.coordinator import in_process_coordinator
 from tests.support.scenarios.races import Note, calls, node_process, serving, start_blocked, worker_process
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.compatibility, pytest.mark.slow, pytest.mark.timeout(400)]
 
@@ -108,3 +109,47 @@ async def test_rolling_upgrade_finishes_every_saga(seventh_release, postgres_dat
             # Without the old node, waits race steps.
             await signal_during(new.client, races.payable, "upgraded", "pack", "paid")
             await races.called("upgraded", "receipt")
+
+
+async def fall_back(client):
+    handle = await client.start(races.fallback, Note(), saga_id="fallback")
+    await races.called("fallback", "down")
+    await handle.signal("cancel", Note())
+    await races.awaits_close(handle)
+    return handle
+
+
+async def test_release_0_7_0_finishes_a_saga_with_a_withdrawn_call(eighth_release, tmp_path):
+    released = python_path(eighth_release)
+    ledger_url = f"sqlite:///{tmp_path / 'ledger.db'}"
+    async with (
+        in_process_coordinator(tmp_path, ledger_url=ledger_url) as node,
+        serving("functions", races.functions, node.address),
+        races.serving_steps(node.address),
+    ):
+        await fall_back(node.client)
+    assert "first" not in calls["fallback"]
+
+    async with (
+        node_process(tmp_path, ledger_url, PYTHONPATH=released) as node,
+        worker_process(tmp_path, node.address, PYTHONPATH=released),
+        races.serving_steps(node.address),
+        SagaClient(node.address) as client,
+    ):
+        await races.close(client.handle(races.fallback, "fallback"))
+    assert not calls
+
+
+async def test_worker_reports_what_a_node_of_0_7_0_ignores(eighth_release, tmp_path, caplog):
+    async with (
+        node_process(tmp_path, f"sqlite:///{tmp_path / 'ledger.db'}", PYTHONPATH=python_path(eighth_release)) as node,
+        serving("functions", races.functions, node.address),
+        races.serving_steps(node.address),
+        SagaClient(node.address) as client,
+    ):
+        await client.start(races.stoppable, Note(), saga_id="stoppable")
+        await races.close(await fall_back(client))
+        await eventually(lambda: "past_pivot=True needs" in caplog.text, what="the run fails", bound_s=60)
+
+    assert "cancelled step 'first', which still took effect" in caplog.text
+    assert not calls["stoppable"]

@@ -20,6 +20,8 @@ SLICE = (
     FunctionScenario("try", 1, handles=True),
     FunctionScenario("try", 1, handles=True, final=True),
     FunctionScenario("try_child", 0, handles=True, unproven=True),
+    FunctionScenario("patient", 1, cancels=True, final=True),
+    FunctionScenario("stop retriable", 0, live=True, past_pivot=True),
 )
 
 

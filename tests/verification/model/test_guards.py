@@ -474,7 +474,11 @@ def _by_payload(draft, signal, intents, find=signals._find):
 
 
 def _as_the_owner(draft, step, add_call=steps.add_call, **_):
-    add_call(draft, step, is_command=False)
+    add_call(draft, step, is_deferred=False)
+
+
+def _even_if_unknown(_saga, action, _lookup):
+    return action.waiting
 
 
 def _also_after_an_undo(_step, action):
@@ -516,6 +520,9 @@ FUNCTION_RULES = (
     (signals, "_has_missed", _never, LISTENER, "S3"),
     (signals, "_is_over", _never, LISTENER, "S3"),
     (steps, "add_call", _as_the_owner, FunctionScenario("call", 0, relays=True), "S12"),
+    (guards, "is_final", _never, CANCELLABLE, "S6"),
+    (guards, "may_withdraw", _never, FunctionScenario("call", 0, cancels=True), "S3"),
+    (guards, "may_withdraw", _even_if_unknown, FunctionScenario("patient", 1, cancels=True, final=True), "S3"),
     (guards, "ends_in_outage", _never, FunctionScenario("try", 1), "L1"),
     (guards, "may_outlive_compensation", _never, FunctionScenario("try_unguarded", 1), "S3"),
     (guards, "child_forbids_fallback", _never, FunctionScenario("try_child", 0, unproven=True), "S3"),

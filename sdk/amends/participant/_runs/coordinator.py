@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Sequence
 from datetime import datetime
 from typing import Protocol
 
@@ -28,6 +28,8 @@ class Coordinator(Protocol):
 
     has_live_waits: bool
     """False once `listen` has met a node of release 0.6.0, where a wait begins only when its run has ended."""
+    delayed_wait: str
+    """The wait that was over at the latest `listen` and that yields to new calls, or ""."""
     launch_time: datetime | None
     """When the function was first launched."""
     create_time_us: int
@@ -41,7 +43,7 @@ class Coordinator(Protocol):
         """Return whether the worker could start no other run of this function."""
         ...
 
-    async def is_same(self, recorded: HistoryStep, asked: StepRequest, /) -> bool:
+    def is_same(self, recorded: HistoryStep, asked: StepRequest, /) -> Awaitable[bool]:
         """Return whether a call repeats a recorded one, although its method or its bytes differ."""
         ...
 

@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, TypeVarTuple, Unpack
 
 from amends._shared.threads import SharedPool
 from amends.errors import AmendsError
+from amends.participant._runs.branches import current_branches
 from amends.testing._runtime.blocked_loop import LoopWatch
 from amends.testing._runtime.daemon_pool import DaemonPool
 from amends.testing._runtime.pacing import Call, Pacer, Span, current_call
@@ -218,6 +219,8 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         """Set a timer, and record whose it is."""
         handle = super().call_at(when, callback, *args, context=context)
         self.pacer.add_timer(handle, callback)
+        if (branches := current_branches.get()) is not None:
+            branches.timers[handle] = asyncio.current_task(self)
         return handle
 
     def call_soon_threadsafe(

@@ -137,7 +137,7 @@ class FunctionDice(Dice):
         pause = (Sleep(next(self._labels)),) * self.chance(0.3)
         if position == 1:
             charge = Try((replace(declined, is_rejected=True),), (charge,))
-        return syntax.Cancellable((packing, *pause, charge, shipping))
+        return syntax.Cancellable((packing, *pause, charge, shipping), past_pivot=self.chance(0.2))
 
     def _block(self, scope):
         count = self.choice((1, 1, 2) if scope.depth else (1, 2, 3))
@@ -165,7 +165,7 @@ class FunctionDice(Dice):
 
     def _fallback(self, scope):
         """Return a tried step, which another may replace. Past the pivot, an uncaught failure needs an operator."""
-        forms = ("try", *syntax.TRIES) if scope.is_final else ("try", "try_read", *syntax.UNDOABLE_TRIES)
+        forms = ("try", *syntax.TRIES) if scope.is_final else ("try", "try_read", "try_mail", *syntax.UNDOABLE_TRIES)
         statement = self._fallible_step(scope, self.choice(forms))
         if isinstance(statement, Call) and statement.form != "try_read":
             statement = replace(statement, edit=self.maybe(0.1 * self.trouble, EDITS))

@@ -26,7 +26,15 @@ from tests.support.generated.evidence import BY_HAND
 from tests.support.generated.functions.actors import FIRST_VALUE
 from tests.support.generated.functions.reference import Reference
 from tests.support.generated.functions.service import Result
-from tests.support.generated.functions.syntax import NOTICE, OPERATOR_OUTPUT, SHORT_TIMEOUT_S, TRIES, Child, has_flaw
+from tests.support.generated.functions.syntax import (
+    MAILS,
+    NOTICE,
+    OPERATOR_OUTPUT,
+    SHORT_TIMEOUT_S,
+    TRIES,
+    Child,
+    has_flaw,
+)
 from tests.support.generated.oracle import Violation
 
 RUN_ERRORS = {"FUNCTION_RAISED", "FUNCTION_SILENT", "HISTORY_MISMATCH", "STEP_CANCELLED"}
@@ -154,7 +162,7 @@ class _SagaOracle:
         self._done |= {step for step, outcome in outcomes.items() if isinstance(outcome, int)}
         self._done |= self._with_form("detached") & outcomes.keys()
         self._notices = self._with_form("on_compensated")
-        self._mails = self._with_form("mail")
+        self._mails = self._with_form(*MAILS)
 
     def expected_children(self):
         for child in self._children:
@@ -174,10 +182,17 @@ class _SagaOracle:
                 yield from self._check_exception(row)
 
         excused = self._reference.run_errors | ({"FUNCTION_SILENT"} if has_faults else set())
-        if {"cancel", "terminate"} <= self._record.events:
-            excused.add("FUNCTION_RAISED")  # A parked call lets the listener end past the point of no return.
+        if "cancel" in self._record.events and ("terminate" in self._record.events or self._has_delayed_call()):
+            excused.add(
+                "FUNCTION_RAISED"
+            )  # A parked or delayed call lets the listener end past the point of no return.
         for reason in sorted(self._record.run_errors & RUN_ERRORS - excused):
             yield "failed-run", f"a run failed with {reason}"
+
+    def _has_delayed_call(self):
+        """Whether a call beside the listener was retried, or waited before its attempt."""
+        calls = [intent for intent in self._saga.intents if intent.step in self._reference.cancellable]
+        return any(len(call.attempts) != 1 for call in calls)
 
     def _with_form(self, *forms):
         return {name for name, expected in self._steps.items() if expected.statement.form in forms}

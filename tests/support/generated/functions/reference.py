@@ -47,7 +47,8 @@ class Reference:
         value: The first value.
         children: The output or the failure's reason of each child, by step. The oracle judges children separately.
         record: What the operator has done.
-        rejected: The steps that the ledger shows as rejected. This counts only for those that use up their retries.
+        rejected: The steps that the ledger shows as rejected. This counts only for those that use up their retries,
+            and for those that the function cancels.
 
     Attributes:
         steps: The `Expected` steps by name.
@@ -66,6 +67,7 @@ class Reference:
 
     def __init__(self, program, value, children, record, rejected):
         self._rejected = rejected
+        self._withdrawn = set()
         self._children = children
         self._skipped = record.skipped
         self._supplied = record.supplied
@@ -120,7 +122,7 @@ class Reference:
 
         expected = Expected(call, path.value, path.done, path.slept_s)
         if failure := self._failure_of(call, name):
-            if call.form in (*syntax.UNDOABLE_TRIES, "mail") and not call.is_rejected:
+            if call.form in (*syntax.UNDOABLE_TRIES, *syntax.MAILS) and not call.is_rejected:
                 self.steps[name] = expected
                 self.failed.add(name)
             raise failure
@@ -136,7 +138,7 @@ class Reference:
             return _RejectedError("RESOLVED_DID_NOT_HAPPEN", "RESOLVED_UNDONE_BY_HAND")
         if call.is_rejected and call.form in syntax.TRIES and name not in self.failing:
             return _DeclinedError("SCRIPTED")
-        if call.is_rejected or (name in self.failing and name in self._rejected):
+        if call.is_rejected or name in self._withdrawn or (name in self.failing and name in self._rejected):
             return _RejectedError("SCRIPTED")
         return None
 
@@ -145,13 +147,15 @@ class Reference:
         steps = series.by_name(suffix)
         for name, step in steps.items():
             self.series[name] = steps
+            if series.cancels and name in self._rejected and name not in self._children:
+                self._withdrawn.add(name)
             branch = replace(path) if series.overlaps else path
             with suppress(_RejectedError):
                 if isinstance(step, Child):
                     self._evaluate_child(step, branch, suffix)
                 else:
                     self._call(step, branch, name)
-            if isinstance(step, Child) and name not in self._children:
+            if isinstance(step, Child) and name not in {*self._children, *self._withdrawn}:
                 raise _RejectedError
             done |= branch.done
 
@@ -229,7 +233,8 @@ class Reference:
     def _evaluate_cancellable(self, cancellable, path, suffix):
         earlier = set(self.steps)
         self._block(cancellable.body, path, suffix)
-        self.cancellable |= self.steps.keys() - earlier
+        if not cancellable.past_pivot:
+            self.cancellable |= self.steps.keys() - earlier
 
     def _evaluate_reject(self, _reject, _path, _suffix):
         raise _RejectedError("GIVEN_UP")

@@ -26,6 +26,7 @@ from tests.support.generated.evidence import BY_HAND
 from tests.support.generated.functions.syntax import (
     FAILING,
     FAILING_ATTEMPTS,
+    MAILS,
     NOTICE,
     NOTIFYING,
     READS,
@@ -246,7 +247,7 @@ def _options_of(call):
     options = {"retry": RETRIES.get(call.flaw, PATIENT)}
     if call.form in READS:
         options["read_only"] = True
-    elif call.form == "mail":
+    elif call.form in MAILS:
         options["compensation"] = False
     elif call.form == "try_guessed":
         options["on_unknown"] = OnUnknown.COMPENSATE
@@ -486,13 +487,13 @@ class Interpreter:
         self._value = mix(*(fork._value for fork in forks))
 
     async def _run_cancellable(self, cancellable, suffix):
-        listener = asyncio.create_task(self._saga.wait_for(CANCEL, Result))
+        listener = asyncio.create_task(self._saga.wait_for(CANCEL, Result, past_pivot=cancellable.past_pivot))
         work = asyncio.create_task(self._block(cancellable.body, suffix))
         await asyncio.wait((listener, work), return_when=asyncio.FIRST_COMPLETED)
-        if work.cancel():
+        if not cancellable.past_pivot and work.cancel():
             raise Rejected("the client has cancelled", reason="ORDER_CANCELLED")
         listener.cancel()
-        work.result()
+        await work
 
     async def _run_reject(self, _reject, _suffix):
         raise Rejected("as scripted", reason="GIVEN_UP")

@@ -14,7 +14,8 @@ from zlib import crc32
 SHORT_TIMEOUT_S = 12
 OPERATOR_OUTPUT = -1
 UNDOABLE_TRIES = ("try", "try_keyed", "try_guessed")
-TRIES = (*UNDOABLE_TRIES, "try_final", "try_read")
+TRIES = (*UNDOABLE_TRIES, "try_final", "try_read", "try_mail")
+MAILS = ("mail", "try_mail")
 READS = ("read", "try_read", "stamp")
 NOTICE = "notice"
 NOTIFYING = ("locked", "short")
@@ -53,7 +54,7 @@ class Call:
         form: "call", "read", "pivot", "retriable" or "on_compensated". "mail" has `compensation=False`. "stamp" is a
             read that sets the status, and sends `now()` and `uuid()`. The other forms use `try_call`. "try" has a
             barrier, and "try_keyed" has none. "try_guessed" adds `OnUnknown.COMPENSATE` to that. "try_final" has no
-            compensation, and "try_read" is read-only.
+            compensation, "try_mail" has `compensation=False`, and "try_read" is read-only.
         flaw: The handler raises an error ("broken") or `TryLater` ("busy"), or the compensation raises ("stuck"). The
             action's replies may be "lost". On virtual time, its lookup may then fail too ("hidden"), and the
             participant may be "down" for this step, or so "slow" that the run suspends.
@@ -191,10 +192,12 @@ class Gather:
 class Cancellable:
     """Runs its body beside a task that listens for a cancellation, and raises `Rejected` if that task ends first.
 
-    The body passes the point of no return, and has only calls after it. The listener must not end during those.
+    The body passes the point of no return, and has only calls after it. The listener must not end while one is in
+    flight. With `past_pivot`, it may end at any time, and the function ignores it.
     """
 
     body: tuple
+    past_pivot: bool = False
 
 
 @dataclass(frozen=True)

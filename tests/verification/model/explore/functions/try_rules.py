@@ -1,4 +1,4 @@
-"""The checks of tried steps, and of compensations while the saga runs. Like those of `rules`, they call no guard."""
+"""The checks of tried, cancelled and singly compensated steps. Like those of `rules`, they call no guard."""
 
 from __future__ import annotations
 
@@ -61,4 +61,13 @@ def _compensations(before, event, after):
             yield f"S3: a delayed attempt of {name} could follow its compensation and a fallback"
 
 
-CHECKS = (_outcomes, _compensations)
+def _cancellations(before, _, after):
+    for name in () if after.facts.is_restored else after.facts.cancelled - after.facts.effects:
+        earlier = before.saga.intent(name, ACTION)
+        action = after.saga.intent(name, ACTION)
+        is_sent_again = action.attempt > (earlier.attempt if earlier else 0)
+        if is_sent_again and not (earlier and (earlier.child_id or earlier.unsettled)):
+            yield f"S3: {name} is sent although it has not run, and its function has cancelled it"
+
+
+CHECKS = (_outcomes, _compensations, _cancellations)

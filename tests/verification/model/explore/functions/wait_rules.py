@@ -15,6 +15,7 @@ from tests.verification.model.explore.functions.state import (
     has_open_pivot,
     history,
     identity_of,
+    is_delayed,
     is_final,
     label_of,
     list_in,
@@ -44,7 +45,7 @@ def _racing(state):
     saga = state.saga
     if not state.facts.awaited or (has_open_pivot(saga) and not saga.intent(saga.function.pivot, ACTION).is_child):
         return frozenset()
-    is_calling = any(call.step != LAUNCH and not call.is_child for call in saga.pending)
+    is_calling = any(call.step != LAUNCH and not (call.is_child or is_delayed(call)) for call in saga.pending)
     return state.facts.awaited - _early(state) if is_calling else state.facts.awaited
 
 

@@ -1,0 +1,88 @@
+"""Finds the likely mistakes of a saga function. They only cause warnings, because each may be deliberate."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from enum import StrEnum
+
+from amends.participant._runs.branches import Branches
+from amends.participant._runs.endings import UNUSED_CALL
+from amends.participant._runs.steps import AskedCall, AskedWait
+from amends.v1.saga_service_pb2 import EndRunRequest
+
+
+class Mistake(StrEnum):
+    """The text of a warning. It follows the function's name, and takes one subject, such as a step."""
+
+    DROPPED_CALL = f"never ran a call. {UNUSED_CALL}"
+    IGNORED_REJECTION = (
+        "went on after one of its tasks raised Rejected with the reason %s. Rejected is no Exception, so test the"
+        " results of gather() with isinstance(result, BaseException). To go on deliberately, catch Rejected inside the"
+        " task"
+    )
+    UNREAD_FAILURE = (
+        "passed its point of no return without reading the failure of step %r. Await its task before the pivot or the"
+        " return. To go on deliberately, catch StepFailed inside the task"
+    )
+    UNREAD_EFFECT = (
+        "never read the outcome of step %r, which took effect. Await its task, compensate the step, or use"
+        " gather(..., return_exceptions=True)"
+    )
+    CANCELLED_EFFECT = (
+        "cancelled step %r, which still took effect. To fall back to another provider, use try_call() with retry="
+        " instead of a race. If the effect may stay, use retriable() or call(..., compensation=False)"
+    )
+    OVERTAKEN_WAIT = (
+        "began a call although its wait %r was over. A wait from before the point of no return does not interrupt the"
+        " calls after it. Cancel the wait when the pivot returns, or pass past_pivot=True"
+    )
+    TIMER = (
+        "ran an asyncio timer, such as asyncio.timeout(), while it awaited step %r. Such a timer starts again in each"
+        " run, so it may never fire. Pass timeout= to the step, or race it with saga.sleep()"
+    )
+
+
+AFFECT_MONEY = (Mistake.UNREAD_FAILURE, Mistake.UNREAD_EFFECT, Mistake.CANCELLED_EFFECT)
+"""Someone may have to correct these sagas by hand, so a worker logs each one that commits."""
+
+
+class Mistakes:
+    """The mistakes of one run.
+
+    Attributes:
+        found: The first subject of each.
+    """
+
+    def __init__(self, branches: Branches) -> None:
+        self.found: dict[Mistake, str] = {}
+        self._branches = branches
+
+    def add(self, mistake: Mistake, subject: str | None) -> None:
+        """Note a mistake, unless it has no subject."""
+        if subject:
+            self.found.setdefault(mistake, subject)
+
+    def check_failures(self) -> None:
+        """Look for a failed step that should have stopped the saga."""
+        for branch in self._branches.failed:
+            self.add(Mistake.UNREAD_FAILURE, branch.unread_failure)
+
+    def check_ending(self, ending: EndRunRequest, steps: Iterable[AskedCall | AskedWait], *, is_final: bool) -> None:
+        if ending.rejection.step:  # The function was interrupted before it could use its other calls.
+            return
+
+        calls = [step for step in steps if isinstance(step, AskedCall)]
+        has_returned = ending.HasField("output")
+        # A call that is still referenced may be used after a wait, or by `compensation=lambda _: call`.
+        may_keep_calls = not has_returned or any(callable(step.options.get("compensation")) for step in calls)
+        unused = self._branches.unused_calls
+        dropped = {method for reference, method in unused if reference() is None or not may_keep_calls}
+        self.add(Mistake.DROPPED_CALL, " or ".join(sorted(dropped)))
+
+        if has_returned or is_final:
+            self.add(Mistake.IGNORED_REJECTION, self._branches.rejected_reason)
+        if has_returned:
+            self.check_failures()
+            for step in calls:
+                if self._branches.is_left_behind(step.branch) and step.has_effect_to_read:
+                    self.add(Mistake.UNREAD_EFFECT, step.name)
