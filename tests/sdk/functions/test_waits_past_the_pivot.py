@@ -10,20 +10,21 @@ from tests.sdk.functions.shop import HOUR, MINUTE, SECOND, Event, Item, at, on_v
 pytestmark = pytest.mark.virtual_time
 
 
+@pytest.mark.parametrize(("second_s", "past_pivot"), [(120, False), (62, True)])
 @on_virtual_time
-async def test_outage_of_one_branch_does_not_delay_the_sleep_of_another(shop):
+async def test_outage_of_one_branch_does_not_delay_the_sleep_of_another(shop, second_s, past_pivot):
     first = shop.down_until(540, "first")
 
-    async def later(saga, minutes, call):
-        await saga.sleep("delay", minutes * MINUTE)
+    async def later(saga, seconds, call):
+        await saga.sleep("delay", seconds * SECOND, past_pivot=past_pivot)
         await saga.retriable("send", call)
 
     @shop.saga()
     async def flow(saga: RunningSaga, item: Item) -> None:
-        await asyncio.gather(later(saga, 1, first), later(saga, 2, shop.do("second")))
+        await asyncio.gather(later(saga, 60, first), later(saga, second_s, shop.do("second")))
 
     async with shop.started(flow) as handle:
-        await at(125)
+        await at(second_s + 5)
         assert shop.log == ["second"]
         assert isinstance(await shop.end(handle), Committed)
     assert shop.rehearsal.warnings == []
