@@ -2,15 +2,14 @@
 
 import asyncio
 import signal
-import subprocess
 import sys
-from contextlib import contextmanager
 from datetime import timedelta
 
 import pytest
 
 from amends import Committed, Saga
 from amends_coordinator.calls import call_stream, channels, participants
+from tests.support.processes import spawn
 from tests.support.scenarios.coordinator import in_process_coordinator
 from tests.support.waiting import eventually
 from tests.system.sagas.participants import packing_worker
@@ -39,13 +38,8 @@ def probes(monkeypatch):
     return results
 
 
-@contextmanager
 def worker(node):
-    with subprocess.Popen([sys.executable, "-m", packing_worker.__name__, node.address]) as process:
-        try:
-            yield process
-        finally:
-            process.kill()
+    return spawn([sys.executable, "-m", packing_worker.__name__, node.address])
 
 
 async def start_packing(node, folder, **options):
