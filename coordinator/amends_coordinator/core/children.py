@@ -308,17 +308,10 @@ def with_links(
     handler: tuple[str, DefinitionVersion] | None = None,
     ancestors: tuple[str, ...] = (),
     undo_keys: tuple[str, ...] = (),
-    ancestor_deadlines: tuple[Instant, ...] = (),
 ) -> Saga:
     """Prepare a new saga that has a parent, or whose plan `needs_link_format`. `handler` is its nearest ancestor's."""
     inherited = handler if saga.plan.on_dead_letter is None else None
-    links = Links(
-        parent=parent,
-        handler=inherited,
-        ancestors=ancestors,
-        undo_keys=undo_keys,
-        ancestor_deadlines=ancestor_deadlines,
-    )
+    links = Links(parent=parent, handler=inherited, ancestors=ancestors, undo_keys=undo_keys)
     is_linked = parent is not None or saga.plan.on_dead_letter is not None
     return replace(saga, links=links if is_linked else None, format=LINK_FORMAT)
 

@@ -18,6 +18,7 @@ from amends._shared.child_sagas import (
     needs_format_8,
     needs_format_9,
 )
+from amends._shared.retries import MINIMUM_ATTEMPTS
 from amends._shared.step_forms import Form, form_of, time_source
 from amends.v1 import annotations_pb2, code_changes_pb2
 from amends.v1 import saga_definition_pb2 as pb
@@ -49,6 +50,7 @@ from amends_coordinator.definitions.validation.durations import (
     LONG_BUDGET,
     REFUSAL_COUNT,
     has_default_limits,
+    has_default_total,
 )
 from amends_coordinator.definitions.validation.locks import awaited_with_locks
 from amends_coordinator.definitions.validation.registration import dead_letter_saga, failure_policy_of
@@ -267,6 +269,7 @@ def _call_plan(
             maximum_attempts=call.retry.maximum_attempts,
             maximum_requested_delay_us=call.retry.maximum_requested_delay.ToMicroseconds(),
             has_default_limits=has_default_limits(call.retry),
+            minimum_attempts=MINIMUM_ATTEMPTS if has_default_total(call, step) else 0,
         ),
         needs_response=needs_response,
         by_key=by_key,

@@ -109,7 +109,6 @@ class Relatives:
                 handler=children.handler_of(parent),
                 ancestors=(*parent.ancestors, parent.plan.name),
                 undo_keys=children.undo_keys_of_child(parent, call),
-                ancestor_deadlines=parent.deadlines,
             )
             self._check_participants(request)
             if aborter:  # The aborted row keeps out an earlier start whose commit is still under way.

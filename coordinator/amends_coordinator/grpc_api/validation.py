@@ -14,6 +14,7 @@ from amends_coordinator.core.model.client import CLIENT_PREFIX
 from amends_coordinator.core.model.ids import DeadLetterId, DefinitionVersion, Instant, SagaId
 from amends_coordinator.definitions.errors import Violation, quote
 from amends_coordinator.definitions.validation.counts import TOO_MANY_ENTRIES, has_too_many_entries
+from amends_coordinator.definitions.validation.durations import readable
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -176,12 +177,12 @@ class Checks:
             self.fault(path, f"must be from 0 to {limit_s:g} s, got {seconds:g} s; call again to wait longer")
         return seconds
 
-    def timeout_us(self, path: str, timeout: Duration) -> int:
+    def timeout_us(self, path: str, timeout: Duration, longest_us: int = LONGEST_SAGA_US) -> int:
         micros = timeout.seconds * 1_000_000 + timeout.nanos // 1_000
         if abs(timeout.nanos) >= NANOS_PER_SECOND or timeout.seconds * timeout.nanos < 0:
             self.fault(path, _BAD_DURATION)
-        elif not 1_000 <= micros <= LONGEST_SAGA_US:
-            self.fault(path, f"must be from 1 ms to 400 days, got {micros / 1e6:g} s")
+        elif not 1_000 <= micros <= longest_us:
+            self.fault(path, f"must be from 1 ms to {readable(longest_us)}, got {micros / 1e6:g} s")
         return micros
 
     def address(self, path: str, address: str) -> str:

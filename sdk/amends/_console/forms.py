@@ -11,7 +11,9 @@ from starlette.responses import Response
 
 from amends._console.visit import Visit
 from amends._operator.errors import CommandError
+from amends._operator.filters import read_timeout
 from amends.errors import CoordinatorError, CoordinatorUnavailableError
+from amends.v1.operator_service_pb2 import RetryDeadLetterRequest
 
 ACTOR = "console"
 MAX_REASON_BYTES = 512
@@ -33,6 +35,14 @@ def describe_error(error: HTTPException | CoordinatorError | CommandError) -> tu
         return 400, re.sub(r"^(Invalid )?--", r"\1", str(error))  # form fields are named after the CLI's options
     status = 503 if isinstance(error, CoordinatorUnavailableError) else _STATUSES.get(error.status_code, 502)
     return status, f"{error.message} ({error.reason})"
+
+
+def retry_request(visit: Visit, reason: str, letter_id: str = "") -> RetryDeadLetterRequest:
+    """Read the form of a single or a bulk retry."""
+    timeout = read_timeout(visit.form.get("timeout", "").strip() or None)
+    return RetryDeadLetterRequest(
+        dead_letter_id=letter_id, reason=reason, forced="force" in visit.form, timeout=timeout, claimed_actor=ACTOR
+    )
 
 
 async def confirm(

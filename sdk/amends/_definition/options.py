@@ -62,9 +62,12 @@ class Retry:
     initial_delay: timedelta | None = None
     """The delay before the second attempt, from 1 ms to `maximum_delay`. Defaults: 100 ms, 1 s."""
     maximum_delay: timedelta | None = None
-    """The longest delay, at most 1 h. Defaults: 5 s, 60 s, or up to 1 h on request or in a long outage."""
+    """The longest delay, at most 1 h. Defaults: 5 s, 60 s, or `initial_delay` if that is longer.
+
+    A default grows to 60 s in a long outage, and to 1 h when the participant requests it.
+    """
     total_timeout: timedelta | None = None
-    """How long to keep retrying, at most 30 days. Defaults: 30 s, 1 h."""
+    """How long to keep retrying, at most 30 days. Defaults: 30 s, 1 h, but at least three attempts."""
     maximum_refusal_count: int | None = None
     """Stop after this many rejections of a call that must succeed, or wiring faults of any call.
 

@@ -11,6 +11,7 @@ from typing import Any
 
 import grpc
 from google.protobuf.descriptor import EnumDescriptor
+from google.protobuf.duration_pb2 import Duration
 
 from amends._client.filters import SAGA_FILTERS, Kind, option_name
 from amends._operator.connection import Connection
@@ -157,6 +158,18 @@ def read_duration(option: str, text: str) -> timedelta:
     if duration := _duration(clean(text).removeprefix("+")):
         return duration
     raise CommandError(f"Invalid {option} {cut(text)!r}: expected a positive duration such as 30s, 5m, 1h30m or 7d.")
+
+
+def read_timeout(text: str | None) -> Duration | None:
+    """Parse a retry's timeout. The range is checked here too, so that a bulk retry fails before it starts."""
+    if text is None:
+        return None
+    length = read_duration("--timeout", text)
+    if not timedelta(milliseconds=1) <= length <= timedelta(hours=1):
+        raise CommandError(f"Invalid --timeout {cut(text)!r}: expected from 1ms to 1h.", exit_code=USAGE)
+    timeout = Duration()
+    timeout.FromTimedelta(length)
+    return timeout
 
 
 def read_instant(option: str, text: str, now: datetime) -> datetime:

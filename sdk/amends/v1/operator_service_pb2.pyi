@@ -221,6 +221,7 @@ class RetryDeadLetterRequest(_message.Message):
     FORCED_FIELD_NUMBER: _builtins.int
     CLAIMED_ACTOR_FIELD_NUMBER: _builtins.int
     OMIT_SAGA_FIELD_NUMBER: _builtins.int
+    TIMEOUT_FIELD_NUMBER: _builtins.int
     dead_letter_id: _builtins.str
     """The dead letter's id. Required."""
     reason: _builtins.str
@@ -233,6 +234,12 @@ class RetryDeadLetterRequest(_message.Message):
     """The caller's self-reported name for the audit log, at most 128 bytes. Empty: the `amends-actor` metadata, if any."""
     omit_saga: _builtins.bool
     """Leave `saga` out of the response. Set it in bulk repairs, where each response would list every dead letter."""
+    @_builtins.property
+    def timeout(self) -> _duration_pb2.Duration:
+        """The timeout of each further attempt of this call, and of an action's lookup that has run. From 1 ms to 1 h. Unset:
+        the call keeps its timeout, which an earlier retry may have set.
+        """
+
     def __init__(
         self,
         *,
@@ -241,10 +248,11 @@ class RetryDeadLetterRequest(_message.Message):
         forced: _builtins.bool = ...,
         claimed_actor: _builtins.str = ...,
         omit_saga: _builtins.bool = ...,
+        timeout: _duration_pb2.Duration | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["timeout", b"timeout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["claimed_actor", b"claimed_actor", "dead_letter_id", b"dead_letter_id", "forced", b"forced", "omit_saga", b"omit_saga", "reason", b"reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["claimed_actor", b"claimed_actor", "dead_letter_id", b"dead_letter_id", "forced", b"forced", "omit_saga", b"omit_saga", "reason", b"reason", "timeout", b"timeout"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

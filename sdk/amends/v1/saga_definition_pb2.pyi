@@ -900,11 +900,16 @@ class RetryPolicy(_message.Message):
     MAXIMUM_REFUSAL_COUNT_FIELD_NUMBER: _builtins.int
     MAXIMUM_ATTEMPTS_FIELD_NUMBER: _builtins.int
     MAXIMUM_REQUESTED_DELAY_FIELD_NUMBER: _builtins.int
+    EXPLICIT_TOTAL_TIMEOUT_FIELD_NUMBER: _builtins.int
     maximum_refusal_count: _builtins.int
     """The number of rejections after which retries stop. From 1 to 10,000. Default: 10."""
     maximum_attempts: _builtins.int
     """The number of attempts after which retries stop, as when `total_timeout` ends: an unknown outcome stays unknown.
     Attempts that were not sent, or that a coordinator outage interrupted, do not count. At most 10,000. 0: no limit.
+    """
+    explicit_total_timeout: _builtins.bool
+    """`total_timeout` was chosen although it equals a default, so it may end the retries before the third attempt. The
+    coordinator sets this field, and only if the call's timeout and delays are long enough for that.
     """
     @_builtins.property
     def initial_delay(self) -> _duration_pb2.Duration:
@@ -915,13 +920,15 @@ class RetryPolicy(_message.Message):
     @_builtins.property
     def maximum_delay(self) -> _duration_pb2.Duration:
         """The longest backoff. At most 1 h. Default: 5 s for an action before the point of no return, otherwise 60 s.
-        If this field and `maximum_requested_delay` have default values, the backoff grows up to 1 h in a long outage.
+        The default is at least `initial_delay`.
+        If this field and `maximum_requested_delay` have default values, the backoff grows up to 60 s in a long outage.
         """
 
     @_builtins.property
     def total_timeout(self) -> _duration_pb2.Duration:
         """The retry budget. Unsent attempts and coordinator downtime do not count. At most 30 days, or for a poll the saga's
-        timeout. Default: 30 s for an action before the point of no return, otherwise 1 h.
+        timeout. Default: 30 s for an action before the point of no return, otherwise 1 h. A default also allows three
+        attempts, however long they take.
         """
 
     @_builtins.property
@@ -939,10 +946,11 @@ class RetryPolicy(_message.Message):
         maximum_refusal_count: _builtins.int = ...,
         maximum_attempts: _builtins.int = ...,
         maximum_requested_delay: _duration_pb2.Duration | None = ...,
+        explicit_total_timeout: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["initial_delay", b"initial_delay", "maximum_delay", b"maximum_delay", "maximum_requested_delay", b"maximum_requested_delay", "total_timeout", b"total_timeout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["initial_delay", b"initial_delay", "maximum_attempts", b"maximum_attempts", "maximum_delay", b"maximum_delay", "maximum_refusal_count", b"maximum_refusal_count", "maximum_requested_delay", b"maximum_requested_delay", "total_timeout", b"total_timeout"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["explicit_total_timeout", b"explicit_total_timeout", "initial_delay", b"initial_delay", "maximum_attempts", b"maximum_attempts", "maximum_delay", b"maximum_delay", "maximum_refusal_count", b"maximum_refusal_count", "maximum_requested_delay", b"maximum_requested_delay", "total_timeout", b"total_timeout"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

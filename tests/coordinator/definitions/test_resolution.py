@@ -31,6 +31,7 @@ QUICK = RetryPlan(
     maximum_refusals=10,
     maximum_requested_delay_us=3_600_000_000,
     has_default_limits=True,
+    minimum_attempts=3,
 )
 PATIENT = RetryPlan(
     initial_delay_us=1_000_000,
@@ -39,6 +40,7 @@ PATIENT = RetryPlan(
     maximum_refusals=10,
     maximum_requested_delay_us=3_600_000_000,
     has_default_limits=True,
+    minimum_attempts=3,
 )
 
 

@@ -39,11 +39,13 @@ class Steps(NamedSteps):
     def __init__(self):
         super().__init__()
         self.broken, self.undone = True, []
+        self.timeouts_s = []
 
     async def Undo(self, request, context):
         if self.broken:
             raise Rejected("outage")
         self.undone.append((current_step().saga_id, request.name))
+        self.timeouts_s.append(context.time_remaining())
         return UndoResponse()
 
 
@@ -176,9 +178,22 @@ async def test_interrupted_and_overlapping_runs_apply_each_effect_once_in_order(
 
 
 @pytest.mark.slow
+async def test_retry_sets_the_timeout_of_one_call_or_of_many(system):
+    await system.park(3, "a")
+    await system.cli("deadletter retry a-0/a/compensation/1 --reason slow --timeout 10m")
+    await system.settle()
+    system.steps.broken = False
+    await system.cli("deadletter retry a-0/a/compensation/2 --reason 'keeps the timeout'")
+    await system.settle()
+    await system.cli("deadletter retry-all --reason slow --timeout 20m")
+    await system.settle()
+    assert system.steps.timeouts_s == pytest.approx([600, 1_200, 1_200], abs=30)
+
+
+@pytest.mark.slow
 async def test_bulk_refusals_and_resolution(system):
     await system.park(3, "a")
-    for options in ("--rate 0", "--rate nan", "--saga ''", "--cause bad"):
+    for options in ("--rate 0", "--rate nan", "--saga ''", "--cause bad", "--timeout 2h", "--timeout soon"):
         await system.cli(f"deadletter retry-all --reason x {options}", exit_code=2)
     assert "reason: is required" in await system.cli("deadletter retry-all --reason ' '", exit_code=1)
     assert "add --yes" in await system.cli("deadletter resolve-all undone-by-hand --reason x", exit_code=2)

@@ -63,6 +63,17 @@ async def test_form_and_saga_page_show_an_ignored_signal(site):
 
 
 @pytest.mark.slow
+async def test_retry_forms_take_a_timeout(site):
+    await site.fail("s1")
+    async with site.http("operator") as client:
+        for path in (RETRY, "/dead-letters/retry"):
+            assert 'name="timeout"' in (await client.get(path)).text
+            assert "Invalid timeout" in (await submit(client, path, reason="x", timeout="2h")).text
+        assert (await submit(client, RETRY, reason="x", timeout="30s")).status_code == 303
+        assert "timeout_s" in (await client.get("/audit")).text
+
+
+@pytest.mark.slow
 async def test_forged_requests_change_nothing(site):
     await site.fail("s1")
     async with site.http("operator") as client:

@@ -144,6 +144,7 @@ def full(saga_id: str) -> Saga:
         last_error="no answer\nat all",
         last_code="DEADLINE_EXCEEDED",
         key_forced=True,
+        timeout_us=8_000_000,
         resolution=Resolution.UNDONE_BY_HAND,
         resolved_by="ada",
         outcome_number=4,

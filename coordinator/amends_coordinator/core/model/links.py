@@ -53,7 +53,6 @@ class Links(Struct, frozen=True, kw_only=True):
             if the saga has none of its own.
         ancestors: The definition names of the sagas above a child. A hold on any of them covers it.
         undo_keys: The idempotency keys of the calls by which the ancestors undo this saga once it has committed.
-        ancestor_deadlines: The deadlines of the ancestors when each started its child. See `budget.retry_plan`.
         is_held: The saga started under a hold, and its timeout has not begun.
         original: Set if the saga is a rerun. See `core.reruns`.
 
@@ -66,7 +65,6 @@ class Links(Struct, frozen=True, kw_only=True):
     handler: tuple[str, DefinitionVersion] | None = None
     ancestors: tuple[str, ...] = ()
     undo_keys: tuple[str, ...] = ()
-    ancestor_deadlines: tuple[Instant, ...] = ()
     is_held: bool = False
     original: Original | None = None
 

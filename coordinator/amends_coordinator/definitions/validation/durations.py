@@ -5,10 +5,12 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from amends._shared.retries import LONG_DEFAULTS_US, MINIMUM_ATTEMPTS, SHORT_DEFAULTS_US, total_delay_us
+from amends.v1 import saga_definition_pb2 as pb
+
 if TYPE_CHECKING:
     from google.protobuf.duration_pb2 import Duration
 
-    from amends.v1 import saga_definition_pb2 as pb
     from amends_coordinator.definitions.errors import ViolationList
 
 MILLISECOND_US = 1_000
@@ -23,7 +25,7 @@ MAX_ATTEMPTS = 10_000
 LONGEST_WINDOW_US = 3_650 * DAY_US
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True)
 class Budget:
     """Default retry settings for one kind of call."""
 
@@ -33,12 +35,10 @@ class Budget:
     longest_total_us: int = 30 * DAY_US
 
 
-SHORT_BUDGET = Budget(
-    initial_delay_us=100 * MILLISECOND_US, maximum_delay_us=5 * SECOND_US, total_timeout_us=30 * SECOND_US
-)
+SHORT_BUDGET = Budget(*SHORT_DEFAULTS_US)
 """For actions up to and including the pivot: a client is waiting, and the saga can still roll back."""
 
-LONG_BUDGET = Budget(initial_delay_us=SECOND_US, maximum_delay_us=60 * SECOND_US, total_timeout_us=HOUR_US)
+LONG_BUDGET = Budget(*LONG_DEFAULTS_US)
 """For calls that must succeed: actions after the point of no return, compensations and lookups."""
 
 
@@ -105,7 +105,8 @@ def fill_retry(policy: pb.RetryPolicy, budget: Budget, path: str, violations: Vi
     requested_us = None if policy.HasField("maximum_delay") else HOUR_US
     requested = DurationRule(path=f"{path}.maximum_requested_delay", default_us=requested_us, longest_us=HOUR_US)
     requested.fill(policy.maximum_requested_delay, violations, given=policy.HasField("maximum_requested_delay"))
-    maximum = DurationRule(path=f"{path}.maximum_delay", default_us=budget.maximum_delay_us, longest_us=HOUR_US)
+    default_maximum_us = max(budget.maximum_delay_us, initial_us or 0)
+    maximum = DurationRule(path=f"{path}.maximum_delay", default_us=default_maximum_us, longest_us=HOUR_US)
     maximum_us = maximum.fill(policy.maximum_delay, violations, given=policy.HasField("maximum_delay"))
     if initial_us is not None and maximum_us is not None and initial_us > maximum_us:
         violations.add(
@@ -134,3 +135,27 @@ def has_default_limits(policy: pb.RetryPolicy) -> bool:
     """Whether a filled policy has the maximum delays that `fill_retry` gives to one that sets neither."""
     is_default = policy.maximum_delay.ToMicroseconds() in (SHORT_BUDGET.maximum_delay_us, LONG_BUDGET.maximum_delay_us)
     return is_default and policy.maximum_requested_delay.ToMicroseconds() == HOUR_US
+
+
+def has_default_total(call: pb.Call, step: pb.Step) -> bool:
+    """Whether a filled call's `total_timeout` is a default. A stored definition tells that only by the value."""
+    policy = call.retry
+    is_action = call == step.action
+    if policy.explicit_total_timeout or (is_action and step.HasField("poll")):
+        return False
+
+    total_us = policy.total_timeout.ToMicroseconds()
+    is_long = total_us == LONG_BUDGET.total_timeout_us
+    if not is_action or (step.kind == pb.STEP_KIND_RETRIABLE and not step.best_effort):
+        return is_long
+    # A read-only or tried step has the long budget if it follows the point of no return.
+    has_long_delay = policy.maximum_delay.ToMicroseconds() == LONG_BUDGET.maximum_delay_us
+    return total_us == SHORT_BUDGET.total_timeout_us or (is_long and has_long_delay)
+
+
+def may_end_early(call: pb.Call) -> bool:
+    """Whether slow attempts can use up a filled call's `total_timeout` before the last of `MINIMUM_ATTEMPTS`."""
+    policy = call.retry
+    count = min(policy.maximum_attempts or MINIMUM_ATTEMPTS, MINIMUM_ATTEMPTS)
+    delays_us = total_delay_us(count, policy.initial_delay.ToMicroseconds(), policy.maximum_delay.ToMicroseconds())
+    return (count - 1) * call.timeout.ToMicroseconds() + delays_us >= policy.total_timeout.ToMicroseconds()

@@ -70,6 +70,8 @@ from amends_coordinator.definitions.validation.durations import (
     SHORT_BUDGET,
     DurationRule,
     fill_retry,
+    has_default_total,
+    may_end_early,
 )
 from amends_coordinator.definitions.validation.flow import check_flow_sources, check_form, fill_flow
 from amends_coordinator.definitions.validation.functions import check_function
@@ -181,15 +183,20 @@ def _resolve(
     check_unknown_fields(resolved, "", violations)
     if steps_required and not resolved.steps:
         violations.add("steps", "a saga must have 1 to 64 steps, got none")
-    _Resolution(resolved, schema, violations, is_declared=steps_required).run(templates_used=templates_used)
+    resolution = _Resolution(resolved, schema, violations, is_declared=steps_required)
+    resolution.run(templates_used=templates_used)
     violations.raise_if_any()
 
     resolved.descriptors.CopyFrom(schema.used_files())
     resolved.version = version_of(resolved)
 
-    # An export states the default timeout too. Only its version shows that no user has chosen that value.
+    # An export states the default timeouts too. Only its version shows that no user has chosen those values.
     if definition.HasField("timeout") and definition.version != resolved.version and has_default_timeout(resolved):
         resolved.explicit_timeout = True
+        resolved.version = version_of(resolved)
+    if resolution.explicit_budgets and definition.version != resolved.version:
+        for policy in resolution.explicit_budgets:
+            policy.explicit_total_timeout = True
         resolved.version = version_of(resolved)
     return deepcopy(resolved)  # A message keeps the memory of its replaced fields, and a copy does not.
 
@@ -276,6 +283,7 @@ class _Resolution:
         self._calls = CallResolver(schema, violations)
         self._types: dict[str, StepTypes] = {}
         self._input: Descriptor | None = None
+        self.explicit_budgets: list[pb.RetryPolicy] = []
 
     def run(self, *, templates_used: bool) -> None:
         """Check and fill in everything but the descriptors and the version."""
@@ -388,11 +396,21 @@ class _Resolution:
                 budget = SHORT_BUDGET
             if step.HasField("poll"):
                 budget = replace(budget, longest_total_us=LONGEST_SAGA_US)
-            fill_retry(step.action.retry, budget, f"{path}.action.retry", self._violations)
+            self._fill_budget(step.action, step, budget, f"{path}.action.retry")
         if step.HasField("compensation") and not step.compensation.HasField("saga"):
-            fill_retry(step.compensation.retry, LONG_BUDGET, f"{path}.compensation.retry", self._violations)
+            self._fill_budget(step.compensation, step, LONG_BUDGET, f"{path}.compensation.retry")
         if step.HasField("lookup"):
-            fill_retry(step.lookup.retry, LONG_BUDGET, f"{path}.lookup.retry", self._violations)
+            self._fill_budget(step.lookup, step, LONG_BUDGET, f"{path}.lookup.retry")
+
+    def _fill_budget(self, call: pb.Call, step: pb.Step, budget: Budget, path: str) -> None:
+        """Note a chosen total that would pass for a default, but only if that matters: its mark changes the version."""
+        is_chosen = call.retry.HasField("total_timeout")
+        fill_retry(call.retry, budget, path, self._violations)
+        if self._violations or not (is_chosen and has_default_total(call, step) and may_end_early(call)):
+            return
+        # A saga function states the long default itself, for a tried or read-only step past the point of no return.
+        if self._is_declared or call.retry.total_timeout.ToMicroseconds() == budget.total_timeout_us:
+            self.explicit_budgets.append(call.retry)
 
     def _resolve_templates(self, order: StepOrder) -> None:
         for index, step in enumerate(self._definition.steps):

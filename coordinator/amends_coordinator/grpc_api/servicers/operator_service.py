@@ -11,6 +11,7 @@ from amends_coordinator.auth.principals import Role
 from amends_coordinator.core.model.ids import DeadLetterId
 from amends_coordinator.core.model.states import Direction, Resolution
 from amends_coordinator.definitions.errors import quote
+from amends_coordinator.definitions.validation.durations import HOUR_US
 from amends_coordinator.grpc_api.errors import DeadLetterNotFoundError, SagaNotFoundError
 from amends_coordinator.grpc_api.mapping import (
     REASONS_BY_NUMBER,
@@ -108,9 +109,10 @@ class OperatorService:
         checks = Checks()
         letter_id = checks.letter_id("dead_letter_id", request.dead_letter_id)
         actor = command_actor(checks, request, context)
+        timeout_us = checks.timeout_us("timeout", request.timeout, HOUR_US) if request.HasField("timeout") else 0
         checks.raise_if_any()
         await self._letter(letter_id)
-        stored = await self._commands.retry(letter_id, actor, forced=request.forced)
+        stored = await self._commands.retry(letter_id, actor, forced=request.forced, timeout_us=timeout_us)
         return pb.RetryDeadLetterResponse(saga=None if request.omit_saga else await self._message(stored))
 
     async def ResolveDeadLetter(

@@ -47,7 +47,13 @@ from amends_coordinator.core.model.states import (
     SagaState,
 )
 from amends_coordinator.ledger.sql.instants import InstantType, text_to_instant
-from amends_coordinator.ledger.sql.schema import EARLIER_STEP_COUNT_KEY, EVENT_ID_KEY, OUTCOME_NUMBER_KEY, WAITS_FOR_KEY
+from amends_coordinator.ledger.sql.schema import (
+    EARLIER_STEP_COUNT_KEY,
+    EVENT_ID_KEY,
+    OUTCOME_NUMBER_KEY,
+    TIMEOUT_KEY,
+    WAITS_FOR_KEY,
+)
 from amends_coordinator.logger import get_logger
 from amends_coordinator.ports.ledger import InputHash, InstanceRow, ParticipantRow, StoredSaga
 from amends_coordinator.ports.ledger.deployments import Deployment
@@ -172,6 +178,7 @@ def _intent(row: RowMapping) -> Intent:
     outcome_number = int(metadata.pop(OUTCOME_NUMBER_KEY, 0))
     earlier_step_count = int(metadata.pop(EARLIER_STEP_COUNT_KEY, 0))
     event_id = metadata.pop(EVENT_ID_KEY, "")
+    timeout_us = int(metadata.pop(TIMEOUT_KEY, 0))
 
     return Intent(
         step=StepName(row["step"]),
@@ -201,6 +208,7 @@ def _intent(row: RowMapping) -> Intent:
         outcome_number=outcome_number,
         earlier_step_count=earlier_step_count,
         event_id=event_id,
+        timeout_us=timeout_us,
         created_time=row["created_time"],
         updated_time=row["updated_time"],
     )

@@ -377,7 +377,8 @@ WAITS_FOR_KEY = "\nwaits_for"
 OUTCOME_NUMBER_KEY = "\noutcome_number"
 EARLIER_STEP_COUNT_KEY = "\nearlier_step_count"
 EVENT_ID_KEY = "\nevent_id"
-"""Likewise for these three fields of `Intent`."""
+TIMEOUT_KEY = "\ntimeout_us"
+"""Likewise for these four fields of `Intent`."""
 
 dead_letter = Table(
     "dead_letter",

@@ -7,7 +7,7 @@ from google.protobuf.message_factory import GetMessageClass
 from starlette.exceptions import HTTPException
 from starlette.responses import Response
 
-from amends._console.forms import ACTOR, confirm
+from amends._console.forms import ACTOR, confirm, retry_request
 from amends._console.visit import Visit
 from amends._operator.bulk import RESOLVE_TIMEOUT_S
 from amends._operator.errors import CommandError
@@ -17,7 +17,7 @@ from amends._operator.payloads import pack_payload, pack_response, pool_of
 from amends._shared.step_forms import Form, form_of
 from amends._shared.waits import answer_fields
 from amends.errors import CoordinatorError
-from amends.v1.operator_service_pb2 import ListDeadLettersRequest, ResolveDeadLetterRequest, RetryDeadLetterRequest
+from amends.v1.operator_service_pb2 import ListDeadLettersRequest, ResolveDeadLetterRequest
 from amends.v1.saga_pb2 import DeadLetter, Resolution
 from amends.v1.saga_service_pb2 import AbortSagaRequest, SignalSagaRequest
 
@@ -75,9 +75,7 @@ async def retry(visit: Visit) -> Response:
     letter = await _open_letter(visit)
 
     async def apply(reason: str) -> None:
-        request = RetryDeadLetterRequest(
-            dead_letter_id=letter.dead_letter_id, reason=reason, forced="force" in visit.form, claimed_actor=ACTOR
-        )
+        request = retry_request(visit, reason, letter.dead_letter_id)
         await visit.api.call_once(visit.api.operator.RetryDeadLetter, request)
 
     return await confirm(visit, "retry", apply, back=f"/sagas/{letter.saga_id}", letter=letter)

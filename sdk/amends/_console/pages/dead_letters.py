@@ -5,13 +5,13 @@ from __future__ import annotations
 from starlette.exceptions import HTTPException
 from starlette.responses import Response
 
-from amends._console.forms import ACTOR, confirm
+from amends._console.forms import confirm, retry_request
 from amends._console.visit import Visit
 from amends._operator.bulk import DEFAULT_RATE_PER_S, BulkRun, Command, Job, OutdatedCoordinatorError, reason_left_out
 from amends._operator.errors import CommandError
 from amends._operator.filters import complete_method, letter_filters, read_enum
 from amends._operator.letter_groups import by_cause
-from amends.v1.operator_service_pb2 import ListDeadLettersRequest, ResolveDeadLetterRequest, RetryDeadLetterRequest
+from amends.v1.operator_service_pb2 import ListDeadLettersRequest, ResolveDeadLetterRequest
 from amends.v1.saga_pb2 import Resolution
 
 SHOWN_GROUPS = 50
@@ -46,7 +46,7 @@ async def bulk(visit: Visit, *, verb: str) -> Response:
     until = visit.form.get("until", "")
 
     async def apply(reason: str) -> str:
-        command: Command = RetryDeadLetterRequest(reason=reason, forced="force" in visit.form, claimed_actor=ACTOR)
+        command: Command = retry_request(visit, reason)
         if verb == "resolve":
             resolution = read_enum("resolution", Resolution.DESCRIPTOR, visit.form.get("resolution", ""))
             # No claimed actor: it would replace the signed-in user as the call's `resolved_by`.

@@ -17,7 +17,7 @@ from amends._operator.bulk import (
     OutdatedCoordinatorError,
 )
 from amends._operator.errors import USAGE, CommandError
-from amends._operator.filters import as_filter, complete_method, read_enum
+from amends._operator.filters import as_filter, complete_method, read_enum, read_timeout
 from amends._operator.labels import letter_advice, letter_cause, waiters_label
 from amends._operator.letter_groups import by_cause
 from amends._operator.payloads import pack_response, read_payload
@@ -39,6 +39,9 @@ Letter = Annotated[
 Finding = Annotated[str, typer.Argument(metavar="RESOLUTION", help="happened, did-not-happen or undone-by-hand.")]
 Force = Annotated[
     bool, typer.Option("--force", help="Retry even if the idempotency key has expired. The call may run twice.")
+]
+Timeout = Annotated[
+    str | None, typer.Option(metavar="DURATION", help="A new timeout for each attempt, such as 30s. At most 1h.")
 ]
 Rate = Annotated[float, typer.Option(metavar="N", help="Maximum number of dead letters per second.")]
 DryRun = Annotated[bool, typer.Option("--dry-run", help="Count the matching dead letters and change nothing.")]
@@ -86,10 +89,13 @@ def retry(
     letter: Letter,
     reason: Reason,
     force: Force = False,
+    timeout: Timeout = None,
     coordinator: Coordinator = DEFAULT_COORDINATOR,
 ) -> None:
     """Retry a parked call with a fresh retry budget."""
-    request = pb.RetryDeadLetterRequest(dead_letter_id=letter, reason=reason, forced=force, claimed_actor=login_name())
+    request = pb.RetryDeadLetterRequest(
+        dead_letter_id=letter, reason=reason, forced=force, timeout=read_timeout(timeout), claimed_actor=login_name()
+    )
     _report(letter, "retrying", call(coordinator, lambda api: api.operator.RetryDeadLetter, request).saga)
 
 
@@ -123,6 +129,7 @@ def retry_all(
     context: typer.Context,
     reason: Reason,
     force: Force = False,
+    timeout: Timeout = None,
     rate: Rate = DEFAULT_RATE_PER_S,
     dry_run: DryRun = False,
     coordinator: Coordinator = DEFAULT_COORDINATOR,
@@ -135,7 +142,9 @@ def retry_all(
     coordinator refuses stays open, and the command exits with 1. A dry run does not predict refusals.
     """
     _reject_empty_filters(context)
-    command = pb.RetryDeadLetterRequest(reason=reason, forced=force, claimed_actor=login_name())
+    command = pb.RetryDeadLetterRequest(
+        reason=reason, forced=force, timeout=read_timeout(timeout), claimed_actor=login_name()
+    )
     asyncio.run(_run_bulk(coordinator, filters, command, rate=rate, dry_run=dry_run))
 
 

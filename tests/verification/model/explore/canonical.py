@@ -222,7 +222,7 @@ def _intent_key(plan: Plan, intent: Intent, now: int) -> IntentKey:
         intent.key_forced and bool(window_us),
         intent.resolution,
         intent.request,
-        min(intent.spent_attempts, call.retry.maximum_attempts) if is_open else 0,
+        min(intent.spent_attempts, call.retry.maximum_attempts or call.retry.minimum_attempts) if is_open else 0,
         _missing_barriers(intent) if intent.barrier_missing else (False,),
         is_open and bool(intent.attempts) and intent.attempts[-1].restored,
         intent.instances,

@@ -484,6 +484,17 @@ def chosen_maximum_delays_are_kept(move: Move) -> Iterator[str]:
         yield f"{after.key} waits longer than its maximum delay"
 
 
+def minimum_attempts_are_made(move: Move) -> Iterator[str]:
+    """Unknown outcomes do not use up the time of a default budget before its minimum of attempts."""
+    cause = move.cause
+    if not isinstance(cause, AttemptEnded) or cause.answer.outcome is not Outcome.UNKNOWN:
+        return
+    after = move.saga.intent(cause.step, cause.direction)
+    retry = move.saga.plan.by_name[cause.step].call(cause.direction).retry
+    if 0 < after.spent_attempts < retry.minimum_attempts and after.spent_us >= retry.total_timeout_us:
+        yield f"{after.key} has no time left after {after.spent_attempts} attempts"
+
+
 def forbidden_retries_are_not_made(move: Move) -> Iterator[str]:
     """An action whose answer forbids a retry does not stay pending."""
     cause = move.cause
@@ -665,6 +676,7 @@ EVENT_CHECKS: tuple[tuple[str, Callable[[Move], Iterator[str]]], ...] = (
     ("S2", never_twice),
     ("S2", forbidden_retries_are_not_made),
     ("L1", requested_delays_are_kept),
+    ("L1", minimum_attempts_are_made),
     ("L1", chosen_maximum_delays_are_kept),
     ("S2", never_with_a_forgotten_key),
     ("S3", runs_alone),

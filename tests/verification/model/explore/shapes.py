@@ -106,6 +106,7 @@ class Scenario:
         queues: Calls wait for a slot, or are turned away (see queueing.py).
         locks: The saga has a lock, and may start as a waiter (see locking.py). It will "wait" for as long as its own
             timeout, or "refuse" to wait.
+        minimum_attempts: The attempts that every budget allows, as a default one does.
         attempts: The `maximum_attempts` of every call.
     """
 
@@ -134,6 +135,7 @@ class Scenario:
     wiring: bool = False
     try_later: bool = False
     long_delays: bool = False
+    minimum_attempts: int = 0
     accepts: bool = False
     soft_aborts: bool = False
     copies: bool = False
@@ -260,6 +262,7 @@ def step_of(name: StepName, kind: StepKind, after: tuple[StepName, ...], scenari
         total_timeout_us=2 * scenario.rounds * TICK_US,
         maximum_refusals=scenario.refusals,
         maximum_attempts=scenario.attempts,
+        minimum_attempts=scenario.minimum_attempts,
         maximum_requested_delay_us=4 * TICK_US if scenario.long_delays else 0,
     )
     window_us = WINDOW_US if scenario.window else 0

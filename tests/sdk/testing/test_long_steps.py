@@ -1,0 +1,197 @@
+"""Steps that take longer than the default retry budget, or than their own timeout."""
+
+import asyncio
+from dataclasses import dataclass, replace
+from datetime import timedelta
+
+import pytest
+
+from amends import Rejected, Retry, RunningSaga, Saga, Service
+from amends._definition import definition
+from amends.testing import Answer, NoFault, Outcome, Rehearsal, run
+from amends_coordinator.definitions.explain import explain
+from amends_coordinator.definitions.validation.registration import resolve
+
+pytestmark = [pytest.mark.unit, pytest.mark.virtual_time, pytest.mark.slow]
+
+SECOND = timedelta(seconds=1)
+MINUTE = timedelta(minutes=1)
+HOUR = timedelta(hours=1)
+DAY = timedelta(days=1)
+CRASHED = Answer(outcome=Outcome.UNKNOWN, status_code="UNAVAILABLE")
+KINDS = ["declared", "function", "client-driven"]
+
+
+@dataclass
+class Order:
+    action_s: int = 0
+    compensation_s: int = 0
+    lookup_s: int = 0
+
+
+shop = Service("long_steps.Shop", barrier=False)
+
+
+@shop.step
+async def pack(order: Order) -> None:
+    await asyncio.sleep(order.action_s)
+
+
+@pack.compensate
+async def unpack(order: Order, response: None) -> None:
+    await asyncio.sleep(order.compensation_s)
+
+
+@shop.step
+async def pay(order: Order) -> Order:
+    await asyncio.sleep(order.action_s)
+    return order
+
+
+@pay.lookup
+async def find_payment(order: Order) -> Order:
+    await asyncio.sleep(order.lookup_s)
+    return order
+
+
+@shop.step
+async def decline(order: Order) -> None:
+    raise Rejected("declined")
+
+
+class Crashes(NoFault):
+    """Fails every attempt of one call of `pack`, after some time."""
+
+    def __init__(self, after_s, direction="action", answer=CRASHED):
+        self.after_s = after_s
+        self.target = ("pack", direction)
+        self.answer = answer
+        self.count = 0
+
+    async def call(self, site, send):
+        if (site.step, site.direction.value) != self.target:
+            return await send()
+        self.count += 1
+        await asyncio.sleep(self.after_s)
+        return self.answer
+
+
+def declared(**options):
+    saga = Saga("order", input=Order, timeout=DAY)
+    saga.step("pack", pack(saga.input), **options)
+    saga.pivot("pay", decline(saga.input))
+    return saga
+
+
+def roll_back(kind, fault=None, order=None, then=None, **options):
+    """Run a saga of any kind that packs and then rolls back."""
+    order = order or Order()
+    functions = Service("long_steps.Functions")
+
+    @functions.saga(timeout=DAY)
+    async def fulfil(saga: RunningSaga, order: Order) -> None:
+        await saga.call("pack", pack(order), **options)
+        raise Rejected("declined")
+
+    async def drive(client):
+        async with client.open("s", name="order", timeout=DAY) as saga:
+            await saga.call("pack", pack(order), **options)
+            raise ValueError("declined")
+
+    async def main():
+        async with Rehearsal({"shop": [shop, functions]}, fault=fault or NoFault()) as rehearsal:
+            if kind == "client-driven":
+                await asyncio.gather(drive(rehearsal.client), return_exceptions=True)
+            else:
+                await rehearsal.run(fulfil if kind == "function" else declared(**options), order, saga_id="s")
+            saga = await rehearsal.settled("s")
+            return await then(rehearsal, saga) if then else saga
+
+    return run(main)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize(
+    ("options", "count"),
+    [
+        ({}, 3),
+        ({"retry": Retry(maximum_attempts=2)}, 2),
+        ({"retry": Retry(total_timeout=40 * SECOND)}, 1),
+        ({"retry": Retry(total_timeout=30 * SECOND)}, 1),
+        ({"at_most_once": True}, 1),
+    ],
+)
+def test_long_action_gets_three_attempts_unless_a_limit_is_explicit(kind, options, count):
+    fault = Crashes(53)
+    roll_back(kind, fault, timeout=20 * MINUTE, **options)
+    assert fault.count == count
+
+
+@pytest.mark.parametrize(("total", "count"), [(None, 3), (HOUR, 2), (30 * SECOND, 1)])
+def test_long_compensation_gets_three_attempts_unless_a_limit_is_explicit(total, count):
+    fault = Crashes(3_000, "compensation")
+    roll_back("declared", fault, compensation_timeout=HOUR, compensation_retry=Retry(total_timeout=total))
+    assert fault.count == count
+
+
+def test_long_requested_delay_leaves_three_attempts():
+    fault = Crashes(0, answer=replace(CRASHED, retry_delay_us=60_000_000))
+    roll_back("declared", fault)
+    assert fault.count == 3
+
+
+def test_best_effort_step_survives_the_restart_of_its_worker():
+    class Restart(Crashes):
+        async def call(self, site, send):
+            answer = await send() if self.count > 2 else await super().call(site, send)
+            self.after_s = 0
+            self.answer = Answer(outcome=Outcome.NOT_SENT)
+            return answer
+
+    saga = Saga("order", input=Order)
+    saga.retriable("pack", pack(saga.input), timeout=20 * MINUTE, best_effort=True)
+
+    async def main():
+        async with Rehearsal({"shop": [shop]}, fault=Restart(53)) as rehearsal:
+            await rehearsal.run(saga, Order(), saga_id="s")
+            return await rehearsal.settled("s")
+
+    assert run(main).intents[0].attempts[-1].status_code == "OK"
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_attempts_that_cannot_fit_get_a_warning(kind, caplog):
+    definition._warn_once.cache_clear()
+    fault = Crashes(0)
+    # Each kind has its own count, because a client caches the steps that it has built.
+    roll_back(kind, fault, retry=Retry(maximum_attempts=10 + KINDS.index(kind), initial_delay=MINUTE))
+    assert fault.count == 3
+    assert caplog.text.count("set a longer total_timeout") == 1
+
+
+@pytest.mark.parametrize(
+    ("options", "is_warned"),
+    [
+        ({"retry": Retry(maximum_attempts=10, initial_delay=MINUTE)}, True),
+        ({"retry": Retry(maximum_attempts=5), "timeout": 20 * MINUTE}, True),
+        ({"compensation_retry": Retry(maximum_attempts=100)}, True),
+        ({"retry": Retry(maximum_attempts=10)}, False),
+        ({"retry": Retry(maximum_attempts=3, initial_delay=MINUTE)}, False),
+        ({"retry": Retry(maximum_attempts=10, initial_delay=MINUTE, total_timeout=HOUR)}, False),
+        ({"compensation_retry": Retry(maximum_attempts=10, initial_delay=MINUTE)}, False),
+    ],
+)
+def test_check_and_sdk_warn_of_the_same_policies(options, is_warned, caplog):
+    definition._warn_once.cache_clear()
+    warnings = explain(resolve(declared(**options).definition())).warnings
+    assert ("total_timeout" in str(warnings)) == is_warned
+    assert ("total_timeout" in caplog.text) == is_warned
+
+
+@pytest.mark.parametrize(("timeout", "is_same"), [(10 * SECOND, True), (MINUTE, False)])
+def test_explicit_default_budget_changes_the_version_only_if_it_matters(timeout, is_same):
+    default = resolve(declared(timeout=timeout).definition())
+    explicit = resolve(declared(timeout=timeout, retry=Retry(total_timeout=30 * SECOND)).definition())
+    assert (default.version == explicit.version) == is_same
+    assert resolve(default) == default
+    assert resolve(explicit) == explicit
