@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, TypedDict, Unpack
 
 from msgspec.structs import replace
 
+from amends_coordinator.core.distrust import explained_error
 from amends_coordinator.core.guards import REFUSALS, is_suspended
 from amends_coordinator.core.index.view import SagaView
 from amends_coordinator.core.model.client import LAUNCH, FunctionPlan, StepRole
@@ -304,7 +305,7 @@ class Draft(SagaView):
             self.move(intent, IntentMove.PARK)
         error_reason = intent.attempts[-1].reason if intent.attempts else ""
 
-        error = intent.last_error
+        error = explained_error(self.plan, intent)
         if reason is DeadLetterReason.REFUSED and self._hides_rejection_from_function(intent):
             error = clean_text(f"{error} (to handle a rejection past the point of no return, use try_call())")
         self.open_dead_letter(intent.step, intent.direction, reason, error, error_reason=error_reason)

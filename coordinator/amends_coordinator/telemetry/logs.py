@@ -13,6 +13,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, TextIO, cast
 
 from amends._shared.repair import cause_name, repair_advice
+from amends_coordinator.core.distrust import explained_error, is_distrusted
 from amends_coordinator.core.functions.signals import untaken_signals
 from amends_coordinator.core.guards import lost_fields
 from amends_coordinator.core.model.states import Direction, IntentState, SagaState
@@ -93,6 +94,8 @@ class LogTelemetry:
             self._log.info(names.CALLS_QUEUED, **{names.METHOD: intent.method, names.WAITS_FOR: intent.waits_for})
         elif intent.direction is Direction.COMPENSATION and intent.state in _ANSWERED and intent.attempt:
             self._report_lost_fields(saga, intent)
+        elif intent.unsettled:
+            self._report_distrust(saga, intent)
 
         if self._debug:
             self._log.debug(
@@ -106,6 +109,11 @@ class LogTelemetry:
                     names.STATUS_CODE: intent.last_code,
                 },
             )
+
+    def _report_distrust(self, saga: Saga, intent: Intent) -> None:
+        if is_distrusted(saga.plan, intent) and self._is_first_in_a_minute(f"distrusted {intent.method}"):
+            call = {names.STEP: intent.step, names.ERROR: explained_error(saga.plan, intent)}
+            self._log.warning(names.REJECTION_DISTRUSTED, **_saga_fields(saga), **call)
 
     def _report_lost_fields(self, saga: Saga, compensation: Intent) -> None:
         action = saga.intent(compensation.step, Direction.ACTION)

@@ -26,7 +26,7 @@ FAILED_CALL = feed.CallEnded(
     in_doubt=True,
     retry_in_us=50_000,
 )
-NO_PROOF = "not conclusive: an earlier attempt may have succeeded"
+NO_PROOF = "not conclusive unless sealed: an earlier attempt may have succeeded"
 JOINED = feed.ParticipantJoined(participant="theatre", address="127.0.0.1:1", services=("a.B",))
 
 

@@ -167,7 +167,7 @@ def _call_line(call: feed.CallEnded, error: str) -> Text:
         line.append(f"  attempt {call.attempt}", QUIET)
     line.append(error)
     if call.in_doubt and call.outcome == "REJECTED":
-        line.append("  not conclusive: an earlier attempt may have succeeded", QUIET)
+        line.append("  not conclusive unless sealed: an earlier attempt may have succeeded", QUIET)
 
     if call.retry_in_us is not None:
         if call.state == "WAITING":

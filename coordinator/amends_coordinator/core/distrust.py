@@ -1,0 +1,33 @@
+"""Explains why a rejection did not settle its action. `guards.is_proof` makes that decision."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from amends_coordinator.core import guards
+from amends_coordinator.core.model.states import ACTION, Outcome, StepKind
+from amends_coordinator.core.text import clean_text
+
+if TYPE_CHECKING:
+    from amends_coordinator.core.model.plan import Plan
+    from amends_coordinator.core.model.saga import Intent
+
+_EXPLANATION = (
+    "this rejection is not trusted, because an earlier attempt may have taken effect; if it proves that no attempt "
+    "with this idempotency key has or ever will, mark it with sealed="
+)
+
+
+def is_distrusted(plan: Plan, call: Intent) -> bool:
+    """Whether an action's latest attempt got a rejection that would have ended the step, had it been sealed."""
+    outcomes = [attempt.outcome for attempt in call.attempts]
+    follows_unknown = Outcome.UNKNOWN in outcomes and outcomes[-1] is Outcome.REJECTED
+    if call.direction is not ACTION or not follows_unknown or call.barrier_missing:
+        return False
+    step = plan.by_name[call.step]
+    return step.kind is not StepKind.READ_ONLY and guards.may_be_rejected(plan, step)
+
+
+def explained_error(plan: Plan, call: Intent) -> str:
+    """Return a call's last error, with an explanation if it is a distrusted rejection."""
+    return clean_text(f"{call.last_error} ({_EXPLANATION})") if is_distrusted(plan, call) else call.last_error
