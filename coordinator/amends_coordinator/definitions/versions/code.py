@@ -43,6 +43,13 @@ class Code:
         """Return what the class of one of this code's messages declares."""
         return self._classes.get(message.full_name) or PayloadClass()
 
+    def holds_parameters(self, message: Descriptor) -> bool:
+        """Return whether a message has the name that the SDK gives to the parameters of a step or saga function."""
+        return any(
+            message.full_name in (method.replace("/", "") + "Request", method.replace("/Run", "") + "Input")
+            for method in self.methods
+        )
+
 
 def describe_code(services: Iterable[str], files: FileDescriptorSet, classes: PayloadClasses | None) -> bytes:
     """Serialize the part of a registration that `Code` needs. Without Python payloads, that is only the methods."""

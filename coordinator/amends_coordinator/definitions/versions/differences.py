@@ -14,6 +14,7 @@ from amends._shared.payloads.edits import has_default
 from amends._shared.payloads.marks import marks_of, sent_fields, values_of
 from amends._shared.payloads.reading import has_value
 from amends._shared.payloads.rules import (
+    BOX,
     DATACLASS,
     MODEL,
     UNION,
@@ -44,17 +45,26 @@ MAX_CLASSES = 2_000
 
 MISSING_METHOD = "lacks the method {method} (if a step or service was renamed, declare its old name in aliases=)"
 
+_KEEP_TYPE = "keep the earlier type until these sagas have ended"
+_KEEP_PARAMETER = "keep the parameter until these sagas have ended"
+_KEEP_SIGNATURE = "keep the parameters as they were until these sagas have ended, and declare a second function"
+_KEEP_FIELDS = "keep each earlier field and its type until these sagas have ended, and give each new field a default"
+_KEEP_OR_DROP = (
+    'keep it until these sagas have ended; only to discard its values, declare __amends_removed__ = ("{name}",) in '
+    "{owner}"
+)
+
 _CONSTANT_DEFAULTS = (PayloadField.DEFAULT_NULL, PayloadField.DEFAULT_EMPTY, PayloadField.DEFAULT_VALUE)
 
 
 class Kind(Enum):
     """How the reader's class differs. Each value completes a sentence whose subject is the reader's code."""
 
-    UNKNOWN = 'lacks the field {field} (to drop its values, declare __amends_removed__ = ("{name}",) in {owner})'
+    UNKNOWN = "lacks the field {field}"
     REMOVED = "declares the field {field} as removed"
     RETYPED = "has another type for the field {field}"
-    REPLACED = "lacks the field {field} and has a new one (remove and add fields in separate releases)"
-    REQUIRED = "requires the field {field}, which the payload lacks (give it a constant default)"
+    REPLACED = "lacks the field {field} and has a new one"
+    REQUIRED = "requires the field {field}, which the payload lacks"
     COMPUTED = (
         "computes the default of the field {field}, which the payload lacks (give it a constant default; "
         "write a Pydantic model as Field(default_factory=lambda: Model(...)))"
@@ -72,6 +82,7 @@ class Difference(NamedTuple):
     kind: Kind
     path: Path
     choices: frozenset[str] = frozenset()
+    advice: str = ""
 
     @property
     def key(self) -> tuple[object, ...]:
@@ -85,9 +96,9 @@ class Difference(NamedTuple):
         return field_name(declared[-1] if declared else self.path[-1])
 
     def __str__(self) -> str:
-        owner = self.field.partition(".")[0]
         choices = listing(sorted(self.choices))
-        return self.kind.value.format(field=self.field, owner=owner, name=self.path[-1].name, choices=choices)
+        text = self.kind.value.format(field=self.field, name=self.path[-1].name, choices=choices)
+        return f"{text} ({self.advice})" if self.advice else text
 
     def holders(self, payload: bytes) -> list[Any]:
         """Return the messages in a payload that the field belongs to. Raises `DecodeError`."""
@@ -154,7 +165,10 @@ def request_differences(written: Descriptor, code: Code, method: str, *, is_acti
     if signature is None:
         return
     for pair in class_pairs(written, signature.input_type):
-        yield from _pair_differences(pair, code.declared(pair.read).removed_fields, is_action=is_action)
+        removed = code.declared(pair.read).removed_fields
+        for difference in _pair_differences(pair, removed, is_action=is_action):
+            advice = _advice(difference, pair, removed, has_parameters=code.holds_parameters(pair.read))
+            yield difference._replace(advice=advice)
 
 
 def refused_differences(written: Descriptor, read: Descriptor) -> Iterator[Difference]:
@@ -162,10 +176,11 @@ def refused_differences(written: Descriptor, read: Descriptor) -> Iterator[Diffe
     for pair in class_pairs(written, read):
         lacks_field = any(field.number not in pair.written.fields_by_number for field in pair.read.fields)
         for difference in _pair_differences(pair, (), is_action=False):
+            advice = _advice(difference, pair, (), has_parameters=False)
             if difference.kind is not Kind.UNKNOWN:
-                yield difference
+                yield difference._replace(advice=advice)
             elif lacks_field:
-                yield Difference(Kind.REPLACED, difference.path)
+                yield Difference(Kind.REPLACED, difference.path, advice=advice)
 
 
 def changed_defaults(written: Descriptor, read: Descriptor) -> Iterator[str]:
@@ -211,6 +226,28 @@ def response_difference(path: Path, code: Code, method: str, *, accepts_default:
             return None if is_harmless else Difference(Kind.NOT_RETURNED, path[:depth])
         returned = value_field(returned_field).message_type
     return None
+
+
+def _advice(difference: Difference, pair: ClassPair, removed: Container[str], *, has_parameters: bool) -> str:
+    """Return an edit that the user can make, and that keeps every stored value.
+
+    A type that has both lost and gained fields may hold the same values in another place. If `cents` has become
+    `amount`, dropping the first and giving the second a default would refund that default.
+    """
+    if difference.kind not in (Kind.UNKNOWN, Kind.RETYPED, Kind.REQUIRED):
+        return ""
+    if payload_form(pair.read) not in (DATACLASS, MODEL) or payload_form(pair.written) == BOX:
+        return _KEEP_TYPE
+
+    written = {field.number for field in pair.written.fields if field.name not in removed}
+    read = set(pair.read.fields_by_number)
+    if written <= read:
+        return "give it a constant default"
+    if not read <= written:
+        return _KEEP_SIGNATURE if has_parameters else _KEEP_FIELDS
+    if has_parameters:
+        return _KEEP_PARAMETER
+    return _KEEP_OR_DROP.format(name=difference.path[-1].name, owner=pair.read.name)
 
 
 def _pair_differences(pair: ClassPair, removed: Container[str], *, is_action: bool) -> Iterator[Difference]:
