@@ -85,6 +85,7 @@ nav:
       - guides/participants.md
       - guides/remote-participants.md
       - guides/http.md
+      - guides/vendor-libraries.md
       - guides/barrier.md
       - guides/outbox.md
   - Integrations:

@@ -1,0 +1,134 @@
+"""Runs the guide's code and its three mistakes with the real `stripe` package, against a mock."""
+
+import asyncio
+import runpy
+import sys
+from contextlib import ExitStack, suppress
+from itertools import chain, count, repeat
+from threading import Thread
+
+import pytest
+import stripe
+
+from amends.testing import OperatorRequiredError, Rehearsal, run
+from amends.v1.saga_pb2 import Saga
+from tests.support.docs.pages import DOCS, blocks, named_files
+from tests.system.docs.stripe_mock import LOST, StripeMock
+
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
+
+GUIDE = DOCS / "guides" / "vendor-libraries.md"
+DISTRUST = blocks(GUIDE, "text")[0].strip()
+UNSEALED = {"sealed=True, ": ""}
+_numbers = count()
+
+
+@pytest.fixture
+def mock():
+    with StripeMock() as server:
+        yield server
+
+
+@pytest.fixture
+def checkout(mock, tmp_path, monkeypatch):
+    """Return a function that runs the guide's saga, after any `edits` of its source."""
+    monkeypatch.setenv("no_proxy", "127.0.0.1")
+    monkeypatch.syspath_prepend(tmp_path)
+
+    def load(edits):
+        local = {":7300": f":{mock.server_port}", "shop.Payments": f"vendor{next(_numbers)}.Payments"}
+        files = named_files(GUIDE)
+        for old, new in (local | edits).items():
+            assert old in "".join(files.values())
+            files = {name: text.replace(old, new) for name, text in files.items()}
+        for name, text in files.items():
+            (tmp_path / name).write_text(text)
+        stack.callback(sys.modules.pop, "gateway", None)
+        return runpy.run_path(str(tmp_path / "payments.py"))
+
+    def play(faults=(), *, card="visa", edits=None, cancels=False, is_up=True):
+        module = load(edits or {})
+        mock.faults = iter(faults)
+        if is_up:
+            mock.server_activate()
+            Thread(target=mock.serve_forever, args=[0.01]).start()
+            stack.callback(mock.shutdown)
+
+        async def rehearse():
+            async with Rehearsal({"shop": [module["payments"]]}) as rehearsal:
+                await rehearsal.client.start(module["checkout"](card, 500), saga_id="order")
+                if cancels:
+                    await asyncio.sleep(0.2)
+                    await rehearsal.client.abort("order", reason="the customer cancelled")
+                with suppress(OperatorRequiredError):
+                    await rehearsal.settled("order")
+                return await rehearsal.client.get("order")
+
+        return run(rehearse)
+
+    with ExitStack() as stack:
+        yield play
+
+
+def test_guide_describes_the_installed_library():
+    assert f"tested with stripe {stripe.VERSION.rpartition('.')[0]}," in GUIDE.read_text("utf-8")
+    assert stripe.max_network_retries == 2
+
+
+@pytest.mark.parametrize("faults", [[], [429, 503, LOST, 409], repeat(LOST)], ids=["at once", "retry", "lookup"])
+def test_card_is_charged_once(checkout, mock, faults):
+    assert checkout(faults).state == Saga.STATE_COMMITTED
+    assert [form["amount"] for form in mock.payments.values()] == ["500"]
+    assert (len(set(mock.keys)), mock.refunds) == (1, [])
+
+
+@pytest.mark.parametrize(
+    ("later", "edits", "refunds"),
+    [
+        (LOST, {}, ["pi_1"]),
+        (LOST, {"if was_refused(error):": "if True:"}, []),
+        (429, {}, ["pi_1"]),
+        (429, {"max_network_retries=0": "max_network_retries=2"}, []),
+    ],
+    ids=["lost replies", "mistaken TryLater", "rate limit", "mistaken retries"],
+)
+def test_cancellation_after_a_lost_reply_refunds_only_without_the_mistakes(checkout, mock, later, edits, refunds):
+    saga = checkout(chain([LOST], repeat(later)), edits=edits, cancels=True)
+    assert (saga.state, list(mock.payments), mock.refunds) == (Saga.STATE_COMPENSATED, ["pi_1"], refunds)
+
+
+def test_refund_waits_until_the_search_lists_the_payment(checkout, mock):
+    mock.stale_searches = 4
+    assert checkout(repeat(LOST)).state == Saga.STATE_COMPENSATED
+    assert mock.refunds == ["pi_1"]
+
+
+def test_refused_connection_needs_no_lookup_or_refund(checkout):
+    saga = checkout(is_up=False, cancels=True)
+    assert saga.state == Saga.STATE_COMPENSATED
+    assert [intent.last_error for intent in saga.intents if intent.step == "charge"] == ["Stripe is unreachable"]
+
+
+@pytest.mark.parametrize(("status", "message"), [(400, "status 400"), (401, "does not accept the API key")])
+def test_invalid_request_or_api_key_rolls_back(checkout, status, message):
+    saga = checkout(repeat(status))
+    assert saga.state == Saga.STATE_COMPENSATED
+    assert message in saga.failure.message
+
+
+@pytest.mark.parametrize("fault", [503, LOST])
+def test_sealed_decline_counts_after_an_unknown_outcome(checkout, mock, fault):
+    saga = checkout([fault], card="declined")
+    assert (saga.state, saga.failure.reason) == (Saga.STATE_COMPENSATED, "CARD_ERROR")
+    assert (saga.failure.message, len(mock.keys)) == ("Your card was declined.", 2)
+
+
+def test_failure_explains_an_unsealed_decline(checkout, mock):
+    saga = checkout([503], card="declined", edits=UNSEALED)
+    assert (saga.failure.reason, saga.failure.message) == ("OUTCOME_UNKNOWN", DISTRUST)
+    assert (saga.state, len(mock.keys)) == (Saga.STATE_COMPENSATION_FAILED, 11)
+
+
+def test_dead_letter_of_a_pivot_explains_an_unsealed_decline(checkout):
+    saga = checkout([503], card="declined", edits=UNSEALED | {"saga.call": "saga.pivot"})
+    assert saga.dead_letters[0].last_error == DISTRUST
