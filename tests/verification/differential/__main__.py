@@ -1,4 +1,4 @@
-"""`make differential`: compares generated classes, values and sagas with plain Python."""
+"""`make differential`: compares generated classes, signatures and sagas with plain Python."""
 
 import argparse
 import logging
@@ -11,7 +11,8 @@ from tests.verification.differential.search import MismatchError, Tally, replay,
 
 def main():
     parser = argparse.ArgumentParser(prog="make differential", description=__doc__)
-    parser.add_argument("--cases", type=int, default=5000, help="the least number of cases (default: 5000)")
+    parser.add_argument("--cases", type=int, default=5000, help="cases of declared sagas (default: 5000)")
+    parser.add_argument("--signatures", type=int, default=1000, help="cases of saga functions (default: 1000)")
     parser.add_argument("--seed", type=int, default=0, help="selects the programs (default: 0)")
     parser.add_argument("--replay", metavar="TOKEN", help="run the program that a mismatch printed")
     parser.add_argument("--no-shrink", action="store_true", help="print the first mismatch as it was drawn")
@@ -24,7 +25,8 @@ def main():
         if options.replay:
             replay(options.replay, tally)
         else:
-            search(tally, cases=options.cases, seed=options.seed, shrink=not options.no_shrink)
+            for form, cases in (("declared", options.cases), ("signatures", options.signatures)):
+                search(tally, cases=tally.cases + cases, seed=options.seed, shrink=not options.no_shrink, form=form)
     except MismatchError as error:
         lines.append(str(error))
     lines += [f"{times:5} {text!r}" for text, times in tally.needless.most_common() if options.refusals]

@@ -76,6 +76,10 @@ class Program:
         schema, functions = (self.edited, self.edited_functions) if edited else (self.schema, self.functions)
         return "\n\n".join([IMPORTS, schema.source(), *functions])
 
+    def __str__(self):
+        source, edited = (self.source(edited=each).removeprefix(IMPORTS).strip() for each in (False, True))
+        return f"{source}\n\n# After the edit:\n{edited}\n\n{self.steps}\nbuilt_by: {self.is_built}"
+
 
 class _Path(NamedTuple):
     text: str

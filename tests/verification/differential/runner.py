@@ -121,8 +121,8 @@ def check_program(program, folder):
     name = f"payloads{next(_numbers)}"
     world.case, world.expired = 0, False
     with (
-        _imported(folder / f"{name}.py", program.source()) as module,
-        _imported(folder / f"{name}_edited.py", program.source(edited=True)) as edited,
+        imported(folder / f"{name}.py", program.source()) as module,
+        imported(folder / f"{name}_edited.py", program.source(edited=True)) as edited,
     ):
         try:
             participant = Participant(program, module, edited)
@@ -133,7 +133,7 @@ def check_program(program, folder):
 
 
 @contextmanager
-def _imported(path, source):
+def imported(path, source):
     path.write_text(source, encoding="utf-8")
     spec = importlib.util.spec_from_file_location(path.stem, path)
     sys.modules[path.stem] = module = importlib.util.module_from_spec(spec)

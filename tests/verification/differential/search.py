@@ -16,10 +16,13 @@ from pathlib import Path
 import hypothesis
 from hypothesis import strategies
 
-from tests.verification.differential.annotations import IMPORTS
+from tests.verification.differential.function_runner import check_functions
 from tests.verification.differential.programs import Dice, draw_program
 from tests.verification.differential.runner import Verdict, check_program
+from tests.verification.differential.signatures import draw_functions
 
+FORMS = {"declared": (draw_program, check_program), "signatures": (draw_functions, check_functions)}
+"""How each form of program is drawn and checked."""
 PROGRAMS_PER_SEED = 150
 SHRINK_LIMIT_S = 60
 
@@ -53,42 +56,42 @@ def _below(limit):
 
 
 @strategies.composite
-def _rolls(draw):
+def _rolls(draw, form):
     dice = Dice(lambda limit: draw(_below(limit)))
-    draw_program(dice)
+    draw_form, _ = FORMS[form]
+    draw_form(dice)
     return dice.rolls
 
 
-def _program(rolls):
+def _program(form, rolls):
     remaining = iter(rolls)
-    return draw_program(Dice(lambda _limit: next(remaining)))
+    draw_form, _ = FORMS[form]
+    return draw_form(Dice(lambda _limit: next(remaining)))
 
 
-def _check(program, rolls, tally):
+def _check(form, program, rolls, tally):
+    _, check = FORMS[form]
     with tempfile.TemporaryDirectory() as folder:
         try:
-            verdicts = check_program(program, Path(folder))
+            verdicts = check(program, Path(folder))
         except Exception:  # noqa: BLE001 - a crash is a mismatch too, and needs the same report
             verdicts = [Verdict(mismatch=traceback.format_exc())]
     tally.add(verdicts)
     if mismatch := verdicts[-1].mismatch:
         token = base64.b32encode(zlib.compress(",".join(map(str, rolls)).encode())).decode()
-        source, edited = (program.source(edited=each).removeprefix(IMPORTS).strip() for each in (False, True))
-        raise MismatchError(
-            f"{source}\n\n# After the edit:\n{edited}\n\n{program.steps}\nbuilt_by: {program.is_built}\n"
-            f"mismatch: {mismatch}\n"
-            f'replay: make differential ARGS="--replay {token}"'
-        )
+        command = f'make differential ARGS="--replay {form}:{token}"'
+        raise MismatchError(f"{program}\nmismatch: {mismatch}\nreplay: {command}")
 
 
 def replay(token, tally):
     """Run the program that a mismatch printed."""
-    rolls = [int(each) for each in zlib.decompress(base64.b32decode(token)).split(b",")]
-    _check(_program(rolls), rolls, tally)
+    form, _, encoded = token.partition(":")
+    rolls = [int(each) for each in zlib.decompress(base64.b32decode(encoded)).split(b",")]
+    _check(form, _program(form, rolls), rolls, tally)
 
 
-def search(tally, *, cases, seed, shrink=True):
-    """Run at least `cases` cases, or raise `MismatchError`."""
+def search(tally, *, cases, seed, shrink=True, form="declared"):
+    """Run until the tally has at least `cases` cases, or raise `MismatchError`."""
     seen, found = set(), []
 
     @hypothesis.settings(
@@ -99,9 +102,9 @@ def search(tally, *, cases, seed, shrink=True):
         suppress_health_check=list(hypothesis.HealthCheck),
         verbosity=hypothesis.Verbosity.quiet,
     )
-    @hypothesis.given(_rolls())
+    @hypothesis.given(_rolls(form))
     def compare(rolls):
-        program = _program(rolls)
+        program = _program(form, rolls)
         if not found and tally.cases >= cases:
             raise _Enough
         if not found and program.source() in seen:
@@ -110,7 +113,7 @@ def search(tally, *, cases, seed, shrink=True):
             raise _Enough
         seen.add(program.source())
         try:
-            _check(program, rolls, Tally() if found else tally)
+            _check(form, program, rolls, Tally() if found else tally)
         except MismatchError as error:
             found.append((time.monotonic(), error))
             raise

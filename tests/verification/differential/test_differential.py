@@ -4,6 +4,7 @@ import re
 
 import pytest
 
+from amends._definition.parameters import Parameters
 from amends._definition.payloads.codec import Codec
 from amends._definition.payloads.value_types import BUILTIN
 from tests.verification.differential import oracle
@@ -34,6 +35,29 @@ def test_lost_field_is_reported_with_its_source_and_replays(monkeypatch):
         replay(token, Tally())
     monkeypatch.undo()
     replay(token, tally := Tally())
+    assert tally.cases > tally.mismatches == 0
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("cases", [60, pytest.param(400, marks=pytest.mark.exhaustive)])
+def test_generated_signatures_agree_with_plain_python(cases):
+    search(tally := Tally(), cases=cases, seed=1, shrink=False, form="signatures")
+    assert tally.cases >= cases > tally.refused * 8
+
+
+@pytest.mark.slow
+def test_swapped_arguments_are_reported_and_replay(monkeypatch):
+    call = Parameters.call
+
+    def reversed_call(self, function, declared, *payloads):
+        return call(self, function, declared[::-1], *payloads)
+
+    monkeypatch.setattr(Parameters, "call", reversed_call)
+    with pytest.raises(MismatchError, match="async def flow") as found:
+        search(Tally(), cases=400, seed=1, shrink=False, form="signatures")
+    monkeypatch.undo()
+    replay(re.search(r"--replay (\S+)\"", str(found.value))[1], tally := Tally())
     assert tally.cases > tally.mismatches == 0
 
 
