@@ -29,7 +29,7 @@ from amends._operator.json_input import fill_message, load_json, parse_json
 from amends._operator.labels import is_launch
 from amends._shared.inputs import clean, expand_home
 from amends._shared.payloads.marks import attach, table_in_any
-from amends._shared.payloads.rules import payload_form
+from amends._shared.payloads.rules import BOX, BOX_KEY, payload_form
 from amends._shared.step_forms import Form, form_of
 from amends.errors import CoordinatorError
 from amends.v1.saga_definition_pb2 import SagaDefinition
@@ -256,5 +256,7 @@ def payload_json(payload: Any, pool: DescriptorPool) -> Json:
             return shown
         message = GetMessageClass(kind).FromString(payload.value)
         attach(message, table_in_any(payload))
-        return natural_json(shown, message)
+        natural = natural_json(shown, message)
+        # A plain result is an object with its type too, as every other payload is.
+        return {"@type": payload.type_url, BOX_KEY: natural} if payload_form(kind) == BOX else natural
     return {"@type": payload.type_url, "base64": base64.b64encode(payload.value).decode("ascii")}
