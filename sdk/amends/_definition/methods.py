@@ -87,6 +87,8 @@ class Method(Generic[P, Req, Res]):
     """A Python step's decorator declares `read_only=True`."""
     has_nothing_to_undo: bool = False
     """A Python step's decorator declares `read_only=True` or `compensation=False`."""
+    function_names: Mapping[str, str] = field(default_factory=dict[str, str], compare=False)
+    """A Python step's name and its aliases, by the full name of each method that serves it."""
 
     @property
     def method(self) -> Method[..., Req, Res]:

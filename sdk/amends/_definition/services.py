@@ -272,11 +272,11 @@ class Service(BaseService):
         """Declare a saga that is an ordinary function, with loops and branches, and that survives a crash.
 
             @shop.saga(timeout=timedelta(days=14), signals={"approved": Approval})
-            async def renew(saga: RunningSaga, bill: Bill) -> Receipt:
-                await saga.call("seat", reserve(bill.seat))
-                if bill.cents > 100_000:
+            async def renew(saga: RunningSaga, seat: str, card: str) -> Receipt:
+                cents = await saga.call(reserve(seat))
+                if cents > 100_000:
                     await saga.wait_for("approved", Approval)
-                return await saga.pivot("pay", charge(bill))
+                return await saga.pivot(charge(card, cents))
 
         See `SagaFunction`, the result, for the rules. A plain `def` takes a `SyncRunningSaga`. Serve it with `embedded`
         or `ParticipantServer`, which also register its definition. `renew` takes the method name `RunRenew`.

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Collection, Mapping
 from datetime import timedelta
 from typing import Any, Literal, TypedDict
 
 from amends._definition.options import Retry, check_duration, check_type
+from amends._definition.step_names import snake_case
 from amends.errors import AmendsError, DefinitionError
 
 
@@ -49,13 +49,8 @@ def rejection_reasons(step: str, rejects: Any) -> dict[type, str]:
             )
 
         is_mapped = issubclass(rejects.__class__, Mapping)
-        reason = rejects[error_class] if is_mapped else _upper_snake_case(error_class.__name__)
+        reason = rejects[error_class] if is_mapped else snake_case(error_class.__name__).upper()
         if not (isinstance(reason, str) and reason):
             raise DefinitionError(f'step {step}: a reason in rejects= must be a string such as "CARD_DECLINED"')
         reasons[error_class] = reason
     return reasons
-
-
-def _upper_snake_case(class_name: str) -> str:
-    """Return `CARD_ERROR` for `CardError`, and `SKU_NOT_FOUND` for `SKUNotFound`."""
-    return re.sub(r"(?<=[a-z0-9])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])", "_", class_name).strip("_").upper()

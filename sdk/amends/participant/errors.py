@@ -74,7 +74,7 @@ class Rejected(NotDone):
 
     def __init__(
         self,
-        message: str,
+        message: object,
         *,
         reason: str = "REJECTED",
         code: grpc.StatusCode = grpc.StatusCode.FAILED_PRECONDITION,
@@ -89,7 +89,7 @@ class Rejected(NotDone):
             )
 
         super().__init__(message)
-        # Untyped callers may pass an exception as the message. It must still arrive as a rejection.
+        # The message may be an exception or a lazy translation.
         self.message = str(message)
         self.reason = str(reason)
         self.code = code

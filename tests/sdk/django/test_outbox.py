@@ -165,7 +165,7 @@ async def start_in_effect(order: Order) -> None:
 
 
 def start_or_reject(order):
-    start_saga(note, order, saga_id=order.name)
+    start_saga(note(order), saga_id=order.name)
     if order.name == "rejected":
         raise Rejected("no")
 

@@ -29,6 +29,8 @@ MISTAKES = {
     "is reserved": lambda saga, shop: saga.call("amends_run", shop.do("b")),
     "invalid step name 'go-1'": lambda saga, _: saga.sleep("go-1", MINUTE),
     "takes a call such as": lambda saga, _: saga.call("b", Item("secret")),
+    "a step takes a call such as": lambda saga, _: saga.call(Item("secret")),
+    "takes its name first, got timedelta": lambda saga, _: saga.sleep(MINUTE),
     "declare a step for that work": lambda saga, _: saga.call("free", None),
     "takes no compensation=": lambda saga, shop: saga.pivot("b", shop.do("b"), compensation=shop.step),
     "has no signal 'other'": lambda saga, _: saga.wait_for("other", Event),

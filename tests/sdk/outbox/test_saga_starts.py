@@ -33,8 +33,8 @@ async def test_only_committed_starts_run_and_each_runs_once(tmp_path, sync):
     with sessions() as session:
         outbox.start_saga(payment(), Script(["ok"]), saga_id="dropped", session=session)
         session.rollback()
-        for saga in (payment(), "pay"):
-            outbox.start_saga(saga, Script(["ok"]), saga_id="kept", metadata={"x-tenant": "acme"}, session=session)
+        for start in ([payment()(Script(["ok"]))], [payment(), Script(["ok"])], ["pay", Script(["ok"])]):
+            outbox.start_saga(*start, saga_id="kept", metadata={"x-tenant": "acme"}, session=session)
         outbox.publish("placed", "kept", b"{}", content_type="application/json", session=session)
         session.commit()
     broker = outbox.MemoryPublisher()

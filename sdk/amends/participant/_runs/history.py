@@ -14,6 +14,7 @@ class History:
 
     Attributes:
         positions: The place of each step that an earlier run has recorded.
+        methods: The methods of these steps, in the order of their first calls.
         unasked: Those of these steps that the function has yet to ask for.
         recorded_count: How many outcomes the saga had when the run began.
         unseen: The outcomes that the function has yet to see, by their numbers.
@@ -25,6 +26,7 @@ class History:
 
     def __init__(self, steps: Sequence[HistoryStep]) -> None:
         self.positions = {step.name: position for position, step in enumerate(steps)}
+        self.methods = dict.fromkeys([step.method for step in steps])
         self.unasked = OrderedDict((step.name, step) for step in steps)
         self.unseen = {step.outcome_number: step for step in steps if step.outcome_number}
         self.seen_count = 0

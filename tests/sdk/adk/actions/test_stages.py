@@ -8,7 +8,7 @@ from google.adk.workflow import Workflow
 from google.genai import types
 from google.protobuf.empty_pb2 import Empty
 
-from amends import DefinitionError, StepRejected
+from amends import DefinitionError, Service, StepRejected
 from amends.adk import saga_stage
 from tests.sdk.adk.chat import Job, Model, agent, effects, hooks, jobs, record, rehearsed, work
 from tests.sdk.adk.models import silent_after
@@ -177,6 +177,14 @@ async def test_message_can_wait_for_approval(chat):
     await chat.start(chat.sequence(stage("a"), after_commit=letter("thanks", ("sign", {}))), True)
     assert (await chat.resume(), effects) == (COMMITTED, ["a"])
     assert (await chat.answer(0), effects) == (COMMITTED, ["a", "sign", "post thanks"])
+
+
+def test_step_with_plain_parameters_is_refused():
+    @Service("stages.Plain").step
+    def greet(name: str) -> None: ...
+
+    with pytest.raises(DefinitionError, match="needs a step that takes one payload class"):
+        saga_stage(greet, input_key="plan")
 
 
 @rehearsed

@@ -9,7 +9,9 @@ from pydantic import Field, SecretStr
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sessionmaker
 
 from amends import AmendsError, DefinitionError, Retry, RunningSaga, Saga, Service
+from amends._client.handle import unpack
 from amends._definition.services import BarrierDatabase
+from amends._operator.payloads import pack_payload, payload_json, pool_of
 from amends.v1.annotations_pb2 import step as step_annotation
 from amends.v1.saga_definition_pb2 import STEP_KIND_COMPENSATABLE, STEP_KIND_READ_ONLY
 
@@ -123,6 +125,22 @@ def test_exported_messages_are_named_after_the_service_and_hold_no_secret_defaul
     assert b"hunter2" not in definition.SerializeToString()
 
 
+@pytest.mark.parametrize(
+    ("hint", "value"), [(int, 0), (str | None, None), (list[str], []), (dict[str, str], {"a": "b"})]
+)
+def test_operator_gives_a_plain_result_as_json_and_reads_it_with_its_type(hint, value):
+    @service().saga(timeout=DAY)
+    async def count(saga: RunningSaga) -> hint: ...
+
+    definition = count.definition()
+    packed = pack_payload(definition, value, response_type=definition.output_type)
+    assert unpack(packed, hint, "the output") == value
+
+    shown = payload_json(packed, pool_of(definition))
+    assert shown.keys() == {"@type", "$value"}
+    assert pack_payload(definition, shown, response_type=definition.output_type) == packed
+
+
 def test_moving_the_session_to_the_front_keeps_the_service():
     last = service(sessionmaker())
     last.transaction(hold).compensate(release)
@@ -143,6 +161,17 @@ def test_former_caller_of_a_step_is_told_that_nothing_ran():
     assert warned[0].filename == __file__
     with pytest.raises(TypeError, match="runs nothing"):
         bool(step("visa"))
+
+
+def test_compensation_with_one_parameter_is_not_run_as_if_it_described_a_call():
+    step = service().step(charge)
+
+    @step.compensate
+    def refund(card: str) -> None:
+        pytest.fail("the compensation ran on import")
+
+    with pytest.raises(DefinitionError, match="needs no compensation="):
+        Saga("signatures", input=Stay).step("charge", step("visa"), compensation=refund)
 
 
 def test_call_with_one_payload_class_stays_silent_and_true():
