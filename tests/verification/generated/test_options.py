@@ -83,6 +83,7 @@ EXEMPT = {
     "it reads the value of `barrier` from an instance, which tests/sdk/definition/functions/test_methods.py covers": (
         "Service.__init__(barrier_attribute)",
     ),
+    "every generated transaction writes, and `Service.step` has the same option": ("Service.transaction(read_only)",),
     "no generated function is renamed": ("Service.saga(aliases)",),
     "only the outbox relay calls it": ("SagaClient.start_stored",),
     "it acts on the participant's database alone, after an hour or more": ("barrier.purge",),

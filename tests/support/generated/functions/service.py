@@ -53,6 +53,13 @@ RETRIES = dict.fromkeys(FAILING, IMPATIENT) | {"down": BRIEF}
 LAUNCHES = replace(PATIENT, maximum_attempts=3)
 
 
+class ScriptedError(Exception):
+    """The application's own exception for a refusal."""
+
+
+DECLARED = {"rejects": {ScriptedError: "SCRIPTED"}, "sealed": True, "timeout": CALL_TIMEOUT, "retry": PATIENT}
+
+
 @dataclass
 class Job:
     """A saga's input. `account` is the value of its lock, if it takes one."""
@@ -145,7 +152,7 @@ class Application:
         return saga
 
     def _guarded_service(self):
-        service = Service("functions.Guarded", barrier=self.database.sessions, timeout=CALL_TIMEOUT)
+        service = Service("functions.Guarded", barrier=self.database.sessions)
 
         def write(kind, task, session):
             _fail_as_scripted(task, kind)
@@ -154,15 +161,15 @@ class Application:
                 account.add(kind, detail=task.value)
             return result
 
-        @service.transaction
-        def reserve(task: Task, session: Session) -> Result:
+        @service.transaction(**DECLARED)
+        def reserve(session: Session, task: Task) -> Result:
             return write("do", task, session)
 
         @reserve.compensate
-        def release(task: Task, _response: Result | None, session: Session) -> None:
+        def release(session: Session, task: Task) -> None:
             write("undo", task, session)
 
-        @service.transaction
+        @service.transaction(**DECLARED, compensation=False)
         def settle(task: Task, session: Session) -> Result:
             return write("do", task, session)
 
@@ -175,7 +182,7 @@ class Application:
             "functions.Keyed", guarantee=Guarantee.KEY, barrier=False, ignore_database_writes=True, timeout=CALL_TIMEOUT
         )
 
-        @service.step
+        @service.step(**DECLARED, read_only=True)
         async def read(task: Task) -> Result:
             _fail_as_scripted(task, "do")
             if task.uuid:
@@ -189,7 +196,7 @@ class Application:
                 if current_step().key not in [row.ticket for row in account.rows("undo")]:
                     account.add("undo", current_step().key)
 
-        @service.step
+        @service.step(**DECLARED, compensation=False)
         async def charge(task: Task) -> Result:
             """It has no lookup, so lost replies leave its outcome unknown."""
             result = _answer(task)
@@ -205,7 +212,7 @@ class Application:
         return service
 
     def _undoable_keyed_step(self, service):
-        @service.step
+        @service.step(**DECLARED)
         async def authorize(task: Task) -> Result:
             _fail_as_scripted(task, "do")
             result = _answer(task)
@@ -239,11 +246,14 @@ def _fail_as_scripted(task, kind):
 
 def _answer(task):
     if task.is_rejected:
-        raise Rejected("as scripted", reason="SCRIPTED", sealed=True)
+        raise ScriptedError("as scripted")
     return Result(mix(task.name, task.value))
 
 
-def _options_of(call):
+def _options_of(call, name):
+    if call.form in (*READS, *MAILS, "call", "pivot", "retriable") and not call.flaw and mix(name) % 2:
+        return {}  # The step declares the same options.
+
     options = {"retry": RETRIES.get(call.flaw, PATIENT)}
     if call.form in READS:
         options["read_only"] = True
@@ -333,7 +343,7 @@ class Interpreter:
             task.uuid = str(self._saga.uuid())
             task.now_s = self._saga.now().timestamp() - self._application.database.epoch_s
 
-        result = await self._method_for(call)(name, self._step_for(call)(task), **_options_of(call))
+        result = await self._method_for(call)(name, self._step_for(call)(task), **_options_of(call, name))
         if call.form != "on_compensated":
             self._value = result.value
 
