@@ -45,18 +45,21 @@ USE_THE_SHOP = """
 from sqlalchemy import text
 from amends import Saga
 from amends.testing import Rehearsal, run
+from offers import buy, offers
 from shop import Order, checkout, sessions, stock, wallets
 from warehouse import Warehouse
 
 delivery = Saga("delivery", input=Order)
-delivery.pivot("restock", Warehouse.restock(delivery.input))
+delivery.pivot("restock", Warehouse.restock(delivery.input.sku))
 
 async def main():
-    async with Rehearsal({"shop": [stock, wallets, Warehouse(sessions)]}) as rehearsal:
+    async with Rehearsal({"shop": [stock, wallets, offers, Warehouse(sessions)]}) as rehearsal:
         for saga, customer in ((checkout, "ann"), (checkout, "nobody"), (delivery, "ann")):
             end = await rehearsal.run(saga, Order(customer, "tea"))
             with sessions() as session:
                 print(type(end).__name__, session.scalar(text("SELECT free FROM stock")))
+        for code in ("HALF", "FREE"):
+            print((await rehearsal.run(buy("ann", "tea", code=code))).output)
 
 run(main)
 """
@@ -69,8 +72,8 @@ from shipping import shipping, write_label
 from shop import Order
 
 post = Saga("post", input=Order)
-post.step("first", write_label(Order("ann", "tea")))
-post.step("second", write_label(post.input))
+post.step("first", write_label("ann", "tea"))
+post.step("second", write_label(post.input.customer, post.input.sku))
 
 async def main():
     logging.disable()
@@ -207,11 +210,17 @@ def test_shop_is_served_without_inference(terminal, no_inference):
     no_inference.check("serve.py")
 
 
-def test_shop_releases_a_declined_order_and_restocks_with_a_method(terminal):
+def test_shop_releases_a_declined_order_restocks_and_takes_coupons(terminal):
     terminal.copy(GUIDES / "function-steps.md")
     terminal.write("use.py", USE_THE_SHOP)
     terminal.run("python shop.py")
-    assert terminal.run("python use.py").splitlines() == ["Committed 39", "Compensated 39", "Committed 40"]
+    assert terminal.run("python use.py").splitlines() == [
+        "Committed 39",
+        "Compensated 39",
+        "Committed 40",
+        "250",
+        "500",
+    ]
 
 
 def test_label_step_reports_each_kind_of_failure(terminal):

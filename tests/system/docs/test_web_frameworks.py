@@ -19,8 +19,8 @@ COSTLY_ITEMS = """\
 +        connection.execute(text("INSERT INTO stock VALUES ('gold', 1, 99999), ('glass', 1, 99999)"))
 """
 FAILING_RELEASE = """\
- def release(order: Order, payment: Payment | None, session: Session) -> None:
-+    if order.sku == "glass":
+ def release(session: Session, sku: str) -> None:
++    if sku == "glass":
 +        raise Rejected("it broke")
 """
 
