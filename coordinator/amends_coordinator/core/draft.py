@@ -308,6 +308,8 @@ class Draft(SagaView):
         error = explained_error(self.plan, intent)
         if reason is DeadLetterReason.REFUSED and self._hides_rejection_from_function(intent):
             error = clean_text(f"{error} (to handle a rejection past the point of no return, use try_call())")
+        elif intent.last_code == "DEADLINE_EXCEEDED" and not (intent.is_child or intent.by_client):
+            error = clean_text(f"{error} (if the call needs longer, retry it with --timeout)")
         self.open_dead_letter(intent.step, intent.direction, reason, error, error_reason=error_reason)
 
     def _hides_rejection_from_function(self, call: Intent) -> bool:

@@ -4,11 +4,12 @@ import asyncio
 from dataclasses import dataclass, replace
 from datetime import timedelta
 
+import grpc
 import pytest
 
 from amends import Rejected, Retry, RunningSaga, Saga, Service
 from amends._definition import definition
-from amends.testing import Answer, NoFault, Outcome, Rehearsal, run
+from amends.testing import Answer, NoFault, OperatorRequiredError, Outcome, Rehearsal, run
 from amends_coordinator.definitions.explain import explain
 from amends_coordinator.definitions.validation.registration import resolve
 
@@ -195,3 +196,38 @@ def test_explicit_default_budget_changes_the_version_only_if_it_matters(timeout,
     assert (default.version == explicit.version) == is_same
     assert resolve(default) == default
     assert resolve(explicit) == explicit
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_timeout_of_a_retried_compensation_survives_a_coordinator_crash(kind):
+    async def repair(rehearsal, saga):
+        (letter,) = saga.dead_letters
+        assert "--timeout" in letter.last_error
+        with pytest.raises(grpc.aio.AioRpcError, match="1 ms to 1 h"):
+            await rehearsal.retry(letter.dead_letter_id, timeout=DAY)
+
+        await rehearsal.retry(letter.dead_letter_id, timeout=10 * MINUTE)
+        await asyncio.sleep(3)
+        rehearsal.kill()
+        return await rehearsal.settled("s")
+
+    saga = roll_back(kind, order=Order(compensation_s=300), then=repair, compensation_retry=Retry(maximum_attempts=1))
+    assert saga.state == saga.STATE_COMPENSATED
+
+
+@pytest.mark.parametrize("is_only_looked_up", [False, True])
+def test_timeout_of_a_retry_applies_to_an_action_or_its_lookup(is_only_looked_up):
+    saga = Saga("order", input=Order, timeout=DAY)
+    saga.pivot("pay", pay(saga.input), at_most_once=is_only_looked_up)
+
+    async def main():
+        async with Rehearsal({"shop": [shop]}) as rehearsal:
+            with pytest.raises(OperatorRequiredError):
+                await rehearsal.run(saga, Order(action_s=8, lookup_s=8), saga_id="s")
+            assert "--timeout" in (await rehearsal.client.get("s")).dead_letters[0].last_error
+            await rehearsal.retry("s/pay/action/1", timeout=10 * SECOND)
+            return await rehearsal.settled("s")
+
+    ended = run(main)
+    assert ended.state == ended.STATE_COMMITTED
+    assert (ended.intents[0].attempts[-1].status_code == "OK") != is_only_looked_up
