@@ -343,7 +343,7 @@ def prepare_reply(store: Store, matched: RuleMatch, call: GuardedCall) -> tuple[
     return verdict, matched.rule in MUST_COMMIT
 
 
-def verdict_of(matched: RuleMatch, call: GuardedCall) -> Verdict | None:
+def verdict_of(matched: RuleMatch, call: GuardedCall) -> Verdict | None:  # noqa: PLR0911 - one case for each rule
     """Return the reply for a rule, or None if the block must run. An effect handles `RESUME` before calling this."""
     match matched.rule:
         case Rule.RUN:
