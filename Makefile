@@ -71,7 +71,7 @@ examples: $(VENV)/.ready ## Run a checkout, a trip and a provisioning saga, each
 	@$(RUN)/python -m control_flow
 
 .PHONY: stack-demo
-stack-demo: $(VENV)/.ready ## Run five orders through a Django shop with an embedded coordinator, and audit them
+stack-demo: $(VENV)/.ready ## Run four orders through a Django shop with an embedded coordinator, and audit them
 	@$(RUN)/python -m django_shop.demo
 
 .PHONY: fulfilment-demo

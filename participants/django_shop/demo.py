@@ -1,4 +1,4 @@
-"""`make stack-demo`: places five orders in the Django shop, kills it during the last, and audits both sides."""
+"""`make stack-demo`: places four orders in the Django shop, kills it during the last, and audits both sides."""
 
 import json
 import os
@@ -22,13 +22,7 @@ from shop.demo.processes import start_child, stop_children
 
 TIMEOUT_S = 60.0
 ENDED = {Saga.STATE_COMMITTED, Saga.STATE_COMPENSATED, Saga.STATE_COMPENSATION_FAILED}
-EXPECTED = {
-    "success": "COMMITTED",
-    "declined": "COMPENSATED",
-    "lost-reply": "COMPENSATED",
-    "sigkill": "COMMITTED",
-    "sold-out": "COMPENSATED",
-}
+EXPECTED = {"success": "COMMITTED", "declined": "COMPENSATED", "lost-reply": "COMPENSATED", "sigkill": "COMMITTED"}
 
 
 class Application(ExitStack):
@@ -91,10 +85,9 @@ def run_orders(data: Path, api: PaymentApi) -> dict[str, str]:
     with Application(data, api) as shop:
         shop.place("success", "reserve, charge, sleep, confirm")
         shop.place("declined", "the payment API answers 402", card=DECLINED_CARD)
-        shop.place("sold-out", "the first step is rejected", title="Emma")
         story = "the API charges but drops its reply; later the address is refused"
         shop.place("lost-reply", story, card=LOST_REPLY_CARD, country="Atlantis")
-        shop.wait_for_end("success", "declined", "sold-out", "lost-reply")
+        shop.wait_for_end("success", "declined", "lost-reply")
         shop.place("sigkill", "the application gets SIGKILL during the sleep, and restarts")
         shop.wait_until(lambda: has_reached_sleep(shop.saga("sigkill")), "the sleep")
         shop.process.kill()

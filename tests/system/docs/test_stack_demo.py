@@ -2,8 +2,9 @@
 
 import pytest
 
-from django_shop.audit import CENTS, ShopData, audit
-from django_shop.payment_api import Charge
+from django_shop.audit import CENTS, ShopData, audit, read_shop
+from django_shop.demo import Application
+from django_shop.payment_api import Charge, payment_api
 from tests.support.docs.pages import CHECKOUT, DOCS, blocks
 
 GUIDE = DOCS / "guides" / "django.md"
@@ -14,6 +15,14 @@ GUIDE = DOCS / "guides" / "django.md"
 def test_stack_demo_ends_consistent_without_inference(terminal, no_inference):
     assert terminal.run("python -m django_shop.demo").endswith(blocks(GUIDE, "text")[0])
     no_inference.check("-m django_shop.demo", "-m django_shop")
+
+
+@pytest.mark.slow
+def test_order_is_cancelled_if_its_first_step_is_rejected(tmp_path):
+    with payment_api() as api, Application(tmp_path, api) as shop:
+        shop.place("sold-out", "the shop has no such book", title="Emma")
+        shop.wait_for_end("sold-out")
+    assert read_shop(tmp_path / "shop.db").statuses == {"sold-out": "cancelled"}
 
 
 @pytest.mark.parametrize(
