@@ -38,8 +38,10 @@ def check_declaration(step: str, options: Mapping[str, Any]) -> None:
 
 def rejection_reasons(step: str, rejects: Any) -> dict[type, str]:
     """Read `rejects=`, and return the reason for each exception class."""
+    kind: type = rejects.__class__
+    is_mapped = issubclass(kind, Mapping)
     reasons: dict[type, str] = {}
-    for error_class in rejects if issubclass(rejects.__class__, Collection) else [rejects]:
+    for error_class in rejects if issubclass(kind, Collection) else [rejects]:
         if not (isinstance(error_class, type) and issubclass(error_class, Exception)):
             raise DefinitionError(f"step {step}: rejects= takes subclasses of Exception, got {error_class!r}")
         if issubclass(AmendsError, error_class):
@@ -48,7 +50,6 @@ def rejection_reasons(step: str, rejects: Any) -> dict[type, str]:
                 "done. Name the exceptions that prove that the step did nothing"
             )
 
-        is_mapped = issubclass(rejects.__class__, Mapping)
         reason = rejects[error_class] if is_mapped else snake_case(error_class.__name__).upper()
         if not (isinstance(reason, str) and reason):
             raise DefinitionError(f'step {step}: a reason in rejects= must be a string such as "CARD_DECLINED"')

@@ -12,7 +12,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Mapping, Sequence
 from inspect import Parameter, formatannotation
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol, cast
 
 from amends._definition.builders import BaseService
 from amends._definition.parameters import RESPONSE, Parameters, is_session
@@ -155,15 +155,20 @@ def _starts_with_session(declared: Sequence[Parameter]) -> bool:
 
 
 def _is_request_and_session(declared: Sequence[Parameter]) -> bool:
-    """A session in last place may have any annotation that is no payload's, or none."""
     if len(declared) != 2 or _has_keywords(declared):
         return False
     request, session = (parameter.annotation for parameter in declared)
-    return is_payload_class(request) and (is_session(session) or not _is_data(session))
+    return is_payload_class(request) and _may_be_session(session)
 
 
-def _is_data(hint: object) -> bool:
+def _may_be_session(hint: Any) -> bool:
+    """A session in last place may also be annotated loosely, as a union or a protocol, or not at all."""
+    if hint in (None, Any, object) or is_session(hint):
+        return True
+    if isinstance(hint, type):
+        return Protocol in cast("Any", hint).__bases__
     try:
-        return hint is not Any and bool(message_class(hint))
+        message_class(hint)
     except DefinitionError:
-        return False
+        return True
+    return False

@@ -86,8 +86,7 @@ def members_of(sagas: object, inputs: Sequence[object] | None) -> tuple[Member, 
     for member in members:
         is_program = callable(member) and not issubclass(type(member), Saga)
         pair = cast("tuple[object, ...]", member) if issubclass(type(member), tuple) else ()
-        is_saga_with_input = len(pair) == 2 and isinstance(pair[0], Saga)
-        if is_saga_with_input:
+        if len(pair) == 2 and isinstance(pair[0], Saga):
             kept_input(pair[1])
         elif not is_program:
             raise DefinitionError(f"expected a (saga, input) pair or a client-driven program, got {member!r}")

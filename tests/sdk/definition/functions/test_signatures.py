@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import Annotated
+from typing import Annotated, Any, Protocol
 
 import pytest
 from pydantic import Field, SecretStr
@@ -56,6 +56,7 @@ def takes_row(room: Room) -> None: ...
 def returns_rows() -> list[Room]: ...
 def session_last(card: str, session: Session) -> None: ...
 def note_for_session(request: Stay, note: str) -> None: ...
+def row_for_session(request: Stay, room: Room) -> None: ...
 def misspelt(card: str, cent: int = 0) -> None: ...
 def retyped(cents: str) -> None: ...
 def ignores_unknown(request: Stay, response: Booking) -> None: ...
@@ -100,6 +101,7 @@ MISTAKES = {
     "finds_by_booking has the wrong type": lambda: service().step(book).lookup(finds_by_booking),
     "compensation release is unknown": lambda: service(BarrierDatabase()).transaction(book).compensate(release),
     "takes_three must take `session": lambda: service(sessionmaker()).transaction(takes_three),
+    "row_for_session must take `session": lambda: service(sessionmaker()).transaction(row_for_session),
     "on SQLAlchemy takes a session": lambda: service().step(hold),
 }
 
@@ -152,6 +154,18 @@ def test_moving_the_session_to_the_front_keeps_the_service():
     first = service(sessionmaker())
     first.transaction(session_first).compensate(undo)
     assert first.proto_files() == last.proto_files()
+
+
+class Executes(Protocol):
+    def execute(self, statement): ...
+
+
+@pytest.mark.parametrize("hint", [Any, object, Executes, Session | None])
+def test_session_in_last_place_may_have_a_loose_annotation(hint):
+    def loose(request: Stay, db: hint) -> None: ...
+
+    step = service(sessionmaker()).transaction(loose)
+    assert (step.request, step.takes_session) == (Stay, True)
 
 
 def test_former_caller_of_a_step_is_told_that_nothing_ran():

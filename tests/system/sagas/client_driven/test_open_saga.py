@@ -244,5 +244,5 @@ async def test_start_by_name(client, store):
     with pytest.raises(amends.InvalidRequestError):
         await client.start("one", Receipt("c"))
     with pytest.raises(DefinitionError, match="dataclass"):
-        await client.start("one", Item("c"), output=dict)
+        await client.start("one", Item("c"), output=object)
     assert store.log == ["a", "b"]
