@@ -428,7 +428,9 @@ class Interpreter:
 
     async def _run_sleep(self, sleep, suffix):
         name = sleep.label + suffix
-        await self._race(self._saga.sleep(name, timedelta(seconds=sleep.seconds)), name, sleep.rival)
+        await self._race(
+            self._saga.sleep(name, timedelta(seconds=sleep.seconds), past_pivot=self._value % 3 == 0), name, sleep.rival
+        )
 
     async def _run_receive(self, receive, suffix):
         name = receive.name(suffix)
@@ -454,7 +456,9 @@ class Interpreter:
         if self._value % 2:  # A replay reads a later time, which must not move a wait that has begun.
             database = self._application.database
             end = {"deadline": database.date_of(database.now() + expire.seconds)}
-        signal = await self._saga.wait_for(SIGNAL, Result, **end, on_timeout=expire.on_timeout)
+        signal = await self._saga.wait_for(
+            SIGNAL, Result, **end, on_timeout=expire.on_timeout, past_pivot=self._value % 3 == 0
+        )
         assert signal is None
 
     async def _run_loop(self, loop, suffix):
