@@ -243,6 +243,8 @@ class Family:
             await self._settle_launch(letter, record)
         elif UNCAUGHT in letter.last_error:
             await self._settle_uncaught(letter, record)
+        elif letter.reason == DeadLetter.REASON_OUTCOME_UNKNOWN and "has rolled back" in letter.last_error:
+            await self._resolve_step(letter, record)  # A tried child is unproven, so a retry would be refused.
         elif not (resolves and record.saga.function and letter.method.endswith(RESOLVABLE)):
             await self._retry(letter)
         elif self._host.now() >= first_seen_s + self._host.quiet_s:
