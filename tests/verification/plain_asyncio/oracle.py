@@ -1,105 +1,291 @@
-"""Runs a program on plain asyncio, without a coordinator."""
+"""Runs a program on plain asyncio, without a coordinator.
+
+The oracle adds only these documented rules to asyncio:
+
+* Cancelling a step does not interrupt its attempt. It ends the retries, unless the step is retriable.
+* The pivot waits for all running steps. A step that may pay waits until a cancelled `try_call` is cleaned up.
+* No wait ends during the pivot. An *early* wait, which is one from before it, does not end during a later attempt.
+"""
 
 import asyncio
-from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
+from itertools import takewhile
 
 from amends import Rejected
-from tests.verification.plain_asyncio.programs import Interpreter
+from amends.testing import run
+from tests.verification.plain_asyncio.interpreter import Interpreter
+from tests.verification.plain_asyncio.programs import COMPENSATABLE, Node, draw_program
 
+HARMLESS = ("read", "reminder")
+IRREVERSIBLE = ("pivot", "retriable")
 MARGIN_S = 0.02
 """Two independent events that are closer than this may come in either order."""
+SLOW_STEP_S = 5
+"""A cancelled harmless step is retried until it is this old, or until a replay. Either counts as correct."""
+SUSPENSION_S = 12
+"""An early wait ends only after the function's run, which may stay this long for its slow steps and its tasks."""
 QUIET_S = 0.0001
 """Virtual time passes only when every task is blocked, so any delay lets the program finish its reaction."""
 
 
 @dataclass
-class Observed:
-    """`result` is the output or the rejection's message. `calls` has the name, outcome count and time of each step."""
+class Expected:
+    """What a program does.
+
+    Attributes:
+        result: The output, or the rejection's message.
+        calls: The name, outcome count, time and margin of each attempt that finds its service up.
+        compensated: The names of the nodes that were undone.
+        abandoned: The steps that keep their effect, although the program has cancelled them.
+        overtaken: The early waits that were over, and had not ended, when a step began.
+    """
 
     result: object = None
     calls: list = field(default_factory=list)
     compensated: list = field(default_factory=list)
+    abandoned: list = field(default_factory=list)
+    overtaken: set = field(default_factory=set)
+
+
+@dataclass
+class Step:
+    node: Node
+    begun: asyncio.Event = field(default_factory=asyncio.Event)
+    task: asyncio.Task | None = None
+    compensation: asyncio.Task | None = None
+    is_cancelled: bool = False
+    is_stoppable: bool = False
+    is_cleaned_up: bool = False
+    has_effect: bool = False
+
+    @property
+    def is_running(self):
+        return self.begun.is_set() and not self.task.done()
+
+
+@dataclass
+class Wait:
+    node: Node
+    outcome: asyncio.Future
+    is_early: bool
+
+
+@dataclass
+class Ending:
+    """A wait, and the queued signal or timer that ends it."""
+
+    wait: Wait
+    name: str
+    value: int | None
 
 
 def now_s():
     return asyncio.get_running_loop().time()
 
 
-class PlainBackend:
-    """A step is a shielded task, and signals wait in one queue. The pivot begins once all other steps have ended."""
+def draw_without_ties(random, is_wanted=lambda _: True):
+    """Return a program that has only one correct order of events, and what it does."""
+    while True:
+        program = draw_program(random)
+        if is_wanted(program) and (expected := run(partial(PlainBackend().run, program))):
+            return program, expected
+
+
+class Clock:
+    """Sleeps, and notices two independent events whose order is open."""
 
     def __init__(self):
-        self._observed = Observed()
+        self.margin_s = MARGIN_S
+        self.has_tie = False
+        self._end_times = []
+
+    async def sleep(self, seconds):
+        end_s = now_s() + seconds
+        self._end_times.append(end_s)
+        try:
+            await asyncio.sleep(seconds)
+        finally:
+            self._end_times.remove(end_s)
+        self.note_event()
+
+    def note_event(self):
+        self.has_tie |= any(end_s - now_s() < self.margin_s for end_s in self._end_times)
+
+
+class PlainBackend:
+    """A step is a shielded task. Signals and expired timers wait in one queue.
+
+    With `holds_back=False`, no early wait yields to an attempt, and no step waits for a cancelled one.
+    """
+
+    def __init__(self, *, holds_back=True):
+        self._holds_back = holds_back
+        self._expected = Expected()
+        self._clock = Clock()
         self._steps = []
-        self._compensatable = []
+        self._attempt_count = 0
+        self._pivot = None  # once it has begun
         self._queue = []
         self._waits = []
-        self._delivery = None
-        self._event_times = []
-        self._has_tie = False
+        self._next_advance = None
+
+    @property
+    def _is_past_pivot(self):
+        return self._pivot is not None and self._pivot.task.done()
 
     async def run(self, program):
         """Return what the program does, or None if that depends on a tie."""
-        senders = [asyncio.create_task(self._send(number, *signal)) for number, signal in enumerate(program.signals)]
+        expected = self._expected
+        signals = enumerate(program.signals)
+        senders = [asyncio.create_task(self._enqueue(time_s, name, number)) for number, (time_s, name) in signals]
         try:
-            self._observed.result = await Interpreter(self).run(program)
+            expected.result = await Interpreter(self).run(program)
         except* Rejected as group:
-            self._observed.result = group.exceptions[0].message
-            self._observed.compensated = self._compensatable
+            expected.result = group.exceptions[0].message
+            for step in self._steps:
+                step.task.cancel()
+        await asyncio.wait([*senders, *(step.task for step in self._steps)])
 
-        await asyncio.gather(*senders, *self._steps)
-        return None if self._has_tie else self._observed
+        for step in self._steps:
+            if step.has_effect and (step.compensation or self._pivot is None):
+                expected.compensated.append(step.node.name)
+            if step.has_effect and step.is_cancelled and not step.compensation:
+                expected.abandoned.append(step.node.step)
+        return None if self._clock.has_tie else expected
 
-    async def call(self, node, seen_count, *, read_only):
-        self._observed.calls.append((node.name, seen_count, now_s()))
-        if node.kind == "step" and not read_only:
-            self._compensatable.append(node.name)
+    async def call(self, node, seen_count):
+        is_always_sent = node.kind in HARMLESS or (node.kind == "retriable" and self._is_past_pivot)
+        step = Step(node, is_stoppable=not is_always_sent)
+        step.task = asyncio.create_task(self._execute(step, seen_count))
+        self._steps.append(step)
+        self._advance_soon()
 
-        self._steps.append(asyncio.create_task(self.sleep(node.name, node.seconds)))
-        await asyncio.shield(self._steps[-1])
-        return "done" if node.kind == "step" else "rejected"
+        try:
+            await asyncio.shield(step.task)
+        except asyncio.CancelledError:
+            step.is_cancelled = True
+            if step.is_stoppable:
+                step.task.cancel()
+            raise
+        return node.outcome
 
-    async def pivot(self, node, seen_count):
-        await asyncio.gather(*self._steps)
-        await self.call(node, seen_count, read_only=False)
+    async def compensate(self, name):
+        steps = [step for step in reversed(self._steps) if step.node.step == name]
+        for step in steps:
+            step.is_cleaned_up = True
+        for step in steps:
+            if not step.task.done():
+                await asyncio.wait([step.task])
+        for step in steps:
+            if step.has_effect and not step.compensation:
+                self._note_overtaken()
+                step.compensation = asyncio.create_task(self._attempt(step.node))
+            if step.compensation:
+                await asyncio.shield(step.compensation)
 
-    async def sleep(self, _name, seconds):
-        self._expect_event(seconds)
-        await asyncio.sleep(seconds)
+    async def wait(self, node):
+        is_early = not (node.past_pivot or self._is_past_pivot)
+        wait = Wait(node, asyncio.get_running_loop().create_future(), is_early)
+        self._waits.append(wait)
+        self._advance_soon()
 
-    async def wait_for(self, name, seconds):
-        if seconds is not None:
-            self._expect_event(seconds)
-        signal = asyncio.get_running_loop().create_future()
-        self._waits.append((name, signal))
-        self._deliver_soon()
+        if node.seconds:
+            timer = asyncio.create_task(self._enqueue(node.seconds, node.name, None))
+            wait.outcome.add_done_callback(lambda _: timer.cancel())
+        return await wait.outcome
 
-        with suppress(TimeoutError):
-            async with asyncio.timeout(seconds):
-                return await signal
+    async def _execute(self, step, seen_count):
+        node = step.node
+        await step.begun.wait()
+        if node.outage_s:
+            await self._outage(step)
 
-    async def _send(self, number, time_s, name):
-        await self.sleep(name, time_s)
-        self._queue.append((name, number))
-        self._deliver_soon()
+        step.is_stoppable = False
+        step.has_effect = node.kind in COMPENSATABLE and node.outcome == "done"
+        self._expected.calls.append((node.name, seen_count, now_s(), self._clock.margin_s))
+        await self._attempt(node)
 
-    def _deliver_soon(self):
-        if self._delivery is not None:
-            self._delivery.cancel()
-        self._delivery = asyncio.get_running_loop().call_later(QUIET_S, self._deliver)
+    async def _outage(self, step):
+        step.is_stoppable = step.node.kind not in IRREVERSIBLE
+        slow_time_s = now_s() + SLOW_STEP_S + self._clock.margin_s
+        is_cancelled_early = step.is_cancelled
+        try:
+            await self._clock.sleep(step.node.outage_s)
+        finally:
+            is_cancelled_early |= step.is_cancelled and now_s() < slow_time_s
+            self._clock.has_tie |= is_cancelled_early and step.node.kind in HARMLESS
 
-    def _deliver(self):
-        """Deliver only the oldest awaited signal, because the program may then cancel its other waits."""
-        oldest_waits = {name: signal for name, signal in reversed(self._waits) if not signal.done()}
-        for name, number in self._queue:
-            if name in oldest_waits:
-                self._queue.remove((name, number))
-                oldest_waits[name].set_result(number)
-                self._deliver_soon()
-                return
+    async def _attempt(self, node):
+        self._attempt_count += 1
+        await self._clock.sleep(node.seconds)
+        self._attempt_count -= 1
+        self._advance_soon()
 
-    def _expect_event(self, delay_s):
-        time_s = now_s() + delay_s
-        self._has_tie |= any(abs(time_s - other_s) < MARGIN_S for other_s in self._event_times)
-        self._event_times.append(time_s)
+    async def _enqueue(self, delay_s, name, value):
+        await self._clock.sleep(delay_s)
+        self._queue.append((name, value))
+        self._advance_soon()
+
+    def _advance_soon(self):
+        if self._next_advance is not None:
+            self._next_advance.cancel()
+        self._next_advance = asyncio.get_running_loop().call_later(QUIET_S, self._advance)
+
+    def _advance(self):
+        """End only one wait, or begin steps. After each wait, the program may cancel other waits and steps."""
+        if self._pivot and self._pivot.node.kind == "pivot" and self._pivot.is_running:
+            return
+
+        ending = next(self._endings(), None)
+        if ending is None:
+            self._begin_steps()
+        elif not (self._pivot and ending.wait.is_early and self._holds_back):
+            self._end(ending)
+        elif not self._begin_steps() and not self._attempt_count:
+            self._clock.margin_s += SUSPENSION_S
+            self._clock.note_event()
+            self._end(ending)
+
+    def _endings(self):
+        """Yield the waits that are over, oldest event first."""
+        for name, value in self._queue:
+            for wait in self._waits:
+                if name in (wait.node.signal, wait.node.name) and not wait.outcome.done():
+                    yield Ending(wait, name, value)
+
+    def _end(self, ending):
+        self._queue.remove((ending.name, ending.value))
+        ending.wait.outcome.set_result(ending.value)
+        self._advance_soon()
+
+    def _begin_steps(self):
+        """Return whether any step has begun."""
+        steps = [step for step in self._steps if not (step.begun.is_set() or step.task.done())]
+        if steps and steps[0].node.name == "pivot":
+            if any(step.is_running for step in self._steps):
+                return False
+            self._pivot = steps[0]
+            steps = [self._pivot]
+        else:
+            steps = list(takewhile(lambda step: step.node.name != "pivot", steps))
+        if self._holds_back and any(map(self._awaits_cleanup, self._steps)):
+            steps = [step for step in steps if step.node.kind in HARMLESS]
+
+        for step in steps:
+            step.begun.set()
+            self._note_overtaken()
+            self._advance_soon()
+        return bool(steps)
+
+    def _awaits_cleanup(self, step):
+        if not (step.is_cancelled and step.node.kind == "try_call"):
+            return False
+        # Once nothing runs, nothing will clean up, and amends fails the run. The oracle goes on to list every mistake.
+        is_busy = self._attempt_count or any(other.is_running for other in self._steps)
+        return step.is_running or (step.has_effect and not step.is_cleaned_up and is_busy)
+
+    def _note_overtaken(self):
+        if self._pivot is not None:
+            early = [ending.wait.node for ending in self._endings() if ending.wait.is_early]
+            self._expected.overtaken.update(node.signal or node.name for node in early)

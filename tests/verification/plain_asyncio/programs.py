@@ -1,120 +1,149 @@
-"""Draws random programs, and interprets them with a backend that provides the steps, sleeps and signals."""
+"""Draws random programs. Each uses only some kinds of node, so that the rarer kinds meet each other."""
 
-import asyncio
-from dataclasses import dataclass
-
-from amends import Rejected
+from dataclasses import dataclass, fields, replace
+from textwrap import indent
 
 SIGNALS = ("red", "blue")
-LEAVES = ("step", "step", "step", "sleep", "sleep", "signal", "signal", "signal")
-BRANCHES = ("sequence", "sequence", "gather", "task_group", "semaphore", "wait_each", "race", "race")
-DURATIONS_S = ((0.02, 0.3), (0.5, 4), (6, 30))
-"""A run stays in memory for a step or a timer in the first two ranges, and ends during one in the third."""
+WAITS = ("sleep", "signal")
+STEPS = ("read", "reminder", "call", "try_call", "retriable")
+COMPENSATABLE = ("call", "try_call")
+BRANCHES = ("sequence", "gather", "task_group", "semaphore", "wait_each", "race", "careless_race", "undo", "batch")
+BRANCH_WEIGHTS = (2, 1, 1, 1, 1, 3, 2, 1, 2)
+DURATIONS_S = ((0.02, 0.3), (0.5, 4), (6, 30), (60, 200))
+"""A run stays in memory for a step or a timer in the first two ranges, and ends during one in the others."""
 
 
 @dataclass(frozen=True)
 class Node:
+    """A step, a wait, or branches that run its `children`.
+
+    A step's service is down for `outage_s` from the first attempt. The next attempt has `outcome` after `seconds`.
+    """
+
     kind: str
     name: str
     seconds: float = 0
+    outage_s: float = 0
+    outcome: str = "done"
     signal: str = ""
+    past_pivot: bool = False
     children: tuple = ()
+
+    @property
+    def step(self):
+        """The name that the saga gets. The steps of a batch share one."""
+        return self.name.partition("#")[0]
+
+    def __str__(self):
+        if self.children:
+            return f"{self.name}: {self.kind}\n" + indent("\n".join(map(str, self.children)), "    ")
+        options = [
+            f"{each.name}={value}" for each in fields(self)[2:] if (value := getattr(self, each.name)) != each.default
+        ]
+        return f"{self.name}: {self.kind}({', '.join(options)})"
+
+    def walk(self):
+        yield self
+        for child in self.children:
+            yield from child.walk()
 
 
 @dataclass(frozen=True)
 class Program:
-    """`signals` has the time and the name of each signal. "cancel" rejects the saga during `before_pivot`."""
+    """A saga function, and the time and name of each signal that it gets.
+
+    `pivot` may also be a retriable step. Each of `spanning` is a branch whose wait begins before the pivot, and whose
+    step follows it. A listener rejects the saga if "cancel" arrives before the pivot.
+    """
 
     before_pivot: Node
+    pivot: Node
     after_pivot: Node
-    has_listener: bool
-    signals: list
+    spanning: tuple = ()
+    has_listener: bool = False
+    signals: tuple = ()
+
+    @property
+    def roots(self):
+        return (self.before_pivot, self.pivot, self.after_pivot, *self.spanning)
+
+    @property
+    def nodes(self):
+        return [node for root in self.roots for node in root.walk()]
+
+    @property
+    def follows_the_guides(self):
+        """Whether every race compensates its losers, and every spanning wait says that it spans the pivot."""
+        late_racers = [node for race in self.after_pivot.walk() if race.kind == "race" for node in race.walk()]
+        return (
+            all(node.kind != "careless_race" for node in self.nodes)
+            and all(node.kind != "call" for node in late_racers)  # It has no compensation there.
+            and all(branch.children[0].past_pivot for branch in self.spanning)
+        )
+
+    def __str__(self):
+        return "\n".join([*map(str, self.roots), f"has_listener={self.has_listener}, signals={self.signals}"])
 
 
 def draw_program(random):
+    leaves = (*WAITS, "call", *random.choices((*STEPS, "try_call"), k=2))
+    branches = random.choices(BRANCHES, BRANCH_WEIGHTS, k=3)
+    # Before the pivot, most careless races fail the run, which leaves little to compare.
+    careful = [kind for kind in branches if kind != "careless_race" or random.random() < 0.3] or ["race"]
+    before = Generator(random, [kind for kind in leaves if kind != "retriable"], careful, is_final=False)
+    after = Generator(random, leaves, branches, is_final=True)
+    depths = random.choice(((3, 2), (2, 2), (1, 3), (1, 1)))
     names = random.choices((*SIGNALS, "cancel"), weights=(6, 6, 1), k=random.randint(2, 8))
-    signals = sorted((random.uniform(0, 60), name) for name in names)
-    before_pivot = draw_node(random, "a", 3, (*LEAVES, "rejected_step"))
-    after_pivot = draw_node(random, "b", 2, LEAVES)
-    return Program(before_pivot, after_pivot, random.random() < 0.5, signals)
+
+    return Program(
+        before_pivot=before.tree("a", depths[0]),
+        pivot=after.leaf("pivot", random.choice(("pivot", "pivot", "retriable"))),
+        after_pivot=after.tree("b", depths[1]),
+        spanning=tuple(after.spanning(f"c{number}") for number in range(random.choice((0, 0, 1, 2)))),
+        has_listener=random.random() < 0.5,
+        signals=tuple(sorted((random.uniform(0, random.choice((60, 400))), name) for name in names)),
+    )
 
 
-def draw_node(random, name, depth, leaves):
-    if depth == 0 or (len(name) > 1 and random.random() < 0.4):
-        seconds = random.uniform(*random.choice(DURATIONS_S))
-        return Node(random.choice(leaves), name, seconds, random.choice(SIGNALS))
+class Generator:
+    """Draws the nodes of one side of the point of no return."""
 
-    children = tuple(draw_node(random, f"{name}{number}", depth - 1, leaves) for number in range(random.randint(2, 3)))
-    return Node(random.choice(BRANCHES), name, children=children)
+    def __init__(self, random, leaves, branches, *, is_final):
+        self._random = random
+        self._leaves = leaves
+        self._branches = branches
+        self._is_final = is_final
 
+    def tree(self, name, depth):
+        random = self._random
+        if depth == 0 or (len(name) > 1 and random.random() < 0.4):
+            return self.leaf(name, random.choice(self._leaves))
 
-class Interpreter:
-    """Runs a program once. Each request has the number of outcomes so far, so a replay in another order fails."""
+        kind = random.choice(self._branches)
+        numbers = range(random.randint(2, 3))
+        if kind == "batch":
+            children = (self.leaf(f"{name}#{number}", "try_call") for number in numbers)
+        else:
+            children = (self.tree(f"{name}{number}", depth - 1) for number in numbers)
+        return Node(kind, name, children=tuple(children))
 
-    def __init__(self, backend):
-        self._backend = backend
-        self._seen = []
+    def spanning(self, name):
+        wait = self.leaf(f"{name}0", self._random.choice(WAITS))
+        wait = replace(wait, seconds=wait.seconds + self._seconds(), past_pivot=self._random.random() < 0.4)
+        return Node("sequence", name, children=(wait, self.leaf(f"{name}1", "retriable")))
 
-    async def run(self, program):
-        """Return every outcome, in the order in which the program saw them."""
-        async with asyncio.TaskGroup() as group:
-            listener = group.create_task(self._reject_on_cancel()) if program.has_listener else None
-            await self._evaluate(program.before_pivot)
-            if listener is not None:
-                listener.cancel()
+    def leaf(self, name, kind):
+        random = self._random
+        if kind in WAITS:
+            return Node(kind, name, self._seconds(), signal=random.choice(SIGNALS) if kind == "signal" else "")
 
-        await self._backend.pivot(Node("step", "pivot", 1), len(self._seen))
-        await self._evaluate(program.after_pivot)
-        return self._seen
+        outcomes = ["done"] * 4
+        if kind == "try_call":
+            outcomes += ["rejected", "given_up"]
+        elif not self._is_final:
+            outcomes += ["rejected"]
+        outage_s = random.uniform(*random.choice(DURATIONS_S[1:])) if random.random() < 0.3 else 0
+        return Node(kind, name, self._seconds(), outage_s, random.choice(outcomes))
 
-    async def _reject_on_cancel(self):
-        await self._backend.wait_for("cancel", None)
-        raise Rejected(", ".join(self._seen[-10:]) or "nothing", reason="CANCELLED")
-
-    async def _evaluate(self, node, *, may_be_cancelled=False):
-        match node.kind:
-            case "step" | "rejected_step":
-                outcome = await self._backend.call(node, len(self._seen), read_only=may_be_cancelled)
-            case "sleep":
-                outcome = await self._backend.sleep(node.name, node.seconds)
-            case "signal":
-                outcome = await self._backend.wait_for(node.signal, node.seconds)
-            case _:
-                outcome = await self._branch(node, may_be_cancelled=may_be_cancelled or node.kind == "race")
-        self._seen.append(f"{node.name}={outcome}")
-
-    async def _branch(self, node, *, may_be_cancelled):
-        slots = asyncio.Semaphore(len(node.children) - (node.kind == "semaphore"))
-
-        async def evaluate(child):
-            async with slots:
-                await self._evaluate(child, may_be_cancelled=may_be_cancelled)
-
-        match node.kind:
-            case "sequence":
-                for child in node.children:
-                    await evaluate(child)
-            case "gather" | "semaphore":
-                await asyncio.gather(*map(evaluate, node.children))
-            case "task_group":
-                async with asyncio.TaskGroup() as group:
-                    for child in node.children:
-                        group.create_task(evaluate(child))
-            case _:
-                tasks = [asyncio.create_task(evaluate(child)) for child in node.children]
-                return await first_to_finish(tasks, 1 if node.kind == "race" else len(tasks))
-        return None
-
-
-async def first_to_finish(tasks, count):
-    """Return the positions of the first `count` tasks that finish, and cancel the others."""
-    positions = []
-    pending = tasks
-    try:
-        while len(positions) < count:
-            done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
-            positions += sorted(map(tasks.index, done))
-    finally:
-        for task in tasks:
-            task.cancel()
-    return positions
+    def _seconds(self):
+        return self._random.uniform(*self._random.choices(DURATIONS_S, weights=(3, 3, 3, 1))[0])

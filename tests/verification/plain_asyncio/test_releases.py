@@ -1,0 +1,79 @@
+"""Runs the programs under earlier releases too."""
+
+import os
+import pickle
+import subprocess
+import sys
+from functools import partial
+from random import Random
+
+import pytest
+
+from amends.testing import run
+from tests.support.release import CHECKOUT, EIGHTH_RELEASE, SEVENTH_RELEASE, python_path, release_tree
+from tests.verification.plain_asyncio import rehearsed
+from tests.verification.plain_asyncio.comparison import differences, outcome_differences
+from tests.verification.plain_asyncio.oracle import PlainBackend, draw_without_ties
+from tests.verification.plain_asyncio.programs import Node, Program
+from tests.verification.plain_asyncio.rehearsed import Observed, rehearse
+
+pytestmark = [pytest.mark.exhaustive, pytest.mark.compatibility, pytest.mark.virtual_time]
+
+COMMITS = {"0.6.0": SEVENTH_RELEASE, "0.7.0": EIGHTH_RELEASE}
+MISSING_KINDS = {"0.6.0": {"reminder", "try_call", "race", "undo"}, "0.7.0": set()}
+"""The kinds of node that need a method or an option which the release lacks."""
+
+LOST_RACE = Node("careless_race", "race", children=(Node("call", "first", 1, outage_s=90), Node("sleep", "timer", 30)))
+PAYS_BOTH_PROVIDERS = Program(
+    before_pivot=Node("call", "reserve", 1),
+    pivot=Node("pivot", "pivot", 1),
+    after_pivot=Node("sequence", "pay", children=(LOST_RACE, Node("call", "second", 1))),
+)
+SLEEPS_THROUGH_AN_OUTAGE = Program(
+    before_pivot=Node("call", "reserve", 1),
+    pivot=Node("retriable", "pivot", 1, outage_s=900),
+    after_pivot=Node("sleep", "rest", 60),
+    spanning=(Node("sequence", "later", children=(Node("sleep", "timer", 200), Node("retriable", "second", 1))),),
+)
+
+
+def rehearse_under(release, programs):
+    environment = {**os.environ, "PYTHONPATH": python_path(release_tree(COMMITS[release]))}
+    command = [sys.executable, "-m", rehearsed.__name__]
+    output = subprocess.check_output(command, input=pickle.dumps(programs), cwd=CHECKOUT, env=environment)
+    return [Observed(**fields) for fields in pickle.loads(output)]  # noqa: S301 - our own process wrote it
+
+
+def can_run(release, program):
+    return not any(node.past_pivot or node.kind in MISSING_KINDS[release] for node in program.nodes)
+
+
+@pytest.mark.parametrize("release", COMMITS)
+def test_program_that_was_right_in_a_release_is_still_right(release):
+    """The oracle holds nothing back here, so that a new rule cannot excuse a changed outcome."""
+    programs = [draw_without_ties(Random(seed), partial(can_run, release))[0] for seed in range(200)]
+
+    problems = {}
+    for seed, released in enumerate(rehearse_under(release, programs)):
+        program = programs[seed]
+        expected = run(partial(PlainBackend(holds_back=False).run, program))
+        if expected is None or outcome_differences(expected, released):
+            continue
+
+        # The changelog of 0.7.0 says that a wait from before the pivot yields to later calls.
+        if release == "0.6.0" and program.spanning:
+            expected = run(partial(PlainBackend().run, program))
+        problems[seed] = outcome_differences(expected, rehearse(program))
+
+    assert len(problems) >= 30, "too few programs were right in the release"
+    assert {seed: texts for seed, texts in problems.items() if texts} == {}
+
+
+@pytest.mark.parametrize("program", [PAYS_BOTH_PROVIDERS, SLEEPS_THROUGH_AN_OUTAGE], ids=["race", "outage"])
+def test_comparison_finds_a_silent_bug_of_0_7_0(program):
+    expected = run(partial(PlainBackend().run, program))
+    (released,) = rehearse_under("0.7.0", [program])
+
+    assert outcome_differences(expected, released)
+    assert released.reports == []
+    assert list(differences(expected, rehearse(program))) == []
