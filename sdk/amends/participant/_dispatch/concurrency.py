@@ -107,9 +107,9 @@ class KeyMemory:
     def __init__(self, limit: int = REMEMBERED_KEYS) -> None:
         self._limit = limit
         self._lock = threading.Lock()
-        self._running: dict[Hashable, int] = {}
+        self._running: dict[Hashable, int | None] = {}
         self._waiting: dict[Hashable, list[Future[None]]] = {}
-        self._ended: OrderedDict[Hashable, int] = OrderedDict()
+        self._ended: OrderedDict[Hashable, int | None] = OrderedDict()
 
     def begin(self, step: StepContext, method: str, request: bytes) -> Future[None] | None:
         """Acquire the step's key until `end`.
@@ -126,7 +126,7 @@ class KeyMemory:
         with self._lock:
             is_running = key in self._running
             fingerprints = self._running if is_running else self._ended
-            if fingerprints.get(key, fingerprint) != fingerprint:
+            if fingerprints.get(key, fingerprint) != fingerprint and fingerprints[key] is not None:
                 raise KeyInUseError(
                     f"key {step.key} of ledger {step.ledger!r} was used for another request, so this call did not "
                     "run; if the ledger was recreated, use new saga ids or restart this participant"
@@ -140,6 +140,11 @@ class KeyMemory:
             ended: Future[None] = Future()
             self._waiting.setdefault(conflict, []).append(ended)
             return ended
+
+    def forget_request(self, step: StepContext) -> None:
+        """Let the next call with this key have another request. The caller holds the key."""
+        with self._lock:
+            self._running[step.ledger_key] = None
 
     def end(self, step: StepContext) -> None:
         """Release the step's key.

@@ -189,6 +189,8 @@ class StepCalls:
         return step
 
     async def _run_retry(self, run: _Run, call: Call, step: StepContext) -> Verdict:
+        if LACKS_RESPONSE in call.metadata:
+            self._keys.forget_request(step)  # A later attempt has the missing fields.
         if (verdict := self._late_results.take(step)) is not None:
             self._late_results.keep(step, verdict, is_lost=False)  # This reply may be too late as well.
         else:

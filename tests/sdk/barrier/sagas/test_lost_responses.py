@@ -175,6 +175,18 @@ def test_tried_step_is_undone_and_stays_given_up(holds, losses):
     assert len(holds.made) == ("replies" in losses)
 
 
+@pytest.mark.parametrize("saga", [holding(retry=ONCE), try_holding], ids=["declared", "tried"])
+@pytest.mark.parametrize("lost", ["requests", "replies"])
+def test_refused_empty_id_is_fetched_again_after_an_outage(holds, saga, lost):
+    holds.without_id = "INVALID_ARGUMENT"
+    network = StepNetwork(**{lost: ["action", "lookup 1", "lookup 2", "lookup 3", "lookup 4"]})
+    end = rehearse([holds, desk], network, lambda rehearsal: rehearsal.run(saga, SEAT))
+    assert (end.output.effect_id == "OUTCOME_UNKNOWN") if saga is try_holding else isinstance(end, Compensated)
+    assert not end.unproven
+    assert holds.undone == holds.made
+    assert len(holds.made) == (lost == "replies")
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("by_key", [False, True])
 async def test_log_names_the_field_that_no_barrier_can_supply(holds, tmp_path, caplog, by_key):

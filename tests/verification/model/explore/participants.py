@@ -353,6 +353,8 @@ class Participant:
             refuses = terms.if_unrecorded is not None
         if truth.lacks_id and self.step.at_most_once:
             yield NOT_FOUND, truth  # The handler looks for its work before it opens the barrier.
+        elif truth.lacks_id:
+            yield REFUSED, truth  # The handler validates its request before it opens the barrier.
         if memory is Memory.UNDONE:
             yield OK, truth
         elif runs and truth.lacks_id:

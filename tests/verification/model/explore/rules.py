@@ -132,8 +132,9 @@ def one_key(move: Move) -> Iterator[str]:
         if later is None or later.attempt < move.attempts_kept(intent):
             yield f"{intent.key} lost its row, or its attempt number decreased"
         elif later.request != intent.request and intent.state is not IntentState.QUEUED:
-            is_recovered = any(attempt.reason == "RESPONSE_RECOVERED" for attempt in later.attempts[-2:])
-            if not is_recovered:
+            action = (intent.step, Direction.ACTION)
+            was_lost = intent.direction is Direction.COMPENSATION and move.before.intent(*action).response is None
+            if not (was_lost and move.saga.intent(*action).response is not None):
                 yield f"{intent.key} changed its request"
     for call in move.calls:
         before = move.before.intent(call.step, DIRECTION_OF[type(call)])

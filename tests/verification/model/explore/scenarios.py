@@ -241,6 +241,9 @@ def _barriers() -> list[Scenario]:
             replace(by_id, declines=True, crashes=False),
             replace(by_id, shape="C2", crashes=False),
         ]
+    # A compensation that has refused an empty id is retried after another replay.
+    retried = replace(PLAIN, shape="C", lookup=False, undoes_by_id=True, timeouts=False, rounds=2, refusals=2)
+    found += [retried, replace(retried, operator=True, terminate=True, crashes=False)]
     for shape, lookup in product(("C", "P"), (False, True)):
         rolls = replace(PLAIN, shape=shape, lookup=lookup, rolls=True, timeouts=False)
         rounds = 1 if lookup and shape == "C" else 2
