@@ -17,7 +17,6 @@ from google.protobuf.json_format import MessageToDict
 from amends._shared.child_sagas import awaited_child, child_calls
 from amends._shared.formats import enum_word
 from amends._shared.payloads.rules import field_rule
-from amends._shared.retries import attempts_warning
 from amends._shared.step_forms import Form, form_of, time_source
 from amends.v1 import annotations_pb2
 from amends.v1 import saga_definition_pb2 as pb
@@ -33,7 +32,7 @@ from amends_coordinator.definitions.plans import plan_of
 from amends_coordinator.definitions.protobuf.descriptors import message_class
 from amends_coordinator.definitions.protobuf.fields import field_shape, find_path
 from amends_coordinator.definitions.protobuf.schema import Schema
-from amends_coordinator.definitions.validation.durations import DAY_US, has_default_total, readable
+from amends_coordinator.definitions.validation.durations import DAY_US, readable
 from amends_coordinator.definitions.validation.registration import dead_letter_saga
 
 if TYPE_CHECKING:
@@ -477,10 +476,6 @@ def _long_sleeps(resolved: pb.SagaDefinition) -> Iterator[str]:
 def _step_warnings(step: pb.Step, planned: StepPlan, schema: Schema) -> Iterator[tuple[str, str]]:
     action = method_name(step.action)
     calls = {"action": step.action, "compensation": step.compensation, "lookup": step.lookup}
-    for field, call in calls.items():
-        if has_default_total(call, step) and (warning := attempts_warning(call)):
-            yield f"{field}.retry.total_timeout", warning
-
     if planned.guarantee is Guarantee.NONE and planned.kind is not StepKind.READ_ONLY:
         unguarded = (call for call in calls.values() if call.guarantee == annotations_pb2.GUARANTEE_NONE)
         weak = next(unguarded, step.compensation)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import logging
+from functools import lru_cache
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -20,19 +22,25 @@ def total_delay_us(attempt_count: int, initial_us: int, maximum_us: int) -> int:
     return sum(min(initial_us << index, maximum_us) for index in range(attempt_count - 1))
 
 
-def attempts_warning(call: Call, defaults_us: tuple[int, int, int] = SHORT_DEFAULTS_US) -> str:
-    """Return a warning if a call's delays or a single attempt can outlast its default budget, or else ""."""
+def check_attempts(call: Call, *, must_succeed: bool) -> None:
+    """Log a warning if a call's delays or a single attempt can outlast its default budget."""
     policy = call.retry
     count = policy.maximum_attempts
-    initial_us, maximum_us, total_us = defaults_us
+    if count <= MINIMUM_ATTEMPTS or policy.HasField("total_timeout"):
+        return
+
+    initial_us, maximum_us, total_us = LONG_DEFAULTS_US if must_succeed else SHORT_DEFAULTS_US
     initial_us = policy.initial_delay.ToMicroseconds() or initial_us
     maximum_us = policy.maximum_delay.ToMicroseconds() or max(maximum_us, initial_us)
-    total_us = policy.total_timeout.ToMicroseconds() or total_us
+    if max(total_delay_us(count, initial_us, maximum_us), call.timeout.ToMicroseconds()) >= total_us:
+        _warn_once(
+            f"{call.method} has maximum_attempts={count}, but that many attempts may not fit in the default"
+            f" total_timeout of {total_us / 1e6:g} s, which guarantees only {MINIMUM_ATTEMPTS};"
+            " set a longer total_timeout"
+        )
 
-    needed_us = max(total_delay_us(count, initial_us, maximum_us), call.timeout.ToMicroseconds())
-    if count <= MINIMUM_ATTEMPTS or needed_us < total_us:
-        return ""
-    return (
-        f"{call.method} has maximum_attempts={count}, but that many attempts may not fit in the default total_timeout"
-        f" of {total_us / 1e6:g} s, which guarantees only {MINIMUM_ATTEMPTS}; set a longer total_timeout"
-    )
+
+@lru_cache(maxsize=1_000)
+def _warn_once(text: str) -> None:
+    """A saga function builds its steps again in every run."""
+    logging.getLogger("amends.definition").warning("%s", text)

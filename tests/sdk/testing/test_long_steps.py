@@ -8,7 +8,7 @@ import grpc
 import pytest
 
 from amends import Rejected, Retry, RunningSaga, Saga, Service
-from amends._definition import definition
+from amends._shared import retries
 from amends.testing import Answer, NoFault, OperatorRequiredError, Outcome, Rehearsal, run
 from amends_coordinator.definitions.explain import explain
 from amends_coordinator.definitions.validation.registration import resolve
@@ -162,7 +162,7 @@ def test_best_effort_step_survives_the_restart_of_its_worker():
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_attempts_that_cannot_fit_get_a_warning(kind, caplog):
-    definition._warn_once.cache_clear()
+    retries._warn_once.cache_clear()
     fault = Crashes(0)
     # Each kind has its own count, because a client caches the steps that it has built.
     roll_back(kind, fault, retry=Retry(maximum_attempts=10 + KINDS.index(kind), initial_delay=MINUTE))
@@ -177,15 +177,16 @@ def test_attempts_that_cannot_fit_get_a_warning(kind, caplog):
         ({"retry": Retry(maximum_attempts=5), "timeout": 20 * MINUTE}, True),
         ({"compensation_retry": Retry(maximum_attempts=100)}, True),
         ({"retry": Retry(maximum_attempts=10)}, False),
+        ({"retry": Retry(maximum_attempts=20, total_timeout=30 * SECOND)}, False),
         ({"retry": Retry(maximum_attempts=3, initial_delay=MINUTE)}, False),
         ({"retry": Retry(maximum_attempts=10, initial_delay=MINUTE, total_timeout=HOUR)}, False),
         ({"compensation_retry": Retry(maximum_attempts=10, initial_delay=MINUTE)}, False),
     ],
 )
-def test_check_and_sdk_warn_of_the_same_policies(options, is_warned, caplog):
-    definition._warn_once.cache_clear()
+def test_only_a_default_budget_gets_the_warning(options, is_warned, caplog):
+    retries._warn_once.cache_clear()
     warnings = explain(resolve(declared(**options).definition())).warnings
-    assert ("total_timeout" in str(warnings)) == is_warned
+    assert "total_timeout" not in str(warnings)  # That would fail `amends check --strict`.
     assert ("total_timeout" in caplog.text) == is_warned
 
 
