@@ -17,6 +17,7 @@ class Edit:
         is_optional: It adds or removes something that an order with default values does not use.
         dropped: The fields whose values the release declares that it ignores.
         wait: What a warning about signals must say, if the release changes a wait.
+        advice: What a finding must advise. No finding may then advise an edit that discards values.
         files: The new path of each moved file.
         base: The replacements that the old release has too.
     """
@@ -27,6 +28,7 @@ class Edit:
     is_optional: bool = False
     dropped: tuple[str, ...] = ()
     wait: str = ""
+    advice: str = ""
     files: dict[str, str] = field(default_factory=dict)
     base: dict[str, str] = field(default_factory=dict)
 
@@ -101,7 +103,7 @@ FIELDS = {
     "remove_response_field_declared": Edit(
         NO_SHELF | {"shelf: int = 0": '__amends_removed__ = ("shelf",)'}, dropped=("shelf",)
     ),
-    "rename_field": Edit({"cents": "euro_cents"}, "cents", breaks=True),
+    "rename_field": Edit({"cents": "euro_cents"}, "cents", breaks=True, advice="keep each earlier field"),
     "rename_response_field": Edit({"hold_id": "stock_hold_id"}, "hold_id", breaks=True),
     "retype_field": Edit({"cents: int": "cents: float", "500": "500.5"}, "cents", breaks=True),
     "allow_none": Edit({"note: str": "note: str | None", 'note="gift"': "note=None"}, "note", is_optional=True),
@@ -267,6 +269,92 @@ FUNCTION_EDITS = {
     "rename_classes": CLASSES["rename_classes"],
     "add_input_field": FIELDS["add_input_field"],
 }
-FUNCTIONS = {f"function_{name}": replace(edit, base=AS_FUNCTION | edit.base) for name, edit in FUNCTION_EDITS.items()}
+
+ITEM = "models.Item(sku=order.sku, cents=order.cents)"
+ARGUMENTS = "sku=order.sku, cents=order.cents"
+PARAMETERS = "sku: str, cents: int"
+TAKES_CLASS = member("class Item:\n    sku: str", "cents: int") | {
+    "models.Item(sku=order.sku)": ITEM,
+    '"shop.Stock"': '"shop.Stock", barrier=False',
+    "item: models.Item, hold: models.Hold | None": "response: models.Hold | None, item: models.Item",
+    "item, hold)": "item, response)",
+}
+TO_PARAMETERS = {
+    ITEM: ARGUMENTS,
+    "item: models.Item": PARAMETERS,
+    'reserve", item': 'reserve", models.Item(sku, cents)',
+}
+TAKES_PARAMETERS = TAKES_CLASS | TO_PARAMETERS
+COUNT = argument(PARAMETERS, "count: int = 1")
+PASS_COUNT = argument(PARAMETERS, "count: int") | argument(ARGUMENTS, "count=3")
+TO_TEXT = {
+    "-> models.Hold": "-> str",
+    "shelf=4))": "shelf=4)).hold_id",
+    "response: models.Hold": "response: str",
+    ", response)": ", response and models.Hold(response, 4))",
+    "held.hold_id": "held",
+}
+KEEP_PARAMETERS = "keep the parameters as they were"
+KEEP_TYPE = "keep the earlier type"
+
+
+def of_parameters(replacements, subject="", *, base=None, advice=""):
+    """Edit a step that takes plain parameters. An edit with a `subject` stops the sagas that have called it."""
+    return Edit(replacements, subject, breaks=bool(subject), advice=advice, base=TAKES_PARAMETERS | (base or {}))
+
+
+SIGNATURES = {
+    "reorder_parameters": of_parameters({PARAMETERS: "cents: int, sku: str"}),
+    "add_parameter": Edit(
+        CURRENCY | argument(PARAMETERS, 'currency: str = "EUR"') | argument(ARGUMENTS, "currency=order.currency"),
+        "currency",
+        is_optional=True,
+        base=TAKES_PARAMETERS,
+    ),
+    "class_to_parameters": Edit(TO_PARAMETERS, base=TAKES_CLASS),
+    "parameters_to_class": of_parameters({new: old for old, new in TO_PARAMETERS.items()}),
+    "allow_none_in_plain_result": Edit(
+        {
+            "-> str": "-> str | None",
+            '"sku": "tea"': '"sku": "ebook"',  # Only the sagas of the new release get None.
+            'return returned("hold"': 'return None if sku == "ebook" else returned("hold"',
+            "hold_id=held)": 'hold_id=held or "")',
+        },
+        "accept none",
+        base=TAKES_PARAMETERS | TO_TEXT | {"hold_id: str  # from": 'hold_id: str = ""  # from'},
+    ),
+    "change_parameter_default": of_parameters({"count: int = 1": "count: int = 2"}, "count", base=COUNT),
+    "rename_parameter": of_parameters(
+        {PARAMETERS: "sku: str, price: int", ARGUMENTS: "order.sku, order.cents", "(sku, cents)": "(sku, price)"},
+        "cents",
+        advice=KEEP_PARAMETERS,
+    ),
+    "retype_parameter": of_parameters(
+        {PARAMETERS: "sku: str, cents: str", ARGUMENTS: "order.sku, str(order.cents)", ", cents)": ", int(cents))"},
+        "cents",
+        advice=KEEP_PARAMETERS,
+    ),
+    "remove_parameter": of_parameters(
+        {", count: int": "", f"{ARGUMENTS}, count=3": "order.sku, order.cents"},
+        "count",
+        base=PASS_COUNT,
+        advice="keep the parameter until",
+    ),
+    "add_required_parameter": of_parameters(PASS_COUNT, "count", advice="give it a constant default"),
+    "class_to_plain_result": of_parameters(TO_TEXT, "hold", advice=KEEP_TYPE),
+    "allow_none_in_class_result": of_parameters({"-> models.Hold": "-> models.Hold | None"}, "hold", advice=KEEP_TYPE),
+    "add_parameter_beside_class": Edit(
+        argument("reserve_item(item: models.Item", 'note: str = ""'),
+        "item",
+        breaks=True,
+        advice=KEEP_PARAMETERS,
+        base=TAKES_CLASS,
+    ),
+}
+
+FUNCTIONS = {
+    f"function_{name}": replace(edit, base=AS_FUNCTION | edit.base)
+    for name, edit in (FUNCTION_EDITS | SIGNATURES).items()
+}
 
 EDITS = FIELDS | CLASSES | MODULES | STEPS | SIGNALS | FUNCTIONS

@@ -4,7 +4,7 @@ A saga is harmed if its calls or its end differ from the intended ones, a call s
 error. A deployment counts as:
 
 * `wrong` if a value was changed or lost, or a call had two keys, even after a warning. It is also wrong if a process
-  failed, or a warning excused harm that the edit must not cause.
+  failed, or a warning excused harm that the edit must not cause, or its advice would discard values.
 * `unannounced` if sagas were harmed, and the check did not name the edited field, class or method, or counted too few
   sagas.
 * a false alarm if the check had a finding, and no saga was harmed.
@@ -45,6 +45,7 @@ def judge(sagas, edit, *, is_revert, report):
     if edit.wait and edit.breaks and not (harms or is_revert):
         found["wrong"].append("the careless sender harmed no saga, so its safe twin proves nothing")
 
+    found["wrong"] += wrong_advice(report, edit, is_revert=is_revert)
     for saga_id, entries in sagas.items():
         if not (edit.wait and saga_id in harms):
             found["wrong"] += [f"{saga_id}: {text}" for text in wrong_values(entries, edit.dropped)]
@@ -57,6 +58,15 @@ def judge(sagas, edit, *, is_revert, report):
     if not (harms or edit.wait):
         found["false_alarms"] += [each["description"] for each in report.findings]
     return {count: texts for count, texts in found.items() if texts}
+
+
+def wrong_advice(report, edit, *, is_revert):
+    """A revert is the opposite edit, so it may get other advice. That must not discard values either."""
+    printed = "\n".join(finding["description"] for finding in report.findings)
+    if edit.advice and "__amends_removed__" in printed:
+        yield "the check advises discarding values"
+    if edit.advice not in printed and not is_revert:
+        yield f"no finding advises {edit.advice!r}: {printed}"
 
 
 def harm(entries):
