@@ -25,7 +25,7 @@ async def refund() -> None: ...
 
 @cards.saga(timeout=timedelta(minutes=5))
 async def pay(saga: amends.RunningSaga, fails_first: bool) -> None:
-    await saga.call("charge", charge(fails_first))
+    await saga.call(charge(fails_first))
 
 
 async def test_only_a_distrusted_rejection_is_explained_and_it_is_logged_once(caplog, tmp_path):

@@ -53,7 +53,7 @@ class Probe:
 
 
 class PlainSaga:
-    async def call(self, _name, result):
+    async def call(self, result):
         return await result if inspect.isawaitable(result) else result
 
     async def sleep(self, _name, _duration):
@@ -107,8 +107,7 @@ async def _compare(rehearsal, module, steps, flow, case):
             wanted[prefix + step] = {name: wanted[step][name] for name in taken}
 
     module.probe = Probe(steps, lost=lost, rolls_back=rolls_back)
-    handle = await rehearsal.client.start(start(flow))
-    end = handle.end(await rehearsal.settled(handle.saga_id))
+    end = await rehearsal.run(start(flow))
     got = module.probe.seen | {
         "end": snapshot(end.output) if isinstance(end, amends.Committed) else end.failure.message
     }

@@ -103,7 +103,7 @@ class _Writer:
         if result and result.form not in ("optional", "json"):
             self._define(f"find_{name}", self._some(parameters), optional, f'find("{name}"')
 
-        call = f'await saga.call("{name}", probe.steps["{name}"]({self.arguments(parameters)}))'
+        call = f'await saga.call(probe.steps["{name}"]({self.arguments(parameters)}))'
         self.variables += [Parameter(f"from_{name}", result)] if result else []
         return f"from_{name} = {call}"
 
