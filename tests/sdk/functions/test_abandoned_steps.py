@@ -185,6 +185,34 @@ async def test_failure_that_nobody_reads_warns(shop, last, reader):
     assert found == ([True] if reader in ("none", "wait") else [])
 
 
+@pytest.mark.parametrize("is_read", [False, True])
+@on_virtual_time
+async def test_failure_of_a_try_call_may_be_read_after_the_pivot(shop, is_read):
+    @shop.saga()
+    async def flow(saga: RunningSaga, item: Item) -> None:
+        gift = asyncio.create_task(saga.try_call("gift", shop.do("gift", is_refused=True)))
+        await saga.call("pack", shop.do("pack", 1))
+        await saga.pivot("pay", shop.do("pay"))
+        if is_read:
+            with suppress(StepFailed):
+                await gift
+
+    assert len(await commit(shop, flow)) == (0 if is_read else 1)
+
+
+@either_side
+@on_virtual_time
+async def test_reminder_task_that_has_ended_gets_no_warning(shop, begin):
+    @shop.saga()
+    async def flow(saga: RunningSaga, item: Item) -> None:
+        await getattr(saga, begin)("begin", shop.do("begin"))
+        reminder = asyncio.create_task(saga.try_call("remind", shop.do("remind"), compensation=False))
+        await saga.sleep("approval", MINUTE)
+        reminder.cancel()
+
+    assert await commit(shop, flow) == []
+
+
 async def forget(step, rival):
     _task = asyncio.create_task(step)  # noqa: RUF006 - the mistake under test
     await rival
@@ -218,6 +246,20 @@ async def wait_for_all(*steps):
         task.exception()
 
 
+async def wait_afterwards(step, rival):
+    task = asyncio.create_task(step)
+    await rival
+    await asyncio.wait([task])
+
+
+async def inspect_group(step, rival):
+    with suppress(ExceptionGroup):
+        async with asyncio.TaskGroup() as group:
+            task = group.create_task(step)
+            group.create_task(rival)
+    assert task.exception() is None
+
+
 async def collect(*steps):
     await asyncio.gather(*steps, return_exceptions=True)
 
@@ -237,6 +279,9 @@ async def collect(*steps):
         (asyncio.gather, 60, False, False),
         (in_group, 60, False, False),
         (wait_for_all, 60, True, False),
+        (wait_afterwards, 0, False, False),
+        (wait_afterwards, 60, False, False),
+        (inspect_group, 0, True, False),
         (collect, 60, True, False),
     ],
 )

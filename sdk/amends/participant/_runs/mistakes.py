@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from enum import StrEnum
 
 from amends.participant._runs.branches import Branches
@@ -62,10 +62,11 @@ class Mistakes:
         if subject:
             self.found.setdefault(mistake, subject)
 
-    def check_failures(self) -> None:
+    def check_failures(self, ignored: Container[str] = ()) -> None:
         """Look for a failed step that should have stopped the saga."""
         for branch in self._branches.failed:
-            self.add(Mistake.UNREAD_FAILURE, branch.unread_failure)
+            if branch.unread_failure not in ignored:
+                self.add(Mistake.UNREAD_FAILURE, branch.unread_failure)
 
     def check_ending(self, ending: EndRunRequest, steps: Iterable[AskedCall | AskedWait], *, is_final: bool) -> None:
         if ending.rejection.step:  # The function was interrupted before it could use its other calls.
@@ -84,5 +85,5 @@ class Mistakes:
         if has_returned:
             self.check_failures()
             for step in calls:
-                if self._branches.is_left_behind(step.branch) and step.has_effect_to_read:
+                if self._branches.is_left_behind(step.branch) and step.has_effect_to_read and not step.is_harmless:
                     self.add(Mistake.UNREAD_EFFECT, step.name)
