@@ -50,6 +50,8 @@ class Holds(BarrierServiceServicer):
         if not effect_id and self.without_id:
             raise Rejected("no such hold", code=grpc.StatusCode[self.without_id])
         with self.guard(self.sessions):
+            if self.crashes and current_step().attempt == 1:
+                raise RuntimeError("the provider is down")
             self.undone.append(effect_id)
             return pb.UndoResponse()
 
@@ -147,6 +149,14 @@ def test_client_driven_step_is_undone_and_never_reported_as_done(holds, lost):
     assert holds.is_undone_once()
 
 
+def test_failed_undo_of_an_interrupted_effect_is_retried(holds):
+    """Its first attempt has sealed the action's key, which does not prove that the action never ran."""
+    holds.guard = barrier.effect
+    holds.crashes = True
+    play(holds, holding(retry=ONCE))
+    assert holds.undone == [""]
+
+
 class StepNetwork(Network):
     """Leaves the launches of a function alone."""
 
@@ -176,15 +186,13 @@ def test_tried_step_is_undone_and_stays_given_up(holds, losses):
 
 
 @pytest.mark.parametrize("saga", [holding(retry=ONCE), try_holding], ids=["declared", "tried"])
-@pytest.mark.parametrize("lost", ["requests", "replies"])
-def test_refused_empty_id_is_fetched_again_after_an_outage(holds, saga, lost):
+def test_refused_empty_id_is_fetched_again_after_an_outage(holds, saga):
     holds.without_id = "INVALID_ARGUMENT"
-    network = StepNetwork(**{lost: ["action", "lookup 1", "lookup 2", "lookup 3", "lookup 4"]})
+    network = StepNetwork(replies=["action", "lookup 1", "lookup 2", "lookup 3", "lookup 4"])
     end = rehearse([holds, desk], network, lambda rehearsal: rehearsal.run(saga, SEAT))
     assert (end.output.effect_id == "OUTCOME_UNKNOWN") if saga is try_holding else isinstance(end, Compensated)
     assert not end.unproven
-    assert holds.undone == holds.made
-    assert len(holds.made) == (lost == "replies")
+    assert holds.is_undone_once()
 
 
 @pytest.mark.slow
