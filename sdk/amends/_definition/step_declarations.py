@@ -44,10 +44,10 @@ def rejection_reasons(step: str, rejects: Any) -> dict[type, str]:
     for error_class in rejects if issubclass(kind, Collection) else [rejects]:
         if not (isinstance(error_class, type) and issubclass(error_class, Exception)):
             raise DefinitionError(f"step {step}: rejects= takes subclasses of Exception, got {error_class!r}")
-        if issubclass(AmendsError, error_class):
+        if any(issubclass(unknown, error_class) for unknown in (AmendsError, TimeoutError, ConnectionResetError)):
             raise DefinitionError(
-                f"step {step}: rejects={error_class.__name__} would also match a timeout, after which the work may be "
-                "done. Name the exceptions that prove that the step did nothing"
+                f"step {step}: rejects={error_class.__name__} would also match a timeout or a lost reply, after which "
+                "the work may be done. Name the exceptions that prove that the step did nothing"
             )
 
         reason = rejects[error_class] if is_mapped else snake_case(error_class.__name__).upper()

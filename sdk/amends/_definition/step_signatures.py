@@ -12,6 +12,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Mapping, Sequence
 from inspect import Parameter, formatannotation
+from types import NoneType
 from typing import Any, NamedTuple, Protocol, cast
 
 from amends._definition.builders import BaseService
@@ -57,6 +58,7 @@ class StepSignature:
 
         self.parameters = Parameters(function, declared, f"{service.name}{camel_case(self._name)}Request")
         message_class(self.response, f"the return type of {self._name}")  # This raises if no message can carry it.
+        self.returns_class = self.response is NoneType or is_payload_class(self.response)
         is_by_name = self.parameters.is_derived or is_session_first or _has_keywords(declared)
         self.action = Convention(is_method, is_session_first or is_session_last, declared if is_by_name else None)
 
@@ -79,8 +81,15 @@ class StepSignature:
         optional = self.response | None
         if self.response in (optional, Any):
             raise DefinitionError(f"{self._name} must return a value to have a lookup, where None means not found")
-        if not hints_fit([signature_of(function).result], [self.response]):
-            raise DefinitionError(f"lookup {function.__name__} must return {_type_name(optional)}")
+
+        # The False of `is_paid() -> bool` would count as a response that was found, and so as a payment.
+        result = signature_of(function).result
+        fits = hints_fit([result], [self.response]) if self.returns_class else result == optional
+        if not fits:
+            raise DefinitionError(
+                f"lookup {function.__name__} must return {_type_name(optional)}. Only None means not found: any other "
+                "value, even False or an empty list, says that the action has run"
+            )
         return self._convention("lookup", function, {}, takes_session=False)
 
     def _convention(
@@ -97,6 +106,10 @@ class StepSignature:
             if not self.action.is_method:
                 raise DefinitionError(f"{what} is a method, so its step {self._name} must be a method too")
             del declared[0]
+
+        # In `refund(order, cents: int | None = None)`, `cents` must not get the payment's id for being an int too.
+        if not self.returns_class and any(parameter.default is not Parameter.empty for parameter in declared):
+            by_position = []
 
         hints = [parameter.annotation for parameter in (declared[:-1] if takes_session else declared)]
         if by_position and hints_fit(hints, by_position) and not _has_keywords(declared):
@@ -128,7 +141,9 @@ class StepSignature:
     def _misfit(self, problem: str, extra: Mapping[str, object]) -> DefinitionError:
         listed = ", ".join(f"{name}: {_type_name(hint)}" for name, hint in {**self._hints(), **extra}.items())
         note = "; the response is None if the outcome is unknown" if extra else ""
-        return DefinitionError(f"{problem}. The function can take any of ({listed}){note}")
+        return DefinitionError(
+            f"{problem}. The function can take any of ({listed}){note}. To pass other arguments, wrap it"
+        )
 
 
 def is_method_step(function: Callable[..., object]) -> bool:

@@ -64,6 +64,8 @@ def of_another_step(request: Booking, response: None) -> None: ...
 def swapped(booking: Booking | None, request: Stay) -> None: ...
 def release(request: Stay, booking: Booking | None, session: Session) -> None: ...
 def takes_three(request: Stay, booking: Booking, nights: int) -> None: ...
+def pay(request: Stay) -> int: ...
+def refund(request: Stay, cents: int | None = None) -> None: ...
 def finds_by_booking(request: Booking) -> Booking | None: ...
 
 
@@ -81,6 +83,8 @@ MISTAKES = {
     "could be the result or a parameter": lambda: service().step(answer).compensate(answer),
     "needs barrier=": lambda: service(None).step(charge).compensate(find),
     "None means not found": lambda: service().step(find).lookup(find),
+    r"is_free must return bool \| None": lambda: service().step(is_free).lookup(is_free),
+    "cents of compensation refund is unknown": lambda: service().step(pay).compensate(refund),
     "missing a required argument: 'card'": lambda: service().step(charge)(cents=1),
     "unexpected keyword argument 'cent'": lambda: service().step(charge)("visa", cent=1),
     "charge.cents: expected int": lambda: service().step(charge)("visa", "5"),
@@ -91,6 +95,8 @@ MISTAKES = {
     "subclasses of Exception": lambda: service().step(charge, rejects=KeyError()),
     "rejects=Exception would also match": lambda: service().step(charge, rejects=Exception),
     "rejects=AmendsError would also match": lambda: service().step(charge, rejects=[KeyError, AmendsError]),
+    "rejects=TimeoutError would also match": lambda: service().step(charge, rejects=TimeoutError),
+    "rejects=ConnectionError would also match": lambda: service().step(charge, rejects=ConnectionError),
     "must be a string": lambda: service().step(charge, rejects={KeyError: 404}),
     "takes no compensation": lambda: service().step(charge, compensation=False).compensate(find),
     "declares read_only=True": lambda: service().step(charge, read_only=True).compensate(find),
