@@ -228,7 +228,7 @@ class Service(BaseService):
         The function and its compensation each run in one transaction of the database in `barrier=`, and take its
         session first. Write `def` for a `sessionmaker`, and `async def` for an `async_sessionmaker`. With
         `amends.django.Database()`, write `def` and leave out the session. Parameters, methods and options are as for
-        `step`. A function with one payload class may also take `(request, session)`.
+        `step`. The session may also be in another place, but type checkers follow only `(request, session)`.
 
         The transaction commits after the function returns, together with the call's key and response, so do not call
         `commit()`. Any exception rolls it back. A repeated call gets the stored response, and the compensation runs

@@ -2,7 +2,7 @@
 
 A function takes its arguments in one of two ways:
 
-* By name. The session comes first. A compensation or lookup then names any of the action's parameters.
+* By name. The session is the parameter with its type. A compensation or lookup names any of the action's parameters.
 * By position, as `(request[, response][, session])`. This needs an action with one payload class, and the
   parameters may have any names.
 """
@@ -21,6 +21,8 @@ from amends._definition.payloads import is_payload_class, message_class
 from amends._definition.proto_files import camel_case
 from amends._definition.signatures import has_self, hints_fit, signature_of
 from amends.errors import DefinitionError
+
+_NEEDS_SESSION = "must take `session: Session` or `AsyncSession`, under any name and only once"
 
 
 class Convention(NamedTuple):
@@ -49,18 +51,21 @@ class StepSignature:
         # The database of a `barrier_attribute` is unknown until an instance is served, which checks this again.
         needs_session = is_transaction and callable(service.barrier)
         may_take_session = needs_session or (is_transaction and service.barrier is None)
-        is_session_first = may_take_session and _starts_with_session(declared)
         is_session_last = may_take_session and _is_request_and_session(declared)
-        if is_session_first or is_session_last:
-            del declared[0 if is_session_first else 1]
-        elif needs_session:
-            raise DefinitionError(f"transaction {self._name} must take `session: Session` or `AsyncSession` first")
+        takes_session = is_session_last or (may_take_session and _has_one_session(declared))
+        if needs_session and not takes_session:
+            raise DefinitionError(f"transaction {self._name} {_NEEDS_SESSION}")
 
-        self.parameters = Parameters(function, declared, f"{service.name}{camel_case(self._name)}Request")
+        arguments = declared
+        if takes_session:
+            arguments = declared[:1] if is_session_last else _without_session(declared)
+        self.parameters = Parameters(function, arguments, f"{service.name}{camel_case(self._name)}Request")
+        self._hints = {parameter.name: parameter.annotation for parameter in arguments}
+
         message_class(self.response, f"the return type of {self._name}")  # This raises if no message can carry it.
         self.returns_class = self.response is NoneType or is_payload_class(self.response)
-        is_by_name = self.parameters.is_derived or is_session_first or _has_keywords(declared)
-        self.action = Convention(is_method, is_session_first or is_session_last, declared if is_by_name else None)
+        is_by_name = not is_session_last and (self.parameters.is_derived or takes_session or _has_keywords(declared))
+        self.action = Convention(is_method, takes_session, declared if is_by_name else None)
 
     def compensation(self, function: Callable[..., object]) -> Convention:
         """Check a compensation, or raise `DefinitionError`."""
@@ -115,19 +120,16 @@ class StepSignature:
         if by_position and hints_fit(hints, by_position) and not _has_keywords(declared):
             return Convention(is_method, takes_session, None)
 
-        if takes_session:
-            if not _starts_with_session(declared):
-                raise self._misfit(f"{what} must take the session first", extra)
-            del declared[0]
-        self._check_names(what, declared, extra)
+        if takes_session and not _has_one_session(declared):
+            raise self._misfit(f"{what} {_NEEDS_SESSION}", extra)
+        self._check_names(what, _without_session(declared) if takes_session else declared, extra)
         return Convention(is_method, takes_session, declared)
 
     def _check_names(self, what: str, declared: Sequence[Parameter], extra: Mapping[str, object]) -> None:
-        own = self._hints()
-        available = {**own, **extra}
+        available = {**self._hints, **extra}
         for parameter in declared:
             where = f"parameter {parameter.name} of {what}"
-            if parameter.name in own.keys() & extra:
+            if parameter.name in self._hints.keys() & extra:
                 raise DefinitionError(f"{where} could be the result or a parameter of {self._name}: rename the latter")
             # A default is no excuse. With `cuont: int = 1`, a compensation would release one item instead of five.
             if parameter.name not in available:
@@ -135,11 +137,8 @@ class StepSignature:
             if not hints_fit([parameter.annotation], [available[parameter.name]]):
                 raise self._misfit(f"{where} has the wrong type", extra)
 
-    def _hints(self) -> dict[str, object]:
-        return {parameter.name: parameter.annotation for parameter in self.parameters.declared}
-
     def _misfit(self, problem: str, extra: Mapping[str, object]) -> DefinitionError:
-        listed = ", ".join(f"{name}: {_type_name(hint)}" for name, hint in {**self._hints(), **extra}.items())
+        listed = ", ".join(f"{name}: {_type_name(hint)}" for name, hint in {**self._hints, **extra}.items())
         note = "; the response is None if the outcome is unknown" if extra else ""
         return DefinitionError(
             f"{problem}. The function can take any of ({listed}){note}. To pass other arguments, wrap it"
@@ -165,8 +164,12 @@ def _has_keywords(declared: Sequence[Parameter]) -> bool:
     return any(parameter.kind is Parameter.KEYWORD_ONLY for parameter in declared)
 
 
-def _starts_with_session(declared: Sequence[Parameter]) -> bool:
-    return bool(declared) and is_session(declared[0].annotation) and not _has_keywords(declared[:1])
+def _without_session(declared: Sequence[Parameter]) -> list[Parameter]:
+    return [parameter for parameter in declared if not is_session(parameter.annotation)]
+
+
+def _has_one_session(declared: Sequence[Parameter]) -> bool:
+    return sum(is_session(parameter.annotation) for parameter in declared) == 1
 
 
 def _is_request_and_session(declared: Sequence[Parameter]) -> bool:

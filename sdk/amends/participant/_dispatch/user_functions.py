@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
-from functools import partial, wraps
+from functools import wraps
 from typing import Any
 
 from amends._definition.functions import FunctionStep
@@ -23,8 +23,7 @@ def late_bound(step: FunctionStep[Any, Any], attribute: str) -> Callable[..., An
         if by_name is None:
             return current(*arguments)
         if takes_session:
-            current = partial(current, arguments[-1])
-            arguments = arguments[:-1]
+            return step.signature.parameters.call(current, by_name, *arguments[:-1], session=arguments[-1])
         return step.signature.parameters.call(current, by_name, *arguments)
 
     async def call_async(*arguments: object) -> object:

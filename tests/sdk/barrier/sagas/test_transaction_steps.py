@@ -296,7 +296,7 @@ async def awaited_alone(order: Order) -> None: ...
     [
         (None, with_session, "names no database"),
         (False, with_session, "names no database"),
-        (sessionmaker(), without_session, "must take `session: Session` or `AsyncSession` first"),
+        (sessionmaker(), without_session, "must take `session: Session` or `AsyncSession`"),
         (amends.django.Database(), with_session, "on SQLAlchemy takes a session"),
     ],
 )
@@ -315,7 +315,7 @@ def test_plain_step_with_a_session_is_told_of_transaction():
 def test_compensation_must_take_the_session():
     def release(order: Order, response: None) -> None: ...
 
-    with pytest.raises(DefinitionError, match=r"the session first.*\(order: Order, response: None\)"):
+    with pytest.raises(DefinitionError, match=r"must take `session.*\(order: Order, response: None\)"):
         new_service(barrier=sessionmaker()).transaction(with_session).compensate(release)
 
 
