@@ -7,13 +7,7 @@ import re
 import sys
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
-from typing import (
-    TYPE_CHECKING,
-    Any,
-    Literal,
-    Unpack,
-    cast,
-)
+from typing import TYPE_CHECKING, Any, Literal, Unpack, cast
 
 from amends._definition.builders import BaseService, builder_of, built_class
 from amends._definition.descriptors import descriptor_set
