@@ -4,7 +4,7 @@ A function takes its arguments in one of two ways:
 
 * By name. The session is the parameter with its type. A compensation or lookup names any of the action's parameters.
 * By position, as `(request[, response][, session])`. This needs an action with one payload class, and the
-  parameters may have any names.
+  parameters may have any names, except that a plain result such as an `int` goes only to `response`.
 """
 
 from __future__ import annotations
@@ -112,8 +112,8 @@ class StepSignature:
                 raise DefinitionError(f"{what} is a method, so its step {self._name} must be a method too")
             del declared[0]
 
-        # In `refund(order, cents: int | None = None)`, `cents` must not get the payment's id for being an int too.
-        if not self.returns_class and any(parameter.default is not Parameter.empty for parameter in declared):
+        # In `refund(order, cents: int | None)`, `cents` must not get the payment's id for being an int too.
+        if not self.returns_class and len(declared) > 1 and declared[1].name != RESPONSE:
             by_position = []
 
         hints = [parameter.annotation for parameter in (declared[:-1] if takes_session else declared)]
