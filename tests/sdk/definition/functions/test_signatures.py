@@ -198,6 +198,20 @@ def test_compensation_with_one_parameter_is_not_run_as_if_it_described_a_call():
         Saga("signatures", input=Stay).step("charge", step("visa"), compensation=refund)
 
 
+@pytest.mark.parametrize("result", [bool, str | None, list[str]])
+def test_step_with_a_plain_result_cannot_be_the_lookup_of_another(result):
+    payments = service()
+
+    @payments.step
+    def debit(card: str) -> result: ...
+
+    @payments.step(read_only=True)
+    def find_debit(card: str) -> result: ...
+
+    with pytest.raises(DefinitionError, match="even None or False would say that step 'debit' has run"):
+        Saga("signatures", input=Stay).pivot("debit", debit("visa"), lookup=find_debit("visa"))
+
+
 def test_call_with_one_payload_class_stays_silent_and_true():
     assert service().step(book)(Stay("Oslo"))
 
