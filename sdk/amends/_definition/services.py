@@ -186,7 +186,8 @@ class Service(BaseService):
             rejects: The exceptions that prove that the action did nothing, and that a retry will not help: a class,
                 several, or a mapping from classes to reasons. Each becomes a `Rejected`, and its text is stored with
                 the saga. The default reason for `CardError` and its subclasses is `CARD_ERROR`. The step's `function`
-                still raises the exception itself. In a compensation or lookup, it stays an ordinary error.
+                still raises the exception itself. In a compensation or lookup, it stays an ordinary error. So does one
+                that a `TimeoutError` or `ConnectionResetError` has caused, except in a transaction or a read-only step.
             sealed: Those exceptions also prove that no earlier attempt with this key has taken effect, or ever will.
             timeout: The deadline of one attempt of the action, its compensation or its lookup. Default: the service's.
             retry: The action's retry policy, except in `Saga.poll`. A call may override this option, and likewise

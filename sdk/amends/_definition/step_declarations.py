@@ -10,6 +10,9 @@ from amends._definition.options import Retry, check_duration, check_type
 from amends._definition.step_names import snake_case
 from amends.errors import AmendsError, DefinitionError
 
+LOST_REPLY_ERRORS = (TimeoutError, ConnectionResetError)
+"""After these, the other system may have done the work."""
+
 
 class StepDeclaration(TypedDict, total=False):
     """The options of `Service.step` and `Service.transaction` that say how a saga should treat the step."""
@@ -44,7 +47,7 @@ def rejection_reasons(step: str, rejects: Any) -> dict[type, str]:
     for error_class in rejects if issubclass(kind, Collection) else [rejects]:
         if not (isinstance(error_class, type) and issubclass(error_class, Exception)):
             raise DefinitionError(f"step {step}: rejects= takes subclasses of Exception, got {error_class!r}")
-        if any(issubclass(unknown, error_class) for unknown in (AmendsError, TimeoutError, ConnectionResetError)):
+        if any(issubclass(unknown, error_class) for unknown in (AmendsError, *LOST_REPLY_ERRORS)):
             raise DefinitionError(
                 f"step {step}: rejects={error_class.__name__} would also match a timeout or a lost reply, after which "
                 "the work may be done. Name the exceptions that prove that the step did nothing"

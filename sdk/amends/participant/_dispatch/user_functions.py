@@ -8,8 +8,11 @@ from functools import wraps
 from typing import Any
 
 from amends._definition.functions import FunctionStep
+from amends._definition.step_declarations import LOST_REPLY_ERRORS
 from amends.participant._dispatch.declared_barriers import is_async
 from amends.participant.errors import Rejected, leaves_of
+
+_MAX_CAUSES = 20  # A chain of causes can have a cycle.
 
 
 def late_bound(step: FunctionStep[Any, Any], attribute: str) -> Callable[..., Any]:
@@ -69,7 +72,24 @@ def _rejecting(step: FunctionStep[Any, Any]) -> Generator[None]:
         if not all(isinstance(leaf, tuple(step.rejects)) for leaf in leaves):
             raise
 
+        # A function may raise its `PaymentError` for a timeout as well as for a decline, with the card charged.
+        may_leave_effect = not (step.is_transaction or step.declared.get("read_only"))
+        if may_leave_effect and any(map(_follows_lost_reply, leaves)):
+            error.add_note("rejects= does not apply after a timeout or a reset connection: the work may be done")
+            raise
+
         refusal = leaves[0]
         nearest = next(base for base in type(refusal).__mro__ if base in step.rejects)
         message = str(refusal) or type(refusal).__name__
         raise Rejected(message, reason=step.rejects[nearest], sealed=bool(step.declared.get("sealed"))) from error
+
+
+def _follows_lost_reply(error: BaseException) -> bool:
+    for _ in range(_MAX_CAUSES):
+        cause = error.__cause__ or error.__context__
+        if cause is None:
+            break
+        if isinstance(cause, LOST_REPLY_ERRORS):
+            return True
+        error = cause
+    return False
