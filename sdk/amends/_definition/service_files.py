@@ -9,9 +9,7 @@ from types import NoneType
 from typing import TYPE_CHECKING, Any
 
 from amends._definition.functions import COMPENSATE, LOOKUP, FunctionStep, descriptors_of
-from amends._definition.options import (
-    Guarantee,
-)
+from amends._definition.options import Guarantee
 from amends._definition.proto_files import new_file
 from amends.v1 import annotations_pb2, code_changes_pb2
 

@@ -365,10 +365,9 @@ class Service(BaseService):
                 and type(old) is step_class
                 and step_class is FunctionStep
                 and old.is_transaction == is_transaction
+                and descriptors_of(old.request, old.response) == descriptors_of(step.request, step.response)
             )
-            if is_same_step and descriptors_of(old.request, old.response) == descriptors_of(
-                step.request, step.response
-            ):
+            if is_same_step:
                 step.compensation_function = None if step.has_nothing_to_undo else old.compensation_function
                 step.lookup_function = old.lookup_function
                 step.conventions = old.conventions
