@@ -164,9 +164,9 @@ def read_timeout(text: str | None) -> Duration | None:
     """Parse a retry's timeout. The range is checked here too, so that a bulk retry fails before it starts."""
     if text is None:
         return None
-    length = read_duration("--timeout", text)
-    if not timedelta(milliseconds=1) <= length <= timedelta(hours=1):
-        raise CommandError(f"Invalid --timeout {cut(text)!r}: expected from 1ms to 1h.", exit_code=USAGE)
+    length = _duration(clean(text))
+    if not length or not timedelta(milliseconds=1) <= length <= timedelta(hours=1):
+        raise CommandError(f"Invalid --timeout {cut(text)!r}: expected a duration from 1ms to 1h.", exit_code=USAGE)
     timeout = Duration()
     timeout.FromTimedelta(length)
     return timeout
