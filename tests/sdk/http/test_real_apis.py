@@ -125,7 +125,7 @@ def test_retry_after_sets_the_delay(status, asked, retry, waits_s):
 @pytest.mark.virtual_time
 def test_requested_delay_uses_the_budget_of_an_unknown_outcome():
     request, times_s = mocked((503, {"Retry-After": "60"}))
-    assert (rehearse("step", request), len(times_s)) == ("OUTCOME_UNKNOWN", 2)
+    assert (rehearse("step", request), len(times_s)) == ("OUTCOME_UNKNOWN", 3)  # the least that a default allows
 
 
 def test_retry_after_survives_an_earlier_write(call, api):
