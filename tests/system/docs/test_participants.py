@@ -33,12 +33,20 @@ asyncio.run(main())
 """
 
 
+HOLDS = {}
+"""The response of each saga's `Hold`, which has the same bytes as the request of its `Release`."""
+
+
 def call(terminal, method, saga_id):
     """Hold or release seat B2, and return the status code."""
     metadata = as_step("hold", saga_id=saga_id, direction="action" if method == "Hold" else "compensation")
     with grpc.insecure_channel(terminal.address(7101)) as channel:
         rpc = channel.unary_unary(f"/seats.SeatService/{method}")
-        return rpc.future(b"\n\x02B2", metadata=metadata, timeout=TIMEOUT_S, wait_for_ready=True).code()
+        request = b"\n\x02B2" if method == "Hold" else HOLDS.get(saga_id, b"")
+        reply = rpc.future(request, metadata=metadata, timeout=TIMEOUT_S, wait_for_ready=True)
+        if method == "Hold" and reply.code() is OK:
+            HOLDS[saga_id] = reply.result()
+        return reply.code()
 
 
 @pytest.fixture
@@ -49,7 +57,9 @@ def server(terminal):
 @pytest.mark.usefixtures("server")
 def test_service_is_idempotent(terminal):
     """S2, S4: with the barrier, duplicate and out-of-order calls are harmless."""
-    assert [call(terminal, "Hold", "a"), call(terminal, "Hold", "a"), call(terminal, "Release", "b")] == [OK, OK, OK]
+    assert [call(terminal, "Hold", "a"), call(terminal, "Hold", "a")] == [OK, OK]
+    HOLDS["b"] = HOLDS["a"]
+    assert call(terminal, "Release", "b") is OK
     assert call(terminal, "Hold", "c") is REJECTED, "b must not release a's seat"
     assert [call(terminal, "Release", "a"), call(terminal, "Release", "a")] == [OK, OK]
     assert call(terminal, "Hold", "b") is REJECTED, "it arrived after its compensation"
