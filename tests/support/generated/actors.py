@@ -380,6 +380,8 @@ class Operator:
         request = pb.RetryDeadLetterRequest(
             dead_letter_id=letter.dead_letter_id, **AUDIT, forced=forced, omit_saga=True
         )
+        if forced:
+            request.timeout.FromSeconds(6)
         reply = await self._host.command("RetryDeadLetter", request)
         other_letter_comes_first = _is_refusal(reply) and " first" in reply.details()
         if not other_letter_comes_first:
