@@ -36,8 +36,12 @@ from tests.verification.soak.application import MAIL, Order
 from tests.verification.soak.audit import Mail, audit, audit_backlog, idle_writes, sent_mails
 from tests.verification.soak.load import BOUND_S, sell
 
-FULL, SHORT = (100_000, 30), (5_500, 7)
-"""The number of mails, and the seconds of each measurement."""
+FULL, SHORT = (100_000, 30), (5_500, 15)
+"""The number of mails, and the seconds of each measurement.
+
+When a measurement ends, up to 13 unsent mails have moved to the head of the queue, with two writes each. That cost
+does not grow with time, so a measurement under 13 s would mistake it for a rate above the aim.
+"""
 MAX_DOUBTED, MAX_IDLE_WRITES_PER_S = 2, 2
 PARALLEL_STARTS = 200
 SETTLING_MAILS = 15
