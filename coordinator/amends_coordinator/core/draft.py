@@ -310,7 +310,14 @@ class Draft(SagaView):
             error = clean_text(f"{error} (to handle a rejection past the point of no return, use try_call())")
         elif intent.last_code == "DEADLINE_EXCEEDED" and not (intent.is_child or intent.by_client):
             error = clean_text(f"{error} (if the call needs longer, retry it with --timeout)")
+        if reason is DeadLetterReason.OUTCOME_UNKNOWN and self._keeps_function_waiting(intent):
+            ways_out = "give it a lookup, seal its rejections, or give it a compensation and on_unknown="
+            error = clean_text(f"{error} (the function waits for this step; to avoid that, {ways_out})")
         self.open_dead_letter(intent.step, intent.direction, reason, error, error_reason=error_reason)
+
+    def _keeps_function_waiting(self, call: Intent) -> bool:
+        is_tried_call = self.plan.by_name[call.step].is_tried and call.direction is ACTION and not call.is_child
+        return is_tried_call and self.saga.failure is None
 
     def _hides_rejection_from_function(self, call: Intent) -> bool:
         if not isinstance(self.plan, FunctionPlan) or self.plan.added[call.step].role is not StepRole.FORWARD:

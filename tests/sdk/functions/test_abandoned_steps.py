@@ -142,7 +142,7 @@ async def test_task_group_is_compensated_while_another_branch_calls(shop, begin,
             if apologises:
                 await saga.call("sorry", shop.do("sorry", 9), compensation=False)
             for name in reversed(names):
-                await saga.compensate(name)
+                await saga.compensate(name, every=True)
 
     async def ship(saga):
         await saga.sleep("pause", 3 * SECOND)

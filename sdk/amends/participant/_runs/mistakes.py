@@ -36,6 +36,10 @@ class Mistake(StrEnum):
         "began a call although its wait %r was over. A wait from before the point of no return does not interrupt the"
         " calls after it. Cancel the wait when the pivot returns, or pass past_pivot=True"
     )
+    SHARED_NAME = (
+        "called compensate(%r), which undoes every step of that name, and there are several. To undo only one item of a"
+        " loop or a gather(), put its steps in saga.savepoint(). To undo them all, pass every=True"
+    )
     TIMER = (
         "ran an asyncio timer, such as asyncio.timeout(), while it awaited step %r. Such a timer starts again in each"
         " run, so it may never fire. Pass timeout= to the step, or race it with saga.sleep()"
@@ -81,7 +85,8 @@ class Mistakes:
         self.add(Mistake.DROPPED_CALL, " or ".join(sorted(dropped)))
 
         if has_returned or is_final:
-            self.add(Mistake.IGNORED_REJECTION, self._branches.rejected_reason)
+            for branch in reversed(self._branches.failed):
+                self.add(Mistake.IGNORED_REJECTION, branch.rejected_reason)
         if has_returned:
             self.check_failures()
             for step in calls:

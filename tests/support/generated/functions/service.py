@@ -409,7 +409,7 @@ class Interpreter:
         for _ in range(series.compensations if names else 0):
             for name in names:
                 self._note(name, "unwanted")
-            await self._saga.compensate(names[0])
+            await self._saga.compensate(names[0], every=True)
             for name in names:
                 self._note(name, "told", "compensated")
 
