@@ -93,7 +93,7 @@ class StepSignature:
         if not fits:
             raise DefinitionError(
                 f"lookup {function.__name__} must return {_type_name(optional)}. Only None means not found: any other "
-                "value, even False or an empty list, says that the action has run"
+                "value, even 0 or an empty list, says that the action has run"
             )
         return self._convention("lookup", function, {}, takes_session=False)
 
