@@ -367,8 +367,8 @@ class Service(BaseService):
                 and old.is_transaction == is_transaction
                 and descriptors_of(old.request, old.response) == descriptors_of(step.request, step.response)
             )
-            if is_same_step:
-                step.compensation_function = None if step.has_nothing_to_undo else old.compensation_function
+            if is_same_step and not step.has_nothing_to_undo:
+                step.compensation_function = old.compensation_function
                 step.lookup_function = old.lookup_function
                 step.conventions = old.conventions
 
