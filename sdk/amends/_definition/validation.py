@@ -77,7 +77,9 @@ def checked_step(
 
     if action is not None:
         action.options.check(where)
-        if not options.form.HasField("poll"):  # Each poll is an attempt, so `maximum_attempts` would end the polling.
+        # A declared `maximum_attempts` would end a poll, or leave a call that must succeed to an operator.
+        must_succeed = new.kind is StepKind.RETRIABLE and not options.best_effort
+        if not (must_succeed or options.form.HasField("poll")):
             action = action.with_declared_retry()
         action.call.template.check_reusable(scope, where)
         reads = [*reads, *action.call.template.sources]

@@ -239,3 +239,13 @@ def test_declared_saga_takes_the_defaults_of_a_step_unless_it_overrides_them(dec
 
     steps = [(step.kind, step.action.retry.maximum_attempts) for step in trip.definition().steps]
     assert steps == [(STEP_KIND_READ_ONLY, 2), (STEP_KIND_COMPENSATABLE, 3), (STEP_KIND_READ_ONLY, 0)]
+
+
+def test_declared_retry_limits_a_retriable_step_only_with_best_effort():
+    step = service().step(is_free, retry=Retry(maximum_attempts=2))
+    trip = Saga("signatures", input=Stay)
+    trip.pivot("pivot", step("Oslo"))
+    trip.retriable("required", step("Oslo"))
+    trip.retriable("optional", step("Oslo"), best_effort=True)
+
+    assert [step.action.retry.maximum_attempts for step in trip.definition().steps] == [2, 0, 2]
