@@ -183,6 +183,7 @@ class Service(BaseService):
         write `charge = apis.step(payments.charge, rejects=CardError)`.
 
         Keyword Args:
+            name: Replaces the function's name, as when both `orders.create` and `invoices.create` become steps.
             rejects: The exceptions that prove that the action did nothing, and that a retry will not help: a class,
                 several, or a mapping from classes to reasons. Each becomes a `Rejected`, and its text is stored with
                 the saga. The default reason for `CardError` and its subclasses is `CARD_ERROR`. The step's `function`
@@ -429,7 +430,7 @@ class Service(BaseService):
         for rpc in rpcs:
             replaces = is_interactive and self._step_names.get(rpc) == step
             if rpcs.count(rpc) > 1 or (rpc in self._step_names and not replaces):
-                raise DefinitionError(f"{self.name}/{rpc} is already declared")
+                raise DefinitionError(f"{self.name}/{rpc} is already declared. If two steps share a name, pass name=")
             if not (rpc.isascii() and rpc.isidentifier()):
                 raise DefinitionError(f"invalid method name {rpc!r}: give the function an ASCII name")
         self._step_names |= dict.fromkeys(rpcs, step)

@@ -17,6 +17,7 @@ LOST_REPLY_ERRORS = (TimeoutError, ConnectionResetError)
 class StepDeclaration(TypedDict, total=False):
     """The options of `Service.step` and `Service.transaction` that say how a saga should treat the step."""
 
+    name: str | None
     rejects: type[Exception] | Collection[type[Exception]]  # A mapping is a collection of its keys.
     sealed: bool
     timeout: timedelta | None

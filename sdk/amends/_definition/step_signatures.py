@@ -36,11 +36,13 @@ class Convention(NamedTuple):
 class StepSignature:
     """The signature of an action, against which its compensation and lookup are checked."""
 
-    def __init__(self, service: BaseService, function: Callable[..., object], *, is_transaction: bool) -> None:
+    def __init__(
+        self, service: BaseService, function: Callable[..., object], name: str | None, *, is_transaction: bool
+    ) -> None:
         declared, self.response = signature_of(function)
         self._service = service
         self._owner = _owner_of(function)
-        self._name = function.__name__
+        self._name = name or function.__name__
         if self.response is None:
             raise DefinitionError(f"the result of step {self._name} must be annotated with its type, or as -> None")
 

@@ -105,6 +105,8 @@ MISTAKES = {
     "takes no compensation": lambda: service().step(charge, compensation=False).compensate(find),
     "declares read_only=True": lambda: service().step(charge, read_only=True).compensate(find),
     "would skip its lookup": lambda: service().step(charge, compensation=False).lookup(find),
+    "share a name, pass name=": lambda: service().step(charge).service.step(find, name="charge"),
+    "invalid step name": lambda: service().step(charge, name="charge card"),
     # Type checkers cannot see these mistakes in a step with one payload class.
     "ignores_unknown has the wrong type": lambda: service().step(book).compensate(ignores_unknown),
     "of_another_step has the wrong type": lambda: service().step(book).compensate(of_another_step),
