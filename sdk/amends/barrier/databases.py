@@ -308,6 +308,7 @@ def _forbid_commit(session: Session) -> None:
     # SQLAlchemy also fires this event when it releases a savepoint, which is allowed.
     if session in _LENT and not session.in_nested_transaction():
         raise BarrierUseError(
-            "the barrier commits this session together with the response: leave the commit out "
-            "(session.flush() and savepoints are allowed)"
+            "the barrier commits this session together with the response: leave the commit out, or write "
+            "session.flush(). If other callers need the commit, call the function from a step that passes it "
+            'Session(session.connection(), join_transaction_mode="create_savepoint")'
         )
