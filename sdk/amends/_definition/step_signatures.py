@@ -74,6 +74,13 @@ class StepSignature:
         extra = {RESPONSE: self.response | None}
         convention = self._convention("compensation", function, extra, takes_session=self.action.takes_session)
 
+        takes_plain_values = convention.by_name is not None or not self.returns_class
+        if takes_plain_values and signature_of(function).result in (bool, bool | None):
+            raise DefinitionError(
+                f"compensation {function.__name__} returns a bool, but even False would count as undone. Wrap it in a "
+                "function that returns None, and that raises if the work is not undone"
+            )
+
         # Without a declaration, the SDK would have to guess from the function's code whether it needs the response.
         is_declared = self._service.barrier is not None or self._service.barrier_attribute
         if convention.by_name is not None and not is_declared:
