@@ -191,8 +191,8 @@ class Service(BaseService):
                 that a `TimeoutError` or `ConnectionResetError` has caused, except in a transaction or a read-only step.
             sealed: Those exceptions also prove that no earlier attempt with this key has taken effect, or ever will.
             timeout: The deadline of one attempt of the action, its compensation or its lookup. Default: the service's.
-            retry: The action's retry policy. It does not apply to `Saga.poll`, or where the step must succeed: as a
-                retriable or `on_compensated` step, a compensation or a lookup. A call may override it, and likewise
+            retry: The action's retry policy. It does not apply to `Saga.poll`, or where the step must succeed, such
+                as a retriable step, a compensation or a lookup. A call may override it, and likewise
                 `timeout`, `read_only` and `compensation`. Of these four, a JSON definition inherits only `timeout`.
             read_only: The step has no effect, so it needs no compensation.
             compensation: `False` declares an effect that may stay after a rollback, as in `Saga.step`.

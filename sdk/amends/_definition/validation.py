@@ -78,7 +78,10 @@ def checked_step(
     if action is not None:
         action.options.check(where)
         # A declared `maximum_attempts` would end a poll, or leave a call that must succeed to an operator.
-        must_succeed = new.kind is StepKind.RETRIABLE and not options.best_effort
+        is_final = new.kind is StepKind.RETRIABLE or any(
+            step.kind in (StepKind.PIVOT, StepKind.RETRIABLE) and not step.begins_once_compensated for step in steps
+        )
+        must_succeed = is_final and not options.best_effort
         if not (must_succeed or options.form.HasField("poll")):
             action = action.with_declared_retry()
         action.call.template.check_reusable(scope, where)

@@ -244,11 +244,12 @@ def test_declared_saga_takes_the_defaults_of_a_step_unless_it_overrides_them(dec
     assert steps == [(STEP_KIND_READ_ONLY, 2), (STEP_KIND_COMPENSATABLE, 3), (STEP_KIND_READ_ONLY, 0)]
 
 
-def test_declared_retry_limits_a_retriable_step_only_with_best_effort():
+def test_declared_retry_limits_a_step_after_the_pivot_only_with_best_effort():
     step = service().step(is_free, retry=Retry(maximum_attempts=2))
     trip = Saga("signatures", input=Stay)
     trip.pivot("pivot", step("Oslo"))
     trip.retriable("required", step("Oslo"))
     trip.retriable("optional", step("Oslo"), best_effort=True)
+    trip.read_only("read", step("Oslo"))
 
-    assert [step.action.retry.maximum_attempts for step in trip.definition().steps] == [2, 0, 2]
+    assert [step.action.retry.maximum_attempts for step in trip.definition().steps] == [2, 0, 2, 0]
