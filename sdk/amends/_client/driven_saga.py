@@ -38,6 +38,7 @@ from amends._client.step_requests import (
 )
 from amends._client.transport import PROBE_WAIT_S
 from amends._definition.methods import Call, Compensation, MethodLike, MethodOrCall, with_declared
+from amends._definition.parameters import NO_INPUT
 from amends._shared.formats import cut
 from amends._shared.saga_waits import saga_wait
 from amends.errors import (
@@ -113,7 +114,7 @@ class DrivenSaga(SagaReferences, ABC):
     async def call(
         self,
         name: str,
-        method: MethodOrCall[Any, Res],
+        method: MethodOrCall[Any, Res] = NO_INPUT,
         request: object = None,
         *,
         compensation: Compensation[Res] | Literal[False] | None = None,
@@ -186,7 +187,11 @@ class DrivenSaga(SagaReferences, ABC):
     @overload
     async def on_compensated(self, name: str, method: Call[Any, Any], **options: Unpack[ActionOptions]) -> None: ...
     async def on_compensated(
-        self, name: str, method: MethodOrCall[Any, Any], request: object = None, **options: Unpack[ActionOptions]
+        self,
+        name: str,
+        method: MethodOrCall[Any, Any] = NO_INPUT,
+        request: object = None,
+        **options: Unpack[ActionOptions],
     ) -> None:
         """Record a step that runs after a completed rollback, even if this client has died.
 

@@ -26,6 +26,7 @@ from amends._client.step_requests import (
     bound_call,
 )
 from amends._definition.methods import Call, Compensation, MethodLike, MethodOrCall
+from amends._definition.parameters import NO_INPUT
 from amends.results import Committed, Compensated, CompensationFailed
 
 Driven = TypeVar("Driven", bound=DrivenSaga)
@@ -74,7 +75,7 @@ class SyncDrivenSaga(SagaReferences, Generic[Driven]):
     def call(
         self,
         name: str,
-        method: MethodOrCall[Any, Res],
+        method: MethodOrCall[Any, Res] = NO_INPUT,
         request: object = None,
         *,
         compensation: Compensation[Res] | Literal[False] | None = None,
@@ -118,7 +119,11 @@ class SyncDrivenSaga(SagaReferences, Generic[Driven]):
     @overload
     def on_compensated(self, name: str, method: Call[Any, Any], **options: Unpack[ActionOptions]) -> None: ...
     def on_compensated(
-        self, name: str, method: MethodOrCall[Any, Any], request: object = None, **options: Unpack[ActionOptions]
+        self,
+        name: str,
+        method: MethodOrCall[Any, Any] = NO_INPUT,
+        request: object = None,
+        **options: Unpack[ActionOptions],
     ) -> None:
         """Record a step that runs after a completed rollback, even if this client has died.
 

@@ -6,6 +6,7 @@ import importlib
 import weakref
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
+from functools import wraps
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, ParamSpec, Protocol, TypeAlias, TypeVar, cast
 
 from google.protobuf.message import Message
@@ -27,6 +28,8 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 Req = TypeVar("Req")
 Res = TypeVar("Res")
+
+NEEDS_NAME = 'pass a name and then the call, as in ("reserve", reserve(...)). Only a saga function names its steps'
 
 
 @dataclass(slots=True)
@@ -160,11 +163,25 @@ def with_declared(method: Method[..., Any, Any], given: Mapping[str, Any]) -> di
     return options
 
 
+def requires_name(add_step: Callable[P, Res]) -> Callable[P, Res]:
+    """Explain `saga.step(reserve(...))`, for which Python would report that the call is missing."""
+
+    @wraps(add_step)
+    def checked(*args: P.args, **kwargs: P.kwargs) -> Res:
+        if len(args) > 1 and isinstance(args[1], Call):
+            raise DefinitionError(NEEDS_NAME)
+        return add_step(*args, **kwargs)
+
+    return checked
+
+
 def method_of(given: object, where: str) -> Method[..., Any, Any]:
     """Return the method of a `Method` or a step written in Python, or raise `DefinitionError`."""
     given_method = getattr(given, "method", None)
     kind = type(given)
     if kind is Call or not isinstance(given_method, Method):
+        if given is NO_INPUT:
+            raise DefinitionError(NEEDS_NAME)
         raise DefinitionError(f"{where}: expected a method() or a step of a Service, got {kind.__name__}")
     return cast("Method[..., Any, Any]", given_method)
 

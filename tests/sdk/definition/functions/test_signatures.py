@@ -108,6 +108,7 @@ MISTAKES = {
     "share a name, pass name=": lambda: service().step(charge).service.step(find, name="charge"),
     "invalid step name": lambda: service().step(charge, name="charge card"),
     "even False would count as undone": lambda: service().step(is_free).compensate(is_free),
+    "pass a name and then": lambda: Saga("signatures", input=Stay).step(service().step(book)(Stay("Oslo"))),
     # Type checkers cannot see these mistakes in a step with one payload class.
     "ignores_unknown has the wrong type": lambda: service().step(book).compensate(ignores_unknown),
     "of_another_step has the wrong type": lambda: service().step(book).compensate(of_another_step),
