@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+from datetime import timedelta
 from pathlib import Path
 
 import grpc
@@ -12,6 +13,7 @@ from google.protobuf.any_pb2 import Any
 from google.protobuf.wrappers_pb2 import BytesValue
 from typer.testing import CliRunner
 
+from amends import RunningSaga, Service
 from amends.cli.app import app
 from amends.v1.saga_definition_pb2 import SagaDefinition
 from amends.v1.saga_pb2 import Intent, Saga
@@ -65,6 +67,16 @@ def test_repeated_start_shows_the_existing_saga(api: SagaApi, runner: CliRunner)
     command = ["saga", "start", "order", "--id", "order-7", "--input", ORDER, "--coordinator", api.address]
     runner.invoke(app, command)
     assert runner.invoke(app, command).stdout == "saga order-7 already exists: RUNNING\n"
+
+
+def test_only_a_saga_without_parameters_starts_without_input(api: SagaApi, runner: CliRunner) -> None:
+    @Service("cli.Jobs").saga(timeout=timedelta(hours=1))
+    async def sweep(saga: RunningSaga) -> None: ...
+
+    api.definitions["sweep"] = sweep.definition()
+    command = ["saga", "start", "--coordinator", api.address]
+    assert [runner.invoke(app, [*command, name]).exit_code for name in ("sweep", "order")] == [0, 2]
+    assert [request.definition_name for request in api.started] == ["sweep"]
 
 
 def test_input_from_a_file_and_from_a_pipe(api: SagaApi, runner: CliRunner, tmp_path: Path) -> None:

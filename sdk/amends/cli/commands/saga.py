@@ -9,10 +9,10 @@ from typing import Annotated
 import typer
 
 from amends._client.handle import wait_for_outcome
-from amends._operator.errors import CommandError
+from amends._operator.errors import USAGE, CommandError
 from amends._operator.filters import read_headers, read_labels
 from amends._operator.labels import is_sleep
-from amends._operator.payloads import SagaEncoder, pack_payload, read_payload
+from amends._operator.payloads import SagaEncoder, pack_payload, pool_of, read_payload
 from amends._shared.formats import cut, instant
 from amends.cli.commands.rerun import rerun
 from amends.cli.commands.watch import follow_saga, run_until_interrupted, watch
@@ -56,7 +56,9 @@ def start(
         str, typer.Argument(metavar="DEFINITION", callback=trimmed, help="Name of a registered definition.")
     ],
     *,
-    payload: Annotated[str, typer.Option("--input", metavar="JSON|@FILE", help="The input. @- reads standard input.")],
+    payload: Annotated[
+        str | None, typer.Option("--input", metavar="JSON|@FILE", help="The input, if any. @- reads standard input.")
+    ] = None,
     saga_id: Annotated[
         str | None, typer.Option("--id", callback=trimmed, help="The saga's id.  [default: a new UUID]")
     ] = None,
@@ -73,7 +75,7 @@ def start(
     """
     if saga_id == "":
         raise CommandError("--id is empty.", "Give an id, or leave --id out for a new one.")
-    value = read_payload(payload, "--input")
+    value = read_payload("{}" if payload is None else payload, "--input")
     labels = read_labels(label or [])
 
     lookup = GetSagaDefinitionRequest(name=definition)
@@ -87,6 +89,8 @@ def start(
         # Scripts may rely on exit code 1 for a malformed --metadata.
         metadata=read_headers(metadata or [], "--metadata", exit_code=1),
     )
+    if payload is None and pool_of(registered).FindMessageTypeByName(registered.input_type).fields:
+        raise CommandError("This saga needs --input.", "To use only its defaults, pass --input '{}'.", exit_code=USAGE)
     raise typer.Exit(run_until_interrupted(_start(coordinator, request, wait=wait)))
 
 
