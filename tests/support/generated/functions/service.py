@@ -161,7 +161,7 @@ class Application:
                 account.add(kind, detail=task.value)
             return result
 
-        @service.transaction(**DECLARED)
+        @service.transaction(**DECLARED, name="reserve")
         def reserve(session: Session, task: Task) -> Result:
             return write("do", task, session)
 
@@ -190,7 +190,7 @@ class Application:
                     account.add("stamp", task.uuid, task.now_s)
             return _answer(task)
 
-        @service.step
+        @service.step(name="undo_child")
         async def undo_child(_task: Task) -> None:
             with self.database.account(current_step().saga_id, current_step().step) as account:
                 if current_step().key not in [row.ticket for row in account.rows("undo")]:
