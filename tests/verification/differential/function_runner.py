@@ -100,6 +100,7 @@ async def _compare(rehearsal, module, steps, flow, case):
 
     module.probe = Probe({name: getattr(module, name) for name in steps})
     output = await start(partial(module.flow, PlainSaga()))
+    lost = [name for name in lost if module.probe.results[name] is not False]  # A lookup may not return False.
     wanted = module.probe.seen | {"end": "cancelled" if rolls_back else snapshot(output)}
     for prefix, names in (("find_", lost), ("undo_", steps if rolls_back else ())):
         for step in names:
