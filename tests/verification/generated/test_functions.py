@@ -9,6 +9,7 @@ from uuid import UUID
 import pytest
 
 from amends import RunningSaga, current_step
+from amends.participant._runs import calls, savepoints
 from amends.participant._runs.run import Run
 from amends.participant._runs.steps import AskedWait
 from amends_coordinator.core import given_up, guards
@@ -28,6 +29,7 @@ from tests.support.generated.functions.syntax import (
     Receive,
     Reject,
     Request,
+    Savepoint,
     Series,
     Sleep,
     Try,
@@ -72,8 +74,8 @@ def test_kills_at_every_point_change_nothing():
 def test_one_kill_at_any_point_changes_nothing(kind):
     """With kills at every point no run lives long, so none would meet a kill after several live steps."""
     waits = Block((Sleep("pause", rival="signal"), Receive("card")))
-    calls = Block((SEAT, Child("room", "call", Program((SEAT,)))))
-    scenario = scenario_of(Gather((waits, calls), reports_order=True), PAYMENT, Call("mail", "call"))
+    bookings = Block((SEAT, Child("room", "call", Program((SEAT,)))))
+    scenario = scenario_of(Gather((waits, bookings), reports_order=True), PAYMENT, Call("mail", "call"))
     unharmed = simulate_functions(scenario)
 
     for point in range(1, unharmed.counts["points"] + 1):
@@ -187,3 +189,19 @@ def test_oracle_finds_a_charge_after_a_cancellation(monkeypatch):
     monkeypatch.setattr(guards, "has_listed_waits", lambda *_: False)
     monkeypatch.setattr(guards, "has_seen_everything", lambda *_: True)
     assert broken_rules(scenario) == {"cancel-ignored"}
+
+
+def test_oracle_finds_a_call_that_overtakes_the_undo_of_a_cancelled_savepoint(monkeypatch):
+    scenario = scenario_of(Savepoint((Call("room", "try", flaw="slow"),), cancel_after_s=1), SEAT)
+    assert broken_rules(scenario) == set()
+    monkeypatch.setattr(calls, "_is_part_of_undo", lambda _: True)
+    assert broken_rules(scenario) == {"half-a-block"}
+
+
+@pytest.mark.parametrize(("part", "rule"), [(slice(1), "half-a-block"), (slice(None, None, -1), "wrong-order")])
+def test_oracle_finds_a_wrong_undo_of_a_savepoint(monkeypatch, part, rule):
+    scenario = scenario_of(Savepoint((Call("room", "try"), Call("car", "try"), Reject())))
+    assert broken_rules(scenario) == set()
+    compensate_each = savepoints.compensate_each
+    monkeypatch.setattr(savepoints, "compensate_each", lambda run, steps: compensate_each(run, steps[part]))
+    assert broken_rules(scenario) == {rule}

@@ -334,6 +334,7 @@ def count_functions(families, rows):
         counts["declared_notices"] += any(intent.step == NOTICE for intent in saga.intents)
         counts.update(sorted(record.events))
 
+    counts.update(f"{row.detail}_savepoints" for row in rows if row.kind == "savepoint")
     undone = {(row.saga_id, row.step) for row in rows if row.kind == "undo"}
     told = {(row.saga_id, row.detail, (row.saga_id, row.step) in undone) for row in rows if row.kind == "told"}
     counts.update(

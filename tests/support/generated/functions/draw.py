@@ -12,6 +12,7 @@ from tests.support.generated.scenario import Incident, Scenario
 RETENTION_S = 150
 DEFINITIONS = ("signalled", "signalled", "signalled", "plain", "plain", "locked", "blocking")
 THEME_DEFINITIONS = {"locks": ("locked",), "reruns": ("plain", "plain", "locked"), "cancellations": ("signalled",)}
+THEMES = ("pivots", "locks", "reruns", "cancellations", "tries", "tries", "savepoints", "savepoints")
 COMMANDS = ("abort", "abort", "abandoned_abort", "terminate", "terminate", "run_now", "start")
 EDITS = ("rename", "rename", "remove", "change", "insert")
 TRIGGERS = ("", "", "pivot_open", "suspended", "parent_saga_id", "attention_required", "point_of_no_return_passed")
@@ -45,7 +46,7 @@ class FunctionDice(Dice):
             That rules out `compensate`, because a barrier rejects the repeat of a compensated step.
         theme: "pivots" are slow and meet aborts. "locks" and "reruns" select the definitions that allow them.
             "terminate" adds that command, and "cancellations" makes most points of no return `Cancellable`.
-            "tries" makes many steps tried or compensated.
+            "tries" makes many steps tried or compensated, and "savepoints" puts many in such blocks.
     """
 
     is_repeatable = False
@@ -61,7 +62,7 @@ class FunctionDice(Dice):
             commands[:1] = [Request(self.choice(("abort", "abandoned_abort")), 0, "pivot_open", self.chance(0.6))]
         if self.theme == "cancellations":
             del commands[:1]
-        if self.theme == "tries" and self.chance(0.5):
+        if self.theme in ("tries", "savepoints") and self.chance(0.5):
             commands[:1] = [Request(self.choice(("abort", "terminate")), 0, "undoing", self.chance(0.5))]
         if self.theme == "terminate":
             commands.append(Request("terminate", 0, self.choice(TRIGGERS), self.chance(0.5)))
@@ -144,6 +145,8 @@ class FunctionDice(Dice):
         return tuple(self._statement(scope) for _ in range(count))
 
     def _statement(self, scope):
+        if scope.depth < 2 and not self.is_repeatable and self.chance(0.6 if self.theme == "savepoints" else 0.06):
+            return self._savepoint(scope, may_pay=scope.is_final)
         if scope.depth < 3 and self.chance((0.45 if self.theme == "tries" else 0.08) + 0.15 * scope.is_final):
             return self._series(scope) if self.chance(0.4) else self._fallback(scope)
         if self.chance(0.55 - 0.22 * scope.depth):
@@ -193,6 +196,41 @@ class FunctionDice(Dice):
             return syntax.Series(steps, compensations=1, overlaps=True)
         body = (self._statement(scope._replace(depth=scope.depth + 2)),) * self.chance(0.3)
         return syntax.Series(steps, body, self.choice((0, 1, 1, 1, 2)))
+
+    def _savepoint(self, scope, *, may_pay=False):
+        """With `may_pay`, the block may end with a step that has no compensation."""
+        is_cancelled = scope.is_async and self.trouble and self.chance(0.25)
+        inner = scope._replace(depth=scope.depth + 1, may_reject=True)
+        if is_cancelled:
+            inner = inner._replace(has_signals=False)
+        body = self._savepoint_body(inner)
+
+        if is_cancelled:
+            return syntax.Savepoint(body, self.choice((0, *self.durations_s)), compensations=self.choice((0, 0, 1)))
+        if may_pay and self.chance(0.4):
+            return syntax.Savepoint((*body, self._fallible_step(inner, "try_final")))
+        body += (syntax.Reject(),) * self.chance(0.15)
+        later = (Call(next(self._labels), "try"),) * self.chance(0.4)
+        return syntax.Savepoint(body, later=later, compensations=self.choice((0, 0, 1, 2)))
+
+    def _savepoint_body(self, scope):
+        """The first step succeeds, so that most failures leave something to undo."""
+        flaw = self.maybe(0.15 * self.trouble, ("stuck", "slow"))
+        first = Call(next(self._labels), self.choice(syntax.UNDOABLE_TRIES), flaw=flaw)
+        return (first, *(self._savepoint_statement(scope) for _ in range(self.choice((1, 1, 2)))))
+
+    def _savepoint_statement(self, scope):
+        if scope.depth < 3 and self.chance(0.15):
+            return self._savepoint(scope)
+        if scope.depth < 3 and scope.is_async and self.chance(0.2):
+            branch = scope._replace(depth=scope.depth + 1, has_signals=False)
+            style = self.choice(("collect", "raise", "group")) if self.trouble else "collect"
+            return Gather((Block(self._savepoint_body(branch)), Block((self._savepoint_statement(branch),))), style)
+        if self.chance(0.2):
+            return self._wait(scope)
+        if self.chance(0.04 * self.trouble):
+            return syntax.Bug()
+        return self._fallible_step(scope, self.choice(("try", "try", "try_read", "try_mail", *syntax.UNDOABLE_TRIES)))
 
     def _fallible_step(self, scope, form):
         label = next(self._labels)
@@ -278,9 +316,7 @@ def draw_function_scenario(seed):
         return Scenario(seed, (Case("f0", dice.program()),), (restore,))
 
     dice.trouble = dice.choice((0, 1, 1, 2))
-    dice.theme = dice.maybe(
-        0.8, ("pivots", "pivots", "terminate", "locks", "reruns", "cancellations", "tries", "tries")
-    )
+    dice.theme = dice.maybe(0.8, (*THEMES, "pivots", "terminate"))
     purges = dice.chance(0.12)
     dice.durations_s += (2 * RETENTION_S,) * purges
     cases = tuple(dice.case(f"f{number}") for number in range(2 if dice.theme == "locks" else 1))
@@ -302,7 +338,7 @@ def draw_real_time_case(seed, name):
     dice = FunctionDice(f"real time {seed}")
     dice.durations_s = (0.3, 1)
     dice.trouble = dice.choice((0, 0, 1))
-    dice.theme = dice.maybe(0.6, ("pivots", "locks", "reruns", "cancellations", "tries", "tries"))
-    if dice.theme in ("cancellations", "tries"):
+    dice.theme = dice.maybe(0.6, THEMES)
+    if dice.theme in ("cancellations", "tries", "savepoints"):
         dice.trouble = 1
     return dice.case(name)

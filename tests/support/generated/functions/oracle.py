@@ -5,6 +5,7 @@
 * `effect-lost`: the saga went on without an effect, or committed and undid one that the function wanted.
 * `effect-left`: the saga rolled back and kept an effect, or undid one that never happened.
 * `told-too-early`: a function caught a step's failure, or `compensate` returned, and the effect remained or came later.
+* `half-a-block`: a step of an undone savepoint kept its effect until the function's next effect, or until the commit.
 * `wrong-exception`: `try_call` reported a fault as a rejection, or a rejection as a fault.
 * `wrong-stamp`: `now()` is outside its bounds, two steps got the same `uuid()`, or the last status is wrong.
 * `wrong-order`: a compensation or an `on_compensated` step ran too early.
@@ -176,6 +177,7 @@ class _SagaOracle:
         yield from self._check_order()
         yield from self._check_cancellation()
         yield from self._check_stamps()
+        yield from self._check_savepoints()
         for position, row in enumerate(self._rows):
             if row.kind == "told":
                 yield from self._check_no_effect_left(row, position)
@@ -209,6 +211,17 @@ class _SagaOracle:
             rows = self._rows_by_saga.get(child.saga_id, ())
             if any(row.kind == "undo" and row.time_s > told.time_s for row in rows):
                 yield "told-too-early", f"the function saw {told.step} as {told.detail} during that child's rollback"
+
+    def _check_savepoints(self):
+        for position, row in enumerate(self._rows):
+            if row.kind == "do" and row.step in self._steps:
+                discarded = self._steps[row.step].after_undo_of & self._done
+                if left := discarded - self._with_row("undo", position):
+                    yield "half-a-block", f"{row.step} ran before {sorted(left)} were undone"
+
+        has_returned = self._is_committed and "resolve_launch" not in self._record.events
+        if has_returned and (left := (self._reference.discarded.keys() & self._done) - self._undone):
+            yield "half-a-block", f"it committed with the effects of {sorted(left)}"
 
     def _check_exception(self, told):
         call = self._reference.calls.get(told.step)
@@ -260,7 +273,7 @@ class _SagaOracle:
                 "wrong-outcome",
                 f"it returned {output} instead of {self._reference.output or self._reference.reasons}",
             )
-        unwanted = self._with_row("unwanted") | self._reference.failed
+        unwanted = self._with_row("unwanted") | self._reference.failed | self._reference.discarded.keys()
         if rolled_back := (self._undone - (unwanted & self._done)) | (self._done & self._notices):
             yield "effect-lost", f"it committed, but ran the rollback of {sorted(rolled_back)}"
         if left := (self._reference.failed & self._done) - self._mails - self._undone:
@@ -287,14 +300,14 @@ class _SagaOracle:
             yield "effect-left", f"{sorted(unbalanced)} were not both done and undone"
 
     def _check_order(self):
-        unwanted = self._with_row("unwanted")
+        unwanted = self._with_row("unwanted") | self._reference.discarded.keys()
         rollback = [row for row in self._rows if row.kind == "undo" or row.step in self._notices]
         for first, second in itertools.combinations(rollback, 2):
             is_overridden = "force" in self._record.events or BY_HAND in (first.ticket, second.ticket)
             is_overridden |= has_flaw(second.step, "stuck")  # S5: the default policy passes a parked compensation.
             is_overridden |= self._may_pass_parked_action(second.step)
-            # `compensate` keeps the order only among the steps of one name.
-            series = self._reference.series.get(first.step, ())
+            # `compensate` keeps the order only among the steps of one name, and a savepoint among its own.
+            series = self._reference.series.get(first.step) or self._reference.discarded.get(first.step, ())
             is_overridden |= first.step in unwanted and second.step not in series
             is_earlier = second.step in self._steps and first.step in self._steps[second.step].after
             if second.kind == "undo" and (first.kind == "do" or (is_earlier and not is_overridden)):

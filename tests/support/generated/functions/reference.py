@@ -15,12 +15,14 @@ class Expected(NamedTuple):
         value: The value in its request.
         after: The steps that precede it.
         slept_s: How long the function has waited before it.
+        after_undo_of: The steps of the savepoints that are undone before it.
     """
 
     statement: Call | Child
     value: int
     after: frozenset[str]
     slept_s: float
+    after_undo_of: frozenset[str]
 
 
 @dataclass
@@ -29,6 +31,7 @@ class _Path:
     done: frozenset[str] = frozenset()
     slept_s: float = 0
     statuses: frozenset[str] = frozenset({""})
+    undone: frozenset[str] = frozenset()
 
 
 class _RejectedError(Exception):
@@ -59,6 +62,7 @@ class Reference:
         failed: The steps that fail, and may first take effect.
         calls: Every `Call` by name, with or without an effect.
         series: For each step of a `Series`, all its steps.
+        discarded: For each step of an undone `Savepoint`, all the steps of the innermost such block.
         stamps: How long the function has waited before each "stamp" step.
         statuses: Its last status. Parallel branches can give several.
         cancellable: The steps that run beside a listener for a cancellation.
@@ -76,6 +80,7 @@ class Reference:
         self.failed = set()
         self.calls = {}
         self.series = {}
+        self.discarded = {}
         self.stamps = {}
         self.cancellable = set()
         self.run_errors = set()
@@ -120,7 +125,7 @@ class Reference:
         if name in self._skipped and call.form == "on_compensated":
             return
 
-        expected = Expected(call, path.value, path.done, path.slept_s)
+        expected = Expected(call, path.value, path.done, path.slept_s, path.undone)
         if failure := self._failure_of(call, name):
             if call.form in (*syntax.UNDOABLE_TRIES, *syntax.MAILS) and not call.is_rejected:
                 self.steps[name] = expected
@@ -162,9 +167,38 @@ class Reference:
         path.done |= done
         self._block(series.body, path, suffix)
 
+    def _evaluate_savepoint(self, savepoint, path, suffix):
+        earlier = set(self.steps)
+        is_undone = savepoint.cancel_after_s is not None
+        if is_undone:
+            with suppress(_RejectedError):
+                self._block(savepoint.body, replace(path), suffix)
+            path.slept_s += savepoint.cancel_after_s
+        else:
+            first_value = path.value
+            try:
+                self._block(savepoint.body, path, suffix)
+            except _RejectedError as rejection:
+                if not rejection.args:
+                    raise
+                path.value = mix(first_value, "undone")
+                is_undone = True
+
+        names = {name for name in self.steps.keys() - earlier if self.steps[name].statement.form not in syntax.MAILS}
+        if is_undone:
+            self._discard(names, path)
+        self._block(savepoint.later, path, suffix)
+        if savepoint.compensations:
+            self._discard(names, path)
+
+    def _discard(self, names, path):
+        path.undone |= names
+        for name in names:
+            self.discarded.setdefault(name, names)
+
     def _evaluate_child(self, child, path, suffix):
         name = child.name(suffix)
-        self.steps[name] = Expected(child, path.value, path.done, path.slept_s)
+        self.steps[name] = Expected(child, path.value, path.done, path.slept_s, path.undone)
         if name in self._supplied:
             path.value = syntax.OPERATOR_OUTPUT
             return
@@ -228,6 +262,7 @@ class Reference:
         path.statuses = frozenset(status for fork in forks for status in fork.statuses)
         for fork in forks:
             path.done |= fork.done
+            path.undone |= fork.undone
             path.slept_s = max(path.slept_s, fork.slept_s)
 
     def _evaluate_cancellable(self, cancellable, path, suffix):

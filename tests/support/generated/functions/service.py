@@ -267,6 +267,20 @@ def _options_of(call, name):
     return options
 
 
+class _AwaitableSavepoint:
+    def __init__(self, savepoint):
+        self._savepoint = savepoint
+
+    async def __aenter__(self):
+        self._savepoint.__enter__()
+
+    async def __aexit__(self, *error):
+        self._savepoint.__exit__(*error)
+
+    async def compensate(self):
+        self._savepoint.compensate()
+
+
 class _Awaitable:
     """Lets the interpreter await the methods of a `SyncRunningSaga`, which block instead of yielding."""
 
@@ -277,6 +291,9 @@ class _Awaitable:
         self.uuid = saga.uuid
         self.patched = saga.patched
         self.set_status = saga.set_status
+
+    def savepoint(self):
+        return _AwaitableSavepoint(self._saga.savepoint())
 
     def __getattr__(self, name):
         async def method(*arguments, **options):
@@ -294,6 +311,7 @@ class Interpreter:
         self._job = job
         self._value = job.value
         self._order = ""
+        self._is_in_savepoint = False
 
     async def run(self):
         await self._block(decode(self._job.program).body, "")
@@ -350,7 +368,7 @@ class Interpreter:
     def _method_for(self, step):
         if step.form in ("pivot", "retriable", "on_compensated"):
             return getattr(self._saga, step.form)
-        return self._saga.try_call if step.form in TRIES else self._saga.call
+        return self._saga.try_call if step.form in TRIES and not self._is_in_savepoint else self._saga.call
 
     def _step_for(self, call):
         if call.form in READS:
@@ -412,6 +430,39 @@ class Interpreter:
             await self._saga.compensate(names[0], every=True)
             for name in names:
                 self._note(name, "told", "compensated")
+
+    async def _run_savepoint(self, savepoint, suffix):
+        part = self._saga.savepoint()
+        work = copy(self)._attempt(part, savepoint, suffix)
+        if savepoint.cancel_after_s is None:
+            self._value = await work
+        else:
+            async with asyncio.TaskGroup() as group:
+                task = group.create_task(work)
+                await self._saga.sleep("patience", timedelta(seconds=savepoint.cancel_after_s))
+                if task.cancel():
+                    self._note("", "savepoint", "cancelled")
+
+        await self._block(savepoint.later, suffix)
+        for _ in range(savepoint.compensations):
+            await part.compensate()
+            self._note("", "savepoint", "compensated")
+
+    async def _attempt(self, part, savepoint, suffix):
+        """Return the value after a savepoint. That of a failed one does not depend on how far it got."""
+        self._is_in_savepoint = True
+        value = mix(self._value, "undone")
+        try:
+            async with part:
+                await self._block(savepoint.body, suffix)
+                if savepoint.cancel_after_s is not None:
+                    await self._saga.sleep("until_cancelled", LONG / 2)
+        except* (StepFailed, Rejected):
+            self._note("", "savepoint", "failed")
+        else:
+            self._note("", "savepoint", "succeeded")
+            value = self._value
+        return value
 
     async def _run_child(self, child, suffix):
         name = child.name(suffix)

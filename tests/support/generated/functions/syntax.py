@@ -113,6 +113,22 @@ class Series:
 
 
 @dataclass(frozen=True)
+class Savepoint:
+    """Runs `body` in a savepoint, and catches its failure. The tried steps in it use `call`, which must act the same.
+
+    Attributes:
+        cancel_after_s: If set, the block ends with a long sleep, and the function cancels it after this time.
+        later: What runs after the block.
+        compensations: How often the function then compensates the block.
+    """
+
+    body: tuple
+    cancel_after_s: float | None = None
+    later: tuple = ()
+    compensations: int = 0
+
+
+@dataclass(frozen=True)
 class Sleep:
     """With a `rival`, it wins against a long "sleep" or against a wait for a "signal" that nobody sends yet."""
 
