@@ -8,6 +8,41 @@ GUIDE = DOCS / "guides" / "saga-functions.md"
 WAITS_GUIDE = DOCS / "guides" / "function-waits.md"
 FAILURES_GUIDE = DOCS / "guides" / "function-failures.md"
 
+POLL_FOR_DAYS = """
+import asyncio
+from datetime import timedelta
+
+from amends import RunningSaga, StepRejected, TryLater
+from amends.testing import Rehearsal, run
+from backorders import available, backorder, restock, supplier
+from store import Item, store
+
+@supplier.step(read_only=True)
+async def require_stock(sku: str) -> None:
+    if sku not in available:
+        raise TryLater("not yet", retry_after=timedelta(hours=1))
+
+@supplier.saga(timeout=timedelta(days=30))
+async def other_ways(saga: RunningSaga, item: Item) -> None:
+    await saga.call(require_stock(item.sku))
+    try:
+        await saga.call(restock(Item("unicorn")), read_only=True)
+    except StepRejected:
+        print("gave up")
+
+async def main():
+    async with Rehearsal({"store": [store, supplier]}) as rehearsal:
+        handles = [await rehearsal.client.start(saga, Item("tea")) for saga in (backorder, other_ways)]
+        await asyncio.sleep(2 * 24 * 3600)
+        print("restocked")
+        available.add("tea")
+        for handle in handles:
+            await handle.result()
+    assert not rehearsal.warnings
+
+run(main)
+"""
+
 RUN_BOTH_FORMS = """
 from amends import embedded_sync
 from store import Item, store
@@ -55,6 +90,16 @@ def test_each_pattern_of_waits_and_failures_passes_its_test(terminal):
     assert "5 passed" in terminal.run("python -m pytest --ignore test_checkout.py")
 
 
+def test_polling_inside_one_step_lasts_for_days(terminal):
+    terminal.copy(GUIDE, WAITS_GUIDE)
+    code = (terminal.folder / "backorders.py").read_text("utf-8")
+    terminal.write("backorders.py", code.replace("minutes=1", "hours=1"))  # Each poll costs processor time.
+    terminal.write("poll.py", POLL_FOR_DAYS)
+
+    shown = ["restocked", "Your order is on its way.", "gave up"]
+    assert [line for line in terminal.run("python poll.py").splitlines() if line in shown] == shown
+
+
 def test_check_finds_a_renamed_step_and_accepts_a_successor(terminal):
     check = "amends check checkout.py store.py --against sqlite:///sagas.db"
     assert check in GUIDE.read_text("utf-8")
@@ -92,4 +137,4 @@ def test_examples_type_check(terminal):
     terminal.write("mypy.ini", "[mypy]\n")  # Otherwise mypy finds this project's configuration in a parent folder.
     terminal.copy(GUIDE, WAITS_GUIDE, FAILURES_GUIDE, DOCS / "index.md", DOCS / "guides" / "schedules.md")
     files = "place_order.py two_ways.py reports.py subscription.py packing.py approvals.py rentals.py invoices.py"
-    assert terminal.run(f"mypy --strict {files} car_rental.py").startswith("Success")
+    assert terminal.run(f"mypy --strict {files} backorders.py car_rental.py").startswith("Success")

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable
+from collections.abc import Callable, Container, Iterable
 from enum import StrEnum
 
+from amends._shared.saga_functions import MAX_STEPS
 from amends.participant._runs.branches import Branches
 from amends.participant._runs.endings import UNUSED_CALL
 from amends.participant._runs.steps import AskedCall, AskedWait
@@ -40,6 +41,11 @@ class Mistake(StrEnum):
         "called compensate(%r), which undoes every step of that name, and there are several. To undo only one item of a"
         " loop or a gather(), put its steps in saga.savepoint(). To undo them all, pass every=True"
     )
+    LONG_HISTORY = (
+        f"has used half of a saga's {MAX_STEPS:,} steps at step %r. A saga that reaches the limit can take no other"
+        " step, even after a fix. Divide the work among child sagas, or poll inside one step. See"
+        " docs/guides/function-waits.md#poll-inside-one-step"
+    )
     TIMER = (
         "ran an asyncio timer, such as asyncio.timeout(), while it awaited step %r. Such a timer starts again in each"
         " run, so it may never fire. Pass timeout= to the step, or race it with saga.sleep()"
@@ -55,16 +61,24 @@ class Mistakes:
 
     Attributes:
         found: The first subject of each.
+        report_now: Warns of them without waiting for the end of the run. The worker sets it.
     """
 
     def __init__(self, branches: Branches) -> None:
         self.found: dict[Mistake, str] = {}
+        self.report_now: Callable[[], None] | None = None
         self._branches = branches
 
     def add(self, mistake: Mistake, subject: str | None) -> None:
         """Note a mistake, unless it has no subject."""
         if subject:
             self.found.setdefault(mistake, subject)
+
+    def add_urgent(self, mistake: Mistake, subject: str) -> None:
+        """Warn at once. A loop of short sleeps stays in one run until it reaches the step limit."""
+        self.add(mistake, subject)
+        if self.report_now is not None:
+            self.report_now()
 
     def check_failures(self, ignored: Container[str] = ()) -> None:
         """Look for a failed step that should have stopped the saga."""
