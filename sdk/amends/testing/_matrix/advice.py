@@ -33,9 +33,10 @@ EFFECT_OUTSIDE_STEP = (
     "step. Pass compensation=False if there is nothing to undo, and publish progress with saga.set_status()."
 )
 LATE_REJECTION = (
-    "After the point of no return, catch StepFailed around try_call(), because an outage raises StepGivenUp, which is "
-    'no StepRejected. Use retriable() for a step that must succeed. Give a wait on_timeout="continue" or catch its '
-    "StepRejected. Instead of rejecting, undo steps with saga.compensate() and return."
+    "After the point of no return, catch StepFailed around try_call() and savepoints, because an outage raises "
+    "StepGivenUp, which is no StepRejected. Use retriable() for a step that must succeed. Give a wait "
+    'on_timeout="continue" or catch its StepRejected. Instead of rejecting, undo steps with saga.savepoint() and '
+    "return."
 )
 LATE_EVENT = (
     "The wait did not take this event. Pass raise_if_ignored=True, because a plain signal() may return while a "
