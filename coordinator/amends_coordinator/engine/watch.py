@@ -15,6 +15,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple, Self, TypeAlias
 
+from amends_coordinator.core.model.client import REPLY_INFIX
 from amends_coordinator.core.model.ids import SagaId, StepName
 from amends_coordinator.core.model.states import IntentState, SagaState
 from amends_coordinator.ports.engine import StoppingError, TooManyWatchersError, UnknownSagaError
@@ -326,7 +327,8 @@ def ends_wait(saga: Saga) -> bool:
 
 
 def _has_result(step: StepName, saga: Saga) -> bool:
-    return ends_wait(saga) or saga.result_of(step) is not None
+    is_unanswerable = saga.failure is not None and REPLY_INFIX in step  # A rollback may take long.
+    return ends_wait(saga) or is_unanswerable or saga.result_of(step) is not None
 
 
 def _is_finished(saga: Saga) -> bool:

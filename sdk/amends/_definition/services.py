@@ -31,6 +31,7 @@ from amends._definition.options import (
 from amends._definition.proto_files import DerivedService, proto_sources, register_service
 from amends._definition.saga_functions import SagaFunction, requires_options
 from amends._definition.service_files import service_file
+from amends._definition.signals import Signal, declared_signals, reply_class
 from amends._definition.signatures import signature_of
 from amends._definition.step_declarations import StepDeclaration
 from amends._definition.step_signatures import is_method_step
@@ -256,7 +257,7 @@ class Service(BaseService):
         self,
         *,
         timeout: timedelta,
-        signals: Mapping[str, type] | None = None,
+        signals: Collection[Signal[Any, Any]] | Mapping[str, type] | None = None,
         name: str | None = None,
         retry: Retry | None = None,
         concurrency: int | None = None,
@@ -268,11 +269,11 @@ class Service(BaseService):
     ) -> SagaDecorator:
         """Declare a saga that is an ordinary function, with loops and branches, and that survives a crash.
 
-            @shop.saga(timeout=timedelta(days=14), signals={"approved": Approval})
+            @shop.saga(timeout=timedelta(days=14), signals=[approved])
             async def renew(saga: RunningSaga, seat: str, card: str) -> Receipt:
                 cents = await saga.call(reserve(seat))
                 if cents > 100_000:
-                    await saga.wait_for("approved", Approval)
+                    await saga.receive(approved)
                 return await saga.pivot(charge(card, cents))
 
         See `SagaFunction`, the result, for the rules. A plain `def` takes a `SyncRunningSaga`. Serve it with `embedded`
@@ -280,7 +281,7 @@ class Service(BaseService):
 
         Args:
             timeout: As for `Saga`. It includes the waits, and the time that a dead letter is open.
-            signals: The class of each signal that the function waits for, by a name of at most 48 characters.
+            signals: Each `Signal` that the function receives. For `wait_for`, a mapping from names to classes will do.
             name: The saga's name. Default: the function's. To change the steps while sagas run, keep the old function,
                 and declare a new one below it with the same `name`. A server registers the last one, which becomes the
                 default version if it is new. To go back to an earlier one, use `amends definition apply`.
@@ -297,7 +298,7 @@ class Service(BaseService):
         """
         if cast("object", timeout) is None:
             raise DefinitionError("a saga function needs a timeout: pass a timedelta that allows for all its waits")
-        check_type("signals", signals, Mapping)
+        declared = declared_signals(() if signals is None else signals)
         check_type("retry", retry, Retry)
         # This only validates `concurrency`. The worker that runs the function enforces it.
         declared_limits(self.name, concurrency, None)
@@ -308,7 +309,7 @@ class Service(BaseService):
                 *signature_of(function),
                 name=function.__name__ if name is None else name,
                 service=self.name,
-                signals=signals or {},
+                signals=declared,
                 concurrency=concurrency,
                 timeout=timeout,
                 lock_timeout=lock_timeout,
@@ -316,6 +317,9 @@ class Service(BaseService):
                 built_by=built_by,
             )
             saga.declare_steps(self._add_launch(saga, aliases), retry, participant)
+            for signal in declared:
+                if signal.is_question:
+                    saga.replies[signal.name] = self._add_reply(saga, signal, aliases)
             return saga
 
         return cast("SagaDecorator", declare)
@@ -337,6 +341,23 @@ class Service(BaseService):
 
         step = self._add(launch, None, None, former_names, {}, is_transaction=False)
         step.launched = saga
+        step.limits = ()
+        return step
+
+    def _add_reply(
+        self, saga: SagaFunction[Any, Any], signal: Signal[Any, Any], aliases: Collection[str]
+    ) -> FunctionStep[Any, Any]:
+        async def reply(answer: object) -> object:
+            """Gives a reply its method and type. Only a coordinator of release 0.7.0 calls this."""
+            return answer
+
+        # The coordinator recognises a reply by this prefix.
+        names = [f"amends_reply_{function}_to_{signal.name}" for function in (saga.function.__name__, *aliases)]
+        reply.__name__ = names[0]
+        reply.__annotations__ = dict.fromkeys(("answer", "return"), reply_class(signal.reply_type))
+        vars(reply)["launches"] = saga.function  # Like the launch, it is declared again with the function.
+
+        step = self._add(reply, None, None, names[1:], {}, is_transaction=False)
         step.limits = ()
         return step
 

@@ -13,6 +13,8 @@ from amends.v1 import saga_service_pb2 as pb
 from amends_coordinator.auth.caller import current_caller
 from amends_coordinator.auth.errors import PermissionDeniedError
 from amends_coordinator.auth.redaction import may_be_masked
+from amends_coordinator.core.functions.signals import reply_step
+from amends_coordinator.core.model.client import REPLY_INFIX
 from amends_coordinator.core.model.ids import StepName, declared_name
 from amends_coordinator.core.model.plan import ForEachPlan
 from amends_coordinator.core.model.states import ACTION, RUNNING
@@ -169,7 +171,12 @@ class SagaReader:
         response = pb.WaitSagaResponse()
         response.saga.rerun_saga_id = await shown_rerun_id(self._ledger, stored.saga)
         if step is not None:
-            await self._write_result(response.step, stored, definition, step)
+            response.step.step = step
+            # After a restore, the step may answer another caller's question.
+            signal, _, _ = step.rpartition(REPLY_INFIX)
+            if not request.event_id or reply_step(stored.saga, signal, request.event_id) == step:
+                response.event_id = request.event_id
+                await self._write_result(response.step, stored, definition, step)
         reservation.start_sending()
         write_with_dead_letters(response.saga, stored, definition)
         explain_wait(response.saga, stored, self._waits)
@@ -193,7 +200,6 @@ class SagaReader:
     async def _write_result(
         self, message: IntentMessage, stored: StoredSaga, definition: CompiledDefinition, step: StepName
     ) -> None:
-        message.step = step
         action = stored.saga.result_of(step)
         if action is not None and action.key in stored.omitted_intents:
             whole = await self._ledger.load_steps(stored.saga.id, [step])
@@ -306,6 +312,8 @@ async def _authorize_whole_response(saga: Saga, definition: CompiledDefinition, 
 
     if principal.is_granted("definitions", saga.plan.name):
         if saga.is_opened:  # it may drive the saga, which returns the same response
+            return
+        if saga.intents.by_key[step, ACTION].is_reply:  # like the output, it is meant for the saga's initiators
             return
         call = saga.plan.by_name[step].action
         if call.child is not None:  # it may start the child, which returns the same output

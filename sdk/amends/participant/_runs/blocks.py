@@ -8,7 +8,7 @@ from typing import cast
 from amends._definition.steps import StepKind
 from amends.errors import DefinitionError
 from amends.participant._runs.branches import TaskScope, current_scopes
-from amends.participant._runs.steps import AskedCall, AskedCompensation, AskedWait
+from amends.participant._runs.steps import AskedCall, AskedCompensation, AskedReply, AskedWait
 
 
 class Block(TaskScope):
@@ -25,7 +25,7 @@ class Block(TaskScope):
         self.is_discarded = False
 
     def add(self, step: AskedCall | AskedWait) -> None:
-        if isinstance(step, AskedCompensation):
+        if isinstance(step, AskedCompensation | AskedReply):  # Neither can fail, and neither is undone.
             return
         if self.steps and self.steps[-1].may_be_permanent:
             raise _not_last(self.steps[-1], step)

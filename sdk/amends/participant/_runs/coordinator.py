@@ -28,7 +28,7 @@ class Coordinator(Protocol):
 
     has_live_waits: bool
     """False once `listen` has met a node of release 0.6.0, where a wait begins only when its run has ended."""
-    delayed_wait: str
+    delayed_wait: str | None  # None comes from a node that does not know `past_pivot`
     """The wait that was over at the latest `listen` and that yields to new calls, or ""."""
     launch_time: datetime | None
     """When the function was first launched."""

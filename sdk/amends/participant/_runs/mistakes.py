@@ -46,6 +46,10 @@ class Mistake(StrEnum):
         " step, even after a fix. Divide the work among child sagas, or poll inside one step. See"
         " docs/guides/function-waits.md#poll-inside-one-step"
     )
+    DROPPED_QUESTION = (
+        "received the question %r and never answered it, so its sender waits until the saga ends. Take it with"
+        " saga.receive(), and call saga.reply() or saga.refuse() on every path"
+    )
     TIMER = (
         "ran an asyncio timer, such as asyncio.timeout(), while it awaited step %r. Such a timer starts again in each"
         " run, so it may never fire. Pass timeout= to the step, or race it with saga.sleep()"
@@ -61,12 +65,14 @@ class Mistakes:
 
     Attributes:
         found: The first subject of each.
+        unanswered: A weak reference to each question that has no answer yet, by its name and number.
         report_now: Warns of them without waiting for the end of the run. The worker sets it.
     """
 
     def __init__(self, branches: Branches) -> None:
         self.found: dict[Mistake, str] = {}
         self.report_now: Callable[[], None] | None = None
+        self.unanswered: dict[tuple[str, int], Callable[[], object]] = {}
         self._branches = branches
 
     def add(self, mistake: Mistake, subject: str | None) -> None:
@@ -97,6 +103,11 @@ class Mistakes:
         unused = self._branches.unused_calls
         dropped = {method for reference, method in unused if reference() is None or not may_keep_calls}
         self.add(Mistake.DROPPED_CALL, " or ".join(sorted(dropped)))
+
+        for (question, _), reference in self.unanswered.items():
+            # A function that still has the event may answer it after its wait.
+            if reference() is None or ending.WhichOneof("ending") in ("output", "rejection"):
+                self.add(Mistake.DROPPED_QUESTION, question)
 
         if has_returned or is_final:
             for branch in reversed(self._branches.failed):

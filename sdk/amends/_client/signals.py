@@ -1,0 +1,101 @@
+"""Sends a signal, and waits for the reply if it is a question."""
+
+from __future__ import annotations
+
+import asyncio
+from datetime import timedelta
+from types import NoneType
+from typing import Any
+from uuid import UUID
+
+import grpc
+
+from amends import errors
+from amends._client.arguments import build_request, invalid_argument, pack
+from amends._client.transport import PROBE_WAIT_S, Transport
+from amends._definition.payloads import is_payload_class, to_repeatable
+from amends._definition.signals import Signal
+from amends._definition.steps import Step
+from amends._definition.waits import declaring_sagas
+from amends.v1 import saga_pb2
+from amends.v1.saga_service_pb2 import SignalSagaRequest, SignalSagaResponse, WaitSagaRequest
+
+ASK_TIMEOUT = timedelta(seconds=10)
+"""A view can still respond before the 30 s after which gunicorn and many proxies give a request up."""
+
+NO_VALUE: Any = None
+"""The default of a signal's value, which type checkers accept for any signal."""
+
+
+def signal_request(
+    saga_id: str, step: Signal[Any, Any] | Step[None, Any] | str, message: object, event_id: str | UUID, **fields: Any
+) -> SignalSagaRequest:
+    declared: Any = type(message)
+    if isinstance(step, Signal):
+        declared = step.value_type
+    elif isinstance(step, Step):
+        declared = step.options.signal_class or declared
+
+    name = step.name if isinstance(step, Signal | Step) else step
+    event_id = str(event_id) if isinstance(event_id, UUID) else event_id
+    request = build_request(SignalSagaRequest, saga_id=saga_id, step=name, event_id=event_id, **fields)
+    request.declaring_definitions.extend(sorted(declaring_sagas.get((name, declared), ())))
+    request.payload.CopyFrom(pack(to_repeatable(declared, message, f"the signal of step {name!r}"), "message"))
+
+    is_plain = declared is not NoneType and not is_payload_class(declared)
+    if not event_id and (is_plain or request.question):
+        advice = "Pass the id of the request or event, which tells a repeat from another signal with the same value."
+        raise invalid_argument("event_id", f"is required for the signal {name!r}", advice)
+    return request
+
+
+async def send_signal(transport: Transport, request: SignalSagaRequest) -> SignalSagaResponse:
+    response = await transport.call(transport.sagas.SignalSaga, request, doing=f"signalling saga {request.saga_id!r}")
+    if response.ignored and request.refuse_undecided:
+        raise errors.SignalIgnoredError(
+            f"step {request.step!r} of saga {request.saga_id!r} ignored the signal: it does not match until="
+        )
+    return response
+
+
+async def reply_to(transport: Transport, question: SignalSagaRequest, timeout: timedelta | None) -> saga_pb2.Intent:
+    """Send a question, and return the step that holds its answer."""
+    subject = f"the question {question.step!r} to saga {question.saga_id!r}"
+    try:
+        async with asyncio.timeout(None if timeout is None else timeout.total_seconds()):
+            while (reply := await _ask_once(transport, question, subject)) is None:  # noqa: ASYNC110 - it is remote
+                await asyncio.sleep(PROBE_WAIT_S)
+            return reply
+    except errors.SignalNotExpectedError as error:
+        raise errors.NoReplyError(f"{subject} gets no reply: {error.message}") from None
+    except (TimeoutError, errors.CoordinatorUnavailableError) as error:
+        cause = "the coordinator is unavailable" if isinstance(error, errors.AmendsError) else f"{timeout} has passed"
+        raise errors.ReplyTimeoutError(
+            f"{subject} has no reply yet, and {cause}. It may still take effect, so ask again with the same event_id"
+        ) from error
+
+
+async def _ask_once(transport: Transport, question: SignalSagaRequest, subject: str) -> saga_pb2.Intent | None:
+    """Return None if there is no answer yet. Each round sends the question, because a restore may have lost it."""
+    sent = await send_signal(transport, question)
+    if not sent.reply_step:
+        problem = f"{subject} is stored, but a reply needs a release after amends 0.7.0 on every coordinator node"
+        raise errors.NotYetError(problem, reason="NOT_YET", status_code=grpc.StatusCode.UNIMPLEMENTED)
+
+    request = WaitSagaRequest(saga_id=question.saga_id, step=sent.reply_step, event_id=question.event_id)
+    wait_s = transport.timeouts.long_poll_s
+    request.wait_timeout.FromTimedelta(timedelta(seconds=wait_s))
+    try:
+        waited = await transport.call_once(
+            transport.sagas.WaitSaga, request, timeout_s=wait_s + transport.timeouts.call_s
+        )
+    except errors.CoordinatorUnavailableError:
+        return None
+
+    if waited.step.HasField("response"):
+        return waited.step
+    # A node of release 0.7.0 confirms no id, and hides a reply in a rollback.
+    if waited.event_id and (waited.step.state or waited.saga.state != saga_pb2.Saga.STATE_RUNNING):
+        why = f"has failed with {waited.saga.failure.reason}" if waited.saga.HasField("failure") else "gave none"
+        raise errors.NoReplyError(f"{subject} gets no reply: the saga {why}")
+    return None

@@ -1,0 +1,100 @@
+"""Takes the signals of one run, and replies to its questions.
+
+The coordinator gives a function the signals of one name in the order in which it stored them. Both sides count them,
+so both know that the third `extend` is answered by the step `extend__reply_3`.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections import Counter
+from collections.abc import Sequence
+from datetime import datetime, timedelta
+from types import NoneType
+from typing import Any
+
+from amends._client.handle import unpack
+from amends._definition.options import check_instant, check_type
+from amends._definition.payloads import to_message
+from amends._definition.saga_functions import SagaFunction
+from amends._definition.signals import Received, Signal
+from amends._definition.steps import StepKind
+from amends._definition.unused_calls import note_used
+from amends._shared.saga_functions import reply_step, signal_of, wait_step
+from amends.errors import DefinitionError
+from amends.participant._runs.run import Run
+from amends.participant._runs.steps import LONG_RETRY, AskedReply, AskedWait
+from amends.v1.saga_service_pb2 import HistoryStep
+
+
+class Inbox:
+    """See `RunningSaga.receive`."""
+
+    def __init__(self, run: Run, function: SagaFunction[Any, Any]) -> None:
+        self._run = run
+        self._function = function
+        self._wait_counts = Counter[str]()
+
+    async def first_of(
+        self, names: Sequence[str], timeout: timedelta | None, deadline: datetime | None, *, past_pivot: bool
+    ) -> HistoryStep:
+        """Open one wait for each signal, and return the outcome of the first that ends."""
+        where = f"signal {names[0]!r}"
+        check_type(f"{where}: timeout", timeout, timedelta)
+        check_instant(f"{where}: deadline", deadline)
+        if timeout is not None and deadline is not None:
+            raise DefinitionError(f"{where}: pass either timeout= or deadline=, not both")
+
+        self._wait_counts.update(names)
+        steps = (wait_step(name, self._wait_counts[name]) for name in names)
+        waits = [AskedWait.of(step, timeout, deadline, past_pivot=past_pivot) for step in steps]
+        # The waits share one future, so the first outcome drops the others, and none of those takes a signal.
+        first = waits[0].outcome
+        for wait in waits:
+            wait.outcome = first
+            self._run.ask(wait)
+        return await self._run.branches.wait(first)
+
+    async def receive(
+        self, signals: Sequence[Signal[Any, Any]], timeout: timedelta | None, deadline: datetime | None
+    ) -> Received[Any, Any] | None:
+        for signal in signals:
+            _require(signal, Signal, "receive() takes one or more Signal objects")
+            self._function.signal(signal.name, signal.value_type)  # raises unless it is declared
+        by_name = {signal.name: signal for signal in signals}
+
+        outcome = await self.first_of(list(by_name), timeout, deadline, past_pivot=True)
+        if outcome.HasField("rejection"):
+            return None
+
+        signal = by_name[signal_of(outcome.name)]
+        value: object = unpack(outcome.response, signal.value_type, f"signal {signal.name!r}")
+        event = Received(signal, self._run.taken_counts[signal.name], value)
+        if signal.name in self._function.replies:
+            self._run.mistakes.unanswered[signal.name, event.number] = weakref.ref(event)
+        return event
+
+    async def answer(self, event: Received[Any, Any], value: object, *, reason: str = "", message: str = "") -> None:
+        """Store a reply, or with a `reason`, a refusal."""
+        _require(event, Received, "reply() and refuse() take the event that receive() has returned")
+        signal = event.signal
+        method = self._function.replies.get(signal.name)
+        if method is None or not signal.is_question:
+            raise DefinitionError(f"signal {signal.name!r} gets no answer: declare it with Signal(..., reply=)")
+        if self._run.mistakes.unanswered.pop((signal.name, event.number), None) is None:
+            raise DefinitionError(f"this question {signal.name!r} already has its answer: reply or refuse only once")
+        if not reason:
+            to_message(signal.reply_type, value, f"the reply to {signal.name!r}")  # Its field also takes None.
+
+        values = () if signal.reply_type is NoneType else (value,)
+        call = method(method.request(*values, reason=reason, message=message))
+        note_used(call)
+        options = {"read_only": True, "retry": LONG_RETRY, "participant": self._function.steps[0].options.participant}
+        step = AskedReply(reply_step(signal.name, event.number), call, StepKind.READ_ONLY, options, is_tried=True)
+        self._run.ask(step)
+        await self._run.branches.wait(step.outcome)
+
+
+def _require(given: object, expected: type, problem: str) -> None:
+    if not isinstance(given, expected):  # Its repr may be a payload.
+        raise DefinitionError(f"{problem}, got {type(given).__name__}")
