@@ -152,7 +152,7 @@ def test_wrong_signature_is_refused(shop, function):
 
 
 @pytest.mark.parametrize(
-    "options", [{"timeout": None}, {"concurrency": 0}, {"signals": {"g" * 49: Event}}, {"signals": {"go": int}}]
+    "options", [{"timeout": None}, {"concurrency": 0}, {"signals": {"g" * 49: Event}}, {"signals": {"go": complex}}]
 )
 def test_invalid_option_declares_nothing(shop, options):
     with pytest.raises(DefinitionError):

@@ -214,7 +214,9 @@ def test_generator_uses_every_public_option(used):
     for guard in services.FUNCTION_GUARDS:
         participants.service_of(participants.Database("left", now=None), guard, declares=True)
     Application(participants.Database("left", now=None))
-    with_event_ids = Case("f0", Program((Receive("card", count=2, has_ids=True),)))
+    with_event_ids = Case(
+        "f0", Program((Receive("card", count=2, has_ids=True), Receive("ask", count=6, replies=True)))
+    )
     assert simulate_functions(Scenario(0, (with_event_ids,))).violations == []
 
     for scenario in map(draw_scenario, range(3_000)):

@@ -5,18 +5,28 @@ import traceback
 from collections import Counter, defaultdict
 from contextlib import suppress
 from dataclasses import dataclass, field
+from datetime import timedelta
+from functools import partial
 
 import grpc
 
 from amends._definition.payloads import to_message
-from amends.errors import AbortPendingError, PastPointOfNoReturnError, SagaNotFoundError, SignalNotExpectedError
+from amends.errors import (
+    AbortPendingError,
+    NoReplyError,
+    PastPointOfNoReturnError,
+    ReplyTimeoutError,
+    SagaNotFoundError,
+    SignalNotExpectedError,
+    SignalRefusedError,
+)
 from amends.v1 import operator_service_pb2 as pb
 from amends.v1 import saga_pb2
 from amends.v1.saga_pb2 import DeadLetter
 from amends_coordinator.core.functions.tries import UNCAUGHT
 from tests.support.generated.actors import AUDIT, ENDED
 from tests.support.generated.evidence import BY_HAND
-from tests.support.generated.functions.service import CANCEL, SIGNAL, Job, Result
+from tests.support.generated.functions.service import CANCEL, QUESTION, SIGNAL, Job, Result
 from tests.support.generated.functions.syntax import CANCEL_PREFIX, NOTICE, OPERATOR_OUTPUT, mix
 from tests.support.generated.shrink import encode
 
@@ -48,6 +58,7 @@ class Record:
         steps_at_abort: Its steps when an abort was first known to wait for a pivot.
         steps_at_cancel: Its steps just after a cancellation was acknowledged.
         run_errors: The reasons for which its runs have failed.
+        answers: What each question's value has got, with None for a `NoReplyError`.
     """
 
     saga: saga_pb2.Saga = field(default_factory=saga_pb2.Saga)
@@ -58,6 +69,7 @@ class Record:
     steps_at_abort: set[str] | None = None
     steps_at_cancel: set[str] | None = None
     run_errors: set[str] = field(default_factory=set)
+    answers: dict[int, set] = field(default_factory=dict)
 
     @property
     def open_letters(self):
@@ -183,7 +195,9 @@ class Family:
         """Answer each step that asks for signals. The first signal is sent twice."""
         for intent in saga.intents:
             name, _, count = intent.step.partition("_ask_")
-            if count and (saga.saga_id, name) not in self._signalled:
+            if count and name.endswith("_questions"):
+                await asyncio.gather(*(self._ask(saga, mix(name, number)) for number in range(int(count))))
+            elif count and (saga.saga_id, name) not in self._signalled:
                 has_ids = name.endswith("_ids")
                 for number in (*range(int(count)), 0):
                     payload = Result(mix(name, 0 if has_ids else number))
@@ -193,6 +207,23 @@ class Family:
                     else:
                         await self._host.client.signal(saga.saga_id, SIGNAL, payload, event_id=event_id)
                 self._signalled.add((saga.saga_id, name))
+
+    async def _ask(self, saga, value):
+        """Ask until there is an answer, and again after the saga's end."""
+        answers = self.records[saga.saga_id].answers.setdefault(value, set())
+        if answers and saga.state not in ENDED:
+            return
+
+        uses_handle = value % 2 and saga.saga_id == self.case.name
+        ask = self._handle.ask if uses_handle else partial(self._host.client.ask, saga.saga_id)
+        try:
+            answers.add(await ask(QUESTION, value, event_id=str(value), timeout=timedelta(seconds=2)))
+        except SignalRefusedError as error:
+            answers.add(error.message)
+        except NoReplyError:
+            answers.add(None)
+        except ReplyTimeoutError:
+            pass
 
     async def _cancel(self, record):
         saga_id = record.saga.saga_id
@@ -330,6 +361,7 @@ def count_functions(families, rows):
         counts["abort_in_pivot"] += record.steps_at_abort is not None
         counts["cancelled"] += saga.failure.reason == "ORDER_CANCELLED"
         counts["reminders"] += any(intent.step.endswith("_reminder") for intent in saga.intents)
+        counts["questions"] += bool(record.answers)
         counts["statuses"] += bool(saga.status)
         counts["declared_notices"] += any(intent.step == NOTICE for intent in saga.intents)
         counts.update(sorted(record.events))

@@ -285,7 +285,8 @@ class FunctionDice(Dice):
         receive = syntax.Receive(label, self.choice((1, 2)), self.choice((0, 0, seconds)), races, self.chance(0.3))
         sleep = Sleep(next(self._labels), seconds, "signal" * scope.is_async)
         expire = syntax.Expire(seconds, "fail" if scope.may_reject and self.chance(0.3) else "continue")
-        return self.choice((receive, receive, sleep, expire, Block((sleep, receive))))
+        questions = syntax.Receive(label, receive.count + 1, receive.delay_s, races, replies=True)
+        return self.choice((receive, questions, sleep, expire, Block((sleep, receive))))
 
     def incidents(self, case, *, purges):
         """With retention, no outage is so long that the operator would first see a saga's end after its purge."""

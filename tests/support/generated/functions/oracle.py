@@ -7,6 +7,7 @@
 * `told-too-early`: a function caught a step's failure, or `compensate` returned, and the effect remained or came later.
 * `half-a-block`: a step of an undone savepoint kept its effect until the function's next effect, or until the commit.
 * `wrong-exception`: `try_call` reported a fault as a rejection, or a rejection as a fault.
+* `wrong-answer`: a question got another's answer or two different ones, or was denied a reply that is stored.
 * `wrong-stamp`: `now()` is outside its bounds, two steps got the same `uuid()`, or the last status is wrong.
 * `wrong-order`: a compensation or an `on_compensated` step ran too early.
 * `wrong-outcome`: the output is wrong, or a rollback has no cause. A crash, a bug or an edit is never one.
@@ -22,6 +23,8 @@ import itertools
 from collections import Counter, defaultdict
 
 from amends._client.handle import unpack
+from amends._definition.signals import reply_class
+from amends._shared.saga_functions import REPLY_INFIX
 from amends.v1.saga_pb2 import DIRECTION_ACTION, Intent, Saga
 from tests.support.generated.evidence import BY_HAND
 from tests.support.generated.functions.actors import FIRST_VALUE
@@ -34,6 +37,7 @@ from tests.support.generated.functions.syntax import (
     SHORT_TIMEOUT_S,
     TRIES,
     Child,
+    answer_to,
     has_flaw,
 )
 from tests.support.generated.oracle import Violation
@@ -92,10 +96,24 @@ def _judge_family(family, rows_by_saga, has_faults):
         saga_id = record.saga.saga_id
         oracle = _SagaOracle(family, record, program, value, rows_by_saga)
         yield from (Violation(rule, saga_id, text) for rule, text in oracle.check(has_faults=has_faults))
+        yield from (Violation("wrong-answer", saga_id, text) for text in _check_answers(record))
         queue += oracle.expected_children()
         unjudged.remove(saga_id)
     yield from (Violation("wrong-effect", saga_id, "no program starts this saga") for saga_id in sorted(unjudged))
     yield from (Violation(rule, name, text) for rule, text in _check_rerun(family))
+
+
+def _check_answers(record):
+    replies = (intent.response for intent in record.saga.intents if REPLY_INFIX in intent.step)
+    stored = [unpack(reply, reply_class(int), "a reply") for reply in replies]
+    given = [reply.message or reply.value for reply in stored]
+    if len(set(given)) < len(given):
+        yield f"a question was answered twice: {given}"
+
+    for value, answers in record.answers.items():
+        expected = answer_to(value) if answer_to(value) in given else None
+        if answers - {expected}:
+            yield f"the question {value} got {answers} instead of {expected}"
 
 
 def _check_rerun(family):

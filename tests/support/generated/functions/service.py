@@ -17,6 +17,7 @@ from amends import (
     RunningSaga,
     Saga,
     Service,
+    Signal,
     SyncRunningSaga,
     TryLater,
     current_step,
@@ -34,6 +35,7 @@ from tests.support.generated.functions.syntax import (
     TRIES,
     UNDOABLE_TRIES,
     Child,
+    answer_to,
     is_spared,
     mix,
 )
@@ -41,6 +43,8 @@ from tests.support.generated.shrink import decode, encode
 
 SIGNAL = "event"
 CANCEL = "cancel"
+QUESTION = Signal("question", int, reply=int)
+UNSENT = Signal("unsent")
 OVERTAKEN = "_overtaken"
 """Ends the name of the read-only step that reports that a slow step has ended before its reminder."""
 REMINDER = timedelta(seconds=1)
@@ -101,7 +105,7 @@ class Application:
         self.worker = Service("functions.Worker")
         self._declared = cache(self._declare)
 
-        signals = {SIGNAL: Result, CANCEL: Result}
+        signals = [Signal(SIGNAL, Result), Signal(CANCEL, Result), QUESTION, UNSENT]
         self._functions = {
             "plain": self._function("plain", participant="worker"),
             "locked": self._function(
@@ -489,8 +493,12 @@ class Interpreter:
         if receive.delay_s:
             await self._saga.sleep(name, timedelta(seconds=receive.delay_s))
         for number in range(receive.count):
-            signal = await self._race(self._saga.wait_for(SIGNAL, Result), f"{name}_{number}", "sleep" * receive.races)
-            self._value = mix(self._value, signal.value)
+            wait = self._saga.receive(UNSENT, QUESTION) if receive.replies else self._saga.wait_for(SIGNAL, Result)
+            signal = await self._race(wait, f"{name}_{number}", "sleep" * receive.races)
+            if receive.replies:  # The questions come in any order, so their values must not reach the program's.
+                answer = answer_to(signal.value)
+                await (self._saga.refuse if isinstance(answer, str) else self._saga.reply)(signal, answer)
+            self._value = mix(self._value, mix(name, number) if receive.replies else signal.value)
 
     async def _race(self, step, name, rival):
         if not rival:

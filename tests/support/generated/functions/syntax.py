@@ -31,6 +31,11 @@ def mix(*parts):
     return crc32(repr(parts).encode()) % 1_000_000
 
 
+def answer_to(value):
+    """Return the reply to a question, or the message of its refusal."""
+    return mix(value) if value % 3 else f"no {value}"
+
+
 def has_flaw(step, flaw):
     return flaw in step.split("_")
 
@@ -141,7 +146,8 @@ class Sleep:
 class Receive:
     """Asks for `count` signals in a read-only step, and takes them. They queue during the sleep of `delay_s`.
 
-    With `has_ids`, the signals have equal payloads, and only their event ids tell them apart.
+    With `has_ids`, the signals have equal payloads, and only their event ids tell them apart. With `replies`, they
+    are questions instead, which the client asks all at once.
     """
 
     label: str
@@ -149,9 +155,10 @@ class Receive:
     delay_s: float = 0
     races: bool = False
     has_ids: bool = False
+    replies: bool = False
 
     def name(self, suffix):
-        return self.label + suffix + "_ids" * self.has_ids
+        return self.label + suffix + "_ids" * self.has_ids + "_questions" * self.replies
 
 
 @dataclass(frozen=True)
