@@ -1,4 +1,4 @@
-"""`try_call` and `compensate` beside a node of 0.6.0, which knows neither."""
+"""`try_call`, `compensate` and savepoints beside a node of 0.6.0, which knows none of them."""
 
 import asyncio
 import re
@@ -17,7 +17,7 @@ from tests.support.scenarios.processes import coordinator
 
 pytestmark = [pytest.mark.compatibility, pytest.mark.slow, pytest.mark.timeout(300)]
 
-NEW_METHODS = ("try_call", "try_last", "compensate")
+NEW_METHODS = ("try_call", "try_last", "compensate", "savepoint")
 
 
 @dataclass
@@ -51,6 +51,9 @@ async def flow(saga: RunningSaga, job: Job) -> None:
             await saga.try_call("work", work(job), compensation=False)
         case "compensate":
             await saga.compensate("work")
+        case "savepoint":
+            async with saga.savepoint():
+                await saga.call("work", work(job))
         case _:
             await saga.call("work", work(job))
 
