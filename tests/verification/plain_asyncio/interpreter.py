@@ -1,9 +1,9 @@
-"""Runs a program as ordinary asyncio code. A backend provides the steps, compensations and waits."""
+"""Runs a program as ordinary asyncio code. A backend provides the steps, compensations, savepoints and waits."""
 
 import asyncio
 
 from amends import Rejected
-from tests.verification.plain_asyncio.programs import COMPENSATABLE, WAITS, Node
+from tests.verification.plain_asyncio.programs import WAITS, Node
 
 
 class BatchFailedError(Exception):
@@ -16,7 +16,7 @@ class Interpreter:
     def __init__(self, backend):
         self._backend = backend
         self._seen = []
-        self._compensatable_kinds = COMPENSATABLE
+        self._compensatable_kinds = ("call", "try_call")
         self._compensatable = set()
 
     async def run(self, program):
@@ -53,6 +53,8 @@ class Interpreter:
             outcome = await self._backend.call(node, len(self._seen))
 
         self._seen.append(f"{node.name}={outcome}")
+        if node.kind == "savepoint_call" and outcome != "done":
+            raise Rejected(node.name)
         return outcome
 
     async def _branch(self, node):
@@ -74,7 +76,23 @@ class Interpreter:
                 return await self._first_to_finish(node.children, len(node.children))
             case "race" | "careless_race":
                 return await self._race(node)
+            case "savepoint" | "compensated_savepoint":
+                return await self._savepoint(node)
+            case "savepoint_race":
+                return await self._first_to_finish(node.children, 1)
         return None
+
+    async def _savepoint(self, node):
+        outcome = "done"
+        try:
+            async with self._backend.savepoint() as part:
+                await self._sequence(node)
+        except* Rejected:
+            outcome = "undone"
+
+        if node.kind == "compensated_savepoint":
+            await part.compensate()
+        return outcome
 
     async def _sequence(self, node):
         for child in node.children:

@@ -4,10 +4,12 @@ The oracle adds only these documented rules to asyncio:
 
 * Cancelling a step does not interrupt its attempt. It ends the retries, unless the step is retriable.
 * The pivot waits for all running steps. A step that may pay waits until a cancelled `try_call` is cleaned up.
+* A savepoint that fails or is cancelled cancels its tasks, and is undone. No step begins until a cancelled one is.
 * No wait ends during the pivot. An *early* wait, which is one from before it, does not end during a later attempt.
 """
 
 import asyncio
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import takewhile
@@ -27,6 +29,8 @@ SUSPENSION_S = 12
 """An early wait ends only after the function's run, which may stay this long for its slow steps and its tasks."""
 QUIET_S = 0.0001
 """Virtual time passes only when every task is blocked, so any delay lets the program finish its reaction."""
+
+open_savepoints = ContextVar("open_savepoints", default=())
 
 
 @dataclass
@@ -113,6 +117,52 @@ class Clock:
         self.has_tie |= any(end_s - now_s() < self.margin_s for end_s in self._end_times)
 
 
+def create_program_task(loop, work, **options):
+    """Add a task to the savepoints around it. The backend's own tasks bypass this factory with `asyncio.Task`."""
+    task = asyncio.Task(work, loop=loop, **options)
+    for savepoint in open_savepoints.get():
+        savepoint.tasks.append(task)
+    return task
+
+
+class PlainSavepoint:
+    def __init__(self, backend):
+        self.tasks = []
+        self.steps = []
+        self.is_discarded = False
+        self._backend = backend
+        self._outer = open_savepoints.get()
+
+    async def __aenter__(self):
+        open_savepoints.set((*self._outer, self))
+        return self
+
+    async def __aexit__(self, _class, error, _traceback):
+        open_savepoints.set(self._outer)
+        if isinstance(error, asyncio.CancelledError):
+            self._undo_later()
+        elif error is not None:
+            await self.compensate()
+
+    async def compensate(self):
+        try:
+            await self._undo()
+        except asyncio.CancelledError:
+            self._undo_later()
+            raise
+
+    def _undo_later(self):
+        if not any(outer.is_discarded for outer in self._outer):
+            self.is_discarded = True
+            self._backend.hold_steps_during(self._undo())
+
+    async def _undo(self):
+        self.is_discarded = True
+        if cancelled := [task for task in self.tasks if task.cancel()]:
+            await asyncio.wait(cancelled)
+        await self._backend.undo(self.steps[::-1])
+
+
 class PlainBackend:
     """A step is a shielded task. Signals and expired timers wait in one queue.
 
@@ -124,6 +174,7 @@ class PlainBackend:
         self._expected = Expected()
         self._clock = Clock()
         self._steps = []
+        self._late_undos = []  # of cancelled savepoints
         self._attempt_count = 0
         self._pivot = None  # once it has begun
         self._queue = []
@@ -136,6 +187,7 @@ class PlainBackend:
 
     async def run(self, program):
         """Return what the program does, or None if that depends on a tie."""
+        asyncio.get_running_loop().set_task_factory(create_program_task)
         expected = self._expected
         signals = enumerate(program.signals)
         senders = [asyncio.create_task(self._enqueue(time_s, name, number)) for number, (time_s, name) in signals]
@@ -146,6 +198,8 @@ class PlainBackend:
             for step in self._steps:
                 step.task.cancel()
         await asyncio.wait([*senders, *(step.task for step in self._steps)])
+        await asyncio.sleep(QUIET_S)
+        await asyncio.gather(*self._late_undos)
 
         for step in self._steps:
             if step.has_effect and (step.compensation or self._pivot is None):
@@ -157,8 +211,10 @@ class PlainBackend:
     async def call(self, node, seen_count):
         is_always_sent = node.kind in HARMLESS or (node.kind == "retriable" and self._is_past_pivot)
         step = Step(node, is_stoppable=not is_always_sent)
-        step.task = asyncio.create_task(self._execute(step, seen_count))
+        step.task = asyncio.Task(self._execute(step, seen_count))
         self._steps.append(step)
+        for savepoint in open_savepoints.get():
+            savepoint.steps.append(step)
         self._advance_soon()
 
         try:
@@ -171,7 +227,16 @@ class PlainBackend:
         return node.outcome
 
     async def compensate(self, name):
-        steps = [step for step in reversed(self._steps) if step.node.step == name]
+        await self.undo([step for step in reversed(self._steps) if step.node.step == name])
+
+    def savepoint(self):
+        return PlainSavepoint(self)
+
+    def hold_steps_during(self, undo):
+        self._late_undos.append(asyncio.Task(undo))
+        self._late_undos[-1].add_done_callback(lambda _: self._advance_soon())
+
+    async def undo(self, steps):
         for step in steps:
             step.is_cleaned_up = True
         for step in steps:
@@ -180,7 +245,7 @@ class PlainBackend:
         for step in steps:
             if step.has_effect and not step.compensation:
                 self._note_overtaken()
-                step.compensation = asyncio.create_task(self._attempt(step.node))
+                step.compensation = asyncio.Task(self._attempt(step.node))
             if step.compensation:
                 await asyncio.shield(step.compensation)
 
@@ -191,7 +256,7 @@ class PlainBackend:
         self._advance_soon()
 
         if node.seconds:
-            timer = asyncio.create_task(self._enqueue(node.seconds, node.name, None))
+            timer = asyncio.Task(self._enqueue(node.seconds, node.name, None))
             wait.outcome.add_done_callback(lambda _: timer.cancel())
         return await wait.outcome
 
@@ -261,6 +326,9 @@ class PlainBackend:
 
     def _begin_steps(self):
         """Return whether any step has begun."""
+        if not all(undo.done() for undo in self._late_undos):
+            return False
+
         steps = [step for step in self._steps if not (step.begun.is_set() or step.task.done())]
         if steps and steps[0].node.name == "pivot":
             if any(step.is_running for step in self._steps):

@@ -6,9 +6,12 @@ from textwrap import indent
 SIGNALS = ("red", "blue")
 WAITS = ("sleep", "signal")
 STEPS = ("read", "reminder", "call", "try_call", "retriable")
-COMPENSATABLE = ("call", "try_call")
-BRANCHES = ("sequence", "gather", "task_group", "semaphore", "wait_each", "race", "careless_race", "undo", "batch")
-BRANCH_WEIGHTS = (2, 1, 1, 1, 1, 3, 2, 1, 2)
+COMPENSATABLE = ("call", "try_call", "savepoint_call")
+SAVEPOINTS = ("savepoint", "compensated_savepoint", "savepoint_race")
+"""The last kind races savepoints and timers, and only cancels the losers."""
+GROUPS = ("sequence", "gather", "task_group")
+BRANCHES = (*GROUPS, "semaphore", "wait_each", "race", "careless_race", "undo", "batch", *SAVEPOINTS)
+BRANCH_WEIGHTS = (2, 1, 1, 1, 1, 3, 2, 1, 2, 2, 1, 2)
 DURATIONS_S = ((0.02, 0.3), (0.5, 4), (6, 30), (60, 200))
 """A run stays in memory for a step or a timer in the first two ranges, and ends during one in the others."""
 
@@ -119,10 +122,20 @@ class Generator:
         if depth == 0 or (len(name) > 1 and random.random() < 0.4):
             return self.leaf(name, random.choice(self._leaves))
 
-        kind = random.choice(self._branches)
+        return self._branch(name, random.choice(self._branches), depth)
+
+    def _branch(self, name, kind, depth):
+        random = self._random
         numbers = range(random.randint(2, 3))
         if kind == "batch":
             children = (self.leaf(f"{name}#{number}", "try_call") for number in numbers)
+        elif kind == "savepoint_race":
+            racers = [self._branch(f"{name}{number}", "savepoint", depth) for number in numbers[1:]]
+            children = (self.leaf(f"{name}0", random.choice(WAITS)), *racers)
+        elif kind in SAVEPOINTS:
+            leaves = (*WAITS, *("savepoint_call",) * 6)
+            inside = Generator(random, leaves, (*GROUPS, *GROUPS, *SAVEPOINTS), is_final=self._is_final)
+            children = (inside.tree(f"{name}{number}", depth - 1) for number in numbers)
         else:
             children = (self.tree(f"{name}{number}", depth - 1) for number in numbers)
         return Node(kind, name, children=tuple(children))
@@ -138,7 +151,7 @@ class Generator:
             return Node(kind, name, self._seconds(), signal=random.choice(SIGNALS) if kind == "signal" else "")
 
         outcomes = ["done"] * 4
-        if kind == "try_call":
+        if kind in ("try_call", "savepoint_call"):
             outcomes += ["rejected", "given_up"]
         elif not self._is_final:
             outcomes += ["rejected"]

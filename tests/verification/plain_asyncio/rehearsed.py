@@ -26,6 +26,7 @@ METHODS = {
     "read": ("call", {"read_only": True}),
     "reminder": ("call", {"compensation": False}),
     "call": ("call", {}),
+    "savepoint_call": ("call", {}),
     "try_call": ("try_call", {}),
     "pivot": ("pivot", {}),
     "retriable": ("retriable", {}),
@@ -81,7 +82,11 @@ class SagaBackend:
         return "done"
 
     async def compensate(self, name):
-        await self._saga.compensate(name)
+        options = {"every": True} if hasattr(self._saga, "savepoint") else {}  # Release 0.7.0 has neither.
+        await self._saga.compensate(name, **options)
+
+    def savepoint(self):
+        return self._saga.savepoint()
 
     async def wait(self, node):
         options = {"past_pivot": True} if node.past_pivot else {}

@@ -14,13 +14,13 @@ from tests.support.release import CHECKOUT, EIGHTH_RELEASE, SEVENTH_RELEASE, pyt
 from tests.verification.plain_asyncio import rehearsed
 from tests.verification.plain_asyncio.comparison import differences, outcome_differences
 from tests.verification.plain_asyncio.oracle import PlainBackend, draw_without_ties
-from tests.verification.plain_asyncio.programs import Node, Program
+from tests.verification.plain_asyncio.programs import SAVEPOINTS, Node, Program
 from tests.verification.plain_asyncio.rehearsed import Observed, rehearse
 
 pytestmark = [pytest.mark.exhaustive, pytest.mark.compatibility, pytest.mark.virtual_time]
 
 COMMITS = {"0.6.0": SEVENTH_RELEASE, "0.7.0": EIGHTH_RELEASE}
-MISSING_KINDS = {"0.6.0": {"reminder", "try_call", "race", "undo"}, "0.7.0": set()}
+MISSING_KINDS = {"0.6.0": {"reminder", "try_call", "race", "undo", *SAVEPOINTS}, "0.7.0": {*SAVEPOINTS}}
 """The kinds of node that need a method or an option which the release lacks."""
 
 LOST_RACE = Node("careless_race", "race", children=(Node("call", "first", 1, outage_s=90), Node("sleep", "timer", 30)))
