@@ -9,7 +9,7 @@ from uuid import UUID
 import pytest
 
 from amends import RunningSaga, current_step
-from amends.participant._runs import calls, savepoints
+from amends.participant._runs import blocks, savepoints
 from amends.participant._runs.run import Run
 from amends.participant._runs.steps import AskedWait
 from amends_coordinator.core import given_up, guards
@@ -194,8 +194,17 @@ def test_oracle_finds_a_charge_after_a_cancellation(monkeypatch):
 def test_oracle_finds_a_call_that_overtakes_the_undo_of_a_cancelled_savepoint(monkeypatch):
     scenario = scenario_of(Savepoint((Call("room", "try", flaw="slow"),), cancel_after_s=1), SEAT)
     assert broken_rules(scenario) == set()
-    monkeypatch.setattr(calls, "_is_part_of_undo", lambda _: True)
+    monkeypatch.setattr(blocks.Blocks, "must_hold", lambda *_: False)
     assert broken_rules(scenario) == {"half-a-block"}
+
+
+def test_restored_saga_undoes_a_cancelled_savepoint_before_it_sends_the_call_of_the_next():
+    """The second block is cancelled before its call is sent. After a restore, that call cannot be withdrawn."""
+    bookings = (Savepoint((Call("room", "try", flaw="slow"),), 1), Savepoint((Call("car", "try"),), 1))
+    restore = Incident("restore", 0.2, duration_s=1)
+    report = simulate_functions(scenario_of(Sleep("pause", 60), *bookings, incidents=(restore,)))
+    assert report.violations == []
+    assert ("car", "undo") in {result[1:3] for result in report.results}
 
 
 @pytest.mark.parametrize(("part", "rule"), [(slice(1), "half-a-block"), (slice(None, None, -1), "wrong-order")])

@@ -154,7 +154,7 @@ class PlainSavepoint:
     def _undo_later(self):
         if not any(outer.is_discarded for outer in self._outer):
             self.is_discarded = True
-            self._backend.hold_steps_during(self._undo())
+            self._backend.hold_steps_during(self._undo(), self.steps)
 
     async def _undo(self):
         self.is_discarded = True
@@ -174,7 +174,7 @@ class PlainBackend:
         self._expected = Expected()
         self._clock = Clock()
         self._steps = []
-        self._late_undos = []  # of cancelled savepoints
+        self._late_undos = {}  # of cancelled savepoints, each with its steps
         self._attempt_count = 0
         self._pivot = None  # once it has begun
         self._queue = []
@@ -222,9 +222,18 @@ class PlainBackend:
         except asyncio.CancelledError:
             step.is_cancelled = True
             if step.is_stoppable:
-                step.task.cancel()
+                self._withdraw(step)
             raise
         return node.outcome
+
+    def _withdraw(self, step):
+        """A step that has not begun still waits for the savepoints that were cancelled before its own."""
+        running = (undo for undo in self._late_undos if not undo.done())
+        earlier = list(takewhile(lambda undo: step not in self._late_undos[undo], running))
+        if earlier and not step.begun.is_set():
+            asyncio.gather(*earlier).add_done_callback(lambda _: step.task.cancel())
+        else:
+            step.task.cancel()
 
     async def compensate(self, name):
         await self.undo([step for step in reversed(self._steps) if step.node.step == name])
@@ -232,9 +241,10 @@ class PlainBackend:
     def savepoint(self):
         return PlainSavepoint(self)
 
-    def hold_steps_during(self, undo):
-        self._late_undos.append(asyncio.Task(undo))
-        self._late_undos[-1].add_done_callback(lambda _: self._advance_soon())
+    def hold_steps_during(self, undo, steps):
+        task = asyncio.Task(undo)
+        self._late_undos[task] = steps
+        task.add_done_callback(lambda _: self._advance_soon())
 
     async def undo(self, steps):
         for step in steps:

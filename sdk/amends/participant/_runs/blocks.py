@@ -62,13 +62,20 @@ class Blocks:
     Attributes:
         open: A task is inside these.
         succeeded: These have ended without an exception since the function was last quiet.
-        cancelled: The function has cancelled these, and they are not yet undone.
+        cancelled: The function has cancelled these, in this order, and they are not yet undone.
     """
 
     def __init__(self) -> None:
         self.open: set[Block] = set()
         self.succeeded: list[Block] = []
-        self.cancelled: set[Block] = set()
+        self.cancelled: dict[Block, None] = {}
+
+    def must_hold(self, step: AskedCall) -> bool:
+        """Whether an unsent call must wait until the first of the cancelled blocks is undone."""
+        if step.is_unwanted and not step.is_harmless:
+            # Sending it only withdraws it, except in a restored saga, where it may have run and so runs to its end.
+            return step not in next(iter(self.cancelled)).steps
+        return not (step.is_discarded or step.on_compensated or isinstance(step, AskedCompensation))
 
     def require_ended_tasks(self) -> None:
         """Check a quiet function. A task that a block has cancelled in its last line has ended by then."""
