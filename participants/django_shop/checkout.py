@@ -1,71 +1,79 @@
-"""The checkout saga: steps on the ORM, an HTTP payment and a sleep."""
+"""The saga of an order, its steps, and the coordinator that runs it."""
 
-from dataclasses import dataclass
 from datetime import timedelta
+from functools import cache
+from uuid import UUID
 
-import httpx
 from django.conf import settings
-from django.db.models import F
 
 import amends.django
-from amends import Rejected, Saga, Service, current_step
-from amends.http import send
-from django_shop.models import Book, Order
+from amends import OnUnknown, Service, Signal, StepFailed, SyncRunningSaga, SyncSagaClient, TryLater, current_step
+from django_shop import services, vendor
 
-
-@dataclass
-class Cart:
-    order: str
-    title: str
-    cents: int
-    card: str
-    country: str
-
-
-# The payment steps commit no database write before a request. Nothing would undo one if the API rejected the request.
 shop = Service("django_shop.Shop", barrier=amends.django.Database())
-payments = Service("django_shop.Payments", barrier=False, ignore_database_writes=True)
-api = httpx.Client(base_url=settings.PAYMENT_API, trust_env=False)
+
+reserve = shop.transaction(services.reserve, rejects=(services.SoldOut, services.AlreadyOrdered))
+reserve.compensate(services.release)
+set_status = shop.transaction(services.set_status)
+
+payments = Service("django_shop.Payments", barrier=False)
+provider = vendor.Client(settings.PAYMENT_API, timeout_s=10)
 
 
-@shop.transaction
-def reserve(cart: Cart) -> None:
-    if not Book.objects.filter(title=cart.title, copies__gt=0).update(copies=F("copies") - 1):
-        raise Rejected("no copy is left", reason="SOLD_OUT")
-    Order.objects.filter(name=cart.order).update(status="reserved")
-
-
-@reserve.compensate
-def release(cart: Cart, _: None) -> None:
-    Book.objects.filter(title=cart.title).update(copies=F("copies") + 1)
-
-
-@shop.transaction
-def cancel_order(cart: Cart) -> None:
-    Order.objects.filter(name=cart.order).update(status="cancelled")
-
-
-@shop.transaction
-def confirm(cart: Cart) -> None:
-    Order.objects.filter(name=cart.order).update(status="confirmed")
-    if cart.country == "Atlantis":
-        raise Rejected("no carrier goes there", reason="UNDELIVERABLE")  # This rolls the update back.
-
-
-@payments.step
-def charge(cart: Cart) -> None:
-    body = {"order": cart.order, "cents": cart.cents, "card": cart.card}
-    send(api, "POST", "/charges", json=body, rejected={402: "CARD_DECLINED"}, sealed={402})
+@payments.step(rejects=vendor.CardDeclined, sealed=True, timeout=timedelta(seconds=15))
+def charge(order_id: UUID, card: str, cents: int) -> None:
+    try:
+        provider.charge(card, cents, reference=str(order_id), idempotency_key=str(current_step().key_uuid))
+    except vendor.Unreachable as error:
+        raise TryLater("the payment provider is unreachable") from error
 
 
 @charge.compensate
-def refund(cart: Cart, _: None) -> None:
-    send(api, "POST", "/refunds", json={"charge_key": current_step().action_key_uuid})
+def refund() -> None:
+    provider.reverse(str(current_step().action_key_uuid))
 
 
-checkout = Saga("checkout", input=Cart)
-checkout.undo_only("order", cancel_order(checkout.input))
-checkout.step("reserve", reserve(checkout.input))
-checkout.step("charge", charge(checkout.input))
-checkout.sleep("cool_off", timedelta(seconds=3))
-checkout.pivot("confirm", confirm(checkout.input))
+swap = Signal("swap", str, reply=int)  # It takes the new title, and answers with its price.
+MAX_SWAPS = 100  # Each request uses a few of the saga's 2,000 steps.
+
+
+def buy(saga: SyncRunningSaga, order_id: UUID, title: str, card: str) -> int:
+    cents = saga.call(reserve(order_id, title))
+    saga.call(charge(order_id, card, cents), on_unknown=OnUnknown.COMPENSATE)
+    return cents
+
+
+@shop.saga(timeout=timedelta(days=30), signals=[swap])
+def checkout(saga: SyncRunningSaga, order_id: UUID, title: str, card: str) -> None:
+    with saga.savepoint() as purchase:
+        buy(saga, order_id, title, card)
+    saga.call("mark_paid", set_status(order_id, "paid"), compensation=False)
+
+    deadline = saga.now() + settings.COOLING_OFF
+    for _ in range(MAX_SWAPS):
+        event = saga.receive(swap, deadline=deadline)
+        if event is None:
+            break
+
+        try:
+            with saga.savepoint() as replacement:
+                cents = buy(saga, order_id, event.value, card)
+        except StepFailed as failure:
+            saga.refuse(event, "the order keeps its book", reason=failure.reason)
+        else:
+            purchase.compensate()
+            purchase = replacement
+            saga.reply(event, cents)
+
+    saga.sleep("cooling_off", until=deadline)  # A customer who has used every swap can still cancel.
+    saga.pivot("confirm", set_status(order_id, "confirmed"))
+
+
+checkout.on_compensated("mark_cancelled", set_status(checkout.input.order_id, "cancelled"))
+
+
+@cache
+def sagas() -> SyncSagaClient:
+    return amends.embedded_sync(
+        settings.LEDGER_URL, services=[shop, payments], name="bookshop", relay=amends.django.Relay
+    )

@@ -1,122 +1,155 @@
-"""`make stack-demo`: places four orders in the Django shop, kills it during the last, and audits both sides."""
+"""`make stack-demo`: places four orders in the Django shop, kills it after the last, and audits both sides."""
 
-import json
 import os
 import re
 import signal
+import sqlite3
 import sys
 import time
 from collections import Counter
 from collections.abc import Callable
 from contextlib import ExitStack, closing
-from http.client import HTTPConnection
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from uuid import uuid4
+
+import httpx
 
 from amends import AmendsError, SyncSagaClient, embedded_address
-from amends.v1.saga_pb2 import Intent, Saga
-from django_shop.audit import CENTS, audit, read_shop
+from amends.v1.saga_pb2 import Saga
+from django_shop.audit import ShopData, audit, read_shop
 from django_shop.payment_api import DECLINED_CARD, LOST_REPLY_CARD, PaymentApi, payment_api
 from shop.demo.errors import DemoFailedError
-from shop.demo.processes import start_child, stop_children
+from shop.demo.processes import Child, start_child, stop_children
 
 TIMEOUT_S = 60.0
-ENDED = {Saga.STATE_COMMITTED, Saga.STATE_COMPENSATED, Saga.STATE_COMPENSATION_FAILED}
-EXPECTED = {"success": "COMMITTED", "declined": "COMPENSATED", "lost-reply": "COMPENSATED", "sigkill": "COMMITTED"}
+COOLING_OFF_S = 8
+EXPECTED = {"swapped": "COMMITTED", "declined": "COMPENSATED", "lost-reply": "COMPENSATED", "sigkill": "COMMITTED"}
 
 
 class Application(ExitStack):
-    """One run of the shop's process, and a client for its embedded coordinator."""
+    """Runs the shop under gunicorn, and acts as its customers."""
 
-    def __init__(self, data: Path, api: PaymentApi) -> None:
+    server: Child
+
+    def __init__(self, data: Path, api: PaymentApi, *, cooling_off_s: int, database_url: str = "") -> None:
         super().__init__()
-        url = f"http://127.0.0.1:{api.server_port}"
-        environment = {name: value for name, value in os.environ.items() if not name.startswith("AMENDS_")}
-        environment |= {"DJANGO_SHOP_DATA": str(data), "DJANGO_SHOP_PAYMENT_API": url}
-        self.sagas = self.enter_context(SyncSagaClient(embedded_address(f"sqlite:///{data / 'sagas.db'}")))
-        self.process = start_child("the shop", ["django_shop"], log=data / "shop.log", environment=environment)
-        self.callback(stop_children, [self.process])
+        self.data = data
+        self.names: dict[str, str] = {}  # by the order's id
+        self.http = self.enter_context(httpx.Client(timeout=TIMEOUT_S, trust_env=False))
+        self.ledger_url = database_url or f"sqlite:///{data / 'sagas.db'}"
+        self.environment = {name: value for name, value in os.environ.items() if not name.startswith("AMENDS_")} | {
+            "DJANGO_SETTINGS_MODULE": "django_shop.settings",
+            "DJANGO_SHOP_DATA": str(data),
+            "DJANGO_SHOP_DATABASE_URL": database_url,
+            "DJANGO_SHOP_PAYMENT_API": api.url,
+            "DJANGO_SHOP_COOLING_OFF_S": str(cooling_off_s),
+        }
 
-    def url(self) -> str:
-        """Wait until the shop listens."""
-        self.wait_until(lambda: bool(self._urls()), "the shop to start")
-        return self._urls()[0]
+    def _start(self, *command: str) -> Child:
+        child = start_child(command[0], command, log=self.data / "shop.log", environment=self.environment)
+        self.callback(stop_children, [child])
+        return child
 
-    def _urls(self) -> list[str]:
-        return re.findall(r"^listening on (\S+)\n", self.process.output(), re.MULTILINE)
+    def create_tables(self) -> None:
+        for command in (["migrate"], ["loaddata", "books"]):
+            child = self._start("django", *command)
+            if child.process.wait():
+                child.check()
 
-    def place(
-        self, order: str, story: str, *, title: str = "Middlemarch", card: str = "valid", country: str = "Norway"
-    ) -> None:
-        """Post an order."""
-        cart = {"order": order, "title": title, "cents": CENTS, "card": card, "country": country}
-        with closing(HTTPConnection(self.url().removeprefix("http://"), timeout=TIMEOUT_S)) as connection:
-            connection.request("POST", "/orders", json.dumps(cart), {"Content-Type": "application/json"})
-            if connection.getresponse().status != 202:
-                raise DemoFailedError(f"the shop refused order {order}; log tail:\n{self.process.log_tail()}")
-        print(f"{order:<11} {story}", flush=True)
+    def serve(self, *options: str) -> None:
+        self.server = self._start("gunicorn", "django_shop.wsgi", "--bind=127.0.0.1:0", "--no-control-socket", *options)
+        listening = re.compile(r"Listening at: (\S+) ")
+        self.wait_until(lambda: listening.search(self.server.output()), "the shop to start")
+        self.http.base_url = listening.findall(self.server.output())[0]
 
-    def saga(self, order: str) -> Saga:
-        """Return an order's saga, which is empty until the relay has delivered its start."""
-        for listed in self.sagas.list(labels={"order": order}):
-            return self.sagas.get(listed.saga_id)
-        return Saga()
+    def kill(self) -> None:
+        """Kill gunicorn and its workers, which have a process group of their own."""
+        os.killpg(self.server.process.pid, signal.SIGKILL)
+        self.server.process.wait()
 
-    def wait_until(self, condition: Callable[[], bool], what: str) -> None:
+    def place(self, name: str, story: str, *, card: str = "visa") -> str:
+        """Order a book, wait until it is paid or cancelled, and return the order's id."""
+        print(f"{name:<11} {story}", flush=True)
+        order = str(uuid4())
+        self.names[order] = name
+        self.post("/orders", order_id=order, title="Middlemarch", card=card)
+        self.wait_until(lambda: self.status(order) != "placed", "the payment")
+        return order
+
+    def post(self, path: str, **form: str) -> None:
+        self.http.post(path, data=form).raise_for_status()
+
+    def status(self, order: str) -> str:
+        return str(self.http.get(f"/orders/{order}").raise_for_status().json()["status"])
+
+    def states(self) -> dict[str, str]:
+        """Return the state of every saga in the ledger, by its order's id."""
+        with SyncSagaClient(embedded_address(self.ledger_url)) as sagas:
+            return {
+                saga.saga_id.removeprefix("order-"): Saga.State.Name(saga.state).removeprefix("STATE_")
+                for saga in sagas.list()
+            }
+
+    def wait_until(self, condition: Callable[[], object], what: str) -> None:
         """Poll while the shop is alive."""
         deadline = time.monotonic() + TIMEOUT_S
         while not condition():
-            self.process.check()
+            self.server.check()
             if time.monotonic() > deadline:
-                raise DemoFailedError(f"timed out waiting for {what}; log tail:\n{self.process.log_tail()}")
+                raise DemoFailedError(f"timed out waiting for {what}; log tail:\n{self.server.log_tail()}")
             time.sleep(0.1)
 
-    def wait_for_end(self, *orders: str) -> None:
-        """Wait until the orders' sagas have ended."""
-        self.wait_until(lambda: all(self.saga(order).state in ENDED for order in orders), "the sagas to end")
+
+def read_tables(shop: Application) -> ShopData:
+    with closing(sqlite3.connect(shop.data / "shop.db")) as connection:
+        return read_shop(connection.execute)
 
 
-def has_reached_sleep(saga: Saga) -> bool:
-    return any(intent.step == "cool_off" and intent.state == Intent.STATE_WAITING for intent in saga.intents)
+def run_orders(shop: Application, api: PaymentApi) -> None:
+    shop.create_tables()
+    shop.serve()
 
+    swapped = shop.place("swapped", "the customer pays, and then swaps the book")
+    shop.post(f"/orders/{swapped}/swap", request_id=str(uuid4()), title="Emma")
+    shop.place("declined", "the payment API declines the card", card=DECLINED_CARD)
+    lost = shop.place("lost-reply", "the API charges but drops its reply; the customer cancels", card=LOST_REPLY_CARD)
+    shop.post(f"/orders/{lost}/cancel")
 
-def run_orders(data: Path, api: PaymentApi) -> dict[str, str]:
-    """Return the state of every saga in the ledger, by its order."""
-    with Application(data, api) as shop:
-        shop.place("success", "reserve, charge, sleep, confirm")
-        shop.place("declined", "the payment API answers 402", card=DECLINED_CARD)
-        story = "the API charges but drops its reply; later the address is refused"
-        shop.place("lost-reply", story, card=LOST_REPLY_CARD, country="Atlantis")
-        shop.wait_for_end("success", "declined", "lost-reply")
-        shop.place("sigkill", "the application gets SIGKILL during the sleep, and restarts")
-        shop.wait_until(lambda: has_reached_sleep(shop.saga("sigkill")), "the sleep")
-        shop.process.kill()
-    if read_shop(data / "shop.db").statuses["sigkill"] != "reserved" or api.lost_replies != ["lost-reply"]:
-        raise DemoFailedError("the SIGKILL missed the sleep, or no reply was lost")
-    with Application(data, api) as shop:
-        shop.url()
-        shop.wait_for_end("sigkill")
-        sagas = sorted(shop.sagas.list(), key=lambda saga: saga.labels["order"])
-    return {saga.labels["order"]: Saga.State.Name(saga.state).removeprefix("STATE_") for saga in sagas}
+    killed = shop.place("sigkill", "the application gets SIGKILL in the cooling-off period, and restarts")
+    shop.kill()
+    if read_tables(shop).statuses[killed] != "paid" or api.lost_replies != [lost]:
+        raise DemoFailedError("the SIGKILL missed the cooling-off period, or not exactly one reply was lost")
+
+    shop.serve()
+    shop.wait_until(lambda: shop.status(killed) != "paid", "the cooling-off period to end")
+    shop.wait_until(lambda: "RUNNING" not in shop.states().values(), "the sagas to end")
 
 
 def main() -> int:
     for number in (signal.SIGTERM, signal.SIGHUP):  # Stop the shop as on Ctrl-C.
         signal.signal(number, signal.default_int_handler)
-    with TemporaryDirectory(prefix="amends-stack-") as folder, payment_api() as api:
+
+    with (
+        TemporaryDirectory(prefix="amends-stack-") as folder,
+        payment_api() as api,
+        Application(Path(folder), api, cooling_off_s=COOLING_OFF_S) as shop,
+    ):
         try:
-            states = run_orders(Path(folder), api)
-        except (DemoFailedError, AmendsError, OSError, KeyboardInterrupt) as error:
+            run_orders(shop, api)
+            states = shop.states()
+        except (DemoFailedError, AmendsError, httpx.HTTPError, OSError, KeyboardInterrupt) as error:
             print(f"stack_demo: failed: {str(error) or 'interrupted'}", file=sys.stderr)
             return 1
-        lines, inconsistent = audit(states, read_shop(Path(folder) / "shop.db"), list(api.charges.values()))
+        lines, inconsistent = audit(states, read_tables(shop), api.charges.values(), shop.names)
+
     counts = Counter(states.values())
     print("", *lines, sep="\n")
     print(
         f"stack_demo: sagas={len(states)} committed={counts['COMMITTED']} compensated={counts['COMPENSATED']} "
         f"inconsistent={inconsistent}"
     )
-    return int(inconsistent > 0 or states != EXPECTED)
+    return int(inconsistent > 0 or states != {order: EXPECTED[name] for order, name in shop.names.items()})
 
 
 if __name__ == "__main__":

@@ -2,16 +2,23 @@
 
 from __future__ import annotations
 
+from uuid import UUID
+
 from django.db import models
 
 
 class Book(models.Model):
     title: models.TextField[str, str] = models.TextField(primary_key=True)
+    cents: models.IntegerField[int, int] = models.IntegerField()
     copies: models.IntegerField[int, int] = models.IntegerField()
 
 
 class Order(models.Model):
-    """`status` goes from placed to reserved, and then to confirmed. A rollback makes it cancelled."""
+    """`status` goes from placed to paid, and then to confirmed. A rollback makes it cancelled.
 
-    name: models.TextField[str, str] = models.TextField(primary_key=True)
+    `books` has the reserved book. In the middle of a swap, it has both the old and the new one.
+    """
+
+    id: models.UUIDField[UUID, UUID] = models.UUIDField(primary_key=True)
     status: models.TextField[str, str] = models.TextField(default="placed")
+    books: models.ManyToManyField[Book, models.Model] = models.ManyToManyField(Book)

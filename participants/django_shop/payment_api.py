@@ -1,4 +1,4 @@
-"""A stand-in for a payment provider's HTTP API, which stores its answers by `Idempotency-Key`."""
+"""A stand-in for a payment provider's HTTP API, which stores its answers by idempotency key."""
 
 import json
 import threading
@@ -23,8 +23,12 @@ class Charge:
 class PaymentApi(HTTPServer):
     """Handles one request at a time."""
 
+    request_queue_size = 64
+
     def __init__(self) -> None:
         super().__init__(("127.0.0.1", 0), _Handler)
+        self.url = f"http://127.0.0.1:{self.server_port}"
+        self.declined_cards = {DECLINED_CARD}
         self.answers: dict[str, HTTPStatus] = {}
         self.charges: dict[str, Charge] = {}
         self.lost_replies: list[str] = []
@@ -33,30 +37,37 @@ class PaymentApi(HTTPServer):
         """Return the status, or None to drop the connection."""
         if key in self.answers:
             return self.answers[key]
-        if body["card"] == DECLINED_CARD:
+        if body["card"] in self.declined_cards:
             return self.answers.setdefault(key, HTTPStatus.PAYMENT_REQUIRED)
-        self.charges[key], self.answers[key] = Charge(body["order"], body["cents"]), HTTPStatus.CREATED
+
+        self.charges[key] = Charge(body["reference"], body["cents"])
+        self.answers[key] = HTTPStatus.CREATED
         if body["card"] == LOST_REPLY_CARD:
-            self.lost_replies.append(body["order"])
+            self.lost_replies.append(body["reference"])
             return None
         return HTTPStatus.CREATED
 
-    def refund(self, key: str) -> HTTPStatus:
+    def reverse(self, key: str) -> HTTPStatus:
         """Undo the charge of a key, and refuse a late one."""
         self.answers.setdefault(key, HTTPStatus.PAYMENT_REQUIRED)
         if key in self.charges:
             self.charges[key].refunded = True
         return HTTPStatus.OK
 
+    def paid(self) -> list[int]:
+        """Return the amounts of the charges that were not refunded."""
+        return [charge.cents for charge in self.charges.values() if not charge.refunded]
+
 
 class _Handler(BaseHTTPRequestHandler):
     def do_POST(self) -> None:
-        api, body = self.server, json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+        api = self.server
+        body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
         assert isinstance(api, PaymentApi)
-        if self.path == "/refunds":
-            status: HTTPStatus | None = api.refund(body["charge_key"])
+        if self.path == "/reversals":
+            status: HTTPStatus | None = api.reverse(body["key"])
         else:
-            status = api.charge(self.headers["Idempotency-Key"], body)
+            status = api.charge(body["key"], body)
         if status is not None:
             self.send_response_only(status)
             self.send_header("Content-Length", "0")

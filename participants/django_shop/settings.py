@@ -1,20 +1,35 @@
-"""Django's settings. The demo passes a data folder and the payment API's URL in the environment."""
+"""Django's settings. The shop uses SQLite, unless DJANGO_SHOP_DATABASE_URL names a PostgreSQL database."""
 
 import os
+from datetime import timedelta
 from pathlib import Path
+from typing import Any
 
-DATA = Path(os.environ["DJANGO_SHOP_DATA"])
-PAYMENT_API = os.environ["DJANGO_SHOP_PAYMENT_API"]
-LEDGER_URL = f"sqlite:///{DATA / 'sagas.db'}"
+from psycopg.conninfo import conninfo_to_dict
 
-SECRET_KEY = os.urandom(32).hex()
+PAYMENT_API = os.environ.get("DJANGO_SHOP_PAYMENT_API", "http://127.0.0.1:7300")
+COOLING_OFF = timedelta(seconds=int(os.environ.get("DJANGO_SHOP_COOLING_OFF_S", "1800")))
+
+SECRET_KEY = os.urandom(32).hex()  # The shop signs nothing. With sessions, all workers need the same key.
 ALLOWED_HOSTS = ["127.0.0.1"]
 ROOT_URLCONF = "django_shop.views"
+WSGI_APPLICATION = "django_shop.wsgi.application"
 INSTALLED_APPS = ["amends.django", "django_shop"]
-DATABASES = {
-    "default": {
+DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
+
+folder = Path(os.environ.get("DJANGO_SHOP_DATA", ".")).resolve()
+database_url = os.environ.get("DJANGO_SHOP_DATABASE_URL")
+database: dict[str, Any]
+if database_url:
+    options = conninfo_to_dict(database_url)
+    database = {"ENGINE": "django.db.backends.postgresql", "NAME": options.pop("dbname"), "OPTIONS": options}
+else:
+    database = {
         "ENGINE": "django.db.backends.sqlite3",
-        "NAME": DATA / "shop.db",
-        "OPTIONS": {"transaction_mode": "IMMEDIATE"},
+        "NAME": folder / "shop.db",
+        "OPTIONS": {"transaction_mode": "IMMEDIATE", "init_command": "PRAGMA fullfsync = ON"},
+        "TEST": {"NAME": folder / "test_shop.db"},
     }
-}
+
+DATABASES = {"default": database}
+LEDGER_URL = database_url or f"sqlite:///{folder / 'sagas.db'}"

@@ -1,24 +1,109 @@
-"""The shop's only view. An order and its saga commit together."""
+"""The shop's HTTP API. Every request is safe to repeat.
 
-import json
+The shop has no accounts, so whoever knows an order's random id can change it. Add your own login and CSRF checks.
+"""
 
+from datetime import timedelta
+from uuid import UUID
+
+from django import forms
 from django.db import transaction
 from django.http import HttpRequest, JsonResponse
+from django.shortcuts import get_object_or_404
 from django.urls import path
-from django.views.decorators.http import require_POST
+from django.views.decorators.http import require_GET, require_POST
 
 import amends.django
-from django_shop.checkout import Cart, checkout
+from django_shop.checkout import checkout, sagas, swap
 from django_shop.models import Order
+
+WAIT = timedelta(seconds=10)  # Keep this well below the web server's timeout.
+
+
+class OrderForm(forms.Form):
+    order_id = forms.UUIDField()
+    title = forms.CharField(max_length=200)
+    card = forms.CharField(max_length=200)  # This is the provider's token, never the card's number.
+
+
+class SwapForm(forms.Form):
+    request_id = forms.UUIDField()
+    title = forms.CharField(max_length=200)
+
+
+def error(status: int, reason: object) -> JsonResponse:
+    return JsonResponse({"error": reason}, status=status)
+
+
+def no_saga(order: Order) -> JsonResponse:
+    """The relay has yet to start a new order's saga, or the coordinator has deleted an old one's."""
+    return error(503, "TRY_AGAIN") if order.status == "placed" else error(409, "TOO_LATE")
 
 
 @require_POST
 def place_order(request: HttpRequest) -> JsonResponse:
-    cart = Cart(**json.loads(request.body))
+    form = OrderForm(request.POST)
+    if not form.is_valid():
+        return error(400, form.errors)
+
     with transaction.atomic():
-        Order.objects.create(name=cart.order)
-        saga_id = amends.django.start_saga(checkout, cart, labels={"order": cart.order})
-    return JsonResponse({"saga_id": saga_id}, status=202)
+        order, is_new = Order.objects.get_or_create(pk=form.cleaned_data["order_id"])
+        if is_new:
+            amends.django.start_saga(checkout(**form.cleaned_data), saga_id=f"order-{order.pk}")
+    return JsonResponse({"status": order.status}, status=202)
 
 
-urlpatterns = [path("orders", place_order)]
+@require_GET
+def show_order(request: HttpRequest, order_id: UUID) -> JsonResponse:
+    order = get_object_or_404(Order, pk=order_id)
+    return JsonResponse({"status": order.status, "books": [book.title for book in order.books.all()]})
+
+
+@require_POST
+@transaction.non_atomic_requests
+def swap_book(request: HttpRequest, order_id: UUID) -> JsonResponse:
+    order = get_object_or_404(Order, pk=order_id)
+    form = SwapForm(request.POST)
+    if not form.is_valid():
+        return error(400, form.errors)
+
+    data = form.cleaned_data
+    try:
+        cents = sagas().ask(f"order-{order.pk}", swap, data["title"], event_id=data["request_id"], timeout=WAIT)
+    except amends.SignalRefusedError as refusal:
+        return error(409, refusal.reason)
+    except amends.NoReplyError:
+        return error(409, "TOO_LATE")
+    except amends.SagaNotFoundError:
+        return no_saga(order)
+    except amends.ReplyTimeoutError:
+        return error(503, "TRY_AGAIN")
+    return JsonResponse({"cents": cents})
+
+
+@require_POST
+@transaction.non_atomic_requests
+def cancel_order(request: HttpRequest, order_id: UUID) -> JsonResponse:
+    order = get_object_or_404(Order, pk=order_id)
+    handle = sagas().handle(checkout, f"order-{order.pk}")
+    try:
+        handle.abort("the customer has cancelled")
+        end = handle.wait(timeout=WAIT)
+    except amends.PastPointOfNoReturnError:
+        return error(409, "TOO_LATE")
+    except amends.SagaNotFoundError:
+        return no_saga(order)
+    except (amends.WaitTimeoutError, amends.CoordinatorUnavailableError):
+        return error(503, "TRY_AGAIN")
+
+    if isinstance(end, amends.Compensated):
+        return JsonResponse({"status": "cancelled"})
+    return error(500, "NEEDS_AN_OPERATOR")
+
+
+urlpatterns = [
+    path("orders", place_order),
+    path("orders/<uuid:order_id>", show_order),
+    path("orders/<uuid:order_id>/swap", swap_book),
+    path("orders/<uuid:order_id>/cancel", cancel_order),
+]

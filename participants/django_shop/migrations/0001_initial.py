@@ -1,4 +1,4 @@
-"""Creates the shop's tables, with ten copies of one book."""
+"""Creates the shop's tables."""
 
 from collections.abc import Sequence
 
@@ -9,14 +9,19 @@ from django.db.migrations.operations.base import Operation
 class Migration(migrations.Migration):
     operations: Sequence[Operation] = [
         migrations.CreateModel(
-            "Book", [("title", models.TextField(primary_key=True, serialize=False)), ("copies", models.IntegerField())]
+            "Book",
+            [
+                ("title", models.TextField(primary_key=True, serialize=False)),
+                ("cents", models.IntegerField()),
+                ("copies", models.IntegerField()),
+            ],
         ),
         migrations.CreateModel(
             "Order",
             [
-                ("name", models.TextField(primary_key=True, serialize=False)),
+                ("id", models.UUIDField(primary_key=True, serialize=False)),
                 ("status", models.TextField(default="placed")),
+                ("books", models.ManyToManyField(to="django_shop.book")),
             ],
         ),
-        migrations.RunSQL("INSERT INTO django_shop_book VALUES ('Middlemarch', 10)"),
     ]

@@ -71,7 +71,7 @@ def test_only_the_examples_that_are_run_without_inference_send_http():
     """Threads are wrapped only in a process that imports `amends.http`. Each example's own test checks that."""
     examples = CHECKOUT / "participants"
     senders = (path for path in examples.glob("**/*.py") if HTTP_IMPORT.search(path.read_text("utf-8")))
-    assert {path.relative_to(examples).parts[0] for path in senders} == {"billing", "django_shop", "wallet"}
+    assert {path.relative_to(examples).parts[0] for path in senders} == {"billing", "wallet"}
 
 
 def test_a_program_that_was_not_checked_fails(no_inference):

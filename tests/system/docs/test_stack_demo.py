@@ -1,48 +1,120 @@
-"""Runs `make stack-demo`, and checks the Django guide, which quotes its application."""
+"""Runs the Django shop's demo and tests, serves it with two workers, and checks that its guide quotes it."""
 
+import os
+import re
+import signal
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from functools import partial
+from uuid import uuid4
+
+import httpx
+import psycopg
 import pytest
 
-from django_shop.audit import CENTS, ShopData, audit, read_shop
-from django_shop.demo import Application
-from django_shop.payment_api import Charge, payment_api
+from django_shop.audit import CENTS, COPIES, ShopData, audit, read_shop
+from django_shop.demo import TIMEOUT_S, Application
+from django_shop.payment_api import LOST_REPLY_CARD, Charge, payment_api
 from tests.support.docs.pages import CHECKOUT, DOCS, blocks
+from tests.support.waiting import eventually_blocking
 
 GUIDE = DOCS / "guides" / "django.md"
+SHOP = CHECKOUT / "participants" / "django_shop"
 
 
 @pytest.mark.exhaustive
 @pytest.mark.crash
 def test_stack_demo_ends_consistent_without_inference(terminal, no_inference):
     assert terminal.run("python -m django_shop.demo").endswith(blocks(GUIDE, "text")[0])
-    no_inference.check("-m django_shop.demo", "-m django_shop")
+    no_inference.check("-m django_shop.demo", "django_shop.wsgi")
 
 
-@pytest.mark.slow
-def test_order_is_cancelled_if_its_first_step_is_rejected(tmp_path):
-    with payment_api() as api, Application(tmp_path, api) as shop:
-        shop.place("sold-out", "the shop has no such book", title="Emma")
-        shop.wait_for_end("sold-out")
-    assert read_shop(tmp_path / "shop.db").statuses == {"sold-out": "cancelled"}
+@pytest.mark.parametrize("database", ["sqlite", pytest.param("postgres", marks=pytest.mark.exhaustive)])
+def test_shop_passes_its_own_tests(terminal, no_inference, database, request):
+    if database == "postgres":
+        terminal.environment["DJANGO_SHOP_DATABASE_URL"] = request.getfixturevalue("postgres_database")
+    assert " 8 passed in " in terminal.run(f"python -m pytest -p no:cacheprovider -p no:langsmith_plugin {SHOP}")
+
+
+def answer_to(shop, path, form):
+    """Repeat a request until the shop answers it, as the guide tells clients to."""
+    responses = []
+
+    def is_answered():
+        with suppress(httpx.TransportError):
+            responses.append(shop.http.post(path, data=form))
+        return responses and responses[-1].status_code != 503
+
+    eventually_blocking(is_answered, what=f"an answer to {path}", bound_s=TIMEOUT_S)
+    return responses[-1].raise_for_status().json()
+
+
+def send_twice_at_once(shop, path, **form):
+    with ThreadPoolExecutor(2) as pool:
+        return list(pool.map(partial(answer_to, shop, path), [form, form]))
+
+
+def order_and_swap(shop, number):
+    order = str(uuid4())
+    card = LOST_REPLY_CARD if number < 2 else "visa"
+    send_twice_at_once(shop, "/orders", order_id=order, title="Emma", card=card)
+
+    for title in ("Middlemarch", "Emma"):
+        answers = send_twice_at_once(shop, f"/orders/{order}/swap", request_id=str(uuid4()), title=title)
+        assert answers == [{"cents": CENTS[title]}] * 2
+    if number % 2:
+        assert send_twice_at_once(shop, f"/orders/{order}/cancel") == [{"status": "cancelled"}] * 2
+    return order
+
+
+def workers_that_answered(shop):
+    shop.http.get("/")
+    return set(re.findall(r"^<(\d+)>$", shop.server.output(), re.MULTILINE))
+
+
+@pytest.mark.parametrize("kills", [False, pytest.param(True, marks=[pytest.mark.exhaustive, pytest.mark.crash])])
+def test_two_gunicorn_workers_share_the_orders(tmp_path, postgres_database, kills):
+    """A sync worker serves one request at a time, so both get requests about the other's sagas."""
+    with payment_api() as api, Application(tmp_path, api, cooling_off_s=3_600, database_url=postgres_database) as shop:
+        shop.create_tables()
+        shop.serve("--workers=2", "--access-logfile=-", "--access-logformat=%(p)s")
+        shop.wait_until(lambda: len(workers_that_answered(shop)) == 2, "both workers")
+        worker = int(min(workers_that_answered(shop)))
+
+        with ThreadPoolExecutor(4) as pool:
+            running = pool.map(partial(order_and_swap, shop), range(4))
+            if kills:
+                shop.wait_until(lambda: len(api.charges) > 4, "a swap")
+                os.kill(worker, signal.SIGKILL)
+            orders = list(running)
+
+        shop.wait_until(lambda: list(map(shop.status, orders)) == ["paid", "cancelled"] * 2, "the last statuses")
+        states = shop.states()
+
+    with psycopg.connect(postgres_database) as connection:
+        lines, inconsistent = audit(states, read_shop(connection.execute), api.charges.values(), {})
+    assert not inconsistent, lines
+    assert len(api.charges) == 4 * 3
+    assert shop.server.process.returncode == 0, shop.server.output()
 
 
 @pytest.mark.parametrize(
-    ("status", "copies", "more_charges", "inconsistent"),
+    ("status", "title", "more_charges", "inconsistent"),
     [
-        ("cancelled", 9, [Charge("undone", CENTS, refunded=True)], 0),
-        ("cancelled", 9, [Charge("undone", CENTS)], 1),
-        ("cancelled", 9, [Charge("sold", CENTS)], 1),
-        ("cancelled", 9, [Charge("unknown", CENTS)], 1),
-        ("reserved", 8, [], 2),
+        ("cancelled", "Emma", [Charge("undone", 900, refunded=True)], 0),
+        ("cancelled", "Emma", [Charge("undone", 900)], 1),
+        ("cancelled", "Emma", [Charge("sold", 900)], 1),
+        ("cancelled", "Emma", [Charge("unknown", 900)], 1),
+        ("cancelled", "Middlemarch", [], 2),
+        ("paid", "Emma", [], 1),
     ],
 )
-def test_audit_compares_both_sides(status, copies, more_charges, inconsistent):
-    states, shop = (
-        {"sold": "COMMITTED", "undone": "COMPENSATED"},
-        ShopData({"sold": "confirmed", "undone": status}, copies),
-    )
-    assert audit(states, shop, [Charge("sold", CENTS), *more_charges])[1] == inconsistent
+def test_audit_compares_both_sides(status, title, more_charges, inconsistent):
+    states = {"sold": "COMMITTED", "undone": "COMPENSATED"}
+    shop = ShopData({"sold": "confirmed", "undone": status}, [("sold", title)], COPIES | {"Emma": 9})
+    assert audit(states, shop, [Charge("sold", 900), *more_charges], {})[1] == inconsistent
 
 
 def test_guide_quotes_the_application():
-    code = "".join(path.read_text("utf-8") for path in (CHECKOUT / "participants" / "django_shop").glob("*.py"))
+    code = "".join(path.read_text("utf-8") for path in SHOP.glob("*.py"))
     assert [quoted for quoted in blocks(GUIDE, "python") if quoted not in code] == []

@@ -1,0 +1,145 @@
+"""Tests the views with the real steps and coordinator. Run `pytest participants/django_shop`."""
+
+import time
+from collections.abc import Iterator
+from datetime import timedelta
+from pathlib import Path
+from unittest.mock import patch
+from uuid import UUID, uuid4
+
+import pytest
+from django.core.management import call_command
+from django.test import Client, override_settings
+
+from django_shop import vendor
+from django_shop.checkout import provider, sagas
+from django_shop.models import Book, Order
+from django_shop.payment_api import DECLINED_CARD, LOST_REPLY_CARD, PaymentApi, payment_api
+
+
+@pytest.fixture
+def api(transactional_db: None, tmp_path: Path) -> Iterator[PaymentApi]:
+    call_command("loaddata", "books")
+    sagas.cache_clear()
+    with override_settings(LEDGER_URL=f"sqlite:///{tmp_path}/sagas.db"), payment_api() as api, sagas():
+        provider.http.base_url = api.url
+        yield api
+
+
+def place(title: str, *, card: str = "visa", until: str = "paid") -> UUID:
+    """Order a book, and wait until the order has a status."""
+    order = uuid4()
+    assert Client().post("/orders", {"order_id": order, "title": title, "card": card}).status_code == 202
+
+    deadline = time.monotonic() + 60
+    while (status := Order.objects.get(pk=order).status) != until:
+        assert time.monotonic() < deadline, f"the order is still {status}"
+        time.sleep(0.05)
+    return order
+
+
+def swap(order: UUID, title: str, request_id: UUID | None = None) -> object:
+    return Client().post(f"/orders/{order}/swap", {"request_id": request_id or uuid4(), "title": title}).json()
+
+
+def cancel(order: UUID) -> object:
+    return Client().post(f"/orders/{order}/cancel").json()
+
+
+def stock() -> dict[str, int]:
+    return {book.title: book.copies for book in Book.objects.exclude(copies=0)}
+
+
+def test_a_cancellation_after_a_swap_refunds_everything(api: PaymentApi) -> None:
+    order = place("Middlemarch")
+
+    assert swap(order, "Emma") == {"cents": 900}
+    assert api.paid() == [900]
+
+    assert cancel(order) == {"status": "cancelled"}
+    assert api.paid() == []
+    assert stock() == {"Emma": 10, "Middlemarch": 10}
+
+
+def test_a_failed_swap_keeps_the_book(api: PaymentApi, client: Client) -> None:
+    order = place("Middlemarch")
+
+    assert swap(order, "Ulysses") == {"error": "SOLD_OUT"}
+    assert swap(order, "Middlemarch") == {"error": "ALREADY_ORDERED"}
+    api.declined_cards.add("visa")
+    assert swap(order, "Emma") == {"error": "CARD_DECLINED"}
+
+    assert client.get(f"/orders/{order}").json() == {"status": "paid", "books": ["Middlemarch"]}
+    assert api.paid() == [1200]
+    assert stock() == {"Emma": 10, "Middlemarch": 9}
+
+
+def test_lost_replies_and_repeated_requests_count_once(api: PaymentApi, client: Client) -> None:
+    order = place("Middlemarch", card=LOST_REPLY_CARD)
+    again = client.post("/orders", {"order_id": order, "title": "Middlemarch", "card": LOST_REPLY_CARD})
+    assert again.json() == {"status": "paid"}
+
+    first = uuid4()
+    assert swap(order, "Emma", first) == {"cents": 900}
+    assert swap(order, "Middlemarch") == {"cents": 1200}
+    assert swap(order, "Emma", first) == {"cents": 900}
+    assert api.paid() == [1200]
+    assert stock() == {"Emma": 10, "Middlemarch": 9}
+
+    assert cancel(order) == cancel(order) == {"status": "cancelled"}
+    assert swap(order, "Emma", first) == {"cents": 900}
+    assert swap(order, "Emma") == {"error": "TOO_LATE"}
+    assert [charge.refunded for charge in api.charges.values()] == [True] * 3
+
+
+def test_a_swap_outlasts_its_request_in_an_outage(api: PaymentApi) -> None:
+    order = place("Middlemarch")
+    request_id = uuid4()
+
+    with (
+        patch.object(provider, "charge", side_effect=vendor.Unreachable),
+        patch("django_shop.views.WAIT", timedelta(seconds=0.5)),
+    ):
+        assert swap(order, "Emma", request_id) == {"error": "TRY_AGAIN"}
+
+    assert swap(order, "Emma", request_id) == {"cents": 900}
+    assert api.paid() == [900]
+
+
+def test_a_cancellation_interrupts_a_swap(api: PaymentApi) -> None:
+    order = place("Middlemarch")
+    request_id = uuid4()
+
+    with patch.object(provider, "charge", side_effect=vendor.Unreachable):
+        with patch("django_shop.views.WAIT", timedelta(seconds=0.5)):
+            assert swap(order, "Emma", request_id) == {"error": "TRY_AGAIN"}
+        assert cancel(order) == {"status": "cancelled"}
+
+    assert swap(order, "Emma", request_id) == {"error": "TOO_LATE"}
+    assert api.paid() == []
+    assert stock() == {"Emma": 10, "Middlemarch": 10}
+
+
+def test_nothing_changes_after_the_cooling_off_period(api: PaymentApi) -> None:
+    with override_settings(COOLING_OFF=timedelta(0)):
+        order = place("Middlemarch", until="confirmed")
+
+    assert swap(order, "Emma") == {"error": "TOO_LATE"}
+    assert cancel(order) == {"error": "TOO_LATE"}
+    assert api.paid() == [1200]
+
+
+def test_a_sold_out_book_or_a_declined_card_cancels_the_order(api: PaymentApi) -> None:
+    place("Ulysses", until="cancelled")
+    place("Emma", card=DECLINED_CARD, until="cancelled")
+
+    assert api.charges == {}
+    assert stock() == {"Emma": 10, "Middlemarch": 10}
+
+
+@pytest.mark.django_db
+def test_an_invalid_order_is_not_saved(client: Client) -> None:
+    response = client.post("/orders", {"order_id": uuid4(), "title": "Emma"})
+
+    assert response.json() == {"error": {"card": ["This field is required."]}}
+    assert not Order.objects.exists()
