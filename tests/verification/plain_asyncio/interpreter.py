@@ -43,7 +43,9 @@ class Interpreter:
         raise Rejected(", ".join(self._seen[-10:]) or "nothing", reason="CANCELLED")
 
     async def _evaluate(self, node):
-        if node.children:
+        if node.kind in ("savepoint", "compensated_savepoint"):
+            outcome = await self._savepoint(node)
+        elif node.children:
             outcome = await self._branch(node)
         elif node.kind in WAITS:
             outcome = await self._backend.wait(node)
@@ -74,12 +76,8 @@ class Interpreter:
                 await self._all_or_nothing(node.children)
             case "wait_each":
                 return await self._first_to_finish(node.children, len(node.children))
-            case "race" | "careless_race":
+            case "race" | "careless_race" | "savepoint_race":
                 return await self._race(node)
-            case "savepoint" | "compensated_savepoint":
-                return await self._savepoint(node)
-            case "savepoint_race":
-                return await self._first_to_finish(node.children, 1)
         return None
 
     async def _savepoint(self, node):
