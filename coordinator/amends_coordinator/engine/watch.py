@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, NamedTuple, Self, TypeAlias
 from amends_coordinator.core.model.client import REPLY_INFIX
 from amends_coordinator.core.model.ids import SagaId, StepName
 from amends_coordinator.core.model.states import IntentState, SagaState
+from amends_coordinator.engine.bursts import Bursts
 from amends_coordinator.ports.engine import StoppingError, TooManyWatchersError, UnknownSagaError
 from amends_coordinator.ports.ledger import LedgerError, LedgerUnavailableError, StoredSaga
 from amends_coordinator.sizes import LARGE_BYTES
@@ -146,6 +147,7 @@ class WatchHub:
         self._context = context
         self._supervisor = supervisor
         self._subscriptions: _Table = {}
+        self._questions = Bursts()
         self._watcher_count = 0
         self._timer: asyncio.TimerHandle | None = None
         self._poll_task: asyncio.Task[None] | None = None
@@ -158,7 +160,7 @@ class WatchHub:
         wakes = ends_wait if step is None else partial(_has_result, step)
         with self.subscribe(saga_id, wakes, takes_outlines=True, reloads=True) as subscription:
             # Another node's command may have outdated the copy in memory. That matters only if the copy is returned.
-            exists = await self._snapshot(saga_id, subscription, may_lag=True) is not None
+            exists = await self._snapshot(saga_id, subscription, step, may_lag=True) is not None
             if exists and not self._stopping:
                 stored = await subscription.until(deadline_s)
                 if stored is not None:
@@ -167,7 +169,7 @@ class WatchHub:
             # The wait now returns any version, so the subscription must keep a large one too.
             subscription.reloads = False
             if subscription.version and (self._context.ledger.shared or subscription.latest is None):
-                stored = await self._snapshot(saga_id, subscription)
+                stored = await self._snapshot(saga_id, subscription, step)
                 return subscription.latest or stored
             return subscription.latest
 
@@ -252,7 +254,7 @@ class WatchHub:
         return Subscription(self._subscriptions, saga_id, wakes, takes_outlines=takes_outlines, reloads=reloads)
 
     async def _snapshot(
-        self, saga_id: SagaId, subscription: Subscription, *, may_lag: bool = False
+        self, saga_id: SagaId, subscription: Subscription, step: StepName | None = None, *, may_lag: bool = False
     ) -> StoredSaga | None:
         """Offer the saga's current version to a subscription, and return it.
 
@@ -265,7 +267,9 @@ class WatchHub:
             is_usable = is_final or (may_lag and not subscription.wakes(stored.saga))
             if not is_usable:
                 stored = None
-        stored = stored or await self._context.ledger.load_outline(saga_id)
+        if stored is None:
+            load = partial(self._context.ledger.load_outline, saga_id)
+            stored = await (self._questions.load(saga_id, load) if step and REPLY_INFIX in step else load())
         if stored is not None:
             subscription.offer(stored)
         return stored

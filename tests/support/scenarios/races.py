@@ -198,9 +198,9 @@ async def close(handle):
     return (await handle.result(BOUND)).text
 
 
-async def check_against(address):
+async def check_against(address, module=__name__):
     """Return what `amends check` prints when it replays the unfinished sagas without a finding."""
-    command = [sys.executable, "-m", "amends.cli", "check", __name__, "--against", address]
+    command = [sys.executable, "-m", "amends.cli", "check", module, "--against", address]
     result = await asyncio.to_thread(subprocess.run, command, cwd=CHECKOUT, capture_output=True, text=True)
     assert result.returncode == 0, result.stdout + result.stderr
     return result.stderr

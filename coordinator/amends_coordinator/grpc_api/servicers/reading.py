@@ -14,7 +14,7 @@ from amends_coordinator.auth.caller import current_caller
 from amends_coordinator.auth.errors import PermissionDeniedError
 from amends_coordinator.auth.redaction import may_be_masked
 from amends_coordinator.core.functions.signals import reply_step
-from amends_coordinator.core.model.client import REPLY_INFIX
+from amends_coordinator.core.model.client import REPLY_INFIX, FunctionPlan
 from amends_coordinator.core.model.ids import StepName, declared_name
 from amends_coordinator.core.model.plan import ForEachPlan
 from amends_coordinator.core.model.states import ACTION, RUNNING
@@ -159,7 +159,7 @@ class SagaReader:
         step = StepName(checks.text("step", request.step, _STEP, example="book")) if request.step else None
         checks.raise_if_any()
 
-        if step is not None:
+        if step is not None and not request.event_id:
             await self._check_awaited_step(saga_id, step)
         stored = _require_saga(saga_id, await self._runner.wait(saga_id, timeout_s=timeout_s, step=step))
 
@@ -173,7 +173,7 @@ class SagaReader:
         if step is not None:
             response.step.step = step
             # After a restore, the step may answer another caller's question.
-            signal, _, _ = step.rpartition(REPLY_INFIX)
+            signal = step.rpartition(REPLY_INFIX)[0]
             if not request.event_id or reply_step(stored.saga, signal, request.event_id) == step:
                 response.event_id = request.event_id
                 await self._write_result(response.step, stored, definition, step)
@@ -209,6 +209,8 @@ class SagaReader:
         if action.response is not None:
             await _authorize_whole_response(stored.saga, definition, step)
         message.CopyFrom(lean_intent_message(stored, action, definition, self._ledger_name))
+        if action.is_reply and isinstance(stored.saga.plan, FunctionPlan):  # The CLI needs its types.
+            message.template_version = stored.saga.plan.added[step].template.version
 
     async def WatchSaga(self, request: pb.WatchSagaRequest, context: Context) -> AsyncGenerator[bytes]:
         checks = Checks()
