@@ -19,9 +19,9 @@ from __future__ import annotations
 import asyncio
 import time
 from contextvars import Context, copy_context
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, NoReturn, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, cast
 
 import grpc
 
@@ -54,6 +54,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine, Iterator
 
     from amends._client.handle import SagaHandle
+    from amends._definition.steps import Step
     from amends.testing._matrix.cases import AnySaga, FaultCase
     from amends.testing._matrix.environment import Environment
     from amends.testing._matrix.faults import Send
@@ -95,6 +96,21 @@ class Timing:
 
     rest_s: float = 300.0
     too_late_s: float = 10.0
+
+
+class _Event(NamedTuple):
+    signal: Step[None, Any] | str
+    value: object
+    id: str
+
+
+@dataclass
+class _Turns:
+    """One name in `signals=`, with those before it. `taken` is set once a function has taken all its values."""
+
+    name: str
+    earlier: dict[str, _Turns]
+    taken: asyncio.Event = field(default_factory=asyncio.Event)
 
 
 class CaseRunner:
@@ -516,14 +532,18 @@ class CaseRunner:
         path = child.path if child else ""
         saga = child.saga if child else self.script.saga
         owner = saga.name if child and saga else ""
-        served: set[str] = set()
+        served: dict[str, _Turns] = {}
         for key, message in self._matrix.signals.items():
             saga_name, _, name = key.rpartition(".")
             if saga_name == owner:
-                served.add(name)
-                deliver = self._deliver_in_turn if isinstance(saga, Trace) else self._deliver_signal
+                turns = _Turns(name, earlier=dict(served))
+                served[name] = turns
+                if isinstance(saga, Trace):
+                    delivery = self._deliver_in_turn(saga_id, path, saga, turns, message)
+                else:
+                    delivery = self._deliver_signal(saga_id, path, name, message)
                 # A child's start calls this in the coordinator's context, which lacks the saga's lane in a race.
-                self._context.run(self._spawn, deliver(saga_id, path, name, message))
+                self._context.run(self._spawn, delivery)
 
         for injector in self.script.injectors:
             step = injector.at.step.removeprefix(path)
@@ -531,24 +551,42 @@ class CaseRunner:
             if isinstance(injector, SignalFault) and is_due_here and (signal_of(step) or step) not in served:
                 self._spawn(self._interrupt_timer(self.script.waits[saga_id, step], injector))
 
-    async def _deliver_in_turn(self, saga_id: str, path: str, name: str, given: object) -> None:
+    async def _deliver_in_turn(self, saga_id: str, path: str, trace: Trace, turns: _Turns, given: object) -> None:
         """Serve a function's waits for one name. A signal that misses its wait goes to the next, so a loop can end."""
         messages = cast("list[object]", given) if isinstance(given, list) else [given]
         number = 0
-        for message in messages:
+        for position, message in enumerate(messages, start=1):
             is_taken = False
+            event = (
+                message
+                if isinstance(message, Webhook)
+                else _Event(trace.signal(turns.name), message, f"event-{position}")
+            )
             while not is_taken:
                 number += 1
-                step = wait_step(name, number)
-                self._spawn(self._deliver_signal(saga_id, path, step, message))
+                step = wait_step(turns.name, number)
+                has_turn = partial(self._has_turn, saga_id, trace, turns, step)
+                self._spawn(self._deliver_signal(saga_id, path, step, event, has_turn))
                 await self.script.waits[saga_id, step].ended.wait()
                 is_taken = self.script.states[path + step] == SUCCEEDED
+        turns.taken.set()
+
+    async def _has_turn(self, saga_id: str, trace: Trace, turns: _Turns, step: str) -> bool:
+        """Let a `receive` first take the signals that come earlier in `signals=`, and return whether it still waits."""
+        rivals = [rival for rival in trace.rivals.get(step, ()) if signal_of(rival) in turns.earlier]
+        for name in map(signal_of, rivals):
+            await turns.earlier[name].taken.wait()
+            for provider in self._providers:
+                if (provider.saga_id, signal_of(provider.step)) == (saga_id, name):
+                    async with provider.sending:  # A webhook may have further events.
+                        pass
+        return not any(self.script.waits[saga_id, rival].ended.is_set() for rival in rivals)
 
     def _sender(
         self, saga_id: str, path: str, step: str, message: object, delivery: Delivery | None
     ) -> Callable[[], Awaitable[bool | None]]:
         if not isinstance(message, Webhook):
-            return partial(self._signal, saga_id, signal_of(step) or step, message)
+            return partial(self._signal, saga_id, step, message)
 
         provider = Provider(
             message,
@@ -565,7 +603,9 @@ class CaseRunner:
         self._providers.append(provider)
         return provider.send
 
-    async def _deliver_signal(self, saga_id: str, path: str, name: str, message: object) -> None:
+    async def _deliver_signal(
+        self, saga_id: str, path: str, name: str, message: object, has_turn: Callable[[], Awaitable[bool]] | None = None
+    ) -> None:
         """Send a signal when its step begins to wait, or as the case's fault says."""
         step = path + name
         signal_faults = (injector for injector in self.script.injectors if isinstance(injector, SignalFault))
@@ -575,6 +615,8 @@ class CaseRunner:
 
         if delivery is not Delivery.EARLY:
             await self.script.waits[saga_id, name].began.wait()
+            if has_turn and not await has_turn():
+                return
         if fault is not None:
             fault.fires(step, ACTION)
         if delivery is Delivery.AFTER_KILL:
@@ -605,11 +647,12 @@ class CaseRunner:
             await self.abort()
 
     async def _signal(self, saga_id: str, step: str, message: object) -> bool:
+        event = message if isinstance(message, _Event) else _Event(step, message, "")
         try:
-            await self._environment.client.signal(saga_id, step, message)
+            await self._environment.client.signal(saga_id, event.signal, event.value, event_id=event.id)
         except AmendsError as error:
             if not isinstance(error, SignalNotExpectedError):
-                self.add_finding(f"the signal of {step} failed: {error}")
+                self.add_finding(f"the signal of {signal_of(step) or step} failed: {error}")
             return False
         return True
 

@@ -13,6 +13,7 @@ from amends.testing._matrix import catalogue
 from amends.testing._matrix.cases import BACK, EITHER, FORWARD, TRANSIENT_FAULTS, Cases, forced_rollback, lost_replies
 from amends.testing._matrix.faults import ACTION
 from amends.testing._matrix.invariants import SUCCEEDED
+from amends.testing._matrix.traces import Trace
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -62,6 +63,10 @@ class FunctionCases(Cases):
         return forced_rollback(step.name) if self._can_roll_back(step) else lost_replies(step)
 
     def _of_step(self, step: AnyStep) -> Iterator[FaultCase]:
+        rivals = self._saga.rivals.get(step.name, []) if isinstance(self._saga, Trace) else []
+        if any(self._actions_by_step.get(rival) != "DROPPED" for rival in rivals if rival != step.name):
+            return  # The cases of a `receive` belong to the wait that has ended it.
+
         is_tried = step.name in self._tried
         if is_tried and not self._can_roll_back(step):
             yield from (replace(case, ends=FORWARD) for case in super()._of_step(step))

@@ -102,7 +102,8 @@ class FaultMatrix(Generic[In, Out]):
             with `on_timeout="continue"` may be left out. It then times out, so that its other branch is tested.
             The name of a child's wait starts with the name of its saga, as in "shipment.delivered". A `Webhook`
             in place of a signal delivers events through your own handler. A saga function may get a list, whose values
-            its waits for that name take in turn. Any of its signals may be left out.
+            its waits for that name take in turn. Any of its signals may be left out, and a key may be a `Signal`. A
+            `receive` of several signals gets them in the order of this mapping.
         metadata: The saga's metadata, as for `SagaClient.start`.
         scenarios: Further inputs and worlds, each with its outcome. The calls that they reach get faults too.
         key_conflicts: The hosts of HTTP APIs that answer 409 while an idempotency key is in use, such as
@@ -117,7 +118,7 @@ class FaultMatrix(Generic[In, Out]):
         input: In | Call[In, Out],  # noqa: A002 - the word that definitions use
         world: WorldMaker,
         forbid: Collection[Trait] = (),
-        signals: Mapping[str, object] | None = None,
+        signals: Mapping[Any, object] | None = None,
         metadata: Mapping[str, str] | None = None,
         scenarios: Iterable[Scenario[In]] = (),
         key_conflicts: Collection[str] = (),
@@ -182,7 +183,7 @@ class FaultMatrix(Generic[In, Out]):
         world: ConcurrentWorldMaker,
         name: str | None = None,
         forbid: Collection[Trait] = (),
-        signals: Mapping[str, object] | None = None,
+        signals: Mapping[Any, object] | None = None,
         metadata: Mapping[str, str] | None = None,
     ) -> FaultMatrix[Any, None]: ...
 
@@ -195,7 +196,7 @@ class FaultMatrix(Generic[In, Out]):
         world: ConcurrentWorldMaker,
         name: str | None = None,
         forbid: Collection[Trait] = (),
-        signals: Mapping[str, object] | None = None,
+        signals: Mapping[Any, object] | None = None,
         metadata: Mapping[str, str] | None = None,
     ) -> FaultMatrix[Any, None]: ...
 
@@ -208,7 +209,7 @@ class FaultMatrix(Generic[In, Out]):
         world: ConcurrentWorldMaker,
         name: str | None = None,
         forbid: Collection[Trait] = (),
-        signals: Mapping[str, object] | None = None,
+        signals: Mapping[Any, object] | None = None,
         metadata: Mapping[str, str] | None = None,
     ) -> FaultMatrix[Any, None]:
         """Create a matrix that runs several sagas at once, under many interleavings of their handlers.

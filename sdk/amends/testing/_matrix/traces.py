@@ -9,7 +9,7 @@ from amends._definition.references import Scope
 from amends._definition.steps import Step, StepKind, StepOptions
 from amends._shared.saga_functions import COMPENSATION_SUFFIX, LAUNCH_STEP, signal_of
 from amends.participant._runs.run import Run
-from amends.participant._runs.steps import AskedCompensation, AskedWait
+from amends.participant._runs.steps import AskedCompensation, AskedReply, AskedWait
 from amends.testing._matrix.faults import (
     ACTION,
     INJECTED_REASON,
@@ -41,6 +41,7 @@ class Trace(Fragment):
         asked: The steps that it declares or its runs have asked for, by name.
         tried: The names of those that `try_call` runs.
         compensated: The names of those whose compensation the function has asked for.
+        rivals: For each wait, all the waits of the same `receive`.
     """
 
     def __init__(self, function: Saga[Any, Any]) -> None:
@@ -50,11 +51,16 @@ class Trace(Fragment):
         self._steps += function.steps_once_compensated
         self.tried: set[str] = set()
         self.compensated: set[str] = set()
+        self.rivals: dict[str, list[str]] = {}
         self._function = function
         self._ended: list[Step[Any, Any]] = []
 
     def definition(self) -> saga_definition_pb2.SagaDefinition:
         return self._function.definition()
+
+    def signal(self, name: str) -> Step[None, Any] | str:
+        """Return the step that has a signal's declared type, if there is one."""
+        return next((step for step in self._function.steps if step.name == name), name)
 
     def record(self, name: str, state: str) -> None:
         """Follow a write of an action. The launch and queued signals are not steps."""
@@ -102,6 +108,7 @@ class TracedRun(Run):
         self._trace = trace
         self._path = path
         self._injectors = injectors
+        self._waits_by_outcome: dict[object, list[str]] = {}
 
     def ask(self, step: AskedCall | AskedWait) -> None:
         super().ask(step)
@@ -121,9 +128,12 @@ class TracedRun(Run):
                 begins_once_compensated=False,
             )
             self._trace.asked.setdefault(step.name, wait)
+            rivals = self._waits_by_outcome.setdefault(step.outcome, [])
+            rivals.append(step.name)
+            self._trace.rivals[step.name] = rivals
         elif isinstance(step, AskedCompensation):
             self._trace.compensated.add(step.name.removesuffix(COMPENSATION_SUFFIX))
-        elif step.is_tried:
+        elif step.is_tried and not isinstance(step, AskedReply):
             self._trace.tried.add(step.name)
 
     async def drive(self, function: Callable[[], Awaitable[EndRunRequest]]) -> EndRunRequest:
@@ -150,7 +160,7 @@ class TracedRun(Run):
         """No write shows a cancellation until the function waits again or ends."""
         for injector in self._injectors:
             wait = self.asked.get(injector.at.step.removeprefix(self._path))
-            if isinstance(injector, SignalBeforeEnd) and wait is not None and wait.outcome.cancelled():
+            if isinstance(injector, SignalBeforeEnd) and wait is not None and wait.outcome.done():
                 injector.wait_ended()
 
     def _force_rollback(self) -> None:

@@ -58,7 +58,7 @@ class Webhook:
         signals={"payment": Webhook(deliver, "pending", "paid")}
 
     The matrix delivers the events in order: when the wait begins, or early, late or repeatedly as a case says. Some
-    cases make the client's `signal` raise `CoordinatorUnavailableError`.
+    cases make the client's `signal` raise `CoordinatorUnavailableError`, and its `ask` raise `ReplyTimeoutError`.
 
     If the function raises, the matrix delivers that event again, as a provider would. So raise for a status other than
     2xx. The matrix tries nine times in about four minutes. It then warns, and goes on to the next event. An early
@@ -202,6 +202,7 @@ class Provider:
     path: str
     step: str
     delivery: Delivery | None
+    sending: asyncio.Lock = field(default_factory=asyncio.Lock)
     _transport: _FailingTransport | None = None
     _delivered_s: float = math.inf
     _advice: str = DROPPED_ADVICE
@@ -210,8 +211,9 @@ class Provider:
         """Deliver each event until the handler accepts it."""
         if self.delivery in (Delivery.REQUEST_LOST, Delivery.REPLY_LOST):
             self._transport = _FailingTransport(self.environment, self.delivery)
-        for event in self.webhook.events:
-            await self._deliver(event)
+        async with self.sending:
+            for event in self.webhook.events:
+                await self._deliver(event)
         self._delivered_s = min(self._delivered_s, asyncio.get_running_loop().time())
 
     async def check(self, root_id: str, *, has_crashed: bool) -> None:

@@ -10,6 +10,7 @@ from enum import StrEnum
 from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeAlias, TypeVar
 
 from amends._definition.methods import Call
+from amends._definition.signals import Signal
 from amends._definition.unused_calls import note_used
 from amends.errors import DefinitionError
 from amends.results import Committed, Compensated, CompensationFailed
@@ -98,7 +99,7 @@ class Scenario(Generic[In_co]):
         expect: How the saga ends without a fault: `Committed`, `Compensated` or `CompensationFailed`.
         input: The saga's input, or its call.
         world: Creates the world of each case.
-        signals: The signal or `Webhook` of each wait of a declared saga. A wait that is left out gets none.
+        signals: The signal or `Webhook` of each wait, as for the matrix. A wait that is left out gets none.
         metadata: The metadata of a declared saga.
         program: The program of a client-driven saga.
 
@@ -111,7 +112,7 @@ class Scenario(Generic[In_co]):
     expect: type[End]
     input: In_co | Call[Any, Any] | None = None
     world: WorldMaker | None = None
-    signals: Mapping[str, object] | None = None
+    signals: Mapping[Any, object] | None = None
     metadata: Mapping[str, str] | None = None
     program: Program | None = None
 
@@ -123,7 +124,8 @@ class Scenario(Generic[In_co]):
                 f"scenario {self.name!r}: expect= must be the class Committed, Compensated or CompensationFailed, "
                 f"got {self.expect!r}"
             )
-        signals_of(self.signals)
+        if self.signals is not None:
+            object.__setattr__(self, "signals", signals_of(self.signals))
         kept_input(self.input)
 
 
@@ -134,9 +136,9 @@ def kept_input(given: Any) -> Any:
     return given
 
 
-def signals_of(given: Mapping[str, object] | None) -> dict[str, object]:
+def signals_of(given: Mapping[Any, object] | None) -> dict[str, object]:
     """Read `signals=`, or raise `DefinitionError`."""
-    signals = dict(given or {})
+    signals = {key.name if isinstance(key, Signal) else key: value for key, value in dict(given or {}).items()}
     for step, signal in signals.items():
         if inspect.isroutine(signal):
             raise DefinitionError(f"the signal of {step!r} is a function; pass Webhook(deliver, event) instead")
