@@ -1,4 +1,4 @@
-"""`make bench-waits`: measures what saga functions cost while they sleep, and how long their loops of waits take."""
+"""`make bench-waits`: measures what saga functions cost while they sleep, and how long waits and questions take."""
 
 from __future__ import annotations
 
@@ -6,15 +6,18 @@ import argparse
 import asyncio
 import time
 from datetime import timedelta
+from statistics import median
 
 from amends import Committed, Saga
 from benchmarks.limits import functions
 from benchmarks.limits.harness import MEMORY_CAP_BYTES, started
-from benchmarks.limits.sleepers import query
+from benchmarks.limits.sleepers import query, until
 from benchmarks.limits.steps import Work, work
 from benchmarks.measuring import Figures, peak_rss_bytes, publish
 
 IDLE_S = 10
+REST_S = 0.05
+"""Lets the previous run end, so that each measured request is alone."""
 LEDGER_BYTES = "SELECT page_count * page_size FROM pragma_page_count(), pragma_page_size()"
 
 sleeping_saga = Saga("sleeping", input=functions.Loop, timeout=timedelta(days=2))
@@ -45,7 +48,33 @@ async def loop(count: int) -> Figures:
         return {f"loop_{count}_s": time.monotonic() - began_s}
 
 
-async def measure(*, sagas: int, waits: int) -> Figures:
+async def questions(count: int) -> Figures:
+    """Alternate between a function of three steps, and the first question to a function that is suspended after 20."""
+    run_times_s: list[float] = []
+    ask_times_s: list[float] = []
+    async with started(functions.CASES[0], MEMORY_CAP_BYTES) as trial:
+        await functions.serve(trial)
+        handles = [await trial.client.start(functions.answering_function(20)) for _ in range(count)]
+        await until(trial, "SELECT count(*) FROM intent WHERE step = 'echo-1'", count)
+
+        for handle in handles:
+            await asyncio.sleep(REST_S)
+            began_s = time.monotonic()
+            assert isinstance(await trial.client.run(functions.short_function(3)), Committed)
+            run_times_s.append(time.monotonic() - began_s)
+
+            await asyncio.sleep(REST_S)
+            began_s = time.monotonic()
+            assert await handle.ask(functions.echo, 1, event_id="first") == 1
+            ask_times_s.append(time.monotonic() - began_s)
+
+    return {"three_steps_median_ms": median(run_times_s) * 1e3, "ask_median_ms": median(ask_times_s) * 1e3}
+
+
+async def measure(*, sagas: int, waits: int, asks: int) -> Figures:
+    if asks:
+        return await questions(asks)
+
     figures = await sleepers("declared", sleeping_saga, sagas)
     figures |= await sleepers("function", functions.sleeping_function, sagas)
     return figures | await loop(waits // 10) | await loop(waits)
@@ -55,6 +84,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--sagas", type=int, default=100_000)
     parser.add_argument("--waits", type=int, default=1_000, help="of the longer loop")
+    parser.add_argument("--asks", type=int, default=0, help="time this many questions instead")
     publish("bench-waits", asyncio.run(measure(**vars(parser.parse_args()))))
 
 

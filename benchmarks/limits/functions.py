@@ -7,13 +7,14 @@ import uuid
 from dataclasses import dataclass
 from datetime import timedelta
 
-from amends import Compensated, Rejected, Retry, RunningSaga, Saga, Service
+from amends import Compensated, Rejected, Retry, RunningSaga, Saga, Service, Signal
 from benchmarks.limits.harness import Case, Trial
 from benchmarks.limits.sleepers import copy_saga, query, restart, until
 from benchmarks.limits.steps import Work, work, worker
 
 MAX_STEPS = 2_000
 functions = Service("limits.Functions")
+echo = Signal("echo", int, reply=int)
 
 
 @dataclass
@@ -39,6 +40,19 @@ async def sleeping_function(saga: RunningSaga, loop: Loop) -> None:
 async def waiting_loop(saga: RunningSaga, loop: Loop) -> None:
     for number in range(loop.count):
         await saga.sleep(f"s{number}", timedelta(milliseconds=1))
+
+
+@functions.saga(timeout=timedelta(hours=1))
+async def short_function(saga: RunningSaga, steps: int) -> None:
+    for _ in range(steps):
+        await saga.call(work(Work()))
+
+
+@functions.saga(timeout=timedelta(hours=1), signals=[echo])
+async def answering_function(saga: RunningSaga, steps: int) -> None:
+    await short_function.function(saga, steps)
+    while event := await saga.receive(echo):
+        await saga.reply(event, event.value)
 
 
 async def serve(trial: Trial) -> None:

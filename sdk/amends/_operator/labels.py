@@ -2,7 +2,7 @@
 
 from amends._shared.formats import duration, enum_word
 from amends._shared.repair import LOCK_CHAIN_LIMIT, cause_name, resolution_advice
-from amends._shared.saga_functions import LAUNCH_STEP, is_queued_step, signal_of
+from amends._shared.saga_functions import LAUNCH_STEP, REPLY_INFIX, is_queued_step, signal_of
 from amends.v1.saga_pb2 import OUTCOME_SUCCEEDED, Attempt, DeadLetter, Direction, Intent, Outcome, Saga
 
 MAX_IGNORED_SIGNALS = 10
@@ -77,6 +77,8 @@ def work_label(intent: Intent) -> str:
         return f"(a sleep of {duration(intent.sleep_duration.ToMicroseconds())})"
     if signal := signal_of(intent.step):
         return f"({'an early' if is_queued_step(intent.step) else 'a wait for the'} signal {signal})"
+    if REPLY_INFIX in intent.step and not intent.attempt_count:
+        return f"(the answer to a question {intent.step.rpartition(REPLY_INFIX)[0]})"
     return intent.method
 
 

@@ -12,6 +12,7 @@ SLICE = (
     FunctionScenario("pivot", 1),
     FunctionScenario("card", 1),
     FunctionScenario("offer offer", 0, event_ids=True),
+    FunctionScenario("card reply", 0, event_ids=True, relays=True),
     FunctionScenario("call child", 0),
     FunctionScenario("pivot pivot retriable", 0, queues=True),
     FunctionScenario("card stop", 0),

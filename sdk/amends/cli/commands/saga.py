@@ -4,16 +4,19 @@ import asyncio
 import shlex
 from contextlib import suppress
 from dataclasses import replace
+from datetime import timedelta
 from typing import Annotated
 
 import typer
 
 from amends._client.handle import wait_for_outcome
+from amends._client.signals import reply_to
 from amends._operator.errors import USAGE, CommandError
-from amends._operator.filters import read_headers, read_labels
+from amends._operator.filters import read_headers, read_labels, read_timeout
 from amends._operator.labels import is_sleep
-from amends._operator.payloads import SagaEncoder, pack_payload, pool_of, read_payload
+from amends._operator.payloads import SagaEncoder, dump_json, pack_payload, payload_json, pool_of, read_payload
 from amends._shared.formats import cut, instant
+from amends._shared.payloads.rules import BOX, payload_form
 from amends.cli.commands.rerun import rerun
 from amends.cli.commands.watch import follow_saga, run_until_interrupted, watch
 from amends.cli.connection import DEFAULT_COORDINATOR, Coordinator, call, connect
@@ -32,7 +35,7 @@ from amends.cli.render.rows import saga_rows
 from amends.cli.render.show import console, print_lines, saga_state, wait_text
 from amends.cli.render.views import Display, SagaDetail
 from amends.cli.steps import require_calls
-from amends.errors import CoordinatorUnavailableError
+from amends.errors import CoordinatorUnavailableError, NoReplyError, ReplyTimeoutError
 from amends.keys import new_saga_id
 from amends.v1.operator_service_pb2 import RunSagaNowRequest, TerminateSagaRequest
 from amends.v1.saga_pb2 import Saga
@@ -46,6 +49,13 @@ from amends.v1.saga_service_pb2 import (
 )
 
 SagaId = Annotated[str, typer.Argument(metavar="ID", callback=trimmed, help="The saga's id.", show_default=False)]
+SignalValue = Annotated[
+    str | None, typer.Option(metavar="JSON|@FILE", help="The signal's value, if it has one. @- reads standard input.")
+]
+
+REFUSED = 3
+NO_REPLY = 4
+NO_REPLY_YET = 5
 
 saga_commands = command_group("Start, inspect and control sagas.")
 
@@ -216,22 +226,79 @@ def abort(saga_id: SagaId, reason: Reason, coordinator: Coordinator = DEFAULT_CO
 def signal(
     saga_id: SagaId,
     step: Annotated[str, typer.Argument(metavar="STEP", callback=trimmed, help="The step that takes the signal.")],
-    payload: Annotated[str, typer.Option(metavar="JSON|@FILE", help="The signal. @- reads standard input.")],
+    payload: SignalValue = None,
     event_id: Annotated[str, typer.Option(metavar="ID", help="Tells the equal signals of a saga function apart.")] = "",
     reason: Reason = "",
     coordinator: Coordinator = DEFAULT_COORDINATOR,
 ) -> None:
     """Send a signal, such as an approval, to a saga. It may arrive early, and is safe to repeat."""
-    value = read_payload(payload, "--payload")
-    saga = call(coordinator, lambda api: api.sagas.GetSaga, GetSagaRequest(saga_id=saga_id)).saga
-    lookup = GetSagaDefinitionRequest(name=saga.definition_name, version=saga.definition_version)
-    definition = call(coordinator, lambda api: api.sagas.GetSagaDefinition, lookup).definition
-    request = SignalSagaRequest(
-        saga_id=saga_id, step=step, event_id=event_id, reason=reason, claimed_actor=login_name()
-    )
-    request.payload.CopyFrom(pack_payload(definition, value, signal=step))
+    request = SignalSagaRequest(saga_id=saga_id, step=step, event_id=event_id, reason=reason)
+    _complete_signal(coordinator, request, payload)
     response = call(coordinator, lambda api: api.sagas.SignalSaga, request)
     _report(response.saga, "signal ignored, because it does not match until" if response.ignored else "signal accepted")
+
+
+@saga_commands.command()
+def ask(
+    saga_id: SagaId,
+    question: Annotated[str, typer.Argument(metavar="QUESTION", callback=trimmed, help="A signal that has a reply.")],
+    *,
+    event_id: Annotated[
+        str, typer.Option(metavar="ID", help="Identifies the question. A repeat gets the same answer.")
+    ],
+    payload: SignalValue = None,
+    timeout: Annotated[str, typer.Option(metavar="DURATION", help="How long to wait for the answer.")] = "10s",
+    reason: Reason = "",
+    coordinator: Coordinator = DEFAULT_COORDINATOR,
+) -> None:
+    """Ask a saga function a question, and print its reply as JSON.
+
+    The exit code is 3 after a refusal, 4 if the saga has ended without an answer, and 5 if there is no answer yet.
+    """
+    limit = read_timeout(timeout)
+    request = SignalSagaRequest(saga_id=saga_id, step=question, event_id=event_id, reason=reason, question=True)
+    _complete_signal(coordinator, request, payload)
+    raise typer.Exit(run_until_interrupted(_ask(coordinator, request, limit.ToTimedelta() if limit else None)))
+
+
+async def _ask(address: str, request: SignalSagaRequest, timeout: timedelta | None) -> int:
+    async with connect(address) as api:
+        try:
+            reply = await reply_to(api, request, timeout)
+        except NoReplyError as error:
+            raise CommandError(str(error), exit_code=NO_REPLY) from error
+        except ReplyTimeoutError as error:
+            raise CommandError(str(error), exit_code=NO_REPLY_YET) from error
+        lookup = GetSagaDefinitionRequest(name="client::step", version=reply.template_version)
+        template = (await api.call(api.sagas.GetSagaDefinition, lookup)).definition
+
+    answer = payload_json(reply.response, pool_of(template))
+    if "base64" in answer:
+        raise CommandError(f"The answer has no JSON form: {dump_json(answer, indent=None)}")
+    if answer.get("reason"):
+        raise CommandError(f"The saga refused: {answer.get('message', '')} ({answer['reason']})", exit_code=REFUSED)
+    typer.echo(dump_json(answer.get("value")))
+    return 0
+
+
+def _complete_signal(address: str, request: SignalSagaRequest, payload: str | None) -> None:
+    """Add the sender and the payload, whose type is in the saga's definition."""
+    value = read_payload("{}" if payload is None else payload, "--payload")
+    saga = call(address, lambda api: api.sagas.GetSaga, GetSagaRequest(saga_id=request.saga_id)).saga
+    lookup = GetSagaDefinitionRequest(name=saga.definition_name, version=saga.definition_version)
+    definition = call(address, lambda api: api.sagas.GetSagaDefinition, lookup).definition
+
+    for step in definition.steps:
+        if step.name == request.step and step.signal.message_type:
+            kind = pool_of(definition).FindMessageTypeByName(step.signal.message_type)
+            if payload is None and kind.fields:
+                raise CommandError("This signal needs --payload.", exit_code=USAGE)
+            if payload_form(kind) == BOX and not request.event_id:
+                advice = "It tells a repeat from another signal with the same value."
+                raise CommandError("This signal needs --event-id.", advice, exit_code=USAGE)
+
+    request.claimed_actor = login_name()
+    request.payload.CopyFrom(pack_payload(definition, value, signal=request.step))
 
 
 @saga_commands.command()

@@ -8,6 +8,7 @@ from tests.coordinator.grpc_api.grpcurl.clients import by_grpcurl
 from tests.support.scenarios.billing import renew, worker, world
 from tests.support.scenarios.coordinator import in_process_coordinator
 from tests.support.scenarios.operator_client import OperatorClient
+from tests.support.scenarios.questions import box_office, sell
 
 pytestmark = [pytest.mark.slow, pytest.mark.grpcurl, pytest.mark.timeout(120, func_only=True)]
 
@@ -44,3 +45,17 @@ async def test_grpcurl_starts_signals_reads_and_resolves_a_function(grpcurl, nod
     resolution = {"resolution": "RESOLUTION_HAPPENED", "response": saga["output"], "reason": "paid"}
     await call("OperatorService/ResolveDeadLetter", dead_letter_id=letter, **resolution)
     assert (await call("SagaService/WaitSaga", saga_id="t"))["saga"]["output"] == saga["output"]
+
+
+async def test_grpcurl_asks_a_question(grpcurl, node):
+    call = partial(by_grpcurl, grpcurl, node.address, saga_id="s")
+
+    async def ask(guest):
+        value = payload("amends.types.Str", value=guest)
+        sent = await call("SagaService/SignalSaga", step="buy", payload=value, event_id=guest, question=True)
+        return (await call("SagaService/WaitSaga", step=sent["replyStep"], event_id=guest))["step"]["response"]
+
+    async with box_office(node.address):
+        await node.client.start(sell(), saga_id="s")
+        assert (await ask("ann"))["value"]["guest"] == "ann"
+        assert (await ask("tout"))["reason"] == "BANNED"

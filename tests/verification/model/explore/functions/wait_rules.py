@@ -163,6 +163,16 @@ def _stored_signals(_, __, after):
         sent = [identity for name, identity, _ in after.facts.signals if name == signal]
         if [identity_of(row) for row in (*taken, *queued)] != sent:
             yield f"S3: a signal {signal} was lost, repeated or taken out of order"
+        for row in rows:
+            expected = f"{signal}__reply_{sent.index(identity_of(row)) + 1}" if row.event_id else ""
+            if signals.reply_step(after.saga, signal, row.event_id) != expected:
+                yield f"S3: the question in {row.step} would get another's reply"
+
+
+def _replies(_, __, after):
+    for row in after.saga.intents:
+        if "__reply_" in row.step and (row.state != "SUCCEEDED" or after.saga.result_of(row.step) is None):
+            yield f"S3: the reply {row.step} is recorded, but its caller cannot get it"
 
 
 def _answers_at_the_end(before, _, after):
@@ -208,4 +218,4 @@ def _answer_after_a_miss(state):
     return "undecided" if is_working and state.launch.state != "PARKED" else "accepted"
 
 
-CHECKS = (_stale_list, _outcomes, _stored_signals, _answers_at_the_end)
+CHECKS = (_stale_list, _outcomes, _stored_signals, _replies, _answers_at_the_end)
