@@ -66,7 +66,7 @@ async def rental(saga: RunningSaga, bill: Bill) -> None:
             saga.set_status("not extended")
 
     await saga.retriable("charge", charge(bill))
-    await saga.compensate("deposit")
+    await saga.compensate("deposit", every=True)
     await saga.compensate("hold")
 
 

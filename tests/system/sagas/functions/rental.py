@@ -145,7 +145,7 @@ async def rental(saga: RunningSaga, booking: Booking) -> Money:
 
     price = Money(trip.days * DAILY_RATE)
     await saga.retriable("charge", charge(price))
-    await saga.compensate("deposit")
+    await saga.compensate("deposit", every=True)
     await saga.compensate("hold")
     saga.set_status("returned")
     return price
