@@ -354,7 +354,8 @@ class Service(BaseService):
         # The coordinator recognises a reply by this prefix.
         names = [f"amends_reply_{function}_to_{signal.name}" for function in (saga.function.__name__, *aliases)]
         reply.__name__ = names[0]
-        reply.__annotations__ = dict.fromkeys(("answer", "return"), reply_class(signal.reply_type))
+        answer_class = reply_class(signal.reply_type)
+        reply.__annotations__ = {"answer": answer_class, "return": answer_class}
         vars(reply)["launches"] = saga.function  # Like the launch, it is declared again with the function.
 
         step = self._add(reply, None, None, names[1:], {}, is_transaction=False)
