@@ -34,4 +34,5 @@ def release(order_id: UUID, title: str) -> None:
 
 
 def set_status(order_id: UUID, status: str) -> None:
-    Order.objects.filter(pk=order_id).update(status=status)
+    """A cancelled order stays cancelled, even if a delayed call marks it as paid."""
+    Order.objects.filter(pk=order_id).exclude(status="cancelled").update(status=status)

@@ -11,7 +11,7 @@ import pytest
 from django.core.management import call_command
 from django.test import Client, override_settings
 
-from django_shop import vendor
+from django_shop import services, vendor
 from django_shop.checkout import provider, sagas
 from django_shop.models import Book, Order
 from django_shop.payment_api import DECLINED_CARD, LOST_REPLY_CARD, PaymentApi, payment_api
@@ -135,6 +135,14 @@ def test_a_sold_out_book_or_a_declined_card_cancels_the_order(api: PaymentApi) -
 
     assert api.charges == {}
     assert stock() == {"Emma": 10, "Middlemarch": 10}
+
+
+@pytest.mark.django_db
+def test_a_delayed_step_does_not_revive_a_cancelled_order() -> None:
+    order = Order.objects.create(pk=uuid4(), status="cancelled")
+    services.set_status(order.pk, "paid")
+
+    assert Order.objects.get().status == "cancelled"
 
 
 @pytest.mark.django_db

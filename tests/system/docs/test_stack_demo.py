@@ -21,6 +21,58 @@ from tests.support.waiting import eventually_blocking
 GUIDE = DOCS / "guides" / "django.md"
 SHOP = CHECKOUT / "participants" / "django_shop"
 
+FAULT_MATRIX = """
+import asyncio
+from contextlib import asynccontextmanager
+from uuid import UUID
+
+import pytest
+from django.core.management import call_command
+from django.db import connection
+
+from amends import Committed
+from amends.testing import FaultMatrix
+from django_shop.audit import audit, read_shop
+from django_shop.checkout import checkout, payments, provider, shop, swap
+from django_shop.models import Order
+from django_shop.payment_api import payment_api
+
+ORDER = UUID(int=1)
+
+def reset():
+    call_command("flush", interactive=False)
+    call_command("loaddata", "books", verbosity=0)
+    Order.objects.create(pk=ORDER)
+    connection.close()
+
+class World:
+    def __init__(self, api):
+        self.api = api
+
+    def participants(self):
+        return {"shop": [shop, payments]}
+
+    async def check(self, end):
+        tables = await asyncio.to_thread(read_shop, lambda query: connection.cursor().execute(query).fetchall())
+        states = {str(ORDER): "COMMITTED" if isinstance(end, Committed) else "COMPENSATED"}
+        lines, inconsistent = audit(states, tables, self.api.charges.values(), {})
+        assert not inconsistent, lines
+
+@asynccontextmanager
+async def opened():
+    await asyncio.to_thread(reset)
+    with payment_api() as api:
+        provider.http.base_url = api.url
+        yield World(api)
+
+MATRIX = FaultMatrix(checkout, input=checkout(ORDER, "Middlemarch", "visa"), signals={swap: "Emma"}, world=opened)
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.fault_matrix(MATRIX, sample=True)
+def test_orders_stay_consistent(fault_case):
+    fault_case.run()
+"""
+
 
 @pytest.mark.exhaustive
 @pytest.mark.crash
@@ -33,7 +85,15 @@ def test_stack_demo_ends_consistent_without_inference(terminal, no_inference):
 def test_shop_passes_its_own_tests(terminal, no_inference, database, request):
     if database == "postgres":
         terminal.environment["DJANGO_SHOP_DATABASE_URL"] = request.getfixturevalue("postgres_database")
-    assert " 8 passed in " in terminal.run(f"python -m pytest -p no:cacheprovider -p no:langsmith_plugin {SHOP}")
+    assert " 9 passed in " in terminal.run(f"python -m pytest -p no:cacheprovider -p no:langsmith_plugin {SHOP}")
+
+
+@pytest.mark.exhaustive
+@pytest.mark.timeout(900)
+def test_swap_survives_a_fault_matrix(terminal):
+    terminal.write("pytest.ini", (SHOP / "pytest.ini").read_text("utf-8"))
+    terminal.write("test_faults.py", FAULT_MATRIX)
+    assert " passed" in terminal.start("python -m pytest test_faults.py").finish(bound_s=900)
 
 
 def answer_to(shop, path, form):
