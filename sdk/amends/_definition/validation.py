@@ -78,10 +78,7 @@ def checked_step(
     if action is not None:
         action.options.check(where)
         # A declared `maximum_attempts` would end a poll, or leave a call that must succeed to an operator.
-        is_final = new.kind is StepKind.RETRIABLE or any(
-            step.kind in (StepKind.PIVOT, StepKind.RETRIABLE) and not step.begins_once_compensated for step in steps
-        )
-        must_succeed = is_final and not options.best_effort
+        must_succeed = _is_past_point_of_no_return(new, steps) and not options.best_effort
         if not (must_succeed or options.form.HasField("poll")):
             action = action.with_declared_retry()
         action.call.template.check_reusable(scope, where)
@@ -104,6 +101,12 @@ def checked_step(
         after=dependencies,
         options=options,
         begins_once_compensated=new.begins_once_compensated,
+    )
+
+
+def _is_past_point_of_no_return(new: NewStep, steps: Sequence[AnyStep]) -> bool:
+    return new.kind is StepKind.RETRIABLE or any(
+        step.kind in (StepKind.PIVOT, StepKind.RETRIABLE) and not step.begins_once_compensated for step in steps
     )
 
 
