@@ -55,6 +55,11 @@ async def send_signal(transport: Transport, request: SignalSagaRequest) -> Signa
         raise errors.SignalIgnoredError(
             f"step {request.step!r} of saga {request.saga_id!r} ignored the signal: it does not match until="
         )
+    if response.assumed_repeat:
+        transport.notices.warn(
+            f"saga {request.saga_id!r} already has the signal {request.step!r}, and dropped this one as a repeat."
+            " If that signal can happen more than once, pass event_id= every time, including the first"
+        )
     return response
 
 
@@ -67,7 +72,7 @@ async def reply_to(transport: Transport, question: SignalSagaRequest, timeout: t
                 await asyncio.sleep(PROBE_WAIT_S)
             return reply
     except errors.SignalNotExpectedError as error:
-        raise errors.NoReplyError(f"{subject} gets no reply: {error.message}") from None
+        raise errors.NoReplyError(f"{subject} gets no reply: the saga has ended or rolls back") from error
     except (TimeoutError, errors.CoordinatorUnavailableError) as error:
         cause = "the coordinator is unavailable" if isinstance(error, errors.AmendsError) else f"{timeout} has passed"
         raise errors.ReplyTimeoutError(

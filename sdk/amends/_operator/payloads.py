@@ -85,7 +85,8 @@ def read_payload(argument: str, option: str) -> Json:
         try:
             return load_json(argument, option)
         except CommandError as error:
-            raise CommandError(str(error), 'Write \'{"field": "value"}\', or @FILE to read a file.') from error
+            advice = """Write '{"field": "value"}', '"text"' for a plain string, or @FILE to read a file."""
+            raise CommandError(str(error), advice) from error
 
     name = clean(argument[1:])
     if not name:

@@ -18,6 +18,7 @@ from amends import (
     DefinitionError,
     InvalidRequestError,
     NoReplyError,
+    Received,
     Rejected,
     ReplyTimeoutError,
     RunningSaga,
@@ -155,6 +156,39 @@ async def test_signal_without_an_id_does_not_stand_in_for_a_question(shop):
     async with shop.started(queue) as handle:
         await handle.signal(ticket)
         assert [await handle.ask(ticket, event_id=name) for name in "aba"] == [2, 3, 2]
+
+
+@pytest.mark.parametrize(("first_id", "second_id"), [("", ""), ("", "b"), ("a", ""), ("a", "b")])
+@on_virtual_time
+async def test_second_signal_without_a_value_arrives_or_the_client_warns(shop, caplog, first_id, second_id):
+    pause = Signal("pause")
+    resume = Signal("resume")
+
+    @shop.saga(signals=[pause, resume, done])
+    async def subscribe(saga: RunningSaga, _item: Item) -> list[str]:
+        states = []
+        while (event := await saga.receive(pause, resume, done)) != done:
+            states.append("paused" if event == pause else "active")
+        return states
+
+    async with shop.started(subscribe) as handle:
+        await handle.signal(pause, event_id=first_id)
+        await handle.signal(resume)
+        await handle.signal(pause, event_id=second_id)
+        await handle.signal(done)
+        states = await handle.result()
+        await handle.signal(done)
+
+    warnings = [text for text in caplog.messages if "as a repeat" in text]
+    assert (states[-1], len(warnings)) == (("paused", 0) if first_id and second_id else ("active", 1))
+
+
+def test_event_equals_its_signal_and_its_name():
+    event = Received(add, 1, 3)
+    for key in (add, "add", Signal("add", int, reply=int)):
+        assert event == key
+        assert event in {key: "handler"}
+    assert event not in (done, "done", None, Received(add, 2, 3))
 
 
 @on_virtual_time
@@ -345,6 +379,7 @@ MISTAKES = {
     "take the event that receive() has returned": lambda saga, _: saga.reply(add, 1),
     "gets no answer": reply_to_a_plain_signal,
     "takes one or more Signal objects": lambda saga, _: saga.receive("add"),
+    "take a Signal with saga.receive()": lambda saga, _: saga.wait_for(add, int),
     "has no signal 'other'": lambda saga, _: saga.receive(Signal("other")),
     "reserved for a reply": lambda saga, _: saga.sleep("add__reply_1", MINUTE),
 }

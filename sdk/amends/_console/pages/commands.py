@@ -14,6 +14,7 @@ from amends._operator.errors import CommandError
 from amends._operator.filters import read_enum
 from amends._operator.json_input import load_json
 from amends._operator.payloads import pack_payload, pack_response, pool_of
+from amends._shared.payloads.rules import BOX, payload_form
 from amends._shared.step_forms import Form, form_of
 from amends._shared.waits import answer_fields
 from amends.errors import CoordinatorError
@@ -60,12 +61,17 @@ async def signal(visit: Visit) -> Response:
     async def apply(reason: str) -> None:
         payload = pack_payload(definition, load_json(visit.form.get("payload", ""), "The payload"), signal=step)
         event_id = visit.form.get("event_id", "").strip()
+        if payload_form(kind) == BOX and not event_id:
+            raise CommandError("This signal needs an event id, which tells it from another with the same value.")
+
         request = SignalSagaRequest(
             saga_id=saga.saga_id, step=step, payload=payload, event_id=event_id, reason=reason, claimed_actor=ACTOR
         )
         response = await visit.api.call(visit.api.sagas.SignalSaga, request)
         if response.ignored:
             raise CommandError("The step ignored this signal, because it does not match until=.")
+        if response.assumed_repeat:
+            raise CommandError("The saga already has this signal. It counts again only if both have an event id.")
 
     back = f"/sagas/{saga.saga_id}"
     return await confirm(visit, "signal", apply, back=back, saga=saga, kind=kind, answers=answers, example=example)

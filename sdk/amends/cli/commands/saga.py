@@ -235,7 +235,12 @@ def signal(
     request = SignalSagaRequest(saga_id=saga_id, step=step, event_id=event_id, reason=reason)
     _complete_signal(coordinator, request, payload)
     response = call(coordinator, lambda api: api.sagas.SignalSaga, request)
-    _report(response.saga, "signal ignored, because it does not match until" if response.ignored else "signal accepted")
+    if response.ignored:
+        _report(response.saga, "signal ignored, because it does not match until")
+    elif response.assumed_repeat:
+        _report(response.saga, "signal accepted earlier; it counts again only if both have an --event-id")
+    else:
+        _report(response.saga, "signal accepted")
 
 
 @saga_commands.command()

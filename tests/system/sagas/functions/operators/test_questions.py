@@ -21,9 +21,11 @@ async def test_ask_prints_the_reply_and_has_an_exit_code_for_each_failure(node, 
         assert "not for tout (BANNED)" in await ask("tout", 3)
         assert "same event_id" in await ask("ignored", 5, "200ms")
         assert "needs --payload" in await cli("saga ask s buy --event-id a", 2)
+        assert "for a plain string" in await cli("saga ask s buy --payload ann --event-id a", 1)
         assert "needs --event-id" in await cli("""saga signal s buy --payload '"ann"'""", 2)
 
         form = await browser.get(link(await browser.get("/sagas/s"), "Signal buy"))
+        assert "needs an event id" in (await submit(browser, form, payload='"from the console"')).text
         sent = await submit(browser, form, payload='"from the console"', event_id="bob")
         assert sent.is_success
         assert json.loads(await ask("bob"))["guest"] == "from the console"
@@ -34,3 +36,12 @@ async def test_ask_prints_the_reply_and_has_an_exit_code_for_each_failure(node, 
 
         assert await cli("saga ask s cancel --event-id a --timeout 1m") == "null\n"
         assert "gets no reply" in await ask("ignored", 4)
+
+
+async def test_operator_learns_that_a_signal_without_a_value_was_a_repeat(node, cli, browser):
+    await node.client.start(questions.sell(), saga_id="s")  # Without a worker, the signal stays queued.
+
+    assert "earlier" not in await cli("saga signal s cancel")
+    assert "accepted earlier" in await cli("saga signal s cancel")
+    form = await browser.get(link(await browser.get("/sagas/s"), "Signal cancel"))
+    assert "already has this signal" in (await submit(browser, form, payload="{}")).text
