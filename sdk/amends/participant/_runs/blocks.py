@@ -36,7 +36,6 @@ class Block(TaskScope):
             raise DefinitionError(f"{problem}: move step {step.name!r} out of the block, or use call()")
 
         step.is_tried = True
-        step.is_in_block = True
         step.is_discarded |= self.is_discarded
         if step.may_be_permanent:
             for other in self.steps:
@@ -99,4 +98,4 @@ def require_in_current_block(steps: Iterable[AskedCall]) -> None:
 
 def _not_last(step: AskedCall, other: AskedCall | AskedWait) -> DefinitionError:
     problem = f"step {step.name!r} has no compensation, so it must run last and alone in its savepoint"
-    return DefinitionError(f"{problem}: await {other.name!r} before it, or move that out of the block")
+    return DefinitionError(f"{problem}: move {other.name!r} out of the block, or await it first")
