@@ -36,6 +36,7 @@ class Block(TaskScope):
             raise DefinitionError(f"{problem}: move step {step.name!r} out of the block, or use call()")
 
         step.is_tried = True
+        step.is_in_block = True
         step.is_discarded |= self.is_discarded
         if step.may_be_permanent:
             for other in self.steps:

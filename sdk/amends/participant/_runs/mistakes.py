@@ -41,6 +41,10 @@ class Mistake(StrEnum):
         "called compensate(%r), which undoes every step of that name, and there are several. To undo only one item of a"
         " loop or a gather(), put its steps in saga.savepoint(). To undo them all, pass every=True"
     )
+    MISSING_BLOCK = (
+        "compensated a savepoint that it never entered, which does not undo step %r. A savepoint covers only the steps"
+        " inside its `with` or `async with` block"
+    )
     LONG_HISTORY = (
         f"has used half of a saga's {MAX_STEPS:,} steps at step %r. A saga that reaches the limit can take no other"
         " step, even after a fix. Divide the work among child sagas, or poll inside one step. See"
@@ -56,7 +60,7 @@ class Mistake(StrEnum):
     )
 
 
-AFFECT_MONEY = (Mistake.UNREAD_FAILURE, Mistake.UNREAD_EFFECT, Mistake.CANCELLED_EFFECT)
+AFFECT_MONEY = (Mistake.UNREAD_FAILURE, Mistake.UNREAD_EFFECT, Mistake.CANCELLED_EFFECT, Mistake.MISSING_BLOCK)
 """Someone may have to correct these sagas by hand, so a worker logs each one that commits."""
 
 
