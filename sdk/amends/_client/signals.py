@@ -18,7 +18,7 @@ from amends._definition.signals import Signal
 from amends._definition.steps import Step
 from amends._definition.waits import declaring_sagas
 from amends.v1 import saga_pb2
-from amends.v1.saga_service_pb2 import SignalSagaRequest, SignalSagaResponse, WaitSagaRequest
+from amends.v1.saga_service_pb2 import SignalSagaRequest, WaitSagaRequest
 
 ASK_TIMEOUT = timedelta(seconds=10)
 """A view can still respond before the 30 s after which gunicorn and many proxies give a request up."""
@@ -49,18 +49,30 @@ def signal_request(
     return request
 
 
-async def send_signal(transport: Transport, request: SignalSagaRequest) -> SignalSagaResponse:
-    response = await transport.call(transport.sagas.SignalSaga, request, doing=f"signalling saga {request.saga_id!r}")
-    if response.ignored and request.refuse_undecided:
+async def signal_saga(
+    transport: Transport,
+    saga_id: str,
+    step: Signal[Any, Any] | Step[None, Any] | str,
+    message: object,
+    reason: str,
+    *,
+    event_id: str | UUID,
+    raise_if_ignored: bool,
+) -> saga_pb2.Saga:
+    request = signal_request(saga_id, step, message, event_id, reason=reason, refuse_undecided=bool(raise_if_ignored))
+    response = await transport.call(transport.sagas.SignalSaga, request, doing=f"signalling saga {saga_id!r}")
+    if response.ignored and raise_if_ignored:
         raise errors.SignalIgnoredError(
-            f"step {request.step!r} of saga {request.saga_id!r} ignored the signal: it does not match until="
+            f"step {request.step!r} of saga {saga_id!r} ignored the signal: it does not match until="
         )
-    if response.assumed_repeat:
+
+    # Released webhook handlers send a payload by name or by step, and rely on its redelivery being dropped quietly.
+    if response.assumed_repeat and (isinstance(step, Signal) or message is None):
         transport.notices.warn(
-            f"saga {request.saga_id!r} already has the signal {request.step!r}, and dropped this one as a repeat."
+            f"saga {saga_id!r} already has an equal signal {request.step!r}, and dropped this one as a repeat."
             " If that signal can happen more than once, pass event_id= every time, including the first"
         )
-    return response
+    return response.saga
 
 
 async def reply_to(transport: Transport, question: SignalSagaRequest, timeout: timedelta | None) -> saga_pb2.Intent:
@@ -82,7 +94,7 @@ async def reply_to(transport: Transport, question: SignalSagaRequest, timeout: t
 
 async def _ask_once(transport: Transport, question: SignalSagaRequest, subject: str) -> saga_pb2.Intent | None:
     """Return None if there is no answer yet. Each round sends the question, because a restore may have lost it."""
-    sent = await send_signal(transport, question)
+    sent = await transport.call(transport.sagas.SignalSaga, question, doing=f"sending {subject}")
     if not sent.reply_step:
         problem = f"{subject} is stored, but a reply needs a release after amends 0.7.0 on every coordinator node"
         raise errors.NotYetError(problem, reason="NOT_YET", status_code=grpc.StatusCode.UNIMPLEMENTED)

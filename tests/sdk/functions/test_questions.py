@@ -183,6 +183,28 @@ async def test_second_signal_without_a_value_arrives_or_the_client_warns(shop, c
     assert (states[-1], len(warnings)) == (("paused", 0) if first_id and second_id else ("active", 1))
 
 
+@pytest.mark.parametrize("is_typed", [False, True])
+@on_virtual_time
+async def test_return_to_an_earlier_value_warns_the_sender_of_a_typed_signal(shop, caplog, is_typed):
+    choose = Signal("choose", Item)
+
+    @shop.saga(signals=[choose, done])
+    async def order(saga: RunningSaga, _item: Item) -> list[str]:
+        names = []
+        while (event := await saga.receive(choose, done)) != done:
+            names.append(event.value.name)
+        return names
+
+    async with shop.started(order) as handle:
+        for name in ("tea", "coffee", "tea"):
+            assert "as a repeat" not in caplog.text
+            await handle.signal(choose if is_typed else "choose", Item(name))
+        await handle.signal(done)
+        assert await handle.result() == ["tea", "coffee"]
+
+    assert ("as a repeat" in caplog.text) == is_typed
+
+
 def test_event_equals_its_signal_and_its_name():
     event = Received(add, 1, 3)
     for key in (add, "add", Signal("add", int, reply=int)):
