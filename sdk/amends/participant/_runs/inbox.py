@@ -20,7 +20,7 @@ from amends._definition.saga_functions import SagaFunction
 from amends._definition.signals import Received, Signal
 from amends._definition.steps import StepKind
 from amends._definition.unused_calls import note_used
-from amends._shared.saga_functions import reply_step, signal_of, wait_step
+from amends._shared.saga_functions import REPLY_INFIX, signal_of, wait_step
 from amends.errors import DefinitionError
 from amends.participant._runs.run import Run
 from amends.participant._runs.steps import LONG_RETRY, AskedReply, AskedWait
@@ -90,7 +90,8 @@ class Inbox:
         call = method(method.request(*values, reason=reason, message=message))
         note_used(call)
         options = {"read_only": True, "retry": LONG_RETRY, "participant": self._function.steps[0].options.participant}
-        step = AskedReply(reply_step(signal.name, event.number), call, StepKind.READ_ONLY, options, is_tried=True)
+        name = f"{signal.name}{REPLY_INFIX}{event.number}"
+        step = AskedReply(name, call, StepKind.READ_ONLY, options, is_tried=True)
         self._run.ask(step)
         await self._run.branches.wait(step.outcome)
 
