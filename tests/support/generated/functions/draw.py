@@ -191,7 +191,7 @@ class FunctionDice(Dice):
             return syntax.Series(steps)
         if scope.is_async and self.chance(0.15):
             timer = Sleep(next(self._labels), self.choice((0, 0.3)))
-            return syntax.Series((first,), (timer,), compensations=1, overlaps=True, cancels=True)
+            return syntax.Series((first,), (timer,), compensations=1, overlaps=True, cancels=bool(self.trouble))
         if scope.is_async and self.chance(0.2):
             return syntax.Series(steps, compensations=1, overlaps=True)
         body = (self._statement(scope._replace(depth=scope.depth + 2)),) * self.chance(0.3)
