@@ -17,7 +17,8 @@ from opentelemetry import trace
 from amends._client.arguments import pack
 from amends._client.handle import action_intent, unpack
 from amends._client.session import Session
-from amends._client.step_requests import Prepared
+from amends._client.step_requests import Prepared, method_and_request
+from amends._definition.methods import Call, Method
 from amends._definition.payloads import to_repeatable
 from amends._inference.database_writes import DatabaseWrites
 from amends._shared.formats import escape
@@ -58,20 +59,20 @@ class SagaEffect(Generic[U]):
     Attributes:
         key: The idempotency key, "{saga_id}/{step}/action". It stays the same when the saga is resumed.
         key_uuid: A UUID string of the ledger's name and the key. Pass this one to the other system.
-        recorded: In a resumed saga, the value that an earlier run passed to `done`. Skip the work unless it is None.
+        recorded: In a resumed saga, the request that an earlier run passed to `done`. Skip the work unless it is None.
     """
 
     def __init__(
-        self, session: Session, intent: Intent, undo_type: type[U], deadline_s: float, report: ReportStepRequest
+        self, session: Session, intent: Intent, undo: Method[..., U, Any], deadline_s: float, report: ReportStepRequest
     ) -> None:
         self.key = intent.idempotency_key
         self.key_uuid = intent.idempotency_key_uuid
         self.recorded: U | None = None
         self._watch = Watch()
         if intent.state != Intent.STATE_PENDING:
-            self.recorded = unpack(intent.response, undo_type, f"the report of step {intent.step!r}")
+            self.recorded = unpack(intent.response, undo.request, f"the report of step {intent.step!r}")
         self._now = session.now
-        self._undo_type = undo_type
+        self._undo = undo
         self._deadline_s = deadline_s
         self._report = report
 
@@ -87,9 +88,16 @@ class SagaEffect(Generic[U]):
             raise TimeoutError(f"the effect {self._report.step!r} timed out")
         return timedelta(seconds=left_s)
 
-    def done(self, undo_request: U) -> None:
-        """Record that the effect happened, with the request that undoes it."""
-        message = to_repeatable(self._undo_type, undo_request, f"the undo request of step {self._report.step!r}")
+    def done(self, undo_request: U | Call[U, Any]) -> None:
+        """Record that the effect happened, with the call of its compensation that undoes it, or that call's request."""
+        step = self._report.step
+        request: object = undo_request
+        if request.__class__ is Call:
+            called, request = method_and_request(step, request, None)
+            if called.full_name != self._undo.full_name:
+                raise DefinitionError(f"step {step!r} is undone by {self._undo.full_name}, not {called.full_name}")
+
+        message = to_repeatable(self._undo.request, request, f"the undo request of step {step!r}")
         packed = pack(message, "undo_request")
         self._decide()
         self._report.compensation_request.CopyFrom(packed)
@@ -138,7 +146,7 @@ class Effects:
 
     @asynccontextmanager
     async def announced(
-        self, prepared: Prepared[AnnounceStepRequest], undo_type: type[U]
+        self, prepared: Prepared[AnnounceStepRequest], undo: Method[..., U, Any]
     ) -> AsyncGenerator[SagaEffect[U]]:
         """Announce an effect, and report it however the block ends. The block is not interrupted at its timeout."""
         request = prepared.message
@@ -153,7 +161,7 @@ class Effects:
             request_id = request.request_id if is_new else ""
             report = ReportStepRequest(step=request.step, request_id=request_id, outcome_unknown=True)
             try:
-                yield SagaEffect(self._session, intent, undo_type, deadline_s, report)
+                yield SagaEffect(self._session, intent, undo, deadline_s, report)
                 if is_new and report.outcome_unknown:
                     raise DefinitionError(
                         f"step {request.step!r}: call effect.done(...) or effect.reject(...) in the block"

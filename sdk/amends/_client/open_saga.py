@@ -132,7 +132,7 @@ class OpenSaga(DrivenSaga):
         request = self._requests.announce(name, compensation, options)
         assert compensation is not None  # `announce` has checked it
         with self._known_steps.requesting(name, read_only=False, may_outlive=False):
-            async with self._effects.announced(request, compensation.method.request) as effect:
+            async with self._effects.announced(request, compensation.method) as effect:
                 self._known_steps.accept([name])
                 yield effect
             await self._known_steps.record(name)

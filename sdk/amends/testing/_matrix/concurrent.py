@@ -18,6 +18,9 @@ from functools import partial
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar, cast
 
+from amends._client.start_requests import saga_and_input
+from amends._definition.methods import Call
+from amends._definition.parameters import NO_INPUT
 from amends._definition.saga import Saga, has_locks
 from amends._shared.saga_functions import LAUNCH_STEP
 from amends.errors import DefinitionError
@@ -82,7 +85,11 @@ def members_of(sagas: object, inputs: Sequence[object] | None) -> tuple[Member, 
     items = cast("Sequence[object]", given)
     if not isinstance(given, list | tuple) or len(items) < 2:
         raise DefinitionError(f"a concurrent matrix needs a list of at least two inputs or sagas, got {given!r}")
-    members = items if inputs is None else [(saga, item) for item in items]
+
+    if inputs is None:
+        members = [(saga_and_input(item, NO_INPUT)[0], item) if item.__class__ is Call else item for item in items]
+    else:
+        members = [(saga, item) for item in items]
     for member in members:
         is_program = callable(member) and not issubclass(type(member), Saga)
         pair = cast("tuple[object, ...]", member) if issubclass(type(member), tuple) else ()

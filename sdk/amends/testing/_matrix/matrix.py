@@ -8,7 +8,9 @@ from dataclasses import replace
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Generic, TypeAlias, TypeGuard, TypeVar, cast, overload
 
+from amends._client.start_requests import saga_and_input
 from amends._definition.methods import Call
+from amends._definition.parameters import NO_INPUT
 from amends._definition.saga import Saga
 from amends.errors import DefinitionError
 from amends.results import Committed, Compensated, CompensationFailed
@@ -81,7 +83,7 @@ NOT_RESET_HINT = "the world seems to keep the data of earlier runs; reset all da
 class FaultMatrix(Generic[In, Out]):
     """Every fault at every call of a saga.
 
-        ORDER = FaultMatrix(order, input=PlaceOrder(sku="x"), world=ShopWorld)
+        ORDER = FaultMatrix(checkout("tea"), world=ShopWorld)
 
         @pytest.mark.fault_matrix(ORDER)
         def test_order_survives(fault_case: MatrixCase) -> None:
@@ -94,8 +96,8 @@ class FaultMatrix(Generic[In, Out]):
     case, which may leave out whole kinds of fault. `pytest --fault-all` overrides both.
 
     Args:
-        saga: The declared saga or saga function under test.
-        input: An input, or a call of the saga, with which the saga commits when no fault is injected.
+        saga: A call of the declared saga or saga function under test, which commits when no fault is injected.
+        input: The input of that call, if `saga` is the saga itself.
         world: Called once per case. Returns an async context manager that yields the `World`.
         forbid: Traits that fail a case even though the saga ended correctly, such as `Trait.UNPROVEN`.
         signals: For each `wait_for` and `wait_for_first` step, by name, a signal with which the saga commits. A wait
@@ -113,9 +115,9 @@ class FaultMatrix(Generic[In, Out]):
 
     def __init__(  # noqa: PLR0913 - each option has a default and is given by name
         self,
-        saga: Saga[In, Out],
+        saga: Saga[In, Out] | Call[In, Out],
         *,
-        input: In | Call[In, Out],  # noqa: A002 - the word that definitions use
+        input: In | Call[In, Out] = NO_INPUT,  # noqa: A002 - the word that definitions use
         world: WorldMaker,
         forbid: Collection[Trait] = (),
         signals: Mapping[Any, object] | None = None,
@@ -124,10 +126,14 @@ class FaultMatrix(Generic[In, Out]):
         key_conflicts: Collection[str] = (),
         saga_id: str = "case",
     ) -> None:
+        given = saga if isinstance(saga, Call) else input
+        if isinstance(saga, Call) or input is NO_INPUT:
+            saga = cast("Saga[In, Out]", saga_and_input(saga, input)[0])
+
         self._key_conflicts = host_names(key_conflicts)
         self._saga_id = saga_id
         self.saga = saga
-        self.input = kept_input(input)
+        self.input = kept_input(given)
         self.world = world
         self.forbid = traits_of(forbid)
         self.signals = signals_of(signals)
@@ -190,7 +196,7 @@ class FaultMatrix(Generic[In, Out]):
     @overload
     @staticmethod
     def concurrent(
-        sagas: Sequence[Member],
+        sagas: Sequence[Member | Call[Any, Any]],
         /,
         *,
         world: ConcurrentWorldMaker,
@@ -202,7 +208,7 @@ class FaultMatrix(Generic[In, Out]):
 
     @staticmethod
     def concurrent(
-        sagas: Saga[Any, Any] | Sequence[Member],
+        sagas: Saga[Any, Any] | Sequence[Member | Call[Any, Any]],
         /,
         *,
         inputs: Sequence[Any] | None = None,
@@ -214,8 +220,7 @@ class FaultMatrix(Generic[In, Out]):
     ) -> FaultMatrix[Any, None]:
         """Create a matrix that runs several sagas at once, under many interleavings of their handlers.
 
-            FaultMatrix.concurrent(order, inputs=[first, second], world=office)
-            FaultMatrix.concurrent([(order, first), (refund, second), program], world=office)
+            FaultMatrix.concurrent([order("A7"), refund("A7"), program], world=office)
 
         Some cases force sagas to roll back. The world's `check_all` gets the results in the order of the inputs.
         Sagas with locks start in several orders, so any of them may get a lock first. A lost update needs two sagas
@@ -226,7 +231,7 @@ class FaultMatrix(Generic[In, Out]):
         share it.
 
         Args:
-            sagas: One saga, or a list of (saga, input) pairs and client-driven programs.
+            sagas: A list of sagas' calls, (saga, input) pairs and client-driven programs, or one saga.
             inputs: With one saga, its inputs.
             world: Called once per run. Returns an async context manager that yields the `ConcurrentWorld`.
             name: The prefix of the case names. The default is the first saga's name.
