@@ -6,6 +6,7 @@ from contextlib import suppress
 import pytest
 
 from amends import Committed, Retry, RunningSaga, StepFailed, StepGivenUp, SyncRunningSaga, embedded
+from amends.testing import OperatorRequiredError
 from amends.v1.operator_service_pb2 import Hold, PlaceHoldRequest, ReleaseHoldRequest
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
 from tests.sdk.functions.shop import MINUTE, SECOND, Item, at, first_of, now_s, on_virtual_time
@@ -82,7 +83,7 @@ async def test_cancelled_retriable_step_outlasts_an_outage(shop):
     assert shop.log == ["begin", "second", "first"]
 
 
-@pytest.mark.parametrize("form", ["slow", "crashed", "child", "tried"])
+@pytest.mark.parametrize("form", ["slow", "crashed", "child"])
 @on_virtual_time
 async def test_cancelled_call_that_takes_effect_past_the_pivot_warns(shop, form):
     @shop.service.step
@@ -95,9 +96,26 @@ async def test_cancelled_call_that_takes_effect_past_the_pivot_warns(shop, form)
         await saga.sleep("work", MINUTE)
 
     first = {"crashed": crash(Item()), "child": child(Item())}.get(form, shop.do("first", 60))
-    options = {"method": "try_call", "compensation": False} if form == "tried" else {}
-    (warning,) = await commit(shop, race(shop, first, **options))
+    (warning,) = await commit(shop, race(shop, first))
     assert "cancelled step 'first', which still took effect" in warning
+
+
+@pytest.mark.parametrize("patience_s", [2, 20], ids=["live", "replayed"])
+@on_virtual_time
+async def test_cancelled_payment_without_a_compensation_holds_the_second_one_back(shop, patience_s):
+    flow = race(shop, shop.do("first", 60), method="try_call", patience=patience_s * SECOND, compensation=False)
+    with pytest.raises(OperatorRequiredError, match="STEP_CANCELLED"):
+        await shop.run(flow)
+    assert shop.log == ["begin", "first"]
+
+
+@pytest.mark.parametrize("patience_s", [0, 2, 20], ids=["unsent", "live", "replayed"])
+@on_virtual_time
+async def test_cancelled_payment_without_a_compensation_is_withdrawn_in_an_outage(shop, patience_s):
+    first = shop.down_until(600, "first")
+    flow = race(shop, first, method="try_call", patience=patience_s * SECOND, compensation=False)
+    assert await commit(shop, flow) == []
+    assert shop.log == ["begin", "second"]
 
 
 @pytest.mark.parametrize(("begin", "method"), [("call", "call"), ("call", "try_call"), ("pivot", "call")])
