@@ -96,7 +96,7 @@ async def _ask_once(transport: Transport, question: SignalSagaRequest, subject: 
     """Return None if there is no answer yet. Each round sends the question, because a restore may have lost it."""
     sent = await transport.call(transport.sagas.SignalSaga, question, doing=f"sending {subject}")
     if not sent.reply_step:
-        problem = f"{subject} is stored, but a reply needs a release after amends 0.7.0 on every coordinator node"
+        problem = f"{subject} is stored, but a reply needs amends 0.8.0 on every coordinator node"
         raise errors.NotYetError(problem, reason="NOT_YET", status_code=grpc.StatusCode.UNIMPLEMENTED)
 
     request = WaitSagaRequest(saga_id=question.saga_id, step=sent.reply_step, event_id=question.event_id)
