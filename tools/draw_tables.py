@@ -29,7 +29,6 @@ from sqlalchemy.schema import CreateIndex, CreateTable
 
 from amends import Saga, barrier
 from amends._shared import headers
-from amends.outbox import RelayOptions
 from amends.testing._matrix.cases import cases_of
 from amends.testing._matrix.catalogue import WEBHOOK
 from amends.v1.error_reason_pb2 import ErrorReason
@@ -49,6 +48,13 @@ CHECKOUT = Path(__file__).resolve().parent.parent
 GO_SQL = CHECKOUT / "participants" / "go" / "amends" / "sql"
 SECTION = re.compile(r"<!-- generated: (\S+) -->\n.*?<!-- end -->", re.DOTALL)
 PROTO_COMMENT = re.compile(r"((?:^ *//.*\n)+) *(?:rpc (\w+)\(|(ERROR_REASON_\w+) =)", re.MULTILINE)
+
+# The heading of each group of options that several commands take, with the group's first and last option.
+SHARED_OPTIONS = (
+    ("Coordinator address", "--coordinator", "--coordinator"),
+    ("Saga filters", "--state", "--lock"),
+    ("Dead letter filters", "--saga", "--error-reason"),
+)
 
 State = TypeVar("State", bound=Enum)
 Trigger = TypeVar("Trigger", bound=Enum)
@@ -121,21 +127,22 @@ def header_table(title: str, comment: str) -> str:
     return table((title, "Value"), ((f"`{name}`", text) for name, text in constants(headers, comment).items()))
 
 
+def call_headers() -> str:
+    """List the headers of a call, except for the step terms that the barrier protocol describes."""
+    protocol = (sdk_index.REFERENCE / "barrier-protocol.md").read_text("utf-8")
+    rows = (
+        (f"`{name}`", text)
+        for name, text in constants(headers, "# From the coordinator to a participant").items()
+        if not (text.startswith("A step term:") and f"`{name}" in protocol)
+    )
+    return table(("Header", "Value"), rows)
+
+
 def log_events() -> str:
     events = ((event, *text.split(": ", 1)) for event, text in constants(names, "# ---- events").items())
     return table(
         ("`event`", "Level", "Meaning"), ((f"`{event}`", level.lower(), text) for event, level, text in events)
     )
-
-
-def relay_options() -> str:
-    docstrings = attribute_docstrings(inspect.getsource(RelayOptions))
-    defaults = {name: getattr(RelayOptions(), name) for name in docstrings}
-    shown = {
-        name: f"{value.total_seconds():g} s" if isinstance(value, timedelta) else f"{value:,}"
-        for name, value in defaults.items()
-    }
-    return table(("Field", "Default", "Meaning"), ((f"`{name}`", shown[name], docstrings[name]) for name in shown))
 
 
 def settings() -> str:
@@ -158,10 +165,26 @@ def commands() -> str:
     text = subprocess.check_output(typer, encoding="utf-8")
     text = re.sub(r"\* `--help`.*\n|\*\*Commands\*\*:\n\n(\*.*\n)+", "", text)
     text = re.sub(r"\*\*Usage\*\*:\n\n```console\n\$ (.*)\n```", r"Usage: `\1`", text)
+    text = re.sub(r"Usage: `amends [\w -]+ \[OPTIONS\]( COMMAND .*)?`\n", "", text)  # The heading says as much.
     text = re.sub(r"\*\*(Options|Arguments)\*\*:\n\n", "", text)
-    text = re.sub(r"\n{3,}", "\n\n", text).replace("\n\n* `-", "\n* `-")
-    text = re.sub(r"^(Usage: .*)\n\*", r"\1\n\n*", text, flags=re.MULTILINE)
-    return f"#{text.strip()}\n"  # The page has its own title.
+    text = re.sub(r"\n{3,}", "\n\n", text)
+    text = re.sub(r"^(\* .*\n)\n(?=\* )", r"\1", text, flags=re.MULTILINE)  # Arguments and options form one list.
+    return _with_shared_options(f"#{text.strip()}\n")  # The page has its own title.
+
+
+def _with_shared_options(text: str) -> str:
+    """Describe each group of `SHARED_OPTIONS` once, and link to it from the commands that have exactly that group."""
+    shared = "\n## Shared options\n"
+    for heading, first, last in SHARED_OPTIONS:
+        start = text.index(f"* `{first} ")
+        last_line = text.index(f"* `{last} ", start)
+        options = text[start : text.index("\n", last_line)]
+
+        label = f"`{first}`" if first == last else heading
+        anchor = heading.lower().replace(" ", "-")
+        text = text.replace(f"{options}\n", f"* [{label}](#{anchor})\n")
+        shared += f"\n### {heading}\n\n{options}\n"
+    return text + shared
 
 
 def metrics() -> str:
@@ -225,20 +248,15 @@ def barrier_statements() -> str:
     return "\n".join(f"`{file.name}`\n\n```sql\n{file.read_text('utf-8')}```\n" for file in files)
 
 
-def sdk_sections() -> str:
-    return "\n".join(f"## {link}\n\n{table(('Name', 'Purpose'), rows)}" for link, rows in sdk_index.sections())
-
-
 GENERATORS: Mapping[str, Callable[[], str]] = {
     "methods": methods,
     "reasons": reasons,
     "settings": settings,
-    "relay-options": relay_options,
     "limits": lambda: table(("What", "Limit", "Beyond it"), limit_rows.ROWS),
     "sdk-everyday": lambda: table(("Name", "Purpose"), sdk_index.everyday_rows()),
-    "sdk-index": sdk_sections,
+    "sdk-index": lambda: "\n".join(sdk_index.sections()),
     "commands": commands,
-    "call-headers": lambda: header_table("Header", "# From the coordinator to a participant"),
+    "call-headers": call_headers,
     "trailers": lambda: header_table("Trailer", "# Trailers"),
     "client-headers": lambda: header_table("Header", "# From a client to the coordinator"),
     "log-events": log_events,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Protocol
 
-SOURCE_LINK = re.compile(r"^\| \[`([\w.]+)`\]\(\.\./\.\./(?:sdk|coordinator)/[\w/]+\.py\)", re.MULTILINE)
+SOURCE_LINK = re.compile(r"\[`([\w.]+)`\]\(\.\./\.\./(?:sdk|coordinator)/[\w/]+\.py\)")
 HIDDEN_BY_MODULES = {"barrier.transaction", "barrier.effect", "barrier.lookup"}
 MERMAID = "assets/vendor/mermaid-tiny-11.17.2/mermaid.tiny.js"
 
@@ -27,7 +27,7 @@ def on_page_content(html: str, page: Page, **_: object) -> str:
 
 def on_page_markdown(markdown: str, **_: object) -> str:
     """Point the SDK's index at the rendered docstrings instead of the source files."""
-    return SOURCE_LINK.sub(lambda found: f"| [`{found[1]}`][amends.{_path(found[1])}]", markdown)
+    return SOURCE_LINK.sub(lambda found: f"[`{found[1]}`][amends.{_path(found[1])}]", markdown)
 
 
 def _path(name: str) -> str:

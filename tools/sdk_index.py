@@ -1,4 +1,4 @@
-"""The index of docs/reference/sdk.md: each public name, the first sentence of its docstring and its source file.
+"""The index of docs/reference/sdk.md: a link to the source of each public name, and a summary of the everyday ones.
 
 It reads the source instead of importing it, because the agent adapters take seconds to import.
 """
@@ -9,12 +9,12 @@ import ast
 import re
 from collections.abc import Iterator
 from functools import cache
-from itertools import pairwise
+from itertools import groupby, pairwise
 from pathlib import Path
 
 CHECKOUT = Path(__file__).resolve().parent.parent
 REFERENCE = CHECKOUT / "docs" / "reference"
-ENTRY = re.compile(r"^## (.*)|^::: (\S+)(?:\n +options:\n +members: \[(.*)\])?", re.MULTILINE)
+ENTRY = re.compile(r"^::: (\S+)(?:\n +options:\n +members: \[(.*)\])?", re.MULTILINE)
 EVERYDAY_NAMES = (
     "Service",
     "Saga",
@@ -32,37 +32,45 @@ EVERYDAY_NAMES = (
 
 
 def everyday_rows() -> list[tuple[str, str]]:
-    return [_row("amends", name) for name in EVERYDAY_NAMES]
+    return [(_link("amends", name), _summary("amends", name)) for name in EVERYDAY_NAMES]
 
 
-def sections() -> Iterator[tuple[str, list[tuple[str, str]]]]:
-    """Yield a link to each page of the SDK reference, and that page's rows, in the order of the navigation."""
+def sections() -> Iterator[str]:
+    """Yield a section for each page of the SDK reference, with one list item for each module on that page."""
     navigation = (CHECKOUT / "mkdocs.yml").read_text("utf-8")
     for path in re.findall(r"reference/(sdk/\S+\.md)", navigation):
         page = (REFERENCE / path).read_text("utf-8")
         title = page.splitlines()[0].removeprefix("# ")
-        yield f"[{title}]({path})", list(_rows(page))
+        section = f"## [{title}]({path})\n\n"
+        for _, names in groupby(_names(page), key=lambda entry: entry[0]):
+            links = ", ".join(_link(module, name) for module, name in names)
+            section += f"* {links}\n"
+        yield section
 
 
-def _rows(page: str) -> Iterator[tuple[str, str]]:
-    """Yield a row for each heading of the page, and for each name that the page renders."""
-    for heading, path, members in ENTRY.findall(page):
+def _names(page: str) -> Iterator[tuple[str, str]]:
+    """Yield the module and the name of each object that the page renders."""
+    for path, members in ENTRY.findall(page):
         module, _, name = path.rpartition(".")
-        if heading:
-            yield f"**{heading}**", ""
-        elif path.count(".") == 1 and _file(path) and name not in _exported(module):
-            yield from (_row(path, each) for each in (members.split(", ") if members else _exported(path)))
+        if path.count(".") == 1 and _file(path) and name not in _exported(module):
+            yield from ((path, each) for each in (members.split(", ") if members else _exported(path)))
         elif not module.endswith(f".{name}"):  # The page names such a function twice, because a module hides it.
-            yield _row(module, name)
+            yield module, name
 
 
-def _row(module: str, name: str) -> tuple[str, str]:
+def _link(module: str, name: str) -> str:
     file, docstring = _definition(module, name)
-    sentence = re.split(r"(?<=\.) (?=[A-Z`])", " ".join(docstring.partition("\n\n")[0].split()))[0]
-    if not sentence:
+    if not docstring.strip():
         raise ValueError(f"{module}.{name} needs a docstring in {file}")
     label = f"{module}.{name}".removeprefix("amends.")
-    return f"[`{label}`](../../{file.relative_to(CHECKOUT).as_posix()})", sentence
+    return f"[`{label}`](../../{file.relative_to(CHECKOUT).as_posix()})"
+
+
+def _summary(module: str, name: str) -> str:
+    """Return the first sentence of a docstring."""
+    _, docstring = _definition(module, name)
+    paragraph = " ".join(docstring.partition("\n\n")[0].split())
+    return re.split(r"(?<=\.) (?=[A-Z`])", paragraph)[0]
 
 
 def _definition(module: str, name: str) -> tuple[Path, str]:
