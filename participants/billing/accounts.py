@@ -3,7 +3,6 @@
 from dataclasses import dataclass
 from datetime import datetime
 
-from google.protobuf.empty_pb2 import Empty
 from sqlalchemy import ColumnElement, update
 from sqlalchemy.ext.asyncio import AsyncSession
 
@@ -20,21 +19,10 @@ class Period:
 
 
 @dataclass
-class Claim:
-    due_time: datetime | None  # None if the claim is refused
-
-
-@dataclass
 class Charge(Period):
     month_count: int
     cents: int
     card: str
-
-
-@dataclass
-class Transfer:
-    payout_id: str
-    cents: int
 
 
 @dataclass
@@ -66,24 +54,27 @@ async def save_card(event: CardUpdated) -> Subscription:
     return await change(event.subscription_id, is_newer, card=event.card, card_version=event.version)
 
 
-def start_renewal(subscription: Subscription, session: AsyncSession) -> None:
+def start_renewal(session: AsyncSession, subscription: Subscription) -> None:
     """Start a saga if the transaction commits. A start by name picks up a new version of the function."""
     period = Period(subscription.id, subscription.paid_months)
     outbox.start_saga("renewal", period, saga_id=f"renewal-{subscription.id}-{period.month}", session=session)
 
 
 @service.transaction
-async def claim_period(period: Period, session: AsyncSession) -> Claim:
-    """Give the unpaid period to the first saga that asks. A second one would charge with other idempotency keys."""
+async def claim_period(session: AsyncSession, period: Period) -> datetime | None:
+    """Give the unpaid period to the first saga that asks, and return its due time.
+
+    A second saga gets None, because it would charge with other idempotency keys.
+    """
     subscription = await session.get_one(Subscription, period.subscription_id, with_for_update=True)
     if subscription.renewal_id or subscription.paid_months != period.month:
-        return Claim(None)
+        return None
     subscription.renewal_id = current_step().saga_id
-    return Claim(subscription.due_time)
+    return subscription.due_time
 
 
 @service.transaction
-async def extend(paid: Charge, session: AsyncSession) -> None:
+async def extend(session: AsyncSession, paid: Charge) -> None:
     """Give the customer the months that they paid for, even if they cancelled or changed plans during the charge."""
     subscription = await session.get_one(Subscription, paid.subscription_id, with_for_update=True)
     subscription.paid_months += paid.month_count
@@ -91,18 +82,18 @@ async def extend(paid: Charge, session: AsyncSession) -> None:
     subscription.sending_until_s = 0
     session.add(Payment(subscription_id=subscription.id, month=paid.month, cents=paid.cents))
     if subscription.state == "active":
-        start_renewal(subscription, session)
+        start_renewal(session, subscription)
 
 
 @service.transaction
-async def claim_payments(_: Empty, session: AsyncSession) -> Transfer:
-    """A payout has its saga's id. If two sagas shared an id, the second would take the first's transfer for its own."""
-    claim = update(Payment).filter_by(payout_id=None).values(payout_id=current_step().saga_id)
+async def claim_payments(session: AsyncSession, payout_id: str) -> int:
+    """Assign the unclaimed payments to a payout, and return their sum in cents."""
+    claim = update(Payment).filter_by(payout_id=None).values(payout_id=payout_id)
     amounts = await session.scalars(claim.returning(Payment.cents))
-    return Transfer(current_step().saga_id, sum(amounts))
+    return sum(amounts)
 
 
 @claim_payments.compensate
-async def release_payments(_: Empty, _transfer: Transfer | None, session: AsyncSession) -> None:
+async def release_payments(session: AsyncSession, payout_id: str) -> None:
     """Leave the payments to the next payout."""
-    await session.execute(update(Payment).filter_by(payout_id=current_step().saga_id).values(payout_id=None))
+    await session.execute(update(Payment).filter_by(payout_id=payout_id).values(payout_id=None))

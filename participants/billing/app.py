@@ -13,7 +13,6 @@ from typing import Annotated
 
 from fastapi import Body, FastAPI, Header, HTTPException, Path, Request
 from fastapi.responses import JSONResponse
-from google.protobuf.empty_pb2 import Empty
 from sqlalchemy import select
 from sqlalchemy.exc import IntegrityError, NoResultFound
 
@@ -41,7 +40,7 @@ async def lifespan(app: FastAPI) -> AsyncGenerator[dict[str, amends.SagaClient]]
 
 async def pay_out_daily(client: amends.SagaClient) -> None:
     async def start(tick: datetime) -> None:
-        await client.start(sagas.payout, Empty(), saga_id=tick.strftime(dates.PAYOUT_ID_FORMAT))
+        await client.start(sagas.payout(), saga_id=tick.strftime(dates.PAYOUT_ID_FORMAT))
 
     await run_schedule(start, dates.PAYOUT_CRON, zone="UTC", catch_up=dates.PAYOUT_CATCH_UP, clock=dates.now_s)
 
@@ -68,7 +67,7 @@ async def subscribe(subscription_id: Id, plan: PlanField, card: Annotated[str, B
         async with sessions.begin() as session:
             subscription = Subscription(id=subscription_id, plan=plan, card=card, paid_months=0, start_s=dates.now_s())
             session.add(subscription)
-            accounts.start_renewal(subscription, session)
+            accounts.start_renewal(session, subscription)
     except IntegrityError:
         existing = await accounts.load(subscription_id)
         if (existing.state, existing.plan, existing.card) != ("active", plan, card):
@@ -112,5 +111,5 @@ async def update_card(request: Request, event: accounts.CardUpdated, webhook_sec
     subscription = await accounts.save_card(event)
     if subscription.renewal_id:
         with suppress(amends.SagaNotFoundError, amends.SignalNotExpectedError):
-            await request.state.client.signal(subscription.renewal_id, "card_updated", event)
+            await request.state.client.signal(subscription.renewal_id, sagas.card_updated, event)
     await wait_until_sent(subscription)

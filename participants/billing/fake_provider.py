@@ -12,7 +12,7 @@ from dataclasses import dataclass
 import httpx
 
 from billing import settings
-from billing.accounts import CardUpdated, Charge, Transfer
+from billing.accounts import CardUpdated, Charge
 from wallet.fake_provider import Server
 
 DECLINED_CARD = "declined"
@@ -28,6 +28,12 @@ class Attempt(Charge):
     @property
     def is_paid(self) -> bool:
         return not self.card.startswith(DECLINED_CARD)
+
+
+@dataclass
+class Transfer:
+    payout_id: str
+    cents: int
 
 
 class FakeProvider:

@@ -11,14 +11,15 @@ from typing import Any
 import httpx
 from pydantic import TypeAdapter
 
-from amends import Rejected, Service, TryLater
+from amends import Rejected, Retry, Service, TryLater
 from amends.http import HttpOutcomeUnknownError, send
 from billing import accounts, dates, settings
-from billing.accounts import CardUpdated, Charge, Period, Transfer
+from billing.accounts import CardUpdated, Charge, Period
 from billing.database import Subscription, sessions
 
 MONTHS_AND_CENTS = {"monthly": (1, 900), "yearly": (12, 9_000)}
 TIMEOUT = timedelta(seconds=5)
+PATIENT = Retry(total_timeout=timedelta(days=30), maximum_delay=timedelta(hours=1), maximum_refusal_count=10_000)
 SETTLE_DELAY_S = 600
 """This long after a request's timeout, a search must find its payment, or the provider must never execute it."""
 
@@ -42,7 +43,7 @@ async def read_bill(period: Period) -> Bill:
     return Bill(request, subscription.card_version, subscription.revision)
 
 
-@service.step
+@service.step(retry=PATIENT)
 async def charge(bill: Bill) -> Charge:
     """Return the charge that has paid for the period. A retry may come weeks after the bill, so each one checks it."""
     request = bill.charge
@@ -75,11 +76,12 @@ async def suspend(bill: Bill) -> None:
     await accounts.change(subscription.id, Subscription.state == "active", has_same_card, state="suspended")
 
 
-@service.step
-async def transfer(request: Transfer) -> None:
+@service.step(retry=PATIENT)
+async def transfer(payout_id: str, cents: int) -> None:
     """A 503 stays an unknown outcome. After a rollback, the next payout would not search for this transfer."""
-    if not await search("/transfers", payout_id=request.payout_id):
-        await send(api, "POST", "/transfers", json=asdict(request), rejected={402: "DECLINED"}, sealed={402})
+    if not await search("/transfers", payout_id=payout_id):
+        body = {"payout_id": payout_id, "cents": cents}
+        await send(api, "POST", "/transfers", json=body, rejected={402: "DECLINED"}, sealed={402})
 
 
 async def load_with_latest_card(subscription_id: str) -> Subscription:

@@ -2,41 +2,39 @@
 
 from datetime import timedelta
 
-from google.protobuf.empty_pb2 import Empty
-
-from amends import Retry, RunningSaga, Service, StepFailed
+from amends import RunningSaga, Service, Signal, StepFailed
 from billing import dates
 from billing.accounts import CardUpdated, Period, claim_payments, claim_period, extend
-from billing.provider import Bill, charge, read_bill, suspend, transfer
+from billing.provider import PATIENT, Bill, charge, read_bill, suspend, transfer
 
 DECLINES_PER_CARD = 4
 DECLINES_PER_PERIOD = 15
 WAITING_FOR_CARD = "waiting for a new card"
-PATIENT = Retry(total_timeout=timedelta(days=30), maximum_delay=timedelta(hours=1), maximum_refusal_count=10_000)
 
 service = Service("billing.Sagas")
+card_updated = Signal("card_updated", CardUpdated)
 
 
-@service.saga(timeout=timedelta(days=400), signals={"card_updated": CardUpdated})
+@service.saga(timeout=timedelta(days=400), signals=[card_updated])
 async def renewal(saga: RunningSaga, period: Period) -> None:
     """Charge for one period and start the next, unless the subscription ends."""
     # This step is the point of no return, so neither the saga's timeout nor an abort can lose the renewal.
-    claim = await saga.retriable("claim", claim_period(period), retry=PATIENT)
-    if claim.due_time is None:
+    due_time = await saga.retriable(claim_period(period), retry=PATIENT)
+    if due_time is None:
         return
-    await saga.sleep("due", until=claim.due_time)
+    await saga.sleep("due", until=due_time)
 
     declined_cards: list[int] = []
     while True:
-        bill = await saga.retriable("bill", read_bill(period), retry=PATIENT)
+        bill = await saga.retriable(read_bill(period), retry=PATIENT)
         if is_card_exhausted := declined_cards.count(bill.card_version) >= DECLINES_PER_CARD:
             # An outage may have filled the last wait. The provider has just answered, so the customer can act now.
             await wait_for_new_card(saga, bill)
         if is_card_exhausted or len(declined_cards) >= DECLINES_PER_PERIOD:
-            await saga.retriable("suspend", suspend(bill), retry=PATIENT)  # `charge` then rejects with ENDED.
+            await saga.retriable(suspend(bill), retry=PATIENT)  # `charge` then rejects with ENDED.
 
         try:
-            paid = await saga.try_call("charge", charge(bill), retry=PATIENT)
+            paid = await saga.try_call(charge(bill))
         except StepFailed as failure:
             if failure.reason == "ENDED":
                 return
@@ -46,7 +44,7 @@ async def renewal(saga: RunningSaga, period: Period) -> None:
             elif failure.reason != "BILL_OUTDATED":  # An outage costs the customer no retry.
                 await saga.sleep("outage", timedelta(hours=6))
         else:
-            await saga.retriable("extend", extend(paid), retry=PATIENT)
+            await saga.retriable(extend(paid), retry=PATIENT)
             return
 
 
@@ -54,15 +52,17 @@ async def wait_for_new_card(saga: RunningSaga, bill: Bill) -> None:
     """Signals queue up during the whole period, so skip those whose card is no newer than the declined one."""
     saga.set_status(WAITING_FOR_CARD)
     deadline = saga.now() + dates.RETRY_DELAY
-    while event := await saga.wait_for("card_updated", CardUpdated, deadline=deadline, on_timeout="continue"):
-        if event.version > bill.card_version:
+    while event := await saga.receive(card_updated, deadline=deadline):
+        if event.value.version > bill.card_version:
             break
     saga.set_status("")
 
 
 @service.saga(timeout=timedelta(days=2))
-async def payout(saga: RunningSaga, request: Empty) -> None:
+async def payout(saga: RunningSaga) -> None:
     """Send the company's bank all payments that no other payout has claimed."""
-    earnings = await saga.call("claim", claim_payments(request))
-    if earnings.cents > 0:
-        await saga.pivot("transfer", transfer(earnings), retry=PATIENT)
+    # If two sagas shared a payout id, the second would take the first's transfer for its own.
+    payout_id = saga.saga_id
+    cents = await saga.call(claim_payments(payout_id))
+    if cents > 0:
+        await saga.pivot(transfer(payout_id, cents))

@@ -36,6 +36,7 @@ async def run_schedule(
     catch_up: timedelta,
     clock: Callable[[], float] = time.time,
 ) -> None:
+    """Call `start` at each tick. If it raises, retry it for `catch_up`, and for at least a minute."""
     window_s = max(catch_up.total_seconds(), 60)  # Even a punctual worker wakes up a little late.
     for tick in ticks(cron, zone, clock() - catch_up.total_seconds()):
         # Timestamps stay right when the clocks change. Short sleeps notice a suspended machine.

@@ -8,7 +8,6 @@ from typing import Self
 
 import httpx
 import pytest
-from google.protobuf.empty_pb2 import Empty
 from sqlalchemy import select, text
 
 from amends import Committed, SagaClient, Service
@@ -17,7 +16,7 @@ from billing.accounts import CardUpdated, Period
 from billing.app import SERVICES
 from billing.database import Payment, Subscription, sessions
 from billing.fake_provider import DECLINED_CARD, FakeProvider
-from billing.sagas import payout, renewal
+from billing.sagas import card_updated, payout, renewal
 from billing.testing import api_client, isolated
 
 
@@ -75,19 +74,17 @@ async def post_event(client: SagaClient, _: World, saga_id: str, event: CardUpda
 PERIOD = Period("club", month=1)
 START_S = datetime(2099, 12, 1, 0, 5, tzinfo=UTC).timestamp()  # Virtual time begins on 1 January 2100.
 RENEWAL = FaultMatrix(
-    renewal,
-    input=PERIOD,
+    renewal(PERIOD),
     world=RenewalWorld.open,
     scenarios=[Scenario("cancelled", world=lambda: RenewalWorld.open(state="cancelled"), expect=Committed)],
 )
 # The matrix also withholds the new card, which leads through every retry to the suspension.
 DECLINED = FaultMatrix(
-    renewal,
-    input=PERIOD,
+    renewal(PERIOD),
     world=lambda: RenewalWorld.open(card=DECLINED_CARD),
-    signals={"card_updated": Webhook(post_event, CardUpdated("club", "valid", version=1))},
+    signals={card_updated: Webhook(post_event, CardUpdated("club", "valid", version=1))},
 )
-PAYOUT = FaultMatrix(payout, input=Empty(), world=PayoutWorld.open)
+PAYOUT = FaultMatrix(payout(), world=PayoutWorld.open)
 
 
 @pytest.mark.fault_matrix(RENEWAL, sample=True)

@@ -6,7 +6,7 @@ import signal
 
 import pytest
 
-from tests.support.docs.pages import CHECKOUT, DOCS, blocks, commands, matches
+from tests.support.docs.pages import CHECKOUT, blocks, commands, matches
 from tests.support.waiting import eventually_blocking
 
 BILLING = CHECKOUT / "participants" / "billing"
@@ -14,7 +14,7 @@ README = BILLING / "README.md"
 FAULT_CASES = [
     "renewal/amends_run/action/replayed",
     "renewal/due/sleep/killed-while-sleeping",
-    "renewal/bill/action/abort-after",
+    "renewal/read_bill/action/abort-after",
     "renewal/charge/action/abort-during",
     "renewal/charge/action/lost-then-rejected",
     "renewal/charge/action/killed-after-effect",
@@ -22,7 +22,7 @@ FAULT_CASES = [
     "renewal/extend/action/duplicate-later",
     "renewal/extend/action/participant-dies-before-commit",
     "renewal/cancelled/no-fault",
-    "payout/claim/compensation/reply-lost",
+    "payout/claim_payments/compensation/reply-lost",
     "payout/transfer/action/reply-always-lost",
 ]
 
@@ -63,7 +63,3 @@ def test_declined_card_matrix_passes(terminal):
     options = " ".join(f"--case renewal/card_updated-1/signal/{fault}" for fault in faults)
     job = terminal.start(f"python -m amends.testing billing.test_faults:DECLINED {options}")
     assert "skipped" not in job.finish(bound_s=280)
-
-
-def test_the_schedule_is_the_recipe():
-    assert blocks(DOCS / "guides" / "schedules.md", "python")[0] in (BILLING / "schedule.py").read_text("utf-8")

@@ -13,6 +13,7 @@ from sqlalchemy import text
 
 from amends import Committed, TryLater, outbox
 from amends.testing import NoFault, Rehearsal, monotonic, run
+from billing import schedule
 from tests.support.docs.pages import DOCS, named_files
 
 pytestmark = pytest.mark.virtual_time
@@ -27,7 +28,7 @@ def modules(tmp_path_factory):
     """Import the pages' files, and free their module names for other tests afterwards."""
     folder = tmp_path_factory.mktemp("recipes")
     files = named_files(DOCS / "guides" / "saga-functions.md") | named_files(DOCS / "guides" / "schedules.md")
-    names = ("store", "schedule", "reports", "subscription")
+    names = ("store", "reports", "subscription")
     with pytest.MonkeyPatch.context() as patch:
         for name in names:
             (folder / f"{name}.py").write_text(files[f"{name}.py"], "utf-8")
@@ -56,7 +57,7 @@ async def run_for(days, *loops):
         await asyncio.wait_for(asyncio.gather(*loops), days * DAY_S)
 
 
-def started_ticks(recipe, begin, *, days, catch_up_hours=1, outage_s=0, cron="30 2 * * *"):
+def started_ticks(begin, *, days, catch_up_hours=1, outage_s=0, cron="30 2 * * *"):
     """Return the day of each tick at 02:30 in Berlin, with the time in UTC at which it started."""
     started = []
 
@@ -75,34 +76,34 @@ def started_ticks(recipe, begin, *, days, catch_up_hours=1, outage_s=0, cron="30
             started.append((tick.day, f"{datetime.fromtimestamp(clock(), UTC):%H:%M}"))
 
         options = {"zone": "Europe/Berlin", "catch_up": timedelta(hours=catch_up_hours), "clock": clock}
-        await run_for(days, recipe.schedule.run_schedule(start, cron, **options))
+        await run_for(days, schedule.run_schedule(start, cron, **options))
 
     run(main, longest=timedelta(days=4))
     return started
 
 
 @pytest.mark.parametrize("cron", ["30 2 * * *", "15 30 2 * * *"])
-def test_a_daily_tick_starts_once_when_the_clocks_change(recipe, cron):
-    assert started_ticks(recipe, "2025-03-29", days=3, cron=cron) == [(29, "01:30"), (30, "01:00"), (31, "00:30")]
-    assert started_ticks(recipe, "2025-10-25", days=3, cron=cron) == [(25, "00:30"), (26, "00:30"), (27, "01:30")]
+def test_a_daily_tick_starts_once_when_the_clocks_change(cron):
+    assert started_ticks("2025-03-29", days=3, cron=cron) == [(29, "01:30"), (30, "01:00"), (31, "00:30")]
+    assert started_ticks("2025-10-25", days=3, cron=cron) == [(25, "00:30"), (26, "00:30"), (27, "01:30")]
 
 
-def test_ticks_with_seconds_begin_within_a_minute_and_cross_the_repeated_hour(recipe):
+def test_ticks_with_seconds_begin_within_a_minute_and_cross_the_repeated_hour():
     after_s = datetime.fromisoformat("2025-10-26T00:59:20Z").timestamp()
-    ticks = recipe.schedule.ticks("*/20 * * * * *", "Europe/Berlin", after_s)
+    ticks = schedule.ticks("*/20 * * * * *", "Europe/Berlin", after_s)
     assert [next(ticks).timestamp() - after_s for _ in range(4)] == [20, 40, 60, 80]
 
 
-def test_a_schedule_without_catch_up_starts_each_new_tick(recipe):
-    assert started_ticks(recipe, "2025-01-10", days=2, catch_up_hours=0) == [(10, "01:30"), (11, "01:30")]
+def test_a_schedule_without_catch_up_starts_each_new_tick():
+    assert started_ticks("2025-01-10", days=2, catch_up_hours=0) == [(10, "01:30"), (11, "01:30")]
 
 
-def test_missed_ticks_within_the_window_start_oldest_first(recipe):
-    assert started_ticks(recipe, "2025-01-10", days=1, catch_up_hours=48) == [(8, "00:00"), (9, "00:00"), (10, "01:30")]
+def test_missed_ticks_within_the_window_start_oldest_first():
+    assert started_ticks("2025-01-10", days=1, catch_up_hours=48) == [(8, "00:00"), (9, "00:00"), (10, "01:30")]
 
 
-def test_a_start_is_retried_until_its_window_ends(recipe, caplog):
-    assert started_ticks(recipe, "2025-01-10", days=2, outage_s=DAY_S + 2 * 3_600) == [(11, "02:00")]
+def test_a_start_is_retried_until_its_window_ends(caplog):
+    assert started_ticks("2025-01-10", days=2, outage_s=DAY_S + 2 * 3_600) == [(11, "02:00")]
     assert "skipped the tick 2025-01-10" in caplog.text
 
 
@@ -130,7 +131,7 @@ async def subscribed(recipe, first=FIRST, months=1, **options):
     async with Rehearsal({"store": [recipe.store.store, subscription.renewals]}, **options) as rehearsal:
         recipe.client = rehearsal.client
         with recipe.store.sessions.begin() as session:
-            subscription.start(subscription.Period("club", first, months), session)
+            subscription.start(session, subscription.Period("club", first, months))
         async with outbox.Relay(recipe.store.sessions, client=rehearsal.client, options=RARE_POLLS):
             yield rehearsal
 
@@ -246,7 +247,7 @@ def test_other_sagas_of_a_period_do_not_pay_again(recipe):
     async def main():
         async with subscribed(recipe) as rehearsal:
             for _ in ("beside the first saga", "after it"):
-                await rehearsal.run(recipe.subscription.renewal, recipe.subscription.Period("club", FIRST, 1))
+                await rehearsal.run(recipe.subscription.renewal(recipe.subscription.Period("club", FIRST, 1)))
 
     run(main)
     assert charge_count(recipe) == 1

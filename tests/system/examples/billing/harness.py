@@ -10,7 +10,6 @@ from inspect import signature
 from unittest.mock import patch
 
 import httpx
-from google.protobuf.empty_pb2 import Empty
 
 from amends import CoordinatorUnavailableError
 from amends.outbox import Relay, RelayOptions
@@ -120,10 +119,10 @@ class Billing:
         return (await self.http.delete("/subscriptions/club")).status_code
 
     async def start_renewal(self, month):
-        await self.rehearsal.client.start(sagas.renewal, Period("club", month))
+        await self.rehearsal.client.start(sagas.renewal(Period("club", month)))
 
     async def start_payout(self, saga_id):
-        await self.rehearsal.client.start(sagas.payout, Empty(), saga_id=saga_id)
+        await self.rehearsal.client.start(sagas.payout(), saga_id=saga_id)
 
     async def change_plan(self, plan, name="club"):
         return (await self.http.put(f"/subscriptions/{name}/plan", json={"plan": plan})).status_code

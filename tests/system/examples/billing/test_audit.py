@@ -2,9 +2,8 @@
 
 import pytest
 
-from billing.accounts import Transfer
 from billing.demo.audit import Expectation, report
-from billing.fake_provider import DECLINED_CARD, Attempt, FakeProvider
+from billing.fake_provider import DECLINED_CARD, Attempt, FakeProvider, Transfer
 
 
 def charge(month, month_count=1, *, card="valid", arrival_s=0):

@@ -1,13 +1,13 @@
 """Outages of the billing example and of its provider, one situation at a time."""
 
 from asyncio import shield
+from functools import partialmethod
 
 import pytest
 from sqlalchemy import text
 
-from amends import AbortPendingError, Retry
+from amends import AbortPendingError, Retry, RunningSaga
 from amends.v1.saga_pb2 import RESOLUTION_DID_NOT_HAPPEN
-from billing import sagas
 from billing.database import sessions
 from billing.fake_provider import DECLINED_CARD
 from tests.system.examples.billing.harness import FAILURES, rehearsed
@@ -111,7 +111,7 @@ async def test_a_provider_outage_of_two_days_shows_within_hours_and_needs_no_ope
 @pytest.mark.parametrize("failure", ["requests lost", "replies lost"], ids=["rightly", "wrongly"])
 @rehearsed
 async def test_a_renewal_goes_on_after_an_operator_says_that_its_charge_did_not_happen(billing, failure, monkeypatch):
-    monkeypatch.setattr(sagas, "PATIENT", Retry(maximum_attempts=1))
+    monkeypatch.setattr(RunningSaga, "try_call", partialmethod(RunningSaga.try_call, retry=Retry(maximum_attempts=1)))
     billing.failure = failure
     await billing.subscribe()
     await billing.reach(seconds=10)
@@ -197,7 +197,7 @@ async def test_an_abort_does_not_repeat_a_payout_that_was_executed_behind_a_503(
     assert [transfer.payout_id for transfer in billing.provider.transfers] == ["first"]
 
 
-@pytest.mark.parametrize("step", ["claim", "extend"])
+@pytest.mark.parametrize("step", ["claim_period", "extend"])
 @rehearsed
 async def test_a_renewal_outlasts_a_broken_migration_without_an_operator(billing, step):
     async def rename(old, new):
