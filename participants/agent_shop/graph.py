@@ -22,9 +22,11 @@ class Order(TypedDict):
 
 
 async def stock(state: Order) -> dict[str, int]:
-    saga, item = current_saga(), Item(state["sku"], state["quantity"])
+    saga = current_saga()
+    item = Item(state["sku"], state["quantity"])
     await saga.call("reserve", reserve(item))
-    return {"cents": (await saga.call("price", price(item), read_only=True)).cents}
+    total = await saga.call("price", price(item))
+    return {"cents": total.cents}
 
 
 async def approval(state: Order) -> None:
@@ -37,7 +39,8 @@ async def payment(state: Order) -> None:
 
 
 async def dispatch(state: Order) -> dict[str, int]:
-    return {"parcel": (await current_saga().call("ship", ship(Address(state["city"])))).number}
+    parcel = await current_saga().call("ship", ship(Address(state["city"])))
+    return {"parcel": parcel.number}
 
 
 async def advance(

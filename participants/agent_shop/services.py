@@ -1,4 +1,7 @@
-"""The agent shop's steps. The barrier runs each once per key, and skips the undo of a step that never ran."""
+"""The agent shop's steps. The barrier runs each once per key, and skips the undo of a step that never ran.
+
+Each step takes one payload class, and returns a class or None, because `saga_stage` and `saga_tool` require that.
+"""
 
 from dataclasses import dataclass
 
@@ -52,7 +55,7 @@ def record(session: Session, account: str, amount: int, limit: int | None = None
     return Receipt(entry.id)
 
 
-@inventory.step
+@inventory.step(read_only=True)
 def price(item: Item) -> Money:
     """Return the total price of an item."""
     if item.sku not in PRICES_CENTS:
@@ -61,29 +64,29 @@ def price(item: Item) -> Money:
 
 
 @inventory.transaction
-def reserve(item: Item, session: Session) -> Receipt:
+def reserve(session: Session, item: Item) -> Receipt:
     """Reserve an item in the warehouse."""
     return record(session, item.sku, item.quantity, limit=INITIAL_STOCK if item.sku in PRICES_CENTS else 0)
 
 
 @reserve.compensate
-def release(item: Item, receipt: Receipt | None, session: Session) -> None:
+def release(session: Session, item: Item) -> None:
     record(session, item.sku, -item.quantity)
 
 
 @payments.transaction
-def charge(amount: Money, session: Session) -> Receipt:
+def charge(session: Session, amount: Money) -> Receipt:
     """Charge the customer's card."""
     return record(session, "cents", amount.cents)
 
 
 @charge.compensate
-def refund(amount: Money, receipt: Receipt | None, session: Session) -> None:
+def refund(session: Session, amount: Money) -> None:
     record(session, "cents", -amount.cents)
 
 
 @shipping.transaction
-def ship(address: Address, session: Session) -> Receipt:
+def ship(session: Session, address: Address) -> Receipt:
     """Book a parcel with the carrier."""
     if address.city == "Atlantis":
         raise Rejected(f"no carrier serves {address.city}", reason="UNDELIVERABLE")
@@ -91,17 +94,17 @@ def ship(address: Address, session: Session) -> Receipt:
 
 
 @ship.compensate
-def cancel_parcel(address: Address, receipt: Receipt | None, session: Session) -> None:
+def cancel_parcel(session: Session) -> None:
     record(session, "parcels", -1)
 
 
 @mail.transaction
-def notify(parcel: Receipt, session: Session) -> None:
+def notify(session: Session, parcel: Receipt) -> None:
     """Queue the confirmation email. It cannot be undone, so it runs last."""
     record(session, "emails", 1)
 
 
 @mail.transaction
-def send_email(email: Email, session: Session) -> None:
+def send_email(session: Session, email: Email) -> None:
     """Queue a message to the customer. It cannot be undone, so it follows the saga's outcome."""
     record(session, "emails", 1)
