@@ -21,6 +21,15 @@ from tests.support.waiting import eventually_blocking
 GUIDE = DOCS / "guides" / "django.md"
 SHOP = CHECKOUT / "participants" / "django_shop"
 
+DEMO_REPORT = """\
+swapped     COMMITTED    confirmed  charges=2 paid=900 Emma
+declined    COMPENSATED  cancelled  charges=0 paid=0
+lost-reply  COMPENSATED  cancelled  charges=1 paid=0
+sigkill     COMMITTED    confirmed  charges=1 paid=1200 Middlemarch
+stock: 18 of 20 copies, 2 sold
+stack_demo: sagas=4 committed=2 compensated=2 inconsistent=0
+"""
+
 FAULT_MATRIX = """
 import asyncio
 from contextlib import asynccontextmanager
@@ -77,7 +86,7 @@ def test_orders_stay_consistent(fault_case):
 @pytest.mark.exhaustive
 @pytest.mark.crash
 def test_stack_demo_ends_consistent_without_inference(terminal, no_inference):
-    assert terminal.run("python -m django_shop.demo").endswith(blocks(GUIDE, "text")[0])
+    assert terminal.run("python -m django_shop.demo").endswith(DEMO_REPORT)
     no_inference.check("-m django_shop.demo", "django_shop.wsgi")
 
 
