@@ -31,7 +31,8 @@ The audit prints the first failing sagas, but does not shrink them. It counts:
 * `streamed`: calls that reached a participant on a call stream.
 * `transfers`: how many found their locks `free`, `waited` for them, or `gave_up` after a timeout or an abort.
 * `functions`: how many functions met each feature, children included. `silent_runs` lost a run to a fault.
-* `takeover`: the time from a kill until all of that node's sagas have a new owner. The aim is the lease plus 3 s.
+* `takeover`: the time from a kill until live nodes have claimed every saga that had a call in flight. The median should
+  be within two leases.
 
 `test_availability` uses the same load and audit for a rolling restart, and for a failover while commits wait for a
 frozen standby. tests/coordinator/ledger/sql/test_replication.py covers switchovers, a promotion beside a running

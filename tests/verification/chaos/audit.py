@@ -1,4 +1,7 @@
-"""Judges a run with the oracle of the generated sagas, and checks the transfers, the ledger and the nodes."""
+"""Judges a run with the oracle of the generated sagas, and checks the transfers, the ledger and the nodes.
+
+`caught_after_undo` counts the functions that caught a failure after the coordinator had undone its effect.
+"""
 
 from amends.v1.saga_pb2 import Saga
 from tests.support.generated.functions.oracle import judge_functions

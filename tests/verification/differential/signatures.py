@@ -2,6 +2,9 @@
 
 The source has no decorators, so it also runs as plain Python. Each function reports its arguments to `probe`, which the
 runner provides.
+
+The function runs as plain Python, and then as a saga that is replayed after every step. Both must see the same values,
+and each lookup and compensation must get its action's arguments.
 """
 
 from typing import NamedTuple

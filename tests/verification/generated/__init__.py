@@ -21,4 +21,9 @@ Saga functions have scenarios and an oracle of their own: see `functions.py`.
 
 `SyncSagaClient` runs its own event loop in real time, so only the chaos test draws it. Restores, rollouts, low limits,
 retention and clock steps run only here, with the in-memory ledger.
+
+For some sagas, two operators keep asking for a rerun, by id or as a filter does, and the client may abort the
+original's id at any time (S15).
+
+The output lines `lock waiters` and `functions` count the waiters and functions that met each feature, such as a hold.
 """

@@ -5,6 +5,31 @@ Three rules add to those of `tests.support.generated.functions.oracle`:
 * `hold-ignored`: a step took effect under a hold that covers it.
 * `wait-late`: a slow step ended before the short sleep beside it, although nothing disturbed the function.
 * `kills-differ`: a run with kills at every point has other effects or outcomes than a run without.
+
+The functions are async or blocking. They have loops, branches, `gather`, `try`, pivots, sleeps, signals with and
+without event ids, questions, and waits that race steps or other waits. They call each other and declared sagas, and
+declared sagas call them. They meet operator commands, aborts during pivots, holds, restores, retention, locks, reruns,
+bugs and code edits.
+
+Some functions listen for a cancellation, which the client sends during a step before, at or after the point of no
+return. The oracle fails if a function passes that point after the cancellation was acknowledged, or if a late
+cancellation fails a run although no call was delayed. Other functions start a short sleep beside a slow step. In a seed
+without faults, the sleep must end first.
+
+Functions use `try_call` on both sides of the point of no return, for methods and for children. A tried step may be
+rejected, meet an outage or lose its replies, and the function may then fall back to another. If it does not catch a
+failure past that point, the operator retries the step or supplies its response. Functions also repeat a step's name and
+`compensate` it, even while the step runs or after they have cancelled it.
+
+Savepoints nest, fail, are cancelled and are compensated later. The oracle requires that such a block is undone, newest
+step first, before the next effect of its branch.
+
+A function writes a row when it catches a failure, and when `compensate` returns. The oracle requires that the step has
+no effect from that row on, and that no effect is undone twice. Only a step with `compensation=False` may keep its
+effect. The oracle also checks the class of each exception from `try_call`, the values of `now()`, `uuid()` and
+`patched()`, and the last status. Every rollback must run a declared `on_compensated` step.
+
+Every 30th seed kills the worker, the coordinator or both before and after each call and each ledger write.
 """
 
 import asyncio

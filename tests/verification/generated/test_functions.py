@@ -1,4 +1,8 @@
-"""Generated saga functions survive kills, and their oracle finds planted bugs."""
+"""Generated saga functions survive kills, and their oracle finds planted bugs.
+
+One test removes the SDK's check of the history, and requires that a drawn edit then repeats an effect. Another reports
+a failure before its compensation has ended, and requires that the oracle notices.
+"""
 
 from dataclasses import replace
 from datetime import UTC, datetime

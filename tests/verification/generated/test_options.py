@@ -1,4 +1,9 @@
-"""The generator uses every public option. The test reads the options from the SDK and records what the runs pass."""
+"""The generator uses every public option. The test reads the options from the SDK and records what the runs pass.
+
+To cover a new option, go to `tests/support/generated`. Add a field in `scenario.py`, draw it in `draw.py`,
+`draw_families.py` or `draw_locks.py`, and pass it in `options.py`, `declared.py` or `driven.py`. If the option gives a
+saga a new reason to roll back, open a dead letter or be `unproven`, state that in `causes.py`.
+"""
 
 import dataclasses
 import inspect

@@ -1,4 +1,8 @@
-"""The multi-node simulation passes, repeats itself, and detects planted bugs."""
+"""The multi-node simulation passes, repeats itself, and detects planted bugs.
+
+The planted bugs remove the check of a lock's grant, release locks before the rollback, reverse the queues, let a pivot
+begin despite an unseen outcome, and keep nodes from sharing their replies or taking turns.
+"""
 
 import re
 import subprocess

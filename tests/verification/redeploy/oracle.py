@@ -15,6 +15,8 @@ that do use it, so that such a warning is not counted as a false alarm.
 An edit that changes a wait must get a warning about signals, and for any other edit that warning is a false alarm. The
 check cannot see the sender, so it reports such an edit even if the sender handles both versions. If the sender does
 not, an older saga may act on the wrong event, which counts as harm and not as a changed value.
+
+A sender that follows the warning about a wait must harm no saga.
 """
 
 from collections import defaultdict

@@ -2,6 +2,8 @@
 
 Their one worker stays healthy, so only load can fail a run. Every saga must commit, no launch may park, no step may
 succeed twice, and under 1% of each burst's runs may fail.
+
+Each burst has 2,000 functions in a full run. The rules also hold on a machine that is busy with other work.
 """
 
 import asyncio
