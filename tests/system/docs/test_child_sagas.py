@@ -9,11 +9,51 @@ from tests.support.docs.pages import DOCS, blocks
 
 GUIDE = DOCS / "guides" / "child-sagas.md"
 
+BULK_ORDER = """
+import asyncio
+from datetime import timedelta
+
+from orders import book, recall, shop
+
+from amends import Rejected, RunningSaga, Signal, embedded_sync
+
+delivered = Signal("delivered", bool)
+
+@shop.saga(timeout=timedelta(days=14), signals=[delivered])
+async def parcel(saga: RunningSaga, city: str) -> str:
+    tracking = await saga.call(book(city))
+    accepted = await saga.receive(delivered)
+    if not accepted.value:
+        raise Rejected("the parcel was refused")
+    return tracking
+
+@shop.saga(timeout=timedelta(days=15))
+async def bulk(saga: RunningSaga, cities: list[str]) -> None:
+    calls = [saga.call(parcel(city), compensation=lambda tracking: recall(tracking)) for city in cities]
+    await asyncio.gather(*calls)
+
+if __name__ == "__main__":
+    with embedded_sync("sqlite:///sagas.db", services=[shop], name="shop") as client:
+        handle = client.start(bulk(["Oslo", "Rome"]), saga_id="bulk-1")
+        oslo, rome = handle.child("parcel"), handle.child("parcel_2")
+        oslo.signal(delivered, True, event_id="scan-1")
+        print(oslo.saga_id, type(oslo.wait()).__name__)
+        rome.signal(delivered, False, event_id="scan-2")
+        print(type(handle.wait()).__name__)
+"""
+
 
 def test_guide(terminal):
     terminal.follow(GUIDE)
     assert "shipment: fine" in terminal.run("amends check orders.py")
     terminal.run("amends export orders.py:order --out exported")
+
+
+def test_signals_reach_parallel_children(terminal):
+    terminal.copy(GUIDE)
+    terminal.write("bulk_order.py", BULK_ORDER)
+    printed = terminal.run("python bulk_order.py")
+    assert printed.endswith("bulk-1~parcel Committed\ncancelled Rome\nrecalled to-Oslo\nCompensated\n")
 
 
 @pytest.mark.exhaustive

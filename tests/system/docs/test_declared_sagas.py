@@ -11,8 +11,7 @@ GUIDE = DOCS / "guides" / "defining-sagas.md"
 
 BOOK_TRIPS = """
 from amends import SyncSagaClient
-from desk import Trip
-from holiday import holiday
+from holiday import Trip, holiday
 
 with SyncSagaClient("localhost:7070") as client:
     itinerary = client.run(holiday(Trip("c1", "Oslo"))).output

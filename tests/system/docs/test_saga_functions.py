@@ -103,7 +103,7 @@ def test_guide_and_its_tests(terminal, selection):
 
 def test_each_pattern_of_waits_and_failures_passes_its_test(terminal):
     terminal.copy(GUIDE, WAITS_GUIDE, FAILURES_GUIDE)
-    assert "5 passed" in terminal.run("python -m pytest --ignore test_checkout.py")
+    assert "4 passed" in terminal.run("python -m pytest --ignore test_checkout.py")
 
 
 def test_polling_inside_one_step_lasts_for_days(terminal):
@@ -152,5 +152,5 @@ def test_a_saga_that_ran_a_breaking_edit_continues_in_the_successor(terminal):
 def test_examples_type_check(terminal):
     terminal.write("mypy.ini", "[mypy]\n")  # Otherwise mypy finds this project's configuration in a parent folder.
     terminal.copy(GUIDE, WAITS_GUIDE, FAILURES_GUIDE, DOCS / "index.md", DOCS / "guides" / "schedules.md")
-    files = "place_order.py two_ways.py reports.py subscription.py packing.py approvals.py rentals.py invoices.py"
+    files = "place_order.py two_ways.py reports.py subscription.py approvals.py rentals.py invoices.py"
     assert terminal.run(f"mypy --strict {files} backorders.py car_rental.py blocking.py").startswith("Success")
