@@ -37,7 +37,7 @@ export PYRIGHT_PYTHON_IGNORE_WARNINGS := 1
 
 .PHONY: demo
 demo: $(VENV)/.demo-ready ## Run four orders through the example shop and audit the results
-	@$(RUN)/python -m shop.demo $(ARGS)
+	@$(RUN)/python -m tools.demos.shop $(ARGS)
 
 .PHONY: test
 test: $(VENV)/.ready ## Run all but the slow tests; ARGS="-m timeline", "-k name" or a path selects from all tests
@@ -60,7 +60,7 @@ docs: $(DOCS_VENV)/.ready ## Build the manual into build/docs; any warning fails
 
 .PHONY: wallet-demo
 wallet-demo: $(VENV)/.ready ## Run 300 overlapping transfers without locks and with them; WALLET_POSTGRES_URL selects two nodes
-	@$(RUN)/python -m wallet.demo $(ARGS)
+	@$(RUN)/python -m tools.demos.wallet $(ARGS)
 
 .PHONY: billing-demo
 billing-demo: $(VENV)/.ready ## Renew 100 subscriptions through two crashes; BILLING_POSTGRES_URL selects PostgreSQL
@@ -72,23 +72,23 @@ examples: $(VENV)/.ready ## Run a checkout, a trip and a provisioning saga, each
 
 .PHONY: stack-demo
 stack-demo: $(VENV)/.ready ## Run four orders through a Django shop with an embedded coordinator, and audit them
-	@$(RUN)/python -m django_shop.demo
+	@$(RUN)/python -m tools.demos.django_shop
 
 .PHONY: fulfilment-demo
 fulfilment-demo: $(VENV)/.ready ## Run four orders that fan out into shipment sagas, and audit them
-	@$(RUN)/python -m fulfilment.demo
+	@$(RUN)/python -m tools.demos.fulfilment
 
 .PHONY: agent-demo
 agent-demo: $(VENV)/.ready ## Run four orders through an ADK agent pipeline and audit the results
-	@$(RUN)/python -m agent_shop.demo
+	@$(RUN)/python -m tools.demos.agent_shop.pipeline
 
 .PHONY: langgraph-demo
 langgraph-demo: $(VENV)/.ready ## Run four orders through a LangGraph graph that waits for approval, and audit them
-	@$(RUN)/python -m agent_shop.demo_graph
+	@$(RUN)/python -m tools.demos.agent_shop.graph
 
 .PHONY: trace-demo
 trace-demo: $(VENV)/.ready $(if $(filter --jaeger,$(ARGS)),.tools/bin/jaeger) ## Show and check the traces of six orders; ARGS=--jaeger leaves them in a running Jaeger
-	@$(RUN)/python -m shop.demo.traces $(ARGS)
+	@$(RUN)/python -m tools.demos.shop.traces $(ARGS)
 
 ##@ Tests
 

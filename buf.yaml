@@ -5,9 +5,18 @@ modules:
     lint:
       use: [STANDARD, COMMENTS]
   - path: participants
+    excludes: [participants/go]
+    lint:
+      use: [STANDARD, COMMENTS]
+  - path: participants/go/proto
     lint:
       use: [STANDARD, COMMENTS]
   - path: tests/protos
+    includes: [tests/protos/bank]
+    lint:
+      use: [STANDARD, COMMENTS]
+  - path: tests/protos
+    excludes: [tests/protos/bank]
     lint:
       use: [STANDARD]
       # A lookup answers with the response of the action it asks about.

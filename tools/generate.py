@@ -25,21 +25,22 @@ EMPTY_PACKAGE = '"""Generated from the protos beside the same path; see `make pr
 
 @dataclass(frozen=True, slots=True)
 class Root:
-    """One proto root: protos under `source` become modules under `output`."""
+    """The protos under `sources` that match `pattern` become modules under `output`."""
 
-    source: Path
+    sources: tuple[Path, ...]
     output: Path
+    pattern: str = "**/*.proto"
 
     def protos(self) -> list[Path]:
-        """Every proto of this root, relative to it, in a fixed order."""
-        folder = CHECKOUT / self.source
-        return sorted(path.relative_to(folder) for path in folder.rglob("*.proto"))
+        """Every proto of this root, in a fixed order."""
+        return sorted(path for source in self.sources for path in (CHECKOUT / source).glob(self.pattern))
 
 
 ROOTS = (
-    Root(source=PUBLIC, output=Path("sdk")),
-    Root(source=Path("participants"), output=Path("participants")),
-    Root(source=Path("tests/protos"), output=Path("tests/protos")),
+    Root(sources=(PUBLIC,), output=Path("sdk")),
+    Root(sources=(Path("participants"),), output=Path("participants"), pattern="shop/**/*.proto"),
+    # Only the tests call the Go service from Python.
+    Root(sources=(Path("tests/protos"), Path("participants/go/proto")), output=Path("tests/protos")),
 )
 
 
@@ -68,7 +69,7 @@ def generate(root: Root, into: Path) -> bool:
     if not protos:
         return True
     plain = ["--python_out=", "--mypy_out=quiet:"]
-    with_services = [proto for proto in protos if SERVICE.search((CHECKOUT / root.source / proto).read_text("utf-8"))]
+    with_services = [proto for proto in protos if SERVICE.search(proto.read_text("utf-8"))]
     # grpc_python would write an empty module for a proto without a service, and no stub beside it.
     return run_protoc(root, protos, [f"{flag}{into}" for flag in plain]) and run_protoc(
         root, with_services, [f"--grpc_python_out={into}", f"--mypy_grpc_out=quiet,only_async:{into}"]
@@ -85,8 +86,7 @@ def run_protoc(root: Root, protos: list[Path], outputs: list[str]) -> bool:
         "grpc_tools.protoc",
         f"--plugin=protoc-gen-mypy={PLUGINS / 'protoc-gen-mypy'}",
         f"--plugin=protoc-gen-mypy_grpc={PLUGINS / 'protoc-gen-mypy_grpc'}",
-        f"-I{CHECKOUT / root.source}",
-        *([] if root.source == PUBLIC else [f"-I{CHECKOUT / PUBLIC}"]),
+        *(f"-I{CHECKOUT / source}" for source in (*root.sources, PUBLIC)),
         *outputs,
         *map(str, protos),
     ]

@@ -23,7 +23,7 @@ PACKAGES = {
 
 def main() -> int:
     """Generate the code and return the exit code."""
-    arguments = [sys.executable, "-m", "grpc_tools.protoc", f"-I{CHECKOUT / 'proto'}", f"-I{CHECKOUT / 'participants'}"]
+    arguments = [sys.executable, "-m", "grpc_tools.protoc", f"-I{CHECKOUT / 'proto'}", f"-I{PARTICIPANT / 'proto'}"]
     for plugin in ("go", "go-grpc"):
         arguments += [
             f"--plugin=protoc-gen-{plugin}={plugin_path(f'protoc-gen-{plugin}')}",

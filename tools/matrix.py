@@ -42,7 +42,7 @@ class Workspace:
         self.folder = folder
         self._pythons: dict[str, str] = {}
         folder.chmod(0o755)  # Under root, PostgreSQL runs as another user.
-        for name in ("tests", "participants", "proto", "docs"):
+        for name in ("tests", "participants", "proto", "docs", "tools/demos"):
             shutil.copytree(CHECKOUT / name, folder / name, ignore=shutil.ignore_patterns("__pycache__"))
         for name in ("pyproject.toml", "tools/matrix_smoke.py"):
             shutil.copy(CHECKOUT / name, folder)

@@ -1,1 +1,1 @@
-"""Three declared sagas with conditions, fan-out, signals and polling. Run them with `make examples`."""
+"""Declared sagas with conditions, fan-out, signals, polling and child sagas."""

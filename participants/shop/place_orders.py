@@ -7,14 +7,26 @@ import asyncio
 import sys
 
 from amends import Credentials, SagaClient
-from shop.demo.stories import STORIES
+from shop.money.v1.money_pb2 import Money
+from shop.orders.v1.orders_pb2 import PlaceOrder
 from shop.saga import order
+
+
+def order_of(customer: str, *, sku: str, country: str) -> PlaceOrder:
+    return PlaceOrder(
+        customer_id=customer,
+        sku=sku,
+        quantity=1,
+        total=Money(currency_code="EUR", minor_units=4_200),
+        country=country,
+        email=f"{customer}@example.com",
+    )
 
 
 async def place_orders(coordinator: str) -> None:
     async with SagaClient(coordinator, credentials=Credentials.from_env()) as client:
-        for story in STORIES[:2]:
-            outcome = await client.run(order, story.wanted)
+        for customer, country in (("ada", "Portugal"), ("bob", "Atlantis")):
+            outcome = await client.run(order, order_of(customer, sku="teapot", country=country))
             sys.stdout.write(f"{outcome.saga_id} {type(outcome).__name__}\n")
 
 

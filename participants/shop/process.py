@@ -7,8 +7,8 @@ import asyncio
 from functools import partial
 from typing import TYPE_CHECKING
 
-from hosting.serving import HostedService, add_host_options, host_config, run
 from shop.cards.client import Http
+from shop.hosting.serving import HostedService, add_host_options, host_config, run
 from shop.inventory.service import Inventory
 from shop.inventory.tables import FIRST_STOCK, fill_shelves
 from shop.inventory.tables import TABLES as INVENTORY_TABLES

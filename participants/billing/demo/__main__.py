@@ -13,7 +13,7 @@ from billing.demo import audit
 from billing.demo.customers import CUSTOMER_COUNTS, Customer
 from billing.demo.deployment import Deployment
 from billing.demo.node import MONTH
-from shop.demo.errors import DemoFailedError
+from tools.demos.errors import DemoFailedError
 
 CUSTOMER_COUNT = sum(CUSTOMER_COUNTS.values())
 

@@ -16,8 +16,8 @@ from sqlalchemy import NullPool, create_engine, make_url, text
 
 from billing import settings
 from billing.fake_provider import FakeProvider
-from shop.demo.errors import DemoFailedError
-from shop.demo.processes import Child, start_child, stop_children
+from tools.demos.errors import DemoFailedError
+from tools.demos.processes import Child, start_child, stop_children
 from wallet.fake_provider import Server
 
 TIMEOUT_S = 600.0

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from sqlalchemy import insert, select, update
 
 from amends import Rejected, barrier, current_step
-from hosting.database import new_id
+from shop.hosting.database import new_id
 from shop.inventory.tables import HELD, RELEASED, reservation, stock
 from shop.inventory.v1.inventory_pb2 import ReleaseRequest, ReleaseResponse, ReserveRequest, ReserveResponse
 from shop.inventory.v1.inventory_pb2_grpc import InventoryServiceServicer

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 from sqlalchemy import insert
 
 from amends import barrier, current_step
-from hosting.database import new_id
+from shop.hosting.database import new_id
 from shop.notifications.tables import message
 from shop.notifications.v1.notifications_pb2 import SendRequest, SendResponse
 from shop.notifications.v1.notifications_pb2_grpc import NotificationsServiceServicer

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from sqlalchemy import insert, update
 
 from amends import Rejected, barrier, current_step
-from hosting.database import new_id
+from shop.hosting.database import new_id
 from shop.orders.tables import CANCELLED, PLACED, customer_order
 from shop.orders.v1.orders_pb2 import (
     CancelOrderRequest,

@@ -13,8 +13,8 @@ import grpc
 from sqlalchemy import MetaData
 
 from amends import Rejected, barrier, current_step
-from hosting.serving import HostedService
 from shop.cards.client import CardClient, CardRefusedError
+from shop.hosting.serving import HostedService
 from shop.payments.v1.payments_pb2 import (
     AuthorizeRequest,
     AuthorizeResponse,

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from sqlalchemy import insert
 
 from amends import Rejected, barrier, current_step
-from hosting.database import new_id
+from shop.hosting.database import new_id
 from shop.shipping.tables import shipment
 from shop.shipping.v1.shipping_pb2 import FindShipmentRequest, ShipRequest, ShipResponse
 from shop.shipping.v1.shipping_pb2_grpc import ShippingServiceServicer

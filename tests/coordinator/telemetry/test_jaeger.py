@@ -15,7 +15,6 @@ from urllib.request import urlopen
 import pytest
 
 from amends.v1 import operator_service_pb2, operator_service_pb2_grpc
-from shop.demo.jaeger import PROGRAM, QUIET, STORE
 from tests.coordinator.telemetry.evaluation import as_series, evaluate
 from tests.coordinator.telemetry.queries import DEPLOY
 from tests.coordinator.telemetry.scenario import NO, run
@@ -25,6 +24,7 @@ from tests.support.processes import free_port, spawn_async
 from tests.support.scenarios.coordinator import in_process_coordinator
 from tests.support.scenarios.raw import Reply, raw_steps
 from tests.support.waiting import eventually, pause
+from tools.demos.shop.jaeger import PROGRAM, QUIET, STORE
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator

@@ -65,7 +65,7 @@ def test_console_runs_from_a_wheel_outside_the_checkout(tmp_path):
 
 @pytest.mark.exhaustive
 def test_demo_leaves_sagas_in_every_state():
-    command = [sys.executable, "-m", "shop.demo", "--console"]
+    command = [sys.executable, "-m", "tools.demos.shop", "--console"]
     with spawn(command, stop=signal.SIGTERM, stdout=subprocess.PIPE, text=True) as demo:
         url = next(line.split()[-1] for line in demo.stdout if line.startswith("console at "))
         with httpx.Client(base_url=url.partition("/?")[0], trust_env=False, timeout=30) as client:

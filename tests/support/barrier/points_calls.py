@@ -1,6 +1,6 @@
 """Calls the points service as a coordinator would, and inspects its database.
 
-The service is either the Go participant or the Python servicer in participants/points.
+The service is either the Go participant or the Python servicer in tests/protos/points.
 """
 
 from __future__ import annotations

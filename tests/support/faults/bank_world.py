@@ -12,10 +12,10 @@ from bank.saga import transfer
 from bank.service import Accounts
 from bank.tables import TABLES, NewAccount, open_accounts
 from bank.v1.bank_pb2 import Money, Transfer
-from hosting.database import open_database
-from hosting.serving import database_path
-from shop.demo.snapshot import query
+from shop.hosting.database import open_database
+from shop.hosting.serving import database_path
 from tests.support.faults.folders import new_folder
+from tools.demos.shop.snapshot import query
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from typing import Self
 
     from amends.testing import End
-    from hosting.database import Database
+    from shop.hosting.database import Database
 
 ACCOUNTS = {"bank-a": NewAccount("alice", 10_000), "bank-b": NewAccount("bob", 2_000)}
 AMOUNT = 2_500

@@ -8,18 +8,18 @@ from typing import TYPE_CHECKING
 
 from amends import Committed
 from amends.testing import FaultMatrix
-from hosting.database import open_database
-from hosting.serving import database_path
 from shop.cards.client import InProcess
 from shop.cards.database import CardDatabase
 from shop.cards.provider import CardProvider
-from shop.demo.snapshot import RESOURCE_KINDS, read_snapshot
+from shop.hosting.database import open_database
+from shop.hosting.serving import database_path
 from shop.money.v1.money_pb2 import Money
 from shop.orders.v1.orders_pb2 import PlaceOrder
 from shop.payments.service import PAYMENTS, payments_at
 from shop.process import SERVICES
 from shop.saga import order
 from tests.support.faults.folders import new_folder
+from tools.demos.shop.snapshot import RESOURCE_KINDS, read_snapshot
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -27,10 +27,10 @@ if TYPE_CHECKING:
     from typing import Self
 
     from amends.testing import End
-    from hosting.database import Database
-    from hosting.serving import HostedService
     from shop.cards.client import CardTransport
-    from shop.demo.snapshot import ShopSnapshot
+    from shop.hosting.database import Database
+    from shop.hosting.serving import HostedService
+    from tools.demos.shop.snapshot import ShopSnapshot
 
 TEAPOT = PlaceOrder(
     customer_id="alice",

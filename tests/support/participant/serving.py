@@ -9,8 +9,8 @@ from pathlib import Path
 import grpc
 
 from amends import key_uuid
-from hosting.holds import ReplyHold
-from hosting.serving import HostConfig, HostedService, hosted
+from shop.hosting.holds import ReplyHold
+from shop.hosting.serving import HostConfig, HostedService, hosted
 from shop.process import SERVICES
 from tests.support.ports import CLOSED_ADDRESS
 

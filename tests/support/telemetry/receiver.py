@@ -19,8 +19,8 @@ from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import (
     ExportTraceServiceResponse,
 )
 
-from shop.demo.otlp import Span, SpanCollector, attributes_of, serve
 from tests.support.waiting import eventually
+from tools.demos.shop.otlp import Span, SpanCollector, attributes_of, serve
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Callable

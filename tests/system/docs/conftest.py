@@ -1,9 +1,12 @@
 """Fixtures for running documented examples."""
 
+import os
+
 import pytest
 
 from tests.support.docs.no_inference import NoInference
 from tests.support.docs.terminal import Terminal
+from tests.support.processes import CHECKOUT
 
 
 def pytest_collectstart(collector):
@@ -17,6 +20,12 @@ def terminal(tmp_path):
         terminal.inference = NoInference(terminal)
         yield terminal
     terminal.inference.check()
+
+
+@pytest.fixture
+def demo_runners(terminal):
+    """Let the terminal import `tools.demos`, as a command in the checkout's root can."""
+    terminal.environment["PYTHONPATH"] += f"{os.pathsep}{CHECKOUT}"
 
 
 @pytest.fixture

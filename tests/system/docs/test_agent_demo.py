@@ -3,17 +3,18 @@
 import pytest
 
 from agent_shop.database import Entry, open_database, sessions
-from agent_shop.demo import EXPECTED, audit
 from amends.v1.saga_pb2 import Saga
 from tests.support.docs.pages import CHECKOUT, DOCS, blocks
+from tools.demos.agent_shop.pipeline import EXPECTED, audit
 
 GUIDE = DOCS / "guides" / "agents.md"
 
 
 @pytest.mark.exhaustive
 @pytest.mark.crash
+@pytest.mark.usefixtures("demo_runners")
 def test_agent_demo_ends_consistent(terminal):
-    assert terminal.run("python -m agent_shop.demo").endswith(blocks(GUIDE, "text")[0])
+    assert terminal.run("python -m tools.demos.agent_shop.pipeline").endswith(blocks(GUIDE, "text")[0])
 
 
 def test_audit_finds_a_double_charge_and_a_missing_run(tmp_path):

@@ -3,9 +3,9 @@
 import pytest
 
 from amends.v1.saga_pb2 import DeadLetter, Saga
-from fulfilment.database import Entry, Ticket, open_database, sessions
-from fulfilment.demo import EXPECTED, ORDERS, audit
+from control_flow.fulfilment.database import Entry, Ticket, open_database, sessions
 from tests.support.docs.pages import DOCS, blocks
+from tools.demos.fulfilment import EXPECTED, ORDERS, audit
 
 GUIDE = DOCS / "guides" / "child-sagas.md"
 
@@ -58,8 +58,9 @@ def test_signals_reach_parallel_children(terminal):
 
 @pytest.mark.exhaustive
 @pytest.mark.crash
+@pytest.mark.usefixtures("demo_runners")
 def test_demo_ends_consistent(terminal):
-    assert terminal.run("python -m fulfilment.demo").endswith(blocks(GUIDE, "text")[0])
+    assert terminal.run("python -m tools.demos.fulfilment").endswith(blocks(GUIDE, "text")[0])
 
 
 def test_audit_finds_a_missing_refund_shipment_or_ticket(tmp_path):

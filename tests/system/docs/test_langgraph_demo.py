@@ -3,16 +3,17 @@
 import pytest
 
 from agent_shop.database import Entry, open_database, sessions
-from agent_shop.demo_graph import EXPECTED, audit
 from tests.support.docs.pages import CHECKOUT, DOCS, blocks
+from tools.demos.agent_shop.graph import EXPECTED, audit
 
 GUIDE = DOCS / "guides" / "langgraph.md"
 
 
 @pytest.mark.exhaustive
 @pytest.mark.crash
+@pytest.mark.usefixtures("demo_runners")
 def test_demo_ends_consistent(terminal):
-    assert terminal.run("python -m agent_shop.demo_graph").endswith(blocks(GUIDE, "text")[0])
+    assert terminal.run("python -m tools.demos.agent_shop.graph").endswith(blocks(GUIDE, "text")[0])
 
 
 def test_audit_finds_a_missing_refund_and_a_missing_order(tmp_path):

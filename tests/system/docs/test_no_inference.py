@@ -81,7 +81,12 @@ def test_a_program_that_was_not_checked_fails(no_inference):
 
 def test_every_example_service_declares_its_barrier():
     """Inference runs only on demand, so an undeclared service can pass a run without it."""
-    paths = [README, *DOCS.glob("tutorial/*.md"), *CHECKOUT.glob("participants/**/*.py")]
+    paths = [
+        README,
+        *DOCS.glob("tutorial/*.md"),
+        *CHECKOUT.glob("participants/**/*.py"),
+        *CHECKOUT.glob("tools/demos/**/*.py"),
+    ]
     services = [each for path in paths for each in re.findall(r'\bService\(\s*f?".*', path.read_text("utf-8"))]
     assert services
 

@@ -12,11 +12,11 @@ import httpx
 import psycopg
 import pytest
 
-from django_shop.audit import CENTS, COPIES, ShopData, audit, read_shop
-from django_shop.demo import TIMEOUT_S, Application
 from django_shop.payment_api import LOST_REPLY_CARD, Charge, payment_api
 from tests.support.docs.pages import CHECKOUT, DOCS, blocks
 from tests.support.waiting import eventually_blocking
+from tools.demos.django_shop.__main__ import TIMEOUT_S, Application
+from tools.demos.django_shop.audit import CENTS, COPIES, ShopData, audit, read_shop
 
 GUIDE = DOCS / "guides" / "django.md"
 SHOP = CHECKOUT / "participants" / "django_shop"
@@ -41,10 +41,10 @@ from django.db import connection
 
 from amends import Committed
 from amends.testing import FaultMatrix
-from django_shop.audit import audit, read_shop
 from django_shop.checkout import checkout, payments, provider, shop, swap
 from django_shop.models import Order
 from django_shop.payment_api import payment_api
+from tools.demos.django_shop.audit import audit, read_shop
 
 ORDER = UUID(int=1)
 
@@ -85,9 +85,10 @@ def test_orders_stay_consistent(fault_case):
 
 @pytest.mark.exhaustive
 @pytest.mark.crash
+@pytest.mark.usefixtures("demo_runners")
 def test_stack_demo_ends_consistent_without_inference(terminal, no_inference):
-    assert terminal.run("python -m django_shop.demo").endswith(DEMO_REPORT)
-    no_inference.check("-m django_shop.demo", "django_shop.wsgi")
+    assert terminal.run("python -m tools.demos.django_shop").endswith(DEMO_REPORT)
+    no_inference.check("-m tools.demos.django_shop", "django_shop.wsgi")
 
 
 @pytest.mark.parametrize("database", ["sqlite", pytest.param("postgres", marks=pytest.mark.exhaustive)])
@@ -99,6 +100,7 @@ def test_shop_passes_its_own_tests(terminal, no_inference, database, request):
 
 @pytest.mark.exhaustive
 @pytest.mark.timeout(900)
+@pytest.mark.usefixtures("demo_runners")
 def test_swap_survives_a_fault_matrix(terminal):
     terminal.write("pytest.ini", (SHOP / "pytest.ini").read_text("utf-8"))
     terminal.write("test_faults.py", FAULT_MATRIX)

@@ -41,9 +41,10 @@ def test_sagas_of_a_page_pass(terminal, page):
 
 def test_sagas_of_the_example_participants_pass(terminal):
     folder = CHECKOUT / "participants"
-    files = {path: path.read_text("utf-8") for path in folder.glob("*/*.py")}
-    modules = [f"{path.parent.name}.{path.stem}" for path in sagas_in(files)]
-    assert {"shop.saga", "django_shop.checkout", "fulfilment.sagas"} < set(modules)
+    files = {path: path.read_text("utf-8") for path in folder.rglob("*.py")}
+    modules = [".".join(path.relative_to(folder).with_suffix("").parts) for path in sagas_in(files)]
+    modules.append("bank.saga")
+    assert {"shop.saga", "django_shop.checkout", "control_flow.fulfilment.sagas"} < set(modules)
     terminal.environment |= {
         "DJANGO_SETTINGS_MODULE": "django_shop.settings",
         "DJANGO_SHOP_DATA": str(terminal.folder),

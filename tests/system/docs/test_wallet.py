@@ -10,10 +10,10 @@ import pytest
 from amends import SyncSagaClient, embedded_address
 from tests.support.docs.pages import CHECKOUT, DOCS, blocks, commands, matches
 from tests.support.waiting import eventually_blocking
+from tools.demos.wallet import audit
 from wallet import accounts
 from wallet.accounts import Entry
 from wallet.app import OPENING_CENTS
-from wallet.demo import audit
 from wallet.fake_provider import FakeProvider, Server
 from wallet.sagas import Transfer
 from wallet.settings import WEBHOOK_SECRET

@@ -14,10 +14,10 @@ import grpc
 from amends.v1.registry_service_pb2 import ListParticipantsRequest
 from amends.v1.registry_service_pb2_grpc import RegistryServiceStub
 from bank.v1.bank_pb2 import Money, Transfer
-from shop.demo.snapshot import query
 from tests.support.fork_server import ForkedProcess, fork
 from tests.support.scenarios.processes import Process, coordinator
 from tests.support.waiting import pause
+from tools.demos.shop.snapshot import query
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator

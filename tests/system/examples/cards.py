@@ -11,15 +11,15 @@ from shop.cards.database import CardDatabase
 from shop.cards.faults import PlantedFault, PlantedFaults
 from shop.cards.provider import CardProvider
 from shop.cards.serving import CardServer
-from shop.demo.snapshot import query
 from tests.support.scenarios.processes import Process
 from tests.support.waiting import pause
+from tools.demos.shop.snapshot import query
 
 if TYPE_CHECKING:
     from collections.abc import Generator
     from pathlib import Path
 
-    from shop.demo.snapshot import Row
+    from tools.demos.shop.snapshot import Row
 
 BOUND_S = 20.0
 

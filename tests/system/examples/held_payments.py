@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING, Any
 import grpc
 
 from amends import NotInStep, ParticipantServer, StepContext
-from hosting.database import open_database
-from hosting.serving import database_path
 from shop.cards.client import Http
+from shop.hosting.database import open_database
+from shop.hosting.serving import database_path
 from shop.payments.service import PAYMENTS, payments_at
 
 if TYPE_CHECKING:

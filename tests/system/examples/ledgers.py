@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from shop.demo.claims import COMMITTED, COMPENSATED, Claim, ClaimedCall
-from shop.demo.snapshot import RESOURCE_KINDS, Resource, ServiceCall, ShopSnapshot
+from tools.demos.shop.claims import COMMITTED, COMPENSATED, Claim, ClaimedCall
+from tools.demos.shop.snapshot import RESOURCE_KINDS, Resource, ServiceCall, ShopSnapshot
 
 STEPS = (
     ("orders", "create_order"),

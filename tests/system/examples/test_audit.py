@@ -7,11 +7,11 @@ from dataclasses import replace
 
 import pytest
 
-from shop.demo.audit import Finding, audit
-from shop.demo.claims import Claim
-from shop.demo.show import last_line
-from shop.demo.snapshot import Resource, ServiceCall, ShopSnapshot
 from tests.system.examples.ledgers import STEPS, committed, compensated, instant, repeated, service_call
+from tools.demos.shop.audit import Finding, audit
+from tools.demos.shop.claims import Claim
+from tools.demos.shop.show import last_line
+from tools.demos.shop.snapshot import Resource, ServiceCall, ShopSnapshot
 
 Corruption = Callable[[Claim, ShopSnapshot], tuple[Claim, ShopSnapshot]]
 

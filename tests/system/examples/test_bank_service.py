@@ -21,9 +21,9 @@ from bank.v1.bank_pb2 import (
     ReturnDebitRequest,
 )
 from bank.v1.bank_pb2_grpc import AccountsServiceStub
-from hosting.serving import HostedService
-from shop.demo.snapshot import query
+from shop.hosting.serving import HostedService
 from tests.support.participant.serving import as_step, serving
+from tools.demos.shop.snapshot import query
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Awaitable

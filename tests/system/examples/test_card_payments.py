@@ -10,9 +10,8 @@ from pathlib import Path
 import grpc
 import pytest
 
-from hosting.holds import ReplyHold
 from shop.cards.client import Http
-from shop.demo.snapshot import read_calls
+from shop.hosting.holds import ReplyHold
 from shop.money.v1.money_pb2 import Money
 from shop.payments.service import PAYMENTS, payments_at
 from shop.payments.v1.payments_pb2 import (
@@ -26,6 +25,7 @@ from shop.payments.v1.payments_pb2_grpc import PaymentsServiceStub
 from tests.support.participant.serving import as_step, serving
 from tests.support.waiting import eventually, pause
 from tests.system.examples.cards import card_rows, held, held_at, in_process_provider, provider_over_http
+from tools.demos.shop.snapshot import read_calls
 
 CALL_TIMEOUT_S = 20.0
 AUTHORIZE = AuthorizeRequest(customer_id="ada", amount=Money(currency_code="EUR", minor_units=4_200))

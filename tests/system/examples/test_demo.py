@@ -13,10 +13,10 @@ from pathlib import Path
 import psycopg
 import pytest
 
-from shop.demo.stage import CHECKOUT
 from tests.support.docs.pages import README, blocks
 from tests.support.processes import spawn
 from tests.support.waiting import eventually_blocking
+from tools.demos.shop.stage import CHECKOUT
 
 DEMO_TIMEOUT_S = 110
 PROCESSES = Path("/proc")
@@ -51,7 +51,7 @@ def is_gone(process_id: int) -> bool:
 @contextmanager
 def demo(log: Path, *arguments: str, **settings: str) -> Generator[subprocess.Popen[bytes]]:
     """Run the demo. Cleanup uses SIGTERM so that the demo stops its own children."""
-    command, environment = [sys.executable, "-m", "shop.demo", *arguments], {**os.environ, **settings}
+    command, environment = [sys.executable, "-m", "tools.demos.shop", *arguments], {**os.environ, **settings}
     with log.open("wb") as file, spawn(command, stop=signal.SIGTERM, stdout=file, stderr=file, env=environment) as run:
         yield run
 

@@ -12,9 +12,9 @@ from sqlalchemy import create_engine
 from amends_coordinator.ledger.factory import upgrade
 from amends_coordinator.ledger.sql.schema import metadata
 from amends_coordinator.ledger.sql.urls import parse
-from shop.demo.errors import DemoFailedError
-from shop.demo.ledger import QUERIES, DemoLedger, chosen_ledger, file_ledger
 from tests.support.ports import CLOSED_ADDRESS
+from tools.demos.errors import DemoFailedError
+from tools.demos.shop.ledger import QUERIES, DemoLedger, chosen_ledger, file_ledger
 
 
 @pytest.fixture

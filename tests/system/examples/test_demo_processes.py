@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from shop.demo.errors import DemoFailedError
-from shop.demo.processes import start_child, stop_children
-from shop.demo.stage import fresh_stage
 from tests.support.ports import CLOSED_ADDRESS
 from tests.support.waiting import eventually_blocking
+from tools.demos.errors import DemoFailedError
+from tools.demos.processes import start_child, stop_children
+from tools.demos.shop.stage import fresh_stage
 
 
 @pytest.mark.slow

@@ -25,12 +25,12 @@ from amends_coordinator.definitions.protobuf.descriptors import comparable_file
 from points.v1 import points_pb2
 from points.v1.points_pb2 import SpendRequest, SpendResponse
 from points.v1.points_pb2_grpc import PointsServiceServicer
-from shop.demo.snapshot import query
 from tests.support.barrier.go_points import built, points_process
 from tests.support.barrier.points_calls import CALL_BOUND_S, INITIAL_POINTS, Metadata, PointsDatabase, Refused, Step
 from tests.support.scenarios.processes import Process, coordinator
 from tests.support.security import Site, as_environment
 from tests.support.waiting import eventually, pause
+from tools.demos.shop.snapshot import query
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Generator

@@ -8,13 +8,13 @@ import grpc
 import pytest
 
 from amends import Rejected
-from hosting.serving import HostedService
-from shop.demo.snapshot import query, read_calls
+from shop.hosting.serving import HostedService
 from shop.orders.service import Orders
 from shop.orders.tables import TABLES
 from shop.orders.v1.orders_pb2 import CancelOrderRequest, CreateOrderRequest, CreateOrderResponse
 from shop.orders.v1.orders_pb2_grpc import OrdersServiceStub
 from tests.support.participant.serving import as_step, serving
+from tools.demos.shop.snapshot import query, read_calls
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable

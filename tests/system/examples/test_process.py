@@ -24,13 +24,13 @@ from amends.v1.registry_service_pb2 import (
     RegisterParticipantResponse,
 )
 from amends.v1.registry_service_pb2_grpc import RegistryServiceServicer, add_RegistryServiceServicer_to_server
-from shop.demo.snapshot import query, read_calls
 from shop.inventory.v1.inventory_pb2 import ReserveRequest
 from shop.inventory.v1.inventory_pb2_grpc import InventoryServiceStub
 from tests.support.participant.serving import as_step
 from tests.support.ports import CLOSED_ADDRESS
 from tests.support.processes import spawn
 from tests.support.waiting import eventually
+from tools.demos.shop.snapshot import query, read_calls
 
 pytestmark = pytest.mark.slow
 

@@ -9,8 +9,7 @@ from pathlib import Path
 import grpc
 import pytest
 
-from hosting.holds import ReplyHold
-from shop.demo.snapshot import ServiceCall, query, read_calls
+from shop.hosting.holds import ReplyHold
 from shop.inventory.v1.inventory_pb2 import ReleaseRequest, ReserveRequest
 from shop.inventory.v1.inventory_pb2_grpc import InventoryServiceStub
 from shop.notifications.v1.notifications_pb2 import SendRequest
@@ -21,6 +20,7 @@ from shop.shipping.v1.shipping_pb2 import FindShipmentRequest, ShipRequest
 from shop.shipping.v1.shipping_pb2_grpc import ShippingServiceStub
 from tests.support.participant.serving import as_step, serving
 from tests.support.waiting import eventually
+from tools.demos.shop.snapshot import ServiceCall, query, read_calls
 
 CALL_TIMEOUT_S = 20.0
 RESERVE = ReserveRequest(sku="kettle", quantity=2)

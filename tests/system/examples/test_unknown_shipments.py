@@ -14,8 +14,7 @@ import pytest
 
 from amends import Committed, Compensated, Saga
 from amends.v1 import registry_service_pb2, saga_pb2
-from hosting.serving import HostConfig, hosted
-from shop.demo.snapshot import query, read_calls
+from shop.hosting.serving import HostConfig, hosted
 from shop.orders.v1 import orders_pb2
 from shop.orders.v1.orders_pb2 import PlaceOrder
 from shop.process import SERVICES
@@ -28,6 +27,7 @@ from tests.support.scenarios.journal import Journal
 from tests.support.timelines.network import Fate, between
 from tests.support.timelines.sagas import ATTEMPT, SHORT
 from tests.support.timelines.system import PARTICIPANT_LEASE_S
+from tools.demos.shop.snapshot import query, read_calls
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator

@@ -6,8 +6,8 @@ from sqlalchemy import insert, update
 
 from amends import Rejected, current_step
 from amends.testing import FaultMatrix
-from hosting.database import new_id
 from shop.cards.client import CardClient
+from shop.hosting.database import new_id
 from shop.inventory.service import Inventory
 from shop.inventory.tables import HELD, reservation, stock
 from shop.inventory.v1.inventory_pb2 import ReserveResponse

@@ -7,7 +7,7 @@ from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 
 from amends import Saga, barrier, current_step, method
 from amends.testing import FaultMatrix
-from hosting.database import new_id
+from shop.hosting.database import new_id
 from shop.inventory.service import Inventory
 from shop.inventory.tables import HELD, RELEASED, TABLES, fill_shelves, reservation, stock
 from shop.inventory.v1.inventory_pb2 import ReleaseRequest, ReleaseResponse, ReserveRequest, ReserveResponse

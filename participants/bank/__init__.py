@@ -1,1 +1,0 @@
-"""An example bank. Each instance is a separate participant with its own accounts."""

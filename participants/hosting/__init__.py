@@ -1,1 +1,0 @@
-"""Shared hosting for the example participants: database, server, call journal and fault injection."""

@@ -1,1 +1,0 @@
-"""Generated from the protos beside the same path; see `make proto`."""

@@ -1,0 +1,1 @@
+"""What the services share: database, server, call journal and fault injection."""

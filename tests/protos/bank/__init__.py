@@ -1,0 +1,1 @@
+"""A bank for tests. Each instance is a separate participant with its own accounts."""

@@ -1,0 +1,1 @@
+"""`make agent-demo` and `make langgraph-demo`."""

@@ -1,0 +1,1 @@
+"""`make stack-demo` and its audit."""
