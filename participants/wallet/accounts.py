@@ -36,6 +36,8 @@ class Entry(Base):
 
 @dataclass
 class Amount:
+    """The input of a withdrawal."""
+
     account: str
     cents: int
 
@@ -72,28 +74,28 @@ async def book(session: AsyncSession, account: str, cents: int) -> int:
 
 
 @service.transaction
-async def debit(amount: Amount, session: AsyncSession) -> None:
-    balance = await book(session, amount.account, -amount.cents)
+async def debit(session: AsyncSession, account: str, cents: int) -> None:
+    balance = await book(session, account, -cents)
     if balance < 0:
         raise Rejected("the balance is too low", reason="NO_FUNDS")  # This rolls the transaction back.
 
 
 @debit.compensate
-async def undo_debit(amount: Amount, _: None, session: AsyncSession) -> None:
-    await book(session, amount.account, amount.cents)
+async def undo_debit(session: AsyncSession, account: str, cents: int) -> None:
+    await book(session, account, cents)
 
 
 @service.transaction
-async def credit(amount: Amount, session: AsyncSession) -> None:
-    await book(session, amount.account, amount.cents)
+async def credit(session: AsyncSession, account: str, cents: int) -> None:
+    await book(session, account, cents)
 
 
 @credit.compensate
-async def undo_credit(amount: Amount, _: None, session: AsyncSession) -> None:
+async def undo_credit(session: AsyncSession, account: str, cents: int) -> None:
     """Take the money back. It is still there, because every saga that spends locks the account."""
-    await book(session, amount.account, -amount.cents)
+    await book(session, account, -cents)
 
 
 @service.transaction
-async def refund(amount: Amount, session: AsyncSession) -> None:
-    await book(session, amount.account, amount.cents)
+async def refund(session: AsyncSession, account: str, cents: int) -> None:
+    await book(session, account, cents)

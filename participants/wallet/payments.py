@@ -1,30 +1,10 @@
 """The steps that call the payment provider. It recognizes a repeated request by its `Idempotency-Key`."""
 
-from dataclasses import asdict, dataclass
-
 import httpx
 
 from amends import Service, current_step
 from amends.http import send
 from wallet import settings
-
-
-@dataclass
-class Fee:
-    card: str
-    cents: int
-
-
-@dataclass
-class Receipt:
-    charge_id: str
-
-
-@dataclass
-class BankPayment:
-    iban: str
-    cents: int
-
 
 # These steps promise to commit no database write before a request. Nothing would undo one after a rejection.
 service = Service("wallet.Payments", barrier=False, ignore_database_writes=True)
@@ -37,27 +17,29 @@ def is_unknown_key(response: httpx.Response) -> bool:
 
 
 @service.step
-async def charge(fee: Fee) -> Receipt:
+async def charge(card: str, cents: int) -> str:
+    """Charge a card, and return the charge's id."""
+    fee = {"card": card, "cents": cents}
     # The provider stores a refusal under the key, so the refusal is `sealed`: it counts even after a lost reply.
-    response = await send(api, "POST", "/charges", json=asdict(fee), rejected={402: "CARD_DECLINED"}, sealed={402})
-    return Receipt(response.json()["id"])
+    response = await send(api, "POST", "/charges", json=fee, rejected={402: "CARD_DECLINED"}, sealed={402})
+    return str(response.json()["id"])
 
 
 @charge.lookup
-async def find_charge(fee: Fee) -> Receipt | None:
+async def find_charge() -> str | None:
     response = await send(api, "GET", f"/charges/{current_step().action_key_uuid}", gone=is_unknown_key)
-    return Receipt(response.json()["id"])
+    return str(response.json()["id"])
 
 
 @service.step
-async def pay_out(payment: BankPayment) -> None:
+async def pay_out(iban: str, cents: int) -> None:
     """Order a payment. The provider reports its progress to the webhook, with the `reference` that it gets here."""
-    order = {**asdict(payment), "reference": current_step().saga_id}
+    order = {"iban": iban, "cents": cents, "reference": current_step().saga_id}
     await send(api, "POST", "/payouts", json=order, rejected={422: "BAD_IBAN"}, sealed={422})
 
 
 @pay_out.compensate
-async def cancel_payout(payment: BankPayment, _: None) -> None:
+async def cancel_payout() -> None:
     """Cancel by key, which also stops an order that has yet to arrive."""
     key = current_step().action_key_uuid
     await send(api, "POST", f"/payouts/{key}/cancel", rejected={409: "ALREADY_PAID"})

@@ -5,7 +5,7 @@ from datetime import timedelta
 
 from amends import CompensationFailurePolicy, Retry, Saga, is_one_of
 from wallet.accounts import Amount, credit, debit, refund
-from wallet.payments import BankPayment, Fee, charge, pay_out
+from wallet.payments import charge, pay_out
 
 FEE_CENTS = 25
 
@@ -40,25 +40,25 @@ transfer = Saga(
     compensation_failure_policy=CompensationFailurePolicy.HALT,
 )
 transfer.lock("account", transfer.input.source, transfer.input.target)
-transfer.step("debit", debit.bind(Amount)(account=transfer.input.source, cents=transfer.input.cents))
-transfer.step("credit", credit.bind(Amount)(account=transfer.input.target, cents=transfer.input.cents))
-transfer.pivot("fee", charge.bind(Fee)(card=transfer.input.card, cents=FEE_CENTS))
+transfer.step("debit", debit(transfer.input.source, transfer.input.cents))
+transfer.step("credit", credit(transfer.input.target, transfer.input.cents))
+transfer.pivot("fee", charge(transfer.input.card, FEE_CENTS))
 
 # A saga keeps its locks until it ends, and a payout waits for the bank. So only this short child locks the account.
 withdrawal = Saga("withdrawal", input=Amount, timeout=timedelta(minutes=5))
 withdrawal.lock("account", withdrawal.input.account)
-withdrawal.step("debit", debit(withdrawal.input))
+withdrawal.step("debit", debit(withdrawal.input.account, withdrawal.input.cents))
 
 # HALT keeps the customer from getting a refund for a payment that could not be cancelled.
 payout = Saga("payout", input=Payout, compensation_failure_policy=CompensationFailurePolicy.HALT)
 payout.step(
     "withdraw",
     withdrawal.bind(Amount)(account=payout.input.account, cents=payout.input.cents),
-    compensation=refund.bind(Amount)(account=payout.input.account, cents=payout.input.cents),
+    compensation=refund(payout.input.account, payout.input.cents),
 )
 payout.step(
     "order",
-    pay_out.bind(BankPayment)(iban=payout.input.iban, cents=payout.input.cents),
+    pay_out(payout.input.iban, payout.input.cents),
     compensation_retry=Retry(maximum_refusal_count=1),  # "Already paid" is final, so call for an operator at once.
 )
 settlement = payout.wait_for(

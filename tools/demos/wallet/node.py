@@ -6,9 +6,9 @@ import uvicorn
 
 from amends import Saga
 from wallet import sagas
-from wallet.accounts import Amount, credit, debit
+from wallet.accounts import credit, debit
 from wallet.app import app
-from wallet.payments import Fee, charge
+from wallet.payments import charge
 
 
 def transfer_without_locks() -> Saga[sagas.Transfer, None]:
@@ -18,9 +18,9 @@ def transfer_without_locks() -> Saga[sagas.Transfer, None]:
         timeout=sagas.transfer.timeout,
         compensation_failure_policy=sagas.transfer.compensation_failure_policy,
     )
-    transfer.step("debit", debit.bind(Amount)(account=transfer.input.source, cents=transfer.input.cents))
-    transfer.step("credit", credit.bind(Amount)(account=transfer.input.target, cents=transfer.input.cents))
-    transfer.pivot("fee", charge.bind(Fee)(card=transfer.input.card, cents=sagas.FEE_CENTS))
+    transfer.step("debit", debit(transfer.input.source, transfer.input.cents))
+    transfer.step("credit", credit(transfer.input.target, transfer.input.cents))
+    transfer.pivot("fee", charge(transfer.input.card, sagas.FEE_CENTS))
     return transfer
 
 
