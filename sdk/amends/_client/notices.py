@@ -17,7 +17,7 @@ from amends._shared.formats import LONGEST_ERROR, LONGEST_WAIT, cut, enum_word
 from amends._shared.repair import INFORMATIONAL, cause_name, repair_advice
 from amends._shared.tracing import untraced
 from amends.errors import AmendsError, CoordinatorUnavailableError
-from amends.v1.saga_pb2 import DeadLetter, Direction, Intent, Saga
+from amends.v1.saga_pb2 import DIRECTION_COMPENSATION, DeadLetter, Direction, Intent, Saga
 
 FIRST_CHECK_S = 3.0
 MAX_CHECK_INTERVAL_S = 30.0
@@ -234,7 +234,8 @@ def blocked_message(saga: Saga) -> str:
         is_effect = saga.client_driven and not intent.method
         if intent.state == Intent.STATE_PENDING and intent.last_error and not is_effect:
             error = f"{cut(intent.last_error, LONGEST_ERROR)} (attempt {intent.attempt_count})"
-            return (
-                f"saga {saga.saga_id!r} is retrying step {intent.step!r}: {error}; see `amends saga get {saga.saga_id}`"
-            )
+            call = f"step {intent.step!r}"
+            if intent.direction == DIRECTION_COMPENSATION:
+                call = f"the compensation of {call}"
+            return f"saga {saga.saga_id!r} is retrying {call}: {error}; see `amends saga get {saga.saga_id}`"
     return ""

@@ -93,6 +93,10 @@ def test_only_a_pending_intent_with_an_error_blocks() -> None:
     assert not blocked_message(saga())
     assert not blocked_message(saga("no", saga_pb2.Intent.STATE_REJECTED))
     assert blocked_message(saga("no")).startswith("saga 's' is retrying step 'hold': no (attempt 3); ")
+    undoing = saga("no")
+    for intent in undoing.intents:
+        intent.direction = "DIRECTION_COMPENSATION"
+    assert "is retrying the compensation of step 'hold'" in blocked_message(undoing)
 
 
 async def test_thousands_of_dead_letters_hide_no_other_cause(observed: pytest.LogCaptureFixture) -> None:
