@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, TextIO, cast
 from amends._shared.repair import cause_name, repair_advice
 from amends_coordinator.core.distrust import explained_error, is_distrusted
 from amends_coordinator.core.functions.signals import untaken_signals
-from amends_coordinator.core.guards import lost_fields
+from amends_coordinator.core.guards import lost_fields, rests_on_assumption
 from amends_coordinator.core.model.states import Direction, IntentState, SagaState
 from amends_coordinator.logger import get_logger
 from amends_coordinator.telemetry import names
@@ -41,6 +41,11 @@ _CHECK_UNDO = (
     "if the action ran and the handler needs these fields, undo the work manually;"
     " if the handler finds its work by the action's key, declare by_key=True on the step"
 )
+_CHECK_UNKNOWN = (
+    "check that these steps have left no effect, such as a charge; their replies never came, so a compensation that"
+    " needs an id from the reply has undone nothing; see docs/guides/http.md#when-the-bookings-id-is-lost"
+)
+_CHECK_EFFECTS = "check that each step took effect as often as reported; see docs/concepts/failure-model.md"
 
 
 class LogTelemetry:
@@ -78,6 +83,8 @@ class LogTelemetry:
         if saga.state.ended:
             if self._info:
                 self._log.info(names.SAGA_ENDED, **_saga_fields(saga), **_outcome_fields(saga))
+            if saga.unproven:
+                self._report_unproven(saga)
             if untaken := untaken_signals(saga):
                 signals = {names.SIGNALS: ", ".join(dict.fromkeys(untaken)), names.COUNT: len(untaken)}
                 self._log.warning(names.SIGNALS_UNTAKEN, **_saga_fields(saga), **signals)
@@ -85,6 +92,13 @@ class LogTelemetry:
             self._log.warning(names.SAGA_NEEDS_ATTENTION, **_saga_fields(saga), **_outcome_fields(saga))
         elif self._debug:
             self._log.debug(names.SAGA_MOVED, **_saga_fields(saga))
+
+    def _report_unproven(self, saga: Saga) -> None:
+        """Warn of each such saga, because someone may have to correct it, and its client may never read the result."""
+        actions = (intent for intent in saga.intents if intent.direction is Direction.ACTION)
+        steps = [action.step for action in actions if rests_on_assumption(saga.plan.by_name[action.step], action)]
+        advice = {names.STEPS: ", ".join(steps)[:TEXT_LIMIT], names.REPAIR: _CHECK_UNKNOWN if steps else _CHECK_EFFECTS}
+        self._log.warning(names.SAGA_UNPROVEN, **_saga_fields(saga), **advice)
 
     def intent_moved(self, saga: Saga, intent: Intent) -> None:
         if intent.state is IntentState.FAILED:
