@@ -5,17 +5,16 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from amends_coordinator.core import guards
-from amends_coordinator.core.model.states import ACTION, Outcome, StepKind
+from amends_coordinator.core.model.states import ACTION, Guarantee, Outcome, StepKind
 from amends_coordinator.core.text import clean_text
 
 if TYPE_CHECKING:
     from amends_coordinator.core.model.plan import Plan
     from amends_coordinator.core.model.saga import Intent
 
-_EXPLANATION = (
-    "this rejection is not trusted, because an earlier attempt may have taken effect; if it proves that no attempt "
-    "with this idempotency key has or ever will, mark it with sealed="
-)
+_EXPLANATION = "this rejection is not trusted, because an earlier attempt may have taken effect"
+_SEAL_IT = "if it proves that no attempt with this idempotency key has or ever will, mark it with sealed="
+_MOVE_IT = f"if the handler rejects before its barrier's block, move that check inside the block; otherwise, {_SEAL_IT}"
 
 
 def is_distrusted(plan: Plan, call: Intent) -> bool:
@@ -30,4 +29,7 @@ def is_distrusted(plan: Plan, call: Intent) -> bool:
 
 def explained_error(plan: Plan, call: Intent) -> str:
     """Return a call's last error, with an explanation if it is a distrusted rejection."""
-    return clean_text(f"{call.last_error} ({_EXPLANATION})") if is_distrusted(plan, call) else call.last_error
+    if not is_distrusted(plan, call):
+        return call.last_error
+    advice = _MOVE_IT if plan.by_name[call.step].guarantee is Guarantee.BARRIER else _SEAL_IT
+    return clean_text(f"{call.last_error} ({_EXPLANATION}; {advice})")

@@ -28,6 +28,11 @@ async def pay(saga: amends.RunningSaga, fails_first: bool) -> None:
     await saga.call(charge(fails_first))
 
 
+@cards.saga(timeout=timedelta(minutes=5))
+async def pay_behind_barrier(saga: amends.RunningSaga) -> None:
+    await saga.call(charge(fails_first=True), guarantee=amends.Guarantee.BARRIER)
+
+
 async def test_only_a_distrusted_rejection_is_explained_and_it_is_logged_once(caplog, tmp_path):
     async with amends.embedded(f"sqlite:///{tmp_path}/sagas.db", name="shop", services=[cards]) as client:
         trusted = await client.run(pay(fails_first=False))
@@ -39,3 +44,10 @@ async def test_only_a_distrusted_rejection_is_explained_and_it_is_logged_once(ca
     for text in (line, distrusted.failure.message):
         assert "declined (this rejection is not trusted, because an earlier attempt" in text
         assert "sealed=" in text
+        assert "barrier" not in text
+
+
+async def test_step_with_a_barrier_is_told_to_move_its_check(tmp_path):
+    async with amends.embedded(f"sqlite:///{tmp_path}/sagas.db", name="shop", services=[cards]) as client:
+        end = await client.run(pay_behind_barrier())
+    assert "move that check inside the block" in end.failure.message

@@ -174,6 +174,18 @@ async def test_context_abort_and_set_code_pass_through() -> None:
         assert await answer_of(behaviour) == Answer(grpc.StatusCode.ABORTED, "once more", {"shop-shelf": "7"})
 
 
+@pytest.mark.parametrize(
+    ("code", "warns"),
+    [("RESOURCE_EXHAUSTED", True), ("PERMISSION_DENIED", True), ("NOT_FOUND", False), ("UNAVAILABLE", False)],
+)
+async def test_code_that_looks_like_a_rejection_gets_a_warning(code, warns, caplog):
+    async def refuses(request, context):
+        await context.abort(grpc.StatusCode[code], "sold out")
+
+    assert (await answer_of(refuses)).code.name == code
+    assert (f"ended with {code}, which is no rejection" in caplog.text) is warns
+
+
 async def test_a_deadline_cancels_the_handler() -> None:
     """S4."""
     cancelled, left_s = asyncio.Event(), []

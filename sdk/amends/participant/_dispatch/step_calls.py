@@ -79,6 +79,8 @@ LATE_S = 0.1
 _ENDED_LATE: set[str] = set()
 """The methods whose calls get a timer, which tells a blocked loop from a slow end. It is too costly for every call."""
 _KINDS_WITH_ROWS = (StepKind.COMPENSATABLE, StepKind.PIVOT)
+_MISTAKEN_FOR_REJECTIONS = ("ABORTED", "PERMISSION_DENIED", "RESOURCE_EXHAUSTED")
+"""Existing services refuse requests with these codes, but the coordinator retries them."""
 
 _Run: TypeAlias = Callable[[Call, StepContext], Awaitable[Verdict]]
 
@@ -115,6 +117,7 @@ class StepCalls:
         self._late_results = LateResults()
         self._watchdog = Watchdog(is_enabled=not virtual_time)
         self._slow_methods: set[str] = set()
+        self._explained_codes: set[tuple[str, grpc.StatusCode]] = set()
         self._guarded_methods: set[str] = set()
 
         self.streaming_instance_id: str | None = None  # set if the server accepts call streams
@@ -225,6 +228,9 @@ class StepCalls:
             if left_s < timeout_s / 50:  # The coordinator cancels a call just before our clock's deadline.
                 self._warn_of_timeout(call, step, timeout_s)
 
+        if isinstance(verdict, wire.Refusal) and step.direction is Direction.ACTION:
+            self._warn_of_code(call, step)
+
         is_lost = isinstance(context, BufferedContext) and context.has_ended()
         if (is_lost or left_s < timeout_s / 2) and step.state.guard is None:  # A barrier stores the result itself.
             self._keep_for_retry(step, verdict, context, is_lost=is_lost)
@@ -246,6 +252,19 @@ class StepCalls:
                 "concurrency=. This is logged once",
                 call.method.name,
                 float(f"{timeout_s:.2g}"),
+                _log_suffix(step),
+            )
+
+    def _warn_of_code(self, call: Call, step: StepContext) -> None:
+        code = _context_status(call.executor.context).code
+        is_misleading = code.name in _MISTAKEN_FOR_REJECTIONS and not is_rejection(step, code)
+        if is_misleading and (call.method.name, code) not in self._explained_codes:
+            self._explained_codes.add((call.method.name, code))
+            log.warning(
+                "the handler of %s ended with %s, which is no rejection, so the call is retried%s. If the handler "
+                "refuses the request for good, raise Rejected or use FAILED_PRECONDITION. This is logged once",
+                call.method.name,
+                code.name,
                 _log_suffix(step),
             )
 
