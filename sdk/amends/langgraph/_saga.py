@@ -14,6 +14,8 @@ from langchain_core.runnables import ensure_config
 from amends._client.attached_saga import AttachedSaga
 from amends._client.known_steps import steps_with_effects
 from amends._client.sync_sagas import SyncAttachedSaga
+from amends._definition.methods import as_call, with_declared
+from amends._definition.parameters import NO_INPUT
 from amends._shared.threads import running_loop
 from amends.errors import SagaNotRunningError, StepNameInUseError, StepRejected
 from amends.langgraph._tasks.callbacks import Tasks
@@ -138,8 +140,9 @@ class GraphSaga(AttachedSaga):
         """Wait for the outcome of a saga that is already decided."""
         await self._wait(await self.read())
 
-    async def _call(self, name: str, method: Any, request: Any = None, **options: Any) -> Any:
+    async def _call(self, name: str, method: Any = NO_INPUT, request: Any = None, **options: Any) -> Any:
         self._running()
+        options = with_declared(as_call(method, f"step {name!r}").method, options)
         send = partial(super().call, method=method, request=request, **options)
         if not options.get("read_only"):
             return await self._act(name, self.tasks.steps.call_key(name), send)
@@ -179,7 +182,7 @@ class GraphSaga(AttachedSaga):
 
         async def run() -> Any:
             on_start()
-            return await self._tracked(name, request())
+            return await self._tracked(str(name), request())  # A call in place of the name is not hashable.
 
         return run()
 

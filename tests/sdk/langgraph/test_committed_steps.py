@@ -13,7 +13,7 @@ from langgraph.graph import END, START, StateGraph
 from langgraph.prebuilt import ToolNode
 from langgraph.types import Command, Send, StateUpdate, interrupt
 
-from amends import Rejected, StepRejected
+from amends import DefinitionError, Rejected, Service, StepRejected
 from amends.langgraph import GraphRunError, current_saga
 from amends.langgraph._resumes import lease
 from amends.langgraph._saga import GraphSaga
@@ -238,6 +238,32 @@ async def test_repeated_read_runs_again_unless_its_node_restarts(shop):
     await shop.start(graph := shop.chain(reads_twice, reads_twice), required_steps=["stock"])
     await shop.run(graph, YES)
     assert ((await shop.run(graph, YES)).status, shop.log) == ("committed", ["stock"] * 4)
+
+
+async def test_step_that_declares_read_only_may_read_other_values_under_one_name(shop):
+    orders = iter([["tea", "mugs"], ["mugs", "tea"]])
+    read = Service("orders.Store").step(read_only=True)(take.function)
+
+    async def reads(state):
+        for item in next(orders):
+            await current_saga().call("stock", read(Item(item)))
+        interrupt("approve?")
+
+    await shop.start(graph := shop.chain(reads))
+    assert ((await shop.run(graph, YES)).status, shop.log) == ("committed", ["tea", "mugs"])
+
+
+async def test_call_without_a_name_is_explained(shop):
+    errors = []
+
+    async def reads(state):
+        try:
+            await current_saga().call(take(Item("tea")))
+        except DefinitionError as error:
+            errors.append(str(error))
+
+    assert (await shop.start(shop.chain(reads))).status == "compensated"
+    assert "pass a name and then the call" in errors[0]
 
 
 async def test_reads_under_one_name_keep_their_results_in_any_order(shop):

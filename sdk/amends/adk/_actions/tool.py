@@ -81,7 +81,7 @@ def saga_tool(
         output_key=output_key,
         abort_on_rejection=abort_on_rejection,
         require_confirmation=require_confirmation,
-        repeatable=repeatable or bool(options.get("read_only")),
+        repeatable=repeatable or bool(action.options.get("read_only")),
     )
 
 

@@ -22,6 +22,7 @@ from amends._client.handle import unpack
 from amends._client.step_requests import CallOptions
 from amends._definition.descriptors import step_options
 from amends._definition.functions import FunctionStep
+from amends._definition.methods import with_declared
 from amends._definition.payloads import require_class
 from amends._shared.payloads.marks import attach, detach, table_in_any
 from amends.adk._payloads.arguments import Arguments
@@ -111,7 +112,7 @@ class Action:
         if unknown := options.keys() - {"compensation", "undo", "lookup", *CallOptions.__optional_keys__}:
             raise DefinitionError(f"{maker} has no option {min(unknown)}")
         self.method = step.method
-        self.options = options
+        self.options = with_declared(self.method, options)
         self.name = name or slug(self.method.descriptor.name)
         self.description = f"Calls {self.method.full_name}."
         if isinstance(step, FunctionStep):

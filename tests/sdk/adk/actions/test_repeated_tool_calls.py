@@ -54,6 +54,11 @@ async def count(job: Job) -> Job:
     return Job(job.name, len(effects))
 
 
+@jobs.step(read_only=True)
+async def recount(job: Job) -> Job:
+    return await count.function(job)
+
+
 def paying(*arguments, **options):
     return agent("cashier", *(("pay", each) for each in arguments), tool=saga_tool(pay, **options))
 
@@ -112,6 +117,14 @@ async def test_read_only_tool_reads_again(chat, delegated):
     reader.tools.append(saga_tool(count, read_only=True, output_key="seen"))
     boss = agent("boss", ("reader", {"request": "go"}), tool=AgentTool(reader))
     await chat.start(chat.sequence(boss if delegated else reader))
+    assert chat.state["seen"]["size"] == 1
+
+
+@rehearsed
+async def test_tool_whose_step_declares_read_only_reads_again(chat):
+    reader = agent("reader", ("recount", {"name": "n"}), "a", ("recount", {"name": "n"}))
+    reader.tools.append(saga_tool(recount, output_key="seen"))
+    await chat.start(chat.sequence(reader))
     assert chat.state["seen"]["size"] == 1
 
 
