@@ -64,7 +64,7 @@ wallet-demo: $(VENV)/.ready ## Run 300 overlapping transfers without locks and w
 
 .PHONY: billing-demo
 billing-demo: $(VENV)/.ready ## Renew 100 subscriptions through two crashes; BILLING_POSTGRES_URL selects PostgreSQL
-	@$(RUN)/python -m billing.demo
+	@$(RUN)/python -m tools.demos.billing
 
 .PHONY: examples
 examples: $(VENV)/.ready ## Run a checkout, a trip and a provisioning saga, each to success and to failure

@@ -53,6 +53,6 @@ BOOKINGS = Audit({"flights": 1, "cars": 1, "cents": 40_000})
 APPROVED = {"approval": Decision(approved=True)}
 ONE_MACHINE = Audit({"machines": 1})
 
-CHECKOUT = FaultMatrix(checkout, input=CART, world=ORDER.world)
-TRIP = FaultMatrix(trip, input=WITH_CAR, world=BOOKINGS.world, signals=APPROVED)
-PROVISION = FaultMatrix(provision, input=Machine("north"), world=ONE_MACHINE.world)
+CHECKOUT = FaultMatrix(checkout(CART), world=ORDER.world)
+TRIP = FaultMatrix(trip(WITH_CAR), world=BOOKINGS.world, signals=APPROVED)
+PROVISION = FaultMatrix(provision(Machine("north")), world=ONE_MACHINE.world)

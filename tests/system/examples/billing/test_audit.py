@@ -2,8 +2,8 @@
 
 import pytest
 
-from billing.demo.audit import Expectation, report
 from billing.fake_provider import DECLINED_CARD, Attempt, FakeProvider, Transfer
+from tools.demos.billing.audit import Expectation, report
 
 
 def charge(month, month_count=1, *, card="valid", arrival_s=0):

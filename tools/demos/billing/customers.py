@@ -3,9 +3,9 @@
 import time
 from http import HTTPStatus
 
-from billing.demo.audit import Expectation
-from billing.demo.deployment import Deployment
 from billing.fake_provider import DECLINED_CARD, Attempt
+from tools.demos.billing.audit import Expectation
+from tools.demos.billing.deployment import Deployment
 
 
 class Customer:

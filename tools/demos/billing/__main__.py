@@ -9,10 +9,10 @@ import httpx
 from sqlalchemy.exc import DBAPIError
 
 from billing import settings
-from billing.demo import audit
-from billing.demo.customers import CUSTOMER_COUNTS, Customer
-from billing.demo.deployment import Deployment
-from billing.demo.node import MONTH
+from tools.demos.billing import audit
+from tools.demos.billing.customers import CUSTOMER_COUNTS, Customer
+from tools.demos.billing.deployment import Deployment
+from tools.demos.billing.node import MONTH
 from tools.demos.errors import DemoFailedError
 
 CUSTOMER_COUNT = sum(CUSTOMER_COUNTS.values())

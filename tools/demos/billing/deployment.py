@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import sys
 import threading
 import time
 from collections.abc import Callable, Generator
@@ -38,6 +39,7 @@ class Deployment(ExitStack):
         """The provider decides the charges of these subscriptions, but holds its answers back."""
         self._start_s = time.time()
         self._environment = {name: value for name, value in os.environ.items() if not name.startswith("AMENDS_")}
+        self._environment["PYTHONPATH"] = os.pathsep.join(sys.path)  # The node runs outside the checkout.
         self._http = httpx.Client(headers={"Webhook-Secret": settings.WEBHOOK_SECRET}, timeout=60, trust_env=False)
         self._request_slots = threading.Semaphore(8)
         self._url = ""
@@ -87,7 +89,7 @@ class Deployment(ExitStack):
             raise DemoFailedError(f"gave up waiting for {what}")
 
     def _start_node(self) -> None:
-        command = ["billing.demo.node", str(self._start_s)]
+        command = ["tools.demos.billing.node", str(self._start_s)]
         self.node = start_child("billing", command, log=Path("billing.log"), environment=self._environment)
         self.callback(stop_children, [self.node])
         self.supervise_until(lambda: "Uvicorn running on" in self.node.output(), "the application to start")
