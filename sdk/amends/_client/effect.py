@@ -63,16 +63,24 @@ class SagaEffect(Generic[U]):
     """
 
     def __init__(
-        self, session: Session, intent: Intent, undo: Method[..., U, Any], deadline_s: float, report: ReportStepRequest
+        self,
+        session: Session,
+        intent: Intent,
+        undo_type: type[U],
+        deadline_s: float,
+        report: ReportStepRequest,
+        *,
+        undo_method: str = "",
     ) -> None:
         self.key = intent.idempotency_key
         self.key_uuid = intent.idempotency_key_uuid
         self.recorded: U | None = None
         self._watch = Watch()
         if intent.state != Intent.STATE_PENDING:
-            self.recorded = unpack(intent.response, undo.request, f"the report of step {intent.step!r}")
+            self.recorded = unpack(intent.response, undo_type, f"the report of step {intent.step!r}")
         self._now = session.now
-        self._undo = undo
+        self._undo_type = undo_type
+        self._undo_method = undo_method
         self._deadline_s = deadline_s
         self._report = report
 
@@ -94,10 +102,10 @@ class SagaEffect(Generic[U]):
         request: object = undo_request
         if request.__class__ is Call:
             called, request = method_and_request(step, request, None)
-            if called.full_name != self._undo.full_name:
-                raise DefinitionError(f"step {step!r} is undone by {self._undo.full_name}, not {called.full_name}")
+            if called.full_name != self._undo_method:
+                raise DefinitionError(f"step {step!r} is undone by {self._undo_method}, not {called.full_name}")
 
-        message = to_repeatable(self._undo.request, request, f"the undo request of step {step!r}")
+        message = to_repeatable(self._undo_type, request, f"the undo request of step {step!r}")
         packed = pack(message, "undo_request")
         self._decide()
         self._report.compensation_request.CopyFrom(packed)
@@ -161,7 +169,7 @@ class Effects:
             request_id = request.request_id if is_new else ""
             report = ReportStepRequest(step=request.step, request_id=request_id, outcome_unknown=True)
             try:
-                yield SagaEffect(self._session, intent, undo, deadline_s, report)
+                yield SagaEffect(self._session, intent, undo.request, deadline_s, report, undo_method=undo.full_name)
                 if is_new and report.outcome_unknown:
                     raise DefinitionError(
                         f"step {request.step!r}: call effect.done(...) or effect.reject(...) in the block"
