@@ -5,6 +5,7 @@ The oracle adds only these documented rules to asyncio:
 * Cancelling a step does not interrupt its attempt. It ends the retries, unless the step is retriable.
 * The pivot waits for all running steps. A step that may pay waits until a cancelled `try_call` is cleaned up.
 * A savepoint that fails or is cancelled cancels its tasks, and is undone. No step begins until a cancelled one is.
+* A wait that is over ends before an unsent step is withdrawn.
 * No wait ends during the pivot. An *early* wait, which is one from before it, does not end during a later attempt.
 """
 
@@ -252,12 +253,18 @@ class PlainBackend:
         for step in steps:
             if not step.task.done():
                 await asyncio.wait([step.task])
+            if not step.begun.is_set():
+                await self._let_waits_end()
         for step in steps:
             if step.has_effect and not step.compensation:
                 self._note_overtaken()
                 step.compensation = asyncio.Task(self._attempt(step.node))
             if step.compensation:
                 await asyncio.shield(step.compensation)
+
+    async def _let_waits_end(self):
+        while (ending := next(self._endings(), None)) and not (self._pivot and ending.wait.is_early):  # noqa: ASYNC110 - virtual time
+            await asyncio.sleep(QUIET_S / 3)  # The caller goes on before `_advance` begins a step.
 
     async def wait(self, node):
         is_early = not (node.past_pivot or self._is_past_pivot)
