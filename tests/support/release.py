@@ -19,6 +19,7 @@ FIFTH_RELEASE = "8a070b83"
 SIXTH_RELEASE = "e85f68e6"
 SEVENTH_RELEASE = "a056df78"
 EIGHTH_RELEASE = "dfd4f49a"
+NINTH_RELEASE = "4cda565c"
 RELEASES = (
     FIRST_RELEASE,
     SECOND_RELEASE,
@@ -28,6 +29,7 @@ RELEASES = (
     SIXTH_RELEASE,
     SEVENTH_RELEASE,
     EIGHTH_RELEASE,
+    NINTH_RELEASE,
 )
 CHECKOUT = Path(__file__).resolve().parents[2]
 TREES = CHECKOUT / ".pytest_tmp" / "releases"

@@ -7,6 +7,7 @@ from tests.support.release import (
     FIFTH_RELEASE,
     FIRST_RELEASE,
     FOURTH_RELEASE,
+    NINTH_RELEASE,
     SECOND_RELEASE,
     SEVENTH_RELEASE,
     SIXTH_RELEASE,
@@ -59,6 +60,11 @@ def eighth_release():
     return release_tree(EIGHTH_RELEASE)
 
 
+@pytest.fixture(scope="session")
+def ninth_release():
+    return release_tree(NINTH_RELEASE)
+
+
 # CI always samples the last one, so that must be a release whose code differs from this checkout's.
 RELEASE_FIXTURES = [
     "release",
@@ -67,8 +73,9 @@ RELEASE_FIXTURES = [
     "fourth_release",
     "fifth_release",
     "sixth_release",
-    "eighth_release",
     "seventh_release",
+    "ninth_release",
+    "eighth_release",
 ]
 
 

@@ -20,7 +20,7 @@ PROGRAM = "tests.system.compatibility.unchanged_program"
 @pytest.mark.parametrize(
     "later_release",
     # CI runs the last one, so that must be a release whose code differs from this checkout's.
-    ["fourth_release", "fifth_release", "sixth_release", "eighth_release", "seventh_release"],
+    ["fourth_release", "fifth_release", "sixth_release", "seventh_release", "ninth_release", "eighth_release"],
     indirect=True,
 )
 async def test_each_node_finishes_the_sagas_of_the_other(later_release, postgres_database, tmp_path):
