@@ -65,6 +65,12 @@ def broken_rules(scenario):
     return {violation.rule for violation in simulate_functions(scenario).violations}
 
 
+def test_exception_group_passes_through_a_collecting_gather_and_undoes_its_savepoint():
+    group = Gather((Block((Call("room", "try"),)), Block((Call("car", "try", is_rejected=True),))), "group")
+    collecting = Gather((Block((group,)), Block((Call("flight", "try"),))))
+    assert broken_rules(scenario_of(Savepoint((collecting,)), SEAT)) == set()
+
+
 def test_kills_at_every_point_change_nothing():
     kills = tuple(Incident(kind, at_count=EVERY_POINT) for kind in KILLS)
     report = simulate_functions(scenario_of(SEAT, Receive("card"), PAYMENT, incidents=kills))

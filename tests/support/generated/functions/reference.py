@@ -42,6 +42,10 @@ class _DeclinedError(_RejectedError):
     """A tried step's rejection, which nothing has followed. Past the point of no return, it must fail no run."""
 
 
+class _GroupError(_RejectedError):
+    """The exception group of a `TaskGroup`. A `Gather` collects only the failure of a single step."""
+
+
 class Reference:
     """What a program does if nothing stops it.
 
@@ -248,14 +252,17 @@ class Reference:
     def _evaluate_gather(self, gather, path, suffix):
         forks = [replace(path) for _ in gather.branches]
         rejections = []
+        is_group = gather.style == "group"
         for branch, fork in zip(gather.branches, forks, strict=True):
             try:
                 self._block(branch.body, fork, suffix)
             except _RejectedError as rejection:
                 rejections.append(rejection.args)
+                is_group |= isinstance(rejection, _GroupError)
 
-        if rejections and gather.style != "collect":
-            raise _RejectedError(*(reason for reasons in rejections for reason in reasons))
+        if rejections and (is_group or gather.style != "collect"):
+            error = _GroupError if is_group else _RejectedError
+            raise error(*(reason for reasons in rejections for reason in reasons))
         if not all(rejections):
             raise _RejectedError
         path.value = mix(*(fork.value for fork in forks))
