@@ -125,7 +125,9 @@ def test_check_finds_a_renamed_step_and_accepts_a_successor(terminal):
     original = (terminal.folder / "checkout.py").read_text("utf-8")
 
     terminal.write("checkout.py", original.replace("call(reserve", 'call("hold", reserve'))
-    assert "HISTORY_MISMATCH" in terminal.run(check, status=1)
+    report = terminal.run(check, status=1)
+    assert "HISTORY_MISMATCH" in report
+    assert "may not suit its unfinished sagas" in report
 
     terminal.write("checkout.py", original + SUCCESSOR)
     terminal.run(check)

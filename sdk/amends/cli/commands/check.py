@@ -156,7 +156,8 @@ def _check_definitions(given: list[Candidate], address: str | None, missing_ok: 
 
 
 def _print_results(results: Sequence[Checked], notes: Sequence[str], findings: list[Incompatibility] | None) -> None:
-    print_report(results, console())
+    affected = {finding.definition_name for finding in findings or ()}
+    print_report([replace(checked, has_findings=checked.name in affected) for checked in results], console())
     for note in notes:
         typer.echo(note)
     if findings is not None:

@@ -37,6 +37,8 @@ class Checked:
     unbuilt: tuple[Violation, ...] = ()
     """The children whose input no service is known to build. Only `check` fails on them: the definition is valid, and
     its sagas may never reach such a child."""
+    has_findings: bool = False
+    """Whether `--against` has a finding about the unfinished sagas of this name."""
 
     @property
     def version(self) -> str:
@@ -114,7 +116,8 @@ def _headline(checked: Checked) -> Iterator[Text]:
     if checked.explanation is None:
         line.append(_counted(len(checked.faults), "fault"), BAD)
     else:
-        line.append("fine", GOOD).append(f", version {checked.explanation.version}")
+        verdict = Text("may not suit its unfinished sagas", BAD) if checked.has_findings else Text("fine", GOOD)
+        line.append(verdict).append(f", version {checked.explanation.version}")
         if checked.warnings:
             line.append(f", {_counted(len(checked.warnings), 'warning')}", BACKWARD)
     yield line.append(f"  ({cut(checked.source)})", QUIET)
