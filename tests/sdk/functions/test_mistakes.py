@@ -87,6 +87,24 @@ async def test_mistake_parks_the_saga_and_cannot_be_caught(shop, message):
     assert "pay" not in shop.log
 
 
+@on_virtual_time
+async def test_call_of_a_child_is_told_to_pass_a_compensation(shop):
+    """A saga has no `compensate` decorator, and a function is never read-only, so the error offers neither."""
+
+    @shop.saga()
+    async def child(saga: RunningSaga, item: Item) -> None:
+        await saga.call("a", shop.do("a"))
+
+    @shop.saga()
+    async def flow(saga: RunningSaga, item: Item) -> None:
+        await saga.call(child(item))
+
+    letter = str(await shop.dead_letter(flow))
+    assert "a child that has committed never rolls back, so pass compensation=" in letter
+    assert "declare one" not in letter
+    assert "read_only" not in letter
+
+
 def declared_only_keywords():
     for name, declared_name in {"wait_for": "wait_for", "sleep": "sleep", "call": "step"}.items():
         declared = inspect.signature(getattr(Saga, declared_name)).parameters.keys()
