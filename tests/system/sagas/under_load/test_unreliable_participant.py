@@ -34,6 +34,7 @@ AnySaga: TypeAlias = Saga[ScenarioInput, None]
 
 BOUND_S = 60
 MANY = 120
+MAXIMUM_BURSTS = 4
 SHAPES = ("ccc", "cfc", "cpt", "cft", "rcPtt", "cct", "fPr", "crfpt")
 """c: compensatable; f: the same with a lookup; n: its undo needs the response; p, P: pivot without and with a lookup;
 r: read-only; t: retriable.
@@ -86,22 +87,35 @@ def unreliable() -> UnreliableSteps:
     return UnreliableSteps(chance=random.Random(seed))
 
 
-async def start_all(client: SagaClient) -> None:
+async def start_all(client: SagaClient, first: int = 0) -> None:
     """Start sagas of every shape at once."""
     sagas = [definition(shape, by_key=by_key) for shape in SHAPES for by_key in (True, False)]
     chosen = [sagas[number % len(sagas)] for number in range(MANY)]
-    await asyncio.gather(*(client.start(saga, ScenarioInput(), saga_id=f"s-{n}") for n, saga in enumerate(chosen)))
+    starts = (client.start(saga, ScenarioInput(), saga_id=f"s-{n}") for n, saga in enumerate(chosen, first))
+    await asyncio.gather(*starts)
 
 
 async def verify_all(client: SagaClient, steps: UnreliableSteps) -> None:
-    """Wait for each saga to end or park, then verify it."""
-    found = [await resting(client, f"s-{number}") for number in range(MANY)]
-    for saga in found:
-        judge(saga, steps)
-    states = {saga.state for saga in found}
-    # Which sagas park depends on timing, so only the number of injected faults is checked.
-    assert states >= {saga_pb2.Saga.STATE_COMMITTED, saga_pb2.Saga.STATE_COMPENSATED}, f"too tame: {states}"
-    assert steps.lost > MANY // 6, f"too tame: {steps.lost} answers were lost"
+    """Wait for each saga to end or park, then verify it.
+
+    On a busy machine, most attempts of a burst time out before they reach the participant. So more bursts follow, until
+    the sagas have met enough faults.
+    """
+    states: set[int] = set()
+    for burst in range(MAXIMUM_BURSTS):
+        first = burst * MANY
+        if burst:
+            await start_all(client, first)
+
+        found = [await resting(client, f"s-{number}") for number in range(first, first + MANY)]
+        for saga in found:
+            judge(saga, steps)
+
+        # Which sagas park depends on timing, so only the number of injected faults is checked.
+        states |= {saga.state for saga in found}
+        if states >= {saga_pb2.Saga.STATE_COMMITTED, saga_pb2.Saga.STATE_COMPENSATED} and steps.lost > MANY // 6:
+            return
+    pytest.fail(f"too tame: {steps.lost} answers were lost, and the states are {states}")
 
 
 @pytest.mark.exhaustive
