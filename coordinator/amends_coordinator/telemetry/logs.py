@@ -42,8 +42,8 @@ _CHECK_UNDO = (
     " if the handler finds its work by the action's key, declare by_key=True on the step"
 )
 _CHECK_UNKNOWN = (
-    "the outcome of these steps is unknown; unless their compensations find the work by its idempotency key, check"
-    " that no effect remains, such as a charge; see docs/guides/http.md#when-the-bookings-id-is-lost"
+    "the outcome of these steps is unknown, and their compensations may have missed the work; check that no effect"
+    " remains, such as a charge; see docs/guides/http.md#when-the-bookings-id-is-lost"
 )
 _CHECK_EFFECTS = "check that each step took effect as often as reported; see docs/concepts/failure-model.md"
 

@@ -36,4 +36,5 @@ async def test_rollback_after_a_lost_reply_names_its_step_in_a_warning(is_lost, 
     assert len(warnings) == is_lost
     for warning in warnings:
         assert "order-1" in warning
+        assert "may have missed the work" in warning
         assert "steps=charge " in warning.replace("'", "")
