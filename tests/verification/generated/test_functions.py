@@ -71,6 +71,13 @@ def test_exception_group_passes_through_a_collecting_gather_and_undoes_its_savep
     assert broken_rules(scenario_of(Savepoint((collecting,)), SEAT)) == set()
 
 
+def test_terminated_pivot_that_its_lookup_settles_is_not_reported_as_rejected():
+    terminate = Request("terminate", trigger="point_of_no_return_passed")
+    case = Case("f0", Program((Call("pay", "pivot", flaw="slow"),)), (terminate,), operator="by_hand")
+    report = simulate_functions(Scenario(0, (case,)))
+    assert (report.violations, report.results) == ([], {("f0", "UNAVAILABLE")})
+
+
 def test_kills_at_every_point_change_nothing():
     kills = tuple(Incident(kind, at_count=EVERY_POINT) for kind in KILLS)
     report = simulate_functions(scenario_of(SEAT, Receive("card"), PAYMENT, incidents=kills))

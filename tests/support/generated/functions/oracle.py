@@ -351,6 +351,8 @@ class _SagaOracle:
             "ORDER_CANCELLED": self._record.steps_at_cancel is not None,
             "TERMINATED": "terminate" in self._record.events,
             "TIMED_OUT": self._saga.definition_name == "short" and age_s >= SHORT_TIMEOUT_S,
-            "RESOLVED_DID_NOT_HAPPEN": failure.step in self._record.skipped,
         }
+        # If the barrier's lookup confirms a resolution, the step fails with the error of its last attempt.
+        for reason in ("RESOLVED_DID_NOT_HAPPEN", "UNAVAILABLE", "DEADLINE_EXCEEDED"):
+            causes[reason] = failure.step in self._record.skipped
         return bool(causes.get(failure.reason))
