@@ -257,6 +257,7 @@ def _call_plan(
     method = schema.method(call.method)
     annotation = annotation_of(method)
     declines = call.HasField("rejected_if")
+    sends_key = any(binding.saga in (pb.SAGA_FIELD_KEY, pb.SAGA_FIELD_KEY_UUID) for binding in call.request.bindings)
     rejected = REJECTED_CODES.union(_names(call.added_rejected_codes)) - _names(call.removed_rejected_codes)
     return CallPlan(
         method=call.method,
@@ -282,6 +283,7 @@ def _call_plan(
         ),
         idempotency_window_us=call.idempotency_window.ToMicroseconds(),
         guarantee_declared=_declares_guarantee(call, step, schema),
+        may_ignore_key=annotation is None and not sends_key,
         rejection_in=rejection_reader(call.rejected_if, method.output_type) if declines else None,
         rejected_if=condition_header(call.rejected_if, method.output_type) if declines else "",
         aliases=frozenset(method.GetOptions().Extensions[code_changes_pb2.aliases]),

@@ -123,7 +123,7 @@ class EventFeed(LogTelemetry):
                 duration_us=duration_us,
                 status_code=intent.last_code,
                 error=intent.last_error,
-                in_doubt=intent.unsettled,
+                in_doubt=intent.unsettled and intent.state is not IntentState.SUCCEEDED,
                 is_sleep=intent.step in saga.plan.sleeps,
                 exception=self._exceptions.get(saga.id, {}).pop(intent.key, ""),
                 retry_in_us=None if intent.next_attempt_time is None else intent.next_attempt_time - self._clock.now(),

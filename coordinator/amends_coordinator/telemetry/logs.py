@@ -45,6 +45,10 @@ _CHECK_UNKNOWN = (
     "the outcome of these steps is unknown, and their compensations may have missed the work; check that no effect"
     " remains, such as a charge; see docs/guides/http.md#when-the-bookings-id-is-lost"
 )
+_CHECK_RESOURCES = (
+    "check that the resources of these steps are gone, and that none of them existed before the saga;"
+    " see docs/guides/existing-apis.md"
+)
 _CHECK_EFFECTS = "check that each step took effect as often as reported; see docs/concepts/failure-model.md"
 
 
@@ -96,8 +100,9 @@ class LogTelemetry:
     def _report_unproven(self, saga: Saga) -> None:
         """Warn of each such saga, because someone may have to correct it, and its client may never read the result."""
         actions = (intent for intent in saga.intents if intent.direction is Direction.ACTION)
-        steps = [action.step for action in actions if rests_on_assumption(saga.plan.by_name[action.step], action)]
-        advice = {names.STEPS: ", ".join(steps)[:TEXT_LIMIT], names.REPAIR: _CHECK_UNKNOWN if steps else _CHECK_EFFECTS}
+        checks = {action.step: check for action in actions if (check := _what_to_check(saga, action))}
+        repair = "; ".join(dict.fromkeys(checks.values())) or _CHECK_EFFECTS
+        advice = {names.STEPS: ", ".join(checks)[:TEXT_LIMIT], names.REPAIR: repair}
         self._log.warning(names.SAGA_UNPROVEN, **_saga_fields(saga), **advice)
 
     def intent_moved(self, saga: Saga, intent: Intent) -> None:
@@ -108,7 +113,7 @@ class LogTelemetry:
             self._log.info(names.CALLS_QUEUED, **{names.METHOD: intent.method, names.WAITS_FOR: intent.waits_for})
         elif intent.direction is Direction.COMPENSATION and intent.state in _ANSWERED and intent.attempt:
             self._report_lost_fields(saga, intent)
-        elif intent.unsettled:
+        elif intent.unsettled and intent.state is not IntentState.SUCCEEDED:
             self._report_distrust(saga, intent)
 
         if self._debug:
@@ -236,6 +241,17 @@ class LogTelemetry:
         if self._in_outage:
             self._in_outage = False
             self._log.info(names.LEDGER_BACK)
+
+
+def _what_to_check(saga: Saga, action: Intent) -> str:
+    """Return the advice for a step that has made its saga unproven, or ""."""
+    is_assumed = rests_on_assumption(saga.plan.by_name[action.step], action)
+    if action.state is not IntentState.SUCCEEDED:
+        return _CHECK_UNKNOWN if is_assumed else ""
+    compensation = saga.intent(action.step, Direction.COMPENSATION)
+    if compensation is not None and (is_assumed or compensation.state is IntentState.NOTHING_TO_UNDO):
+        return _CHECK_RESOURCES
+    return ""
 
 
 def _saga_fields(saga: Saga) -> dict[str, object]:

@@ -43,6 +43,9 @@ def settle(draft: Draft, step: StepPlan) -> None:
 
 def compensate_alone(draft: Draft, step: StepPlan) -> None:
     """Make a compensation due. A command may get here, and commands announce no calls."""
+    action = action_of(draft, step)
+    if action.state is IntentState.SUCCEEDED and guards.rests_on_assumption(step, action):
+        draft.change(unproven=True)
     schedule_retry(draft, new_intent(draft, step, Direction.COMPENSATION), 0)
 
 
