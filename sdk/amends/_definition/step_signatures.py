@@ -9,11 +9,13 @@ A function takes its arguments in one of two ways:
 
 from __future__ import annotations
 
+import logging
 import re
+from abc import ABCMeta
 from collections.abc import Callable, Mapping, Sequence
 from inspect import Parameter, formatannotation
 from types import NoneType
-from typing import Any, NamedTuple, Protocol, cast
+from typing import Any, NamedTuple
 
 from amends._definition.builders import BaseService
 from amends._definition.parameters import RESPONSE, Parameters, is_session
@@ -21,6 +23,8 @@ from amends._definition.payloads import is_payload_class, message_class
 from amends._definition.proto_files import camel_case
 from amends._definition.signatures import has_self, hints_fit, signature_of
 from amends.errors import DefinitionError
+
+log = logging.getLogger("amends.definition")
 
 _NEEDS_SESSION = "must take `session: Session` or `AsyncSession`, under any name and only once"
 
@@ -57,6 +61,10 @@ class StepSignature:
         takes_session = is_session_last or (may_take_session and _has_one_session(declared))
         if needs_session and not takes_session:
             raise DefinitionError(f"transaction {self._name} {_NEEDS_SESSION}")
+        if is_session_last and _is_unlike_session(declared[1].annotation):
+            log.warning(
+                "transaction %s gets its session in `%s`, so annotate that as a Session", self._name, declared[1]
+            )
 
         arguments = declared
         if takes_session:
@@ -189,13 +197,17 @@ def _is_request_and_session(declared: Sequence[Parameter]) -> bool:
 
 
 def _may_be_session(hint: Any) -> bool:
-    """A session in last place may also be annotated loosely, as a union or a protocol, or not at all."""
+    """A session in last place may have any annotation that no payload can have, such as a protocol, or none."""
     if hint in (None, Any, object) or is_session(hint):
         return True
-    if isinstance(hint, type):
-        return Protocol in cast("Any", hint).__bases__
     try:
         message_class(hint)
     except DefinitionError:
         return True
     return False
+
+
+def _is_unlike_session(hint: object) -> bool:
+    """Whether it is a concrete class, such as a model, whose author has probably left the session out."""
+    is_loose = hint in (Any, object) or isinstance(hint, ABCMeta) or hasattr(hint, "begin")
+    return isinstance(hint, type) and not is_loose

@@ -1,5 +1,6 @@
 """What the decorators derive from an ordinary signature, and what they refuse on import."""
 
+from abc import ABC, abstractmethod
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Annotated, Any, Protocol
@@ -116,7 +117,6 @@ MISTAKES = {
     "finds_by_booking has the wrong type": lambda: service().step(book).lookup(finds_by_booking),
     "compensation release is unknown": lambda: service(BarrierDatabase()).transaction(book).compensate(release),
     "takes_three must take `session": lambda: service(sessionmaker()).transaction(takes_three),
-    "row_for_session must take `session": lambda: service(sessionmaker()).transaction(row_for_session),
     "on SQLAlchemy takes a session": lambda: service().step(hold),
 }
 
@@ -175,12 +175,32 @@ class Executes(Protocol):
     def execute(self, statement): ...
 
 
-@pytest.mark.parametrize("hint", [Any, object, Executes, Session | None])
-def test_session_in_last_place_may_have_a_loose_annotation(hint):
+class Store(ABC):
+    @abstractmethod
+    def add(self, row): ...
+
+
+class ExecutesAndAdds(Executes, Store): ...
+
+
+@pytest.mark.parametrize(
+    "hint", [Any, object, Executes, Store, ExecutesAndAdds, Session | None, sessionmaker, sessionmaker[Session]]
+)
+def test_session_in_last_place_may_have_a_loose_annotation(hint, caplog):
     def loose(request: Stay, db: hint) -> None: ...
 
     step = service(sessionmaker()).transaction(loose)
-    assert (step.request, step.takes_session) == (Stay, True)
+
+    assert step.request is Stay
+    assert step.takes_session
+    assert not caplog.records
+
+
+def test_concrete_class_in_place_of_the_session_gets_a_warning(caplog):
+    step = service(sessionmaker()).transaction(row_for_session)
+
+    assert step.takes_session
+    assert "row_for_session gets its session in `room: " in caplog.text
 
 
 def test_former_caller_of_a_step_is_told_that_nothing_ran():
