@@ -35,8 +35,6 @@ class Block(TaskScope):
             problem = "a savepoint takes no pivot(), retriable() or on_compensated()"
             raise DefinitionError(f"{problem}: move step {step.name!r} out of the block, or use call()")
 
-        step.is_tried = True
-        step.is_in_block = True
         step.is_discarded |= self.is_discarded
         if step.may_be_permanent:
             for other in self.steps:

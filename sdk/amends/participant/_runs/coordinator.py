@@ -28,7 +28,9 @@ class Coordinator(Protocol):
 
     has_live_waits: bool
     """False once `listen` has met a node of release 0.6.0, where a wait begins only when its run has ended."""
-    delayed_wait: str | None  # None comes from a node that does not know `past_pivot`
+    supports_past_pivot: bool
+    """False if the latest `listen` has met a node of release 0.7.0 or earlier, which ignores that option."""
+    delayed_wait: str
     """The wait that was over at the latest `listen` and that yields to new calls, or ""."""
     launch_time: datetime | None
     """When the function was first launched."""

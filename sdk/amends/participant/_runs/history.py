@@ -20,8 +20,8 @@ class History:
         unseen: The outcomes that the function has yet to see, by their numbers.
         seen_count: How many outcomes it has seen.
         time: The seconds and nanoseconds of the latest of them, or None once a node of release 0.6.0 has sent none.
-        is_final: Whether the saga has passed its point of no return for good, even if a replay is not there yet.
-        has_seen_point_of_no_return: Unlike `is_final`, this is the same in each run at each line of the function.
+        is_past_point_of_no_return: Whether the saga has passed that point for good, even if a replay is not there yet.
+        has_seen_point_of_no_return: Whether the function is there. At each line, this is the same in every run.
     """
 
     def __init__(self, steps: Sequence[HistoryStep]) -> None:
@@ -31,15 +31,12 @@ class History:
         self.unseen = {step.outcome_number: step for step in steps if step.outcome_number}
         self.seen_count = 0
         self.time: tuple[int, int] | None = (0, 0)
-        self.is_final = any(map(_is_point_of_no_return, steps))
+        self.is_past_point_of_no_return = any(map(_is_point_of_no_return, steps))
         self.has_seen_point_of_no_return = False
         self.recorded_count = len(self.unseen)
 
     def add(self, outcome: HistoryStep) -> None:
         self.unseen[outcome.outcome_number] = outcome
-
-    def mark_final(self) -> None:
-        self.is_final = True
 
     def mark_seen(self, outcome: HistoryStep) -> None:
         del self.unseen[outcome.outcome_number]
@@ -47,7 +44,7 @@ class History:
         time = outcome.outcome_time
         self.time = max(self.time, (time.seconds, time.nanos)) if self.time and time.seconds else None
         if _is_point_of_no_return(outcome):
-            self.is_final = True
+            self.is_past_point_of_no_return = True
             self.has_seen_point_of_no_return = True
 
     def follows_unasked_step(self, outcome: HistoryStep) -> bool:

@@ -91,7 +91,7 @@ class Inbox:
         note_used(call)
         options = {"read_only": True, "retry": LONG_RETRY, "participant": self._function.steps[0].options.participant}
         name = f"{signal.name}{REPLY_INFIX}{event.number}"
-        step = AskedReply(name, call, StepKind.READ_ONLY, options, is_tried=True)
+        step = AskedReply(name, call, StepKind.READ_ONLY, options, handles_failure=True)
         self._run.ask(step)
         await self._run.branches.wait(step.outcome)
 

@@ -8,6 +8,7 @@ from enum import StrEnum
 from amends._shared.saga_functions import MAX_STEPS
 from amends.participant._runs.branches import Branches
 from amends.participant._runs.endings import UNUSED_CALL
+from amends.participant._runs.history import History
 from amends.participant._runs.steps import AskedCall, AskedWait
 from amends.v1.saga_service_pb2 import EndRunRequest
 
@@ -73,11 +74,12 @@ class Mistakes:
         report_now: Warns of them without waiting for the end of the run. The worker sets it.
     """
 
-    def __init__(self, branches: Branches) -> None:
+    def __init__(self, branches: Branches, history: History) -> None:
         self.found: dict[Mistake, str] = {}
         self.report_now: Callable[[], None] | None = None
         self.unanswered: dict[tuple[str, int], Callable[[], object]] = {}
         self._branches = branches
+        self._history = history
 
     def add(self, mistake: Mistake, subject: str | None) -> None:
         """Note a mistake, unless it has no subject."""
@@ -96,7 +98,7 @@ class Mistakes:
             if branch.unread_failure not in ignored:
                 self.add(Mistake.UNREAD_FAILURE, branch.unread_failure)
 
-    def check_ending(self, ending: EndRunRequest, steps: Iterable[AskedCall | AskedWait], *, is_final: bool) -> None:
+    def check_ending(self, ending: EndRunRequest, steps: Iterable[AskedCall | AskedWait]) -> None:
         if ending.rejection.step:  # The function was interrupted before it could use its other calls.
             return
 
@@ -113,7 +115,7 @@ class Mistakes:
             if reference() is None or ending.WhichOneof("ending") in ("output", "rejection"):
                 self.add(Mistake.DROPPED_QUESTION, question)
 
-        if has_returned or is_final:
+        if has_returned or self._history.has_seen_point_of_no_return:
             for branch in reversed(self._branches.failed):
                 self.add(Mistake.IGNORED_REJECTION, branch.rejected_reason)
         if has_returned:

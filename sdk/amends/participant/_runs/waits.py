@@ -31,7 +31,7 @@ class Waits:
     @property
     def would_be_overtaken(self) -> bool:
         """Whether an older node would acknowledge a signal such as "stop", and let all further calls overtake it."""
-        return self._coordinator.delayed_wait is None and any(step.wait.past_pivot for step in self.asked)
+        return not self._coordinator.supports_past_pivot and any(step.wait.past_pivot for step in self.asked)
 
     def suspension(self, outcome_count: int) -> Suspension:
         """Describe the open waits."""

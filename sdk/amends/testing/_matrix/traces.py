@@ -133,7 +133,7 @@ class TracedRun(Run):
             self._trace.rivals[step.name] = rivals
         elif isinstance(step, AskedCompensation):
             self._trace.compensated.add(step.name.removesuffix(COMPENSATION_SUFFIX))
-        elif step.is_tried and not isinstance(step, AskedReply):
+        elif step.handles_failure and not isinstance(step, AskedReply):
             self._trace.tried.add(step.name)
 
     async def drive(self, function: Callable[[], Awaitable[EndRunRequest]]) -> EndRunRequest:
