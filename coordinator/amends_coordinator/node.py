@@ -340,7 +340,7 @@ def _engine_settings(settings: Settings) -> EngineSettings:
         max_watchers=settings.max_watchers,
         payload_limit_bytes=settings.payload_limit_bytes,
         saga_limit_bytes=settings.effective_saga_limit_bytes,
-        abort_grace_s=settings.abort_grace_s,
+        abort_grace_s=settings.abort_grace_s if "abort_grace_s" in settings.model_fields_set else None,
         retention_s=settings.retention_s,
         delete_after_s=settings.delete_after_s,
         trace_ratio=config.ratio if propagates_traces else None,

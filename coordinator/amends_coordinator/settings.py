@@ -165,7 +165,7 @@ class Settings(BaseSettings):
     call_streams: bool = True
     """Batch the calls to each `ParticipantServer` on a stream. If false, every call is a unary RPC."""
 
-    abort_grace_s: Seconds = 5.0
+    abort_grace_s: Seconds = 30.0
     """Seconds that calls in flight may continue after their saga starts to roll back."""
 
     participant_lease_s: Seconds = 30.0

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+ABORT_GRACE_S = 30.0
+REPORT_GRACE_S = 5.0
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EngineSettings:
@@ -25,7 +28,7 @@ class EngineSettings:
     max_running_bytes: int = 96 << 20
     payload_limit_bytes: int = 1_048_576
     saga_limit_bytes: int = 64 << 20
-    abort_grace_s: float = 5.0
+    abort_grace_s: float | None = None  # A value replaces both `ABORT_GRACE_S` and `REPORT_GRACE_S`.
     max_watchers: int = 1_000
     idle_unload_s: float = 5.0
     retention_s: float = 30 * 86_400.0
@@ -33,3 +36,7 @@ class EngineSettings:
     trace_ratio: float | None = None
     trace_parent_based: bool = True
     is_embedded: bool = False
+
+    def grace_us(self, default_s: float) -> int:
+        grace_s = default_s if self.abort_grace_s is None else self.abort_grace_s
+        return int(grace_s * 1e6)

@@ -49,8 +49,15 @@ def attempt_has_failed(attempt: Attempt) -> bool:
     return attempt.HasField("end_time") and (attempt.outcome != OUTCOME_SUCCEEDED or bool(attempt.error_reason))
 
 
+def is_cancelled(intent: Intent, attempt: Attempt) -> bool:
+    """Whether a rollback dropped the call during this attempt, which then has no end in the ledger."""
+    return intent.state == Intent.STATE_DROPPED and not attempt.HasField("end_time")
+
+
 def outcome_label(intent: Intent, attempt: Attempt) -> str:
     """Return an attempt's outcome in lower case, or "" if it has none yet."""
+    if is_cancelled(intent, attempt):
+        return "cancelled"
     if is_launch(intent) and attempt.outcome == OUTCOME_SUCCEEDED:
         return _RUN_OUTCOMES.get(attempt.error_reason, "run failed")
     return enum_word(Outcome.DESCRIPTOR, attempt.outcome).lower().replace("_", " ") if attempt.outcome else ""

@@ -18,6 +18,7 @@ from amends._operator.labels import (
     attempt_has_failed,
     due_label,
     intent_state,
+    is_cancelled,
     is_launch,
     is_reply,
     is_sleep,
@@ -251,6 +252,8 @@ def _attempt_lane(intent: Intent, before: Attempt | None, attempt: Attempt, end:
 
 def _call(intent: Intent, attempt: Attempt, end: int) -> Span:
     begin = micros(attempt.start_time)
+    if is_cancelled(intent, attempt):
+        return Span(_kind(intent), begin, max(begin, micros(intent.update_time)), Mark.UNKNOWN)
     if not attempt.HasField("end_time"):
         return Span(_kind(intent), begin, max(begin, end), Mark.RUNNING)
     mark = Mark.FAILED if run_error(attempt) else MARKS.get(attempt.outcome)
@@ -392,6 +395,7 @@ def _is_active(saga: Saga) -> bool:
         or any(
             intent.HasField("next_attempt_time") or any(not attempt.HasField("end_time") for attempt in intent.attempts)
             for intent in saga.intents
+            if intent.state != Intent.STATE_DROPPED
         )
     )
 

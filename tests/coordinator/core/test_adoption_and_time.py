@@ -238,7 +238,7 @@ def test_timeout_drops_an_unsent_action() -> None:
     assert not saga.unproven
 
 
-def test_timeout_cancels_a_read_only_step() -> None:
+def test_timeout_drops_a_read_only_step_when_its_attempt_ends() -> None:
     """S5."""
     play(
         saga_of(step("reserve"), read("check"), timeout_s=10),
@@ -249,12 +249,10 @@ def test_timeout_cancels_a_read_only_step() -> None:
           reserve action SUCCEEDED
           call check action #1
         [10s] wake
-          check action DROPPED
           saga COMPENSATING, TIMED_OUT of the saga
-          cancel check action
+        check DEADLINE_EXCEEDED
+          check action DROPPED
           call reserve compensation #1
-        check OK
-          late answer dropped
         """,
     )
 

@@ -222,7 +222,7 @@ def test_abort_that_comes_too_late() -> None:
 
 
 def test_abort_while_a_read_only_step_is_in_flight() -> None:
-    """S5: it is cancelled and dropped at once, and nothing waits for it."""
+    """S5: it may have an effect, so it is dropped only after the grace period."""
     saga = play(
         saga_with((step("reserve"), read("check"), pivot("ship", after=("reserve", "check")))),
         """
@@ -234,8 +234,9 @@ def test_abort_while_a_read_only_step_is_in_flight() -> None:
         abort
           accepted
         wake
-          check action DROPPED
           saga COMPENSATING
+        [5s] wake
+          check action DROPPED
           cancel check action
           call reserve compensation #1
         check OK

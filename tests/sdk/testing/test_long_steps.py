@@ -1,13 +1,14 @@
 """Steps that take longer than the default retry budget, or than their own timeout."""
 
 import asyncio
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import timedelta
 
 import grpc
 import pytest
 
-from amends import Rejected, Retry, RunningSaga, Saga, Service
+from amends import Committed, OnUnknown, Rejected, Retry, RunningSaga, Saga, Service, StepFailed
 from amends._shared import retries
 from amends.testing import Answer, NoFault, OperatorRequiredError, Outcome, Rehearsal, run
 from amends_coordinator.definitions.explain import explain
@@ -139,6 +140,42 @@ def test_long_requested_delay_leaves_three_attempts():
     fault = Crashes(0, answer=replace(CRASHED, retry_delay_us=60_000_000))
     roll_back("declared", fault)
     assert fault.count == 3
+
+
+def with_optional_step(kind, functions, timeout):
+    """Return a saga that may go on without `pack`, and then needs 20 s."""
+    payment = pay(Order(action_s=20))
+    if kind == "best-effort":
+        saga = Saga("order", input=Order, timeout=timeout)
+        saga.read_only("pack", pack(saga.input), timeout=30 * SECOND, best_effort=True)
+        saga.read_only("pay", payment, timeout=MINUTE)
+        return saga
+
+    options = {"read_only": True} if kind == "tried read" else {"on_unknown": OnUnknown.COMPENSATE}
+
+    @functions.saga(timeout=timeout)
+    async def fulfil(saga: RunningSaga, order: Order) -> None:
+        with suppress(StepFailed):
+            await saga.try_call(pack(order), timeout=30 * SECOND, **options)
+        await saga.call(payment, read_only=True, timeout=MINUTE)
+
+    return fulfil
+
+
+@pytest.mark.parametrize("kind", ["best-effort", "tried read", "tried effect"])
+@pytest.mark.parametrize(("timeout", "count"), [(MINUTE, 1), (75 * SECOND, 1), (HOUR, 3)])
+def test_optional_step_gets_extra_attempts_only_if_its_saga_has_time(kind, timeout, count):
+    functions = Service("long_steps.Functions")
+    saga = with_optional_step(kind, functions, timeout)
+    services = [shop] if kind == "best-effort" else [shop, functions]
+    fault = Crashes(30)
+
+    async def main():
+        async with Rehearsal({"shop": services}, fault=fault) as rehearsal:
+            return await rehearsal.run(saga, Order(), saga_id="s")
+
+    assert isinstance(run(main), Committed)
+    assert fault.count == count
 
 
 def test_best_effort_step_survives_the_restart_of_its_worker():

@@ -27,7 +27,7 @@ DEFINITION = StoredDefinition(name="other", version=DefinitionVersion("1" * 16),
 
 
 def at(seconds: float, *, node: str = "node-1", fraction: float = 0.0) -> EventContext:
-    return EventContext(Instant(round(seconds * SECOND)), NodeId(node), fraction)
+    return EventContext(Instant(round(seconds * SECOND)), NodeId(node), fraction, abort_grace_us=5 * SECOND)
 
 
 def retry(*, total_s: float = 10, refusals: int = 2, initial_s: float = 2, maximum_s: float = 8) -> RetryPlan:

@@ -189,6 +189,10 @@ WITHOUT = (
     Without("no_forward_call_in_flight", _always, Scenario(shape="(C|C)"), "S5"),
     Without("parked_blocks_older", _never, replace(CALM, policy=FailurePolicy.HALT), "S5"),
     Without("stalled_is_skipped", _never, replace(CALM, outages=True), "L1"),
+    Without("rollback_awaits", _never, replace(CALM, shape="C-O"), "S5"),
+    Without(
+        "extra_attempt_endangers_saga", _never, replace(CALM, shape="O~", minimum_attempts=3, long_attempts=True), "L1"
+    ),
     Without("is_owed_an_attempt", _never, replace(CALM, shape="C", minimum_attempts=3), "L1"),
     Without("backoff_may_grow", _always, replace(CALM, shape="C", outages=True, long_delays=True, rounds=2), "L1"),
     Without("try_later_is_charged", _never, replace(CALM, shape="C", try_later=True), "L1"),

@@ -204,8 +204,8 @@ def _undo_status(
 ) -> UndoStatus:
     if view.plan.child_call_count and any(call is not None and call.awaits_child for call in (action, compensation)):
         return _IN_PROGRESS
-    # A read-only call leaves nothing to undo, but a child saga that is parked may still be running.
-    if action is None or (step.kind is StepKind.READ_ONLY and not action.is_child):
+    # A read-only call leaves nothing to undo, but it may be in flight, and a parked child may still be running.
+    if action is None or (step.kind is StepKind.READ_ONLY and not (action.is_child or action.in_flight)):
         return _DONE
     if action.state is _PARKED:
         return _BLOCKED

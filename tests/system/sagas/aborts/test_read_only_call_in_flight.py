@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import time
-
 import pytest
 
 from amends.v1 import saga_pb2
@@ -17,10 +15,6 @@ from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.timeline, on_module_loop]
 
-GRACE_S = 20.0
-SOON_S = 10.0
-"""Half of the grace period and of the call's timeout."""
-
 
 def definition() -> Timeline:
     """A step, then one that only reads."""
@@ -31,18 +25,23 @@ def definition() -> Timeline:
 
 
 @pytest.mark.parametrize("fates", [(Fate.HELD,), (Fate.DROPPED, Fate.HELD)], ids=["first", "after-an-unknown-one"])
-async def test_read_only_call_is_dropped_immediately(new_system: NewSystem, fates: tuple[Fate, ...]) -> None:
-    """S4, S5, S10: it needs no grace period, lookup or dead letter."""
-    async with new_system(abort_grace_s=GRACE_S) as system:
+async def test_read_only_call_is_dropped_after_its_grace(new_system: NewSystem, fates: tuple[Fate, ...]) -> None:
+    """S4, S5, S10: it needs no lookup or dead letter."""
+    async with new_system(abort_grace_s=0.2) as system:
         system.network.does("q/action", *fates)
         await system.start(definition())
         await eventually(lambda: len(system.journal.begun("q")) == len(fates), what="q is in flight")
-        aborted_s = time.monotonic()
+
         assert (await system.operator.abort()).abort_requested
         saga = await system.wait_at_rest()
-        assert time.monotonic() - aborted_s < SOON_S
-        assert (saga.state, saga.unproven, len(saga.dead_letters)) == (saga_pb2.Saga.STATE_COMPENSATED, False, 0)
+
+        assert saga.state == saga_pb2.Saga.STATE_COMPENSATED
+        assert not saga.unproven
+        assert not saga.dead_letters
         assert intent_of(saga, "q").state == saga_pb2.Intent.STATE_DROPPED
-        assert (system.participant.ever("a"), system.participant.effects("a")) == (1, 0)
+        assert intent_of(saga, "q").last_error == "cancelled because the saga is rolling back"
+
+        assert system.participant.ever("a") == 1
+        assert system.participant.effects("a") == 0
         assert await system.network.deliver("q/action") == [Code.OK]
         assert len(system.journal.begun("q")) == len(fates)

@@ -368,7 +368,7 @@ def _report_deadline(saga, name, at):
     """An abandoned effect waits only for the grace period."""
     latest = saga.intent(name, ACTION).attempts[-1]
     timeout_time = latest.start_time + EFFECT_US
-    return timeout_time if latest.end_time is None else min(timeout_time, latest.end_time + at.abort_grace_us)
+    return timeout_time if latest.end_time is None else min(timeout_time, latest.end_time + at.report_grace_us)
 
 
 def _is_settled(saga, name):

@@ -49,7 +49,7 @@ LONG_US = 20 * TICK_US
 
 def moment(now: int, jitter: float = 0.0, *, interrupted: bool = False) -> EventContext:
     """Return the event context for a time."""
-    return EventContext(Instant(now), NODE, jitter, GRACE_US, interrupted, STATIC)
+    return EventContext(Instant(now), NODE, jitter, GRACE_US, interrupted, STATIC, report_grace_us=GRACE_US)
 
 
 NOW = moment(0)

@@ -24,7 +24,7 @@ from amends_coordinator.core.model.instructions import (
     WakeAt,
 )
 from amends_coordinator.core.model.links import LOST_OUTCOME
-from amends_coordinator.core.model.plan import ForEachPlan
+from amends_coordinator.core.model.plan import ForEachPlan, PollPlan
 from amends_coordinator.core.model.states import (
     DeadLetterReason,
     Direction,
@@ -486,13 +486,23 @@ def chosen_maximum_delays_are_kept(move: Move) -> Iterator[str]:
 
 
 def minimum_attempts_are_made(move: Move) -> Iterator[str]:
-    """Unknown outcomes do not use up the time of a default budget before its minimum of attempts."""
+    """Unknown outcomes do not use up the time of a default budget before its minimum of attempts.
+
+    A best-effort step with a long timeout is the exception, while its saga can still time out.
+    """
     cause = move.cause
     if not isinstance(cause, AttemptEnded) or cause.answer.outcome is not Outcome.UNKNOWN:
         return
     after = move.saga.intent(cause.step, cause.direction)
-    retry = move.saga.plan.by_name[cause.step].call(cause.direction).retry
-    if 0 < after.spent_attempts < retry.minimum_attempts and after.spent_us >= retry.total_timeout_us:
+    step = move.saga.plan.by_name[cause.step]
+    retry = step.call(cause.direction).retry
+
+    is_long = step.action.timeout_us * 10 > move.before.deadline_time - cause.at.now
+    may_time_out = move.before.state is SagaState.RUNNING and not move.before.point_of_no_return_passed
+    if step.best_effort and is_long and may_time_out:
+        if after.spent_attempts > move.before.intent(*after.key).spent_attempts and not retry.maximum_attempts:
+            yield f"{after.key} counts on extra attempts, which could use up the saga's time"
+    elif 0 < after.spent_attempts < retry.minimum_attempts and after.spent_us >= retry.total_timeout_us:
         yield f"{after.key} has no time left after {after.spent_attempts} attempts"
 
 
@@ -522,6 +532,17 @@ def lost_calls_are_known(move: Move) -> Iterator[str]:
             for intent in move.saga.intents
             if intent.in_flight and intent.key not in announced
         )
+
+
+def rollback_waits_for_calls(move: Move) -> Iterator[str]:
+    """Only a poll is cancelled before the grace period is over. Any other call may have an effect."""
+    for instruction in move.decision.instructions:
+        if not isinstance(instruction, CancelCall):
+            continue
+        is_poll = isinstance(move.saga.plan.by_name[instruction.step].form, PollPlan)
+        is_early = move.cause.at.now < move.saga.failure.time + move.cause.at.abort_grace_us
+        if is_early and not is_poll and not move.before.intent(instruction.step, instruction.direction).is_child:
+            yield f"{instruction.step} was cancelled without a grace period"
 
 
 def in_flight_matches_calls(move: Move) -> Iterator[str]:
@@ -684,6 +705,7 @@ EVENT_CHECKS: tuple[tuple[str, Callable[[Move], Iterator[str]]], ...] = (
     ("S4", compensation_has_response),
     ("S4", another_request_undoes_nothing),
     ("S5", undone_in_order),
+    ("S5", rollback_waits_for_calls),
     ("L1", nothing_is_held_back),
     ("S11", instructions_match_changes),
     ("L1", in_flight_matches_calls),

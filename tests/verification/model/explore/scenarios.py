@@ -136,6 +136,7 @@ def _environment() -> list[Scenario]:
     return [
         *(replace(busy, shape=shape, long_delays=True, lookup=False, crashes=True, rounds=2) for shape in "CPR"),
         *(replace(PLAIN, shape=shape, minimum_attempts=3, lookup=False) for shape in ("C", "P", "R", "R~")),
+        *(replace(PLAIN, shape=shape, minimum_attempts=3, long_attempts=True) for shape in ("O", "O~")),
         replace(busy, shape="R~", long_delays=True, rounds=2),
         replace(busy, shape="C", long_delays=True, aborts=False, rounds=2),
         *(replace(busy, shape=shape, accepts=True, rounds=2) for shape in ("C", "P", "R", "R~")),

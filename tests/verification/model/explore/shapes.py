@@ -107,6 +107,7 @@ class Scenario:
         locks: The saga has a lock, and may start as a waiter (see locking.py). It will "wait" for as long as its own
             timeout, or "refuse" to wait.
         minimum_attempts: The attempts that every budget allows, as a default one does.
+        long_attempts: An action's timeout is a fifth of the saga's.
         attempts: The `maximum_attempts` of every call.
     """
 
@@ -136,6 +137,7 @@ class Scenario:
     try_later: bool = False
     long_delays: bool = False
     minimum_attempts: int = 0
+    long_attempts: bool = False
     accepts: bool = False
     soft_aborts: bool = False
     copies: bool = False
@@ -275,7 +277,7 @@ def step_of(name: StepName, kind: StepKind, after: tuple[StepName, ...], scenari
         after=after,
         action=CallPlan(
             method="shop.Shop/Do",
-            timeout_us=TICK_US,
+            timeout_us=FAR_US // 5 if scenario.long_attempts else TICK_US,
             retry=retry,
             already_done_codes=already_done,
             rejection_in={b"declined": Rejection("DECLINED", "")}.get if scenario.declines else None,
