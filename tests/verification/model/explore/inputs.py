@@ -63,7 +63,9 @@ def answer_times(intent: Intent, scenario: Scenario) -> tuple[int, ...]:
 
 def events(saga: Saga, scenario: Scenario) -> Iterator[Event]:
     """Yield the possible timer, crash and driver failure events."""
-    if saga.due_time is not None and saga.due_time < FAR_US:
+    # An overdue long attempt would add a state for each of thousands of wake-ups.
+    horizon_us = FAR_US // 10 if scenario.long_attempts else FAR_US
+    if saga.due_time is not None and saga.due_time < horizon_us:
         yield Woken(moment(max(0, saga.due_time)))
         if scenario.late:
             yield Woken(moment(max(0, saga.due_time) + LONG_US))
