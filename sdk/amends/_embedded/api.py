@@ -227,6 +227,10 @@ class _ExitWatcher(threading.Thread):
 
     def run(self) -> None:
         while not self._client.closed.wait(EXIT_CHECK_S):
+            # A pool forks a replacement child from a daemon thread, so that child's main thread is a daemon too.
+            if threading.main_thread().is_alive():
+                continue
+
             non_daemons = (thread for thread in threading.enumerate() if not thread.daemon)
             if not any(thread.is_alive() for thread in non_daemons if not isinstance(thread, _ExitWatcher)):
                 self._client.close()

@@ -3,6 +3,7 @@
 import asyncio
 import gc
 import logging
+import multiprocessing
 import os
 import signal
 import sys
@@ -12,6 +13,7 @@ import structlog
 from opentelemetry import metrics, propagate, trace
 
 import amends
+from amends._embedded.api import EXIT_CHECK_S
 from tests.sdk.embedded.shop import QUICK, SERVICES, Order, buy, tcp_listeners
 
 
@@ -113,6 +115,22 @@ def interrupt_stuck_step(url, form):
         amends.embedded_sync(url, services=[service], settings=settings).run(saga, Order())
     else:
         asyncio.run(serve() if form == "server" else embed())
+
+
+def buy_after_exit_checks(url):
+    client = amends.embedded_sync(url, services=SERVICES, settings=QUICK)
+    assert not client.closed.wait(3 * EXIT_CHECK_S)
+    return type(client.run(buy, Order("declined"))).__name__
+
+
+def replace_pool_child(url):
+    with multiprocessing.get_context("fork").Pool(1, maxtasksperchild=1) as pool:
+        pool.apply(os.getpid)
+        print(pool.apply(buy_after_exit_checks, [url]))
+
+        # The child can exit only if its coordinator stops by itself.
+        pool.close()
+        pool.join()
 
 
 if __name__ == "__main__":

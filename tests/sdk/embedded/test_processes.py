@@ -152,3 +152,11 @@ def test_gevent_is_refused_at_once(terminal, options, patched):
 def test_missing_extra(terminal):
     program = "import sys, amends; sys.modules['sqlalchemy'] = None; amends.embedded_sync('sqlite:///a.db')"
     assert "amends[coordinator]" in terminal.run(f'python -c "{program}"', 1).splitlines()[-1]
+
+
+def test_coordinator_lives_as_long_as_the_replacement_child_of_a_pool(terminal, url, tmp_path):
+    command = [sys.executable, *PROGRAM.split()[1:], "replace_pool_child", url]
+
+    output = subprocess.check_output(command, cwd=tmp_path, env=terminal.environment, text=True, timeout=TIMEOUT_S)
+
+    assert output == "Compensated\n"
