@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -42,10 +42,12 @@ class Event:
 class Publisher(Protocol):
     """Sends events to a broker.
 
-    The relay calls `publish` on its event loop: concurrently for different keys, sequentially for one key.
+    The relay calls `publish` concurrently for different keys, and sequentially for one key. An `async def` runs on
+    the relay's event loop. A plain `def` runs in a thread pool, so it must be thread-safe. Give it a timeout of its
+    own, because the relay cannot stop a thread, and may retry the event while that call still runs.
     """
 
-    async def publish(self, event: Event) -> None:
+    def publish(self, event: Event) -> Any:  # Any: None, or an awaitable
         """Return when the broker has stored the event durably.
 
         The relay may repeat an event after a crash, a timeout or a lost reply. Deduplicate by `event.event_id` if the

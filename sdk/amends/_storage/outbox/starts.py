@@ -16,6 +16,7 @@ from amends._definition.saga import Saga, has_locks
 from amends._shared.locks import lock_values
 from amends._shared.metadata import LABEL_COUNT_LIMIT, LABEL_KEY, LABEL_VALUE_LIMIT, SAGA_ID, metadata_problems
 from amends._storage.outbox.errors import PublishError, PublisherUnavailableError
+from amends._storage.outbox.publishers import AsyncPublisher
 from amends._storage.outbox.rows import Row, new_row
 from amends.errors import CoordinatorUnavailableError
 from amends.keys import new_saga_id
@@ -81,7 +82,7 @@ class Router:
     def __init__(
         self, broker: Publisher | None, client: SagaClient | SyncSagaClient | None, timeout: timedelta
     ) -> None:
-        self._broker = broker
+        self._broker = None if broker is None else AsyncPublisher(broker)
         self._client = client
         self._timeout = timeout * 0.8  # The client's error says more than the relay's timeout would.
 
