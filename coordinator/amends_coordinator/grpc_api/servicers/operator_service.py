@@ -132,9 +132,10 @@ class OperatorService:
 
         found = await self._letter(letter_id)
         response = await self._response(request.response, found) if request.HasField("response") else None
+        is_empty = resolution is Resolution.HAPPENED and await self._returns_nothing(found)
         # The checks have refused a missing resolution, so the fallback only satisfies the type checker.
         stored = await self._commands.resolve(
-            letter_id, actor, resolution=resolution or Resolution.HAPPENED, response=response
+            letter_id, actor, resolution=resolution or Resolution.HAPPENED, response=response, returns_nothing=is_empty
         )
         return pb.ResolveDeadLetterResponse(saga=None if request.omit_saga else await self._message(stored))
 
@@ -231,6 +232,14 @@ class OperatorService:
         if found is None:
             raise DeadLetterNotFoundError(letter_id)
         return found
+
+    async def _returns_nothing(self, found: FoundLetter) -> bool:
+        """Return whether a parked action has only one possible response, as a Python step with `-> None` has."""
+        letter = found.letter
+        if not found.method or letter.step is None or letter.direction is not Direction.ACTION:
+            return False
+        definition = await self._definitions.of(await self._saga(found.saga_id))
+        return definition.response_type(letter.step, Direction.ACTION) == "google.protobuf.Empty"
 
     async def _response(self, response: AnyMessage, found: FoundLetter) -> bytes:
         """Validate the action response that an operator supplies and return its bytes."""
