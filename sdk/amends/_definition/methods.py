@@ -261,8 +261,10 @@ def check_call(given: object, where: str) -> None:
     given_method = getattr(given, "method", None)
     if isinstance(getattr(given_method, "child", None), Child):
         raise DefinitionError(f"{where} is given {given!r}: call a saga with its input, as in shipment(order.input)")
-    what = "a message" if isinstance(given, Message) else repr(given)
-    if isinstance(given, Method):
+    what = repr(given) if callable(given) else f"a value of type {type(given).__name__}"  # A value may be secret.
+    if isinstance(given, Message):
+        what = "a message"
+    elif isinstance(given, Method):
         what = f"the method {given.full_name} without its request"
     raise DefinitionError(
         f"{where} is given {what}: call a method() with the fields of its request, for example "

@@ -187,9 +187,11 @@ class Service(BaseService):
             name: Replaces the function's name, as when both `orders.create` and `invoices.create` become steps.
             rejects: The exceptions that prove that the action did nothing, and that a retry will not help: a class,
                 several, or a mapping from classes to reasons. Each becomes a `Rejected`, and its text is stored with
-                the saga. The default reason for `CardError` and its subclasses is `CARD_ERROR`. The step's `function`
-                still raises the exception itself. In a compensation or lookup, it stays an ordinary error. So does one
-                that a `TimeoutError` or `ConnectionResetError` has caused, except in a transaction or a read-only step.
+                the saga, without the request's sensitive fields. The default reason for `CardError` and its subclasses
+                is `CARD_ERROR`. The step's `function` still raises the exception itself. In a compensation or lookup,
+                it stays an ordinary error. So does one that a lost reply has caused, such as a timeout, a broken
+                connection or a 502, except in a transaction or a read-only step. Turn a client library's own retries
+                off, because a retry may be refused for the work that its first try did.
             sealed: Those exceptions also prove that no earlier attempt with this key has taken effect, or ever will.
             timeout: The deadline of one attempt of the action, its compensation or its lookup. Default: the service's.
             retry: The action's retry policy. It does not apply to `Saga.poll`, or where the step must succeed, such

@@ -26,12 +26,14 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from amends._operator.errors import CommandError
 from amends._shared.formats import cut
 from amends._shared.inputs import BOM, as_rfc3339, parse_seconds
-from amends._shared.payloads.rules import value_field
+from amends._shared.payloads.rules import holds_marked, value_field
 
 M = TypeVar("M", bound=Message)
 
 BASE64 = re.compile(r"(?:[\w+/-]{4})*+(?:[\w+/-]{2}={0,2}|[\w+/-]{3}=?)?", re.ASCII)
 FAILED_FIELD = re.compile(r"Failed to parse (\S+) field: ")
+WITHOUT_VALUE = re.compile(r"expected .*?(?=, got |$)|unknown field.*|the value (fits|is not) [^(]*[^( ]")
+"""Matches the start of a problem, as far as it quotes nothing from the JSON."""
 IMPOSSIBLE_OFFSET = re.compile(r"[+-](?:(?:2[4-9]|[3-9]\d):\d\d|\d\d:[6-9]\d)$")
 WRAPPERS = "google/protobuf/wrappers.proto"
 STRUCT = "google/protobuf/struct.proto"
@@ -101,8 +103,31 @@ def parse_json(
         if path:
             problem = re.sub(rf" at {kind.name}\.\S+$", "", problem)
 
+    if (sensitive := _sensitive_path(kind, path, problem)) is not None:
+        path = sensitive
+        harmless = WITHOUT_VALUE.match(problem)
+        problem = harmless[0] if harmless else "the value is invalid, and is not shown because it may be sensitive"
+
     where = f"field {cut(path.lstrip('.'))} of {kind.full_name}" if path else kind.full_name
     raise CommandError(f"{source}: {where}: {cut(problem, 1_000)}.")
+
+
+def _sensitive_path(kind: Descriptor | None, path: str, problem: str) -> str | None:
+    """If the value at a path may hold a secret, return as much of the path as an error can show."""
+    names = re.findall(r"[^.]+", re.sub(r"\[.*?\]", "", path))
+    for depth, name in enumerate(names, 1):
+        field = kind.fields_by_name.get(name) if kind else None
+        if field is None:
+            break
+        if field.GetOptions().debug_redact:
+            return ".".join(names[:depth])  # The rest may have the keys of a marked dict.
+        kind = value_field(field).message_type
+
+    if kind is None:
+        return None
+    # The path does not say which type an `Any` holds.
+    quotes_any = kind.full_name == ANY and ", got " in problem
+    return path if quotes_any or any(map(holds_marked, kind.fields)) else None
 
 
 def _declared_names(kind: Descriptor | None, keys: Sequence[str]) -> Iterator[str]:

@@ -8,11 +8,11 @@ from functools import wraps
 from typing import Any
 
 from amends._definition.functions import FunctionStep
-from amends._definition.step_declarations import LOST_REPLY_ERRORS
+from amends._definition.payloads.classes import warn_once
 from amends.participant._dispatch.declared_barriers import is_async
+from amends.participant._dispatch.lost_replies import ambiguous_cause, follows_lost_reply
+from amends.participant._dispatch.rejection_messages import rejection_message
 from amends.participant.errors import Rejected, leaves_of
-
-_MAX_CAUSES = 20  # A chain of causes can have a cycle.
 
 
 def late_bound(step: FunctionStep[Any, Any], attribute: str) -> Callable[..., Any]:
@@ -46,14 +46,14 @@ def action_of(step: FunctionStep[Any, Any]) -> Callable[..., Any]:
         return function
 
     def call_sync(*arguments: Any) -> object:
-        with _rejecting(step):
+        with _rejecting(step, arguments[0]):
             result = function(*arguments)
             if step.takes_session:
                 arguments[-1].flush()
             return result
 
     async def call_async(*arguments: Any) -> object:
-        with _rejecting(step):
+        with _rejecting(step, arguments[0]):
             result = await function(*arguments)
             if step.takes_session:
                 await arguments[-1].flush()
@@ -63,7 +63,7 @@ def action_of(step: FunctionStep[Any, Any]) -> Callable[..., Any]:
 
 
 @contextmanager
-def _rejecting(step: FunctionStep[Any, Any]) -> Generator[None]:
+def _rejecting(step: FunctionStep[Any, Any], request: object) -> Generator[None]:
     try:
         yield
     except Exception as error:
@@ -73,23 +73,17 @@ def _rejecting(step: FunctionStep[Any, Any]) -> Generator[None]:
             raise
 
         # A function may raise its `PaymentError` for a timeout as well as for a decline, with the card charged.
-        may_leave_effect = not (step.is_transaction or step.declared.get("read_only"))
-        if may_leave_effect and any(map(_follows_lost_reply, leaves)):
-            error.add_note("rejects= does not apply after a timeout or a reset connection: the work may be done")
-            raise
+        if not (step.is_transaction or step.declared.get("read_only")):
+            if any(map(follows_lost_reply, leaves)):
+                error.add_note("rejects= does not apply after a lost reply: the work may be done")
+                raise
+            if cause := ambiguous_cause(error):
+                warn_once(
+                    f"step {step.name} was rejected through rejects= after {cause}, so it is not compensated. If the "
+                    "work may be done, raise an exception that rejects= does not name. Otherwise raise Rejected"
+                )
 
         refusal = leaves[0]
         nearest = next(base for base in type(refusal).__mro__ if base in step.rejects)
-        message = str(refusal) or type(refusal).__name__
+        message = rejection_message(refusal, step.request, request)
         raise Rejected(message, reason=step.rejects[nearest], sealed=bool(step.declared.get("sealed"))) from error
-
-
-def _follows_lost_reply(error: BaseException) -> bool:
-    for _ in range(_MAX_CAUSES):
-        cause = error.__cause__ or error.__context__
-        if cause is None:
-            break
-        if isinstance(cause, LOST_REPLY_ERRORS):
-            return True
-        error = cause
-    return False

@@ -1,0 +1,317 @@
+"""`rejects=` tells a decline from a lost reply, for each client library on real sockets."""
+
+import asyncio
+import json
+import ssl
+import urllib.error
+import urllib.request
+from functools import partial
+
+import aiohttp
+import grpc
+import httpx
+import httpx2
+import pytest
+import requests
+import stripe
+import trustme
+
+from amends import Rejected, Retry, RunningSaga, Service
+from amends._definition.payloads.classes import warn_once
+from amends.participant._dispatch.user_functions import action_of
+from tests.sdk.functions.lossy_server import (
+    HALF_A_BODY,
+    OK,
+    close,
+    corrupt_tls,
+    frame,
+    headers_frame,
+    read_grpc,
+    reset,
+    serving,
+    stall,
+    status,
+)
+from tests.sdk.functions.shop import Item, Shop, on_virtual_time
+from tests.support.ports import CLOSED_ADDRESS
+
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
+
+PATIENT_S = 30
+IMPATIENT_S = 0.1
+CHUNKED = OK + b"Transfer-Encoding: chunked\r\n\r\n"
+HTTP_LOSSES = {
+    "closed": (b"", close),
+    "reset": (b"", reset),
+    "timeout": (b"", stall),
+    "closed in the status line": (b"HTTP/1.1 2", close),
+    "closed after 100 Continue": (b"HTTP/1.1 100 Continue\r\n\r\n", close),
+    "closed in the headers": (OK + b"Content-Length: 20\r\nDa", close),
+    "closed in the body": (HALF_A_BODY, close),
+    "reset in the body": (HALF_A_BODY, reset),
+    "timeout in the body": (HALF_A_BODY, stall),
+    "closed in a chunk": (CHUNKED + b"9\r\n{", close),
+    "no last chunk": (CHUNKED + b"2\r\n{}\r\n", close),
+    "invalid chunk": (CHUNKED + b"zz\r\n{}\r\n", close),
+    "not HTTP": (b"garbage\r\n\r\n", close),
+    "endless header": (OK + b"X: " + b"x" * 200_000, close),
+    "502": (status(502), close),
+    "504": (status(504), close),
+}
+GRPC_OK = {b":status": b"200", b"content-type": b"application/grpc"}
+HALF_A_MESSAGE = headers_frame(GRPC_OK, ends_stream=False) + frame(0, b"\0\0\0\0\x09{")
+GRPC_LOSSES = {
+    "closed": (b"", close),
+    "reset": (b"", reset),
+    "timeout": (b"", stall),
+    "closed in the message": (HALF_A_MESSAGE, close),
+    "no trailers": (HALF_A_MESSAGE + frame(0, flags=1), close),
+    "stream reset": (frame(3, (2).to_bytes(4)), close),
+    "stream cancelled": (frame(3, (8).to_bytes(4)), close),
+    "not HTTP/2": (b"garbage" * 9, close),
+    "502": (headers_frame({b":status": b"502"}), close),
+    "504": (headers_frame({b":status": b"504"}), close),
+}
+
+
+class PaymentError(Exception):
+    pass
+
+
+def trusting(ca_file):
+    """Unlike a default context, this does not spend time on loading the system's certificates."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    if ca_file:
+        context.load_verify_locations(ca_file)
+    return context
+
+
+def with_httpx(url, timeout_s=PATIENT_S, ca_file=None, library=httpx):
+    library.post(url, timeout=timeout_s, verify=trusting(ca_file)).raise_for_status().json()
+
+
+def with_httpx2(*arguments, **options):
+    with_httpx(*arguments, **options, library=httpx2)
+
+
+async def with_async_httpx(url, timeout_s=PATIENT_S, ca_file=None):
+    async with httpx.AsyncClient(timeout=timeout_s, verify=trusting(ca_file)) as client:
+        response = await client.post(url)
+    response.raise_for_status().json()
+
+
+def with_requests(url, timeout_s=PATIENT_S, ca_file=None):
+    response = requests.post(url, timeout=timeout_s, verify=ca_file or True)
+    response.raise_for_status()
+    response.json()
+
+
+def with_urllib(url, timeout_s=PATIENT_S, ca_file=None):
+    try:
+        with urllib.request.urlopen(url, b"", timeout_s, context=trusting(ca_file)) as response:  # noqa: S310 - loopback
+            json.load(response)
+    except urllib.error.HTTPError as error:
+        error.close()
+        raise
+
+
+async def with_aiohttp(url, timeout_s=PATIENT_S, ca_file=None):
+    async with (
+        aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(sock_read=timeout_s), raise_for_status=True) as session,
+        session.post(url, ssl=trusting(ca_file)) as response,
+    ):
+        await response.json()
+
+
+def with_grpc(address, timeout_s=PATIENT_S):
+    with grpc.insecure_channel(address) as channel:
+        channel.unary_unary("/shop.Payments/Charge")(b"", timeout=timeout_s)
+
+
+async def with_async_grpc(address, timeout_s=PATIENT_S):
+    async with grpc.aio.insecure_channel(address) as channel:
+        await channel.unary_unary("/shop.Payments/Charge")(b"", timeout=timeout_s)
+
+
+BASE_ERRORS = {
+    with_httpx: httpx.HTTPError,
+    with_httpx2: httpx2.HTTPError,
+    with_async_httpx: httpx.HTTPError,
+    with_requests: requests.RequestException,
+    with_urllib: urllib.error.URLError,
+    with_aiohttp: aiohttp.ClientError,
+}
+each_http_client = pytest.mark.parametrize("post", list(BASE_ERRORS))
+each_grpc_client = pytest.mark.parametrize("post", [with_grpc, with_async_grpc])
+
+
+@pytest.fixture(autouse=True)
+def _isolated(monkeypatch):
+    monkeypatch.setenv("no_proxy", "127.0.0.1")
+    warn_once.cache_clear()
+
+
+@pytest.fixture(scope="module")
+def certificates():
+    authority = trustme.CA()
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    authority.issue_cert("127.0.0.1").configure_cert(context)
+    with authority.cert_pem.tempfile() as ca_file:
+        yield context, ca_file
+
+
+def error_of(post, *arguments, **options):
+    try:
+        if coroutine := post(*arguments, **options):
+            asyncio.run(coroutine)
+    except Exception as error:  # noqa: BLE001 - each library has its own classes
+        return error
+    pytest.fail("the request succeeded")
+
+
+def is_rejection(error, rejects=PaymentError, **declared):
+    """Run a step that wraps the error in its `PaymentError`, unless `rejects` names the error's own class."""
+
+    @Service("lost.Payments", barrier=False).step(rejects=rejects, **declared)
+    def charge(item: Item) -> None:
+        if isinstance(error, rejects):
+            raise error
+        raise PaymentError from error
+
+    with pytest.raises((Rejected, PaymentError, rejects)) as raised:
+        action_of(charge)(Item())
+    return raised.type is Rejected
+
+
+def error_after(post, reply, ending=close, scheme="http://", **options):
+    with serving(reply, ending, **options) as server:
+        error = error_of(post, scheme + server.address, IMPATIENT_S if ending is stall else PATIENT_S)
+    assert server.charges == 1 or ending is stall  # On a busy machine, the timeout may come first.
+    return error
+
+
+@each_http_client
+@pytest.mark.parametrize("loss", HTTP_LOSSES)
+def test_lost_http_reply_is_no_rejection(post, loss):
+    error = error_after(post, *HTTP_LOSSES[loss])
+
+    assert not is_rejection(error)
+    assert not is_rejection(error, BASE_ERRORS[post])
+    assert is_rejection(error, read_only=True)
+
+
+@each_http_client
+@pytest.mark.parametrize("ending", [close, reset, corrupt_tls])
+@pytest.mark.parametrize("reply", [b"", HALF_A_BODY], ids=["no reply", "half a body"])
+def test_broken_tls_connection_is_no_rejection(post, reply, ending, certificates):
+    context, ca_file = certificates
+    error = error_after(partial(post, ca_file=ca_file), reply, ending, "https://", tls=context)
+
+    assert not is_rejection(error)
+
+
+@pytest.mark.parametrize("post", [with_httpx, with_requests, with_aiohttp])
+def test_corrupt_gzip_is_no_rejection(post):
+    assert not is_rejection(error_after(post, OK + b"Content-Encoding: gzip\r\nContent-Length: 4\r\n\r\noops"))
+
+
+@pytest.mark.parametrize("post", [with_requests, with_aiohttp])
+def test_html_in_place_of_json_is_no_rejection(post):
+    assert not is_rejection(error_after(post, b"HTTP/1.1 200 OK\r\nContent-Type: text/html\r\n\r\n<html>"))
+
+
+@pytest.mark.parametrize("post", [with_httpx, with_urllib, with_aiohttp])
+def test_json_error_of_the_standard_library_gets_a_warning(post, caplog):
+    """A body without a length ends at any close. A step that parses its own argument raises the same exception."""
+    assert is_rejection(error_after(post, OK + b'\r\n{"id'))
+    assert "after a JSONDecodeError" in caplog.text
+
+
+@each_http_client
+@pytest.mark.parametrize("code", [400, 402, 500, 503])
+def test_other_status_is_a_rejection_with_a_warning_for_5xx(post, code, caplog):
+    error = error_after(post, status(code))
+
+    assert is_rejection(error)
+    assert is_rejection(error, BASE_ERRORS[post])
+    assert caplog.text.count(f"after HTTP status {code}") == (code >= 500)
+
+
+@each_http_client
+def test_request_that_was_never_sent_is_a_rejection(post, certificates):
+    context, _ = certificates
+    with serving(b"", close, tls=context) as untrusted:
+        assert is_rejection(error_of(post, f"https://{untrusted.address}"))
+
+    assert is_rejection(error_of(post, f"http://{CLOSED_ADDRESS}"))
+
+
+@each_grpc_client
+@pytest.mark.parametrize("loss", GRPC_LOSSES)
+def test_lost_grpc_reply_is_no_rejection(post, loss):
+    error = error_after(post, *GRPC_LOSSES[loss], scheme="", read=read_grpc)
+
+    assert not is_rejection(error)
+    assert not is_rejection(error, grpc.RpcError)
+
+
+@each_grpc_client
+@pytest.mark.parametrize("code", [grpc.StatusCode.FAILED_PRECONDITION, grpc.StatusCode.RESOURCE_EXHAUSTED])
+def test_grpc_decline_is_a_rejection(post, code, caplog):
+    reply = headers_frame(GRPC_OK | {b"grpc-status": b"%d" % code.value[0]})
+    with serving(reply, stall, read=read_grpc) as server:
+        error = error_of(post, server.address)
+
+    assert is_rejection(error)
+    assert ("after gRPC status" in caplog.text) == (code is grpc.StatusCode.RESOURCE_EXHAUSTED)
+
+
+def test_status_is_read_from_the_class_that_rejects_names():
+    assert not is_rejection(error_after(with_requests, status(504)), requests.HTTPError)
+    assert is_rejection(requests.HTTPError("no response"), requests.HTTPError)
+    assert not is_rejection(stripe.APIError(http_status=502), stripe.StripeError)
+
+
+def test_decline_in_a_successful_response_is_a_rejection():
+    assert is_rejection(httpx.HTTPStatusError("declined", request=None, response=httpx.Response(200)))
+
+
+def test_own_subclass_of_timeout_error_is_a_rejection():
+    class LockTimeoutError(TimeoutError):
+        pass
+
+    assert is_rejection(LockTimeoutError(), LockTimeoutError)
+
+
+def test_cause_may_be_a_group_or_a_cycle():
+    cyclic = KeyError()
+    cyclic.__cause__ = cyclic
+
+    assert is_rejection(cyclic)
+    assert not is_rejection(ExceptionGroup("", [cyclic, BrokenPipeError()]))
+
+
+@on_virtual_time
+async def test_saga_refunds_a_charge_whose_connection_was_closed():
+    shop = Shop()
+
+    @shop.service.step(rejects=PaymentError, retry=Retry(maximum_attempts=1))
+    def charge_card(url: str) -> None:
+        try:
+            with_httpx(url)
+        except httpx.HTTPError as error:
+            raise PaymentError from error
+
+    @charge_card.compensate
+    def refund() -> None:
+        shop.log.append("refund")
+
+    @shop.saga()
+    async def flow(saga: RunningSaga, item: Item) -> None:
+        await saga.call(charge_card(f"http://{server.address}"))
+
+    with serving(b"", close) as server:
+        await shop.run(flow)
+
+    assert server.charges == 1
+    assert shop.log == ["refund"]
