@@ -16,6 +16,7 @@ class StripeMock(HTTPServer):
         stale_searches: How many more searches find nothing.
         keys: The idempotency key of each request for a payment.
         payments: The parameters of each successful payment, by its id.
+        statuses: The status in each answer about a payment. After the last one, it has succeeded.
         refunds: The id of each refunded payment.
     """
 
@@ -24,6 +25,7 @@ class StripeMock(HTTPServer):
         self.server_bind()
         self.faults = iter(())
         self.stale_searches = 0
+        self.statuses = iter(())
         self.keys = []
         self.payments = {}
         self.refunds = []
@@ -37,6 +39,8 @@ class StripeMock(HTTPServer):
         return 200, {"object": "payment_intent", "id": payment_id}
 
     def refund(self, form):
+        if form["payment_intent"] in self.refunds:
+            return 400, {"error": {"type": "invalid_request_error", "code": "charge_already_refunded"}}
         self.refunds.append(form["payment_intent"])
         return 200, {"object": "refund", "id": "re_1"}
 
@@ -68,7 +72,10 @@ class _Handler(BaseHTTPRequestHandler):
             self._reply(*mock.answers[key])
 
     def do_GET(self):
-        self._reply(200, {"object": "search_result", "data": self.server.search(unquote(self.path))})
+        if "/search" in self.path:
+            self._reply(200, {"object": "search_result", "data": self.server.search(unquote(self.path))})
+        else:
+            self._reply(200, {"object": "payment_intent", "status": next(self.server.statuses, "succeeded")})
 
     def _reply(self, status, body):
         self.send_response(status)

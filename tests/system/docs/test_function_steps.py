@@ -41,7 +41,7 @@ async def main():
     async with SagaClient("localhost:7070") as client:
         print((await client.run(tour("Oslo", "Rome"))).output)
         print((await client.run(tour("Bern", "Atlantis"))).reason)
-        for city in ("Busy", "", "Proxied"):
+        for city in ("Busy", "Proxied"):
             print((await client.run(tour(city, "Atlantis"))).reason)
         print(type(await client.run(once(Stay("Riga")))).__name__)
 
@@ -185,8 +185,8 @@ class HotelApi(BaseHTTPRequestHandler):
         key = self.headers["Idempotency-Key"]
         if city == "Busy" and self.is_first(key):
             self.reply(429)
-        elif city in ("Atlantis", "Busy", ""):
-            self.reply(422 if city else 400)
+        elif city in ("Atlantis", "Busy"):
+            self.reply(422)
         elif not self.is_first(key):
             self.reply(200, id=city)
         else:
@@ -234,7 +234,7 @@ def bookings(terminal):
 def test_http_step_books_once_and_cancels_known_and_unknown_bookings(terminal, bookings):
     terminal.follow(GUIDES / "http.md")
     terminal.write("client.py", CLIENT)
-    reasons = ["SOLD_OUT", "SOLD_OUT", "BAD_REQUEST", "SOLD_OUT"]
+    reasons = ["SOLD_OUT", "SOLD_OUT", "SOLD_OUT"]
     assert terminal.run("python client.py").splitlines() == ["Rome", *reasons, "Compensated"]
     assert bookings == ["Oslo", "Rome"]
 

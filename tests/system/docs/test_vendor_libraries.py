@@ -2,6 +2,7 @@
 
 import asyncio
 import runpy
+import socket
 import sys
 from contextlib import ExitStack, suppress
 from itertools import chain, count, repeat
@@ -86,7 +87,7 @@ def test_card_is_charged_once(checkout, mock, faults):
     ("later", "edits", "refunds"),
     [
         (LOST, {}, ["pi_1"]),
-        (LOST, {"if was_refused(error):": "if True:"}, []),
+        (LOST, {"if never_connected(error):": "if True:"}, []),
         (429, {}, ["pi_1"]),
         (429, {"max_network_retries=0": "max_network_retries=2"}, []),
     ],
@@ -100,6 +101,46 @@ def test_cancellation_after_a_lost_reply_refunds_only_without_the_mistakes(check
 def test_refund_waits_until_the_search_lists_the_payment(checkout, mock):
     mock.stale_searches = 4
     assert checkout(repeat(LOST)).state == Saga.STATE_COMPENSATED
+    assert mock.refunds == ["pi_1"]
+
+
+@pytest.mark.parametrize(
+    ("owner", "name", "error"), [(socket, "getaddrinfo", socket.gaierror), (socket.socket, "connect", TimeoutError)]
+)
+def test_saga_outlasts_dns_failures_and_connect_timeouts(checkout, mock, monkeypatch, owner, name, error):
+    working = getattr(owner, name)
+    attempts = count()
+
+    def fail_at_first(*arguments):
+        if next(attempts) < 30:
+            raise error
+        return working(*arguments)
+
+    monkeypatch.setattr(owner, name, fail_at_first)
+
+    assert checkout().state == Saga.STATE_COMMITTED
+    assert list(mock.payments) == ["pi_1"]
+
+
+@pytest.mark.parametrize(
+    ("last", "cancels", "state", "refunds"),
+    [
+        ("succeeded", False, Saga.STATE_COMMITTED, []),
+        ("requires_payment_method", False, Saga.STATE_COMPENSATED, []),
+        ("succeeded", True, Saga.STATE_COMPENSATED, ["pi_1"]),
+    ],
+)
+def test_saga_waits_for_a_processing_payment(checkout, mock, last, cancels, state, refunds):
+    mock.statuses = chain(repeat("processing", 12), repeat(last))
+
+    assert checkout(cancels=cancels).state == state
+    assert mock.refunds == refunds
+
+
+def test_payment_that_is_already_refunded_counts_as_undone(checkout, mock):
+    mock.refunds.append("pi_1")
+
+    assert checkout(cancels=True).state == Saga.STATE_COMPENSATED
     assert mock.refunds == ["pi_1"]
 
 
