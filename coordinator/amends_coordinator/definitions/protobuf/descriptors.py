@@ -58,6 +58,9 @@ def is_readable(file: FileDescriptorProto) -> bool:
 def _has_valid_text(message: Message) -> bool:
     """Walk without the cache, because the nested messages of one large file would evict every other file."""
     for field, value in message.ListFields():
+        # The custom options of other libraries may hold anything, such as a map, and amends never reads them.
+        if field.is_extension and not field.full_name.startswith("amends."):
+            continue
         values = value if is_repeated(field) else (value,)
         if field.type == FieldDescriptor.TYPE_STRING and not all(isinstance(text, str) for text in values):
             return False
